@@ -1,4 +1,5 @@
-//! The identity of a node: its key and certificate, the cluster's authority and the data key.
+//! The identity of a node: its key and certificate, the certificate of the cluster's certificate authority ("the
+//! authority"), and the data key, which all nodes share to encrypt the secrets in the registry.
 //!
 //! A certificate proves a node's number: the authority signed the name `n<number>.skein` together
 //! with the node's public key. The private key never leaves the node.

@@ -49,14 +49,15 @@ thread_local! {
     static SERVER: Dns = server();
 }
 
-/// The server answers any bytes with at most the allowed number of bytes and the id of the query, or not at
-/// all. An answer contains no address of a network that the client does not belong to.
+/// Sends `bytes` to the server as a query. If the server answers, the answer must fit the size limit of the transport,
+/// repeat the id of the query, and contain no address of a private network that the client does not belong to.
 ///
 /// # Panics
-/// The property does not hold.
+/// If an answer breaks one of these rules.
 pub fn dns(bytes: &[u8]) {
     let server = SERVER.with(Dns::clone);
-    for (client, hidden) in [
+    // Each client has an IPv6 prefix that it must not see. A private network's prefix is `fdaa` and the network's id.
+    for (client, hidden_prefix) in [
         (DnsClient::Network(NetworkId(1)), &[0xfd, 0xaa, 0, 0, 0, 2][..]),
         (DnsClient::Network(NetworkId(2)), &[0xfd, 0xaa, 0, 0, 0, 1]),
         (DnsClient::Public, &[0xfd, 0xaa]),
@@ -68,8 +69,9 @@ pub fn dns(bytes: &[u8]) {
                 panic!("the answer is not ready")
             };
             let Some(answer) = answer else { continue };
+            // The header begins with the id, followed by the QR bit that marks a response (RFC 1035 section 4.1.1).
             assert!(answer.len() <= longest && answer[..2] == bytes[..2] && answer[2] & 0x80 != 0);
-            let has_hidden_address = answer.windows(hidden.len()).any(|part| part == hidden);
+            let has_hidden_address = answer.windows(hidden_prefix.len()).any(|part| part == hidden_prefix);
             // The answer repeats the question, which can contain any bytes.
             assert!(!has_hidden_address || bytes.windows(2).any(|part| part == [0xfd, 0xaa]), "{answer:?}");
         }

@@ -61,6 +61,7 @@ pub(crate) async fn run(command: AppsCommand, ctx: &Ctx) -> anyhow::Result<()> {
     match command {
         AppsCommand::Create { name, org, network } => {
             let created = create(&client, &name, &org, &network).await?;
+            // Wait until every live node knows the app, so that the next command finds it at any node.
             client.barrier().await?;
             if ctx.json {
                 return out::json(&created);

@@ -1,4 +1,5 @@
-//! Small files of a node's data directory: ports, generation, mappings.
+//! Reads and writes the small files in a node's data directory, such as its listening ports, its gossip generation and
+//! the mappings from public to local addresses.
 //!
 //! Each file is replaced as a whole (a temporary file, then a rename), so a crash leaves either the old or the new
 //! content. A file is overwritten in place only if the disk is full. A damaged file is an error that names its path,
@@ -76,7 +77,7 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
         Err(error) if is_full(&error) => {
             // The disk is full. A temporary file that can't be removed does no harm.
             let _ignored = std::fs::remove_file(&temporary);
-            write_over(path, bytes)
+            overwrite_in_place(path, bytes)
         }
         result => result,
     };
@@ -86,9 +87,9 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 /// The allocation unit of common file systems, in bytes.
 const BLOCK: u64 = 4_096;
 
-/// Overwrites a file within the disk space that it already occupies, for a full disk. A system crash during the write
-/// can damage the file.
-fn write_over(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+/// Overwrites a file within the blocks that it already occupies. This is the fallback when the disk has no room for a
+/// temporary file. A system crash during the write can damage the file.
+fn overwrite_in_place(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path).map_err(|_| ErrorKind::StorageFull)?;
     if bytes.len() as u64 > file.metadata()?.len().next_multiple_of(BLOCK) {
         return Err(ErrorKind::StorageFull.into());
@@ -135,11 +136,11 @@ mod tests {
     fn file_is_overwritten_only_within_its_allocated_space() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
-        assert!(is_full(&write_over(&path, b"new").unwrap_err()), "a new file needs disk space");
+        assert!(is_full(&overwrite_in_place(&path, b"new").unwrap_err()), "a new file needs disk space");
         std::fs::write(&path, b"a longer text").unwrap();
-        write_over(&path, b"new").unwrap();
+        overwrite_in_place(&path, b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
-        assert!(is_full(&write_over(&path, &[0; 5_000]).unwrap_err()));
+        assert!(is_full(&overwrite_in_place(&path, &[0; 5_000]).unwrap_err()));
     }
 
     #[test]

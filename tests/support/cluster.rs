@@ -1,4 +1,4 @@
-//! A cluster of `skein up` with its own name and state folder. It is stopped when the test ends.
+//! Starts a test cluster with `skein up`, under its own name and state folder, and stops it when the test ends.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -23,7 +23,7 @@ pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
 pub(crate) struct Home {
     pub(crate) folder: tempfile::TempDir,
     pub(crate) name: String,
-    /// The process whose network namespace the program uses. `None` means the namespace of the test.
+    /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
     pub(crate) network: Option<u32>,
     /// The hard limit of open files for the program, unless `network` is set. `None` means the limit of the
     /// test.
@@ -247,15 +247,15 @@ impl Cluster {
         eventually("the node is gone", TIMEOUT, || if process::alive(pid) { Err(pid) } else { Ok(()) });
     }
 
-    /// Returns the local address that leads to port 80 of an app's dedicated address at a node. Any `Host`
-    /// reaches the app there.
+    /// Returns the local address that `node` maps to port 80 of the app's dedicated IPv6 address. Requests to it reach
+    /// the app with any `Host` header.
     #[track_caller]
     pub(crate) fn endpoint(&self, app: &str, node: &str) -> SocketAddr {
         dedicated_ipv6(&self.json_of(&["endpoint", app, "--node", node, "--json"]))
     }
 
-    /// Returns the local address that leads to port 80 of an app's shared address at a node. The `Host`
-    /// header selects the app.
+    /// Returns the local address that `node` maps to port 80 of the app's shared IPv4 address. The `Host` header
+    /// selects the app.
     #[track_caller]
     pub(crate) fn shared_endpoint(&self, app: &str, node: &str) -> SocketAddr {
         let list = self.json_of(&["endpoint", app, "--node", node, "--json"]);

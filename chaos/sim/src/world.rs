@@ -2,6 +2,10 @@
 //!
 //! Every random choice derives from one seed and all iteration is ordered, so a seed always produces the
 //! same run. After each event the [`invariants`](crate::invariants) are checked.
+//!
+//! A trace is the list of timed [`Transition`]s that drives a run. The seed generates the full trace, and a run may use
+//! only a subset of it. A fold is the step in which a node merges changes from gossip and the registry into its
+//! snapshot of the cluster.
 
 mod apply;
 mod auto;
@@ -55,7 +59,7 @@ const ELECTION_LIMIT: Micros = 5 * SECOND;
 pub struct Setup {
     /// The number of nodes.
     pub nodes: u8,
-    /// Every n-th fold of a node is compared with a fold from all facts at once.
+    /// After every n-th fold, the node's incrementally updated snapshot is compared with one built from scratch.
     pub compare_every: u64,
     /// The region of each node, in order. Further nodes are spread over all regions.
     pub regions: &'static [&'static str],
@@ -89,6 +93,7 @@ impl Setup {
 
     fn region(&self, regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
+        // Take every fifth region. This reaches all regions as long as their number is not a multiple of 5.
         named.unwrap_or_else(|| region_of(regions, NodeNumber(number.0 * 5)))
     }
 }
@@ -100,7 +105,7 @@ pub struct Counts {
     pub requests: u64,
     /// Requests that an app answered.
     pub answered: u64,
-    /// Requests that failed with a confirmed cause.
+    /// Requests that failed. The reference model verifies the cause of each failure.
     pub failed: u64,
     /// Requests whose edge was killed.
     pub orphaned: u64,
@@ -114,7 +119,7 @@ pub struct Counts {
     pub decisions: u64,
     /// Snapshots folded.
     pub folds: u64,
-    /// The index of the last transition in the full trace.
+    /// The index, in the full trace, of the last transition that was applied.
     pub step: usize,
     /// The time at which the run ended.
     pub at: Micros,
@@ -137,6 +142,7 @@ struct FollowedLeader {
 pub struct World {
     seed: Seed,
     setup: Setup,
+    /// The transitions of this run, each with its index in the full trace and its time.
     trace: Vec<(usize, (Micros, Transition))>,
     schedule: Schedule<Event>,
     clock: Arc<Clock>,
@@ -148,23 +154,26 @@ pub struct World {
     nodes: BTreeMap<NodeNumber, Node>,
     /// The events that wait for paused nodes to resume.
     waiting: BTreeMap<NodeNumber, VecDeque<Event>>,
+    /// The reference model, which sees every event and verifies the cause of each failure.
     reference: Reference,
-    /// The last time at which a node knew another node's facts to be confirmed, by viewer and subject.
+    /// For each pair `(viewer, subject)`: when gossip last confirmed that the viewer's copy of the subject's facts was
+    /// current. The next check of the age of these facts compares against this time.
     confirmed: BTreeMap<(NodeNumber, NodeNumber), Micros>,
-    /// The Machine in each slot of the trace, and its node.
+    /// The node and id of each Machine, by the number (`slot`) with which transitions refer to the Machine.
     slots: BTreeMap<u8, (NodeNumber, MachineId)>,
     /// The configurations that a node has received and not folded yet.
     arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
+    /// The number of node starts so far. Each start takes the next value as its incarnation number.
     incarnations: u64,
-    /// The last number of a served request or of a round of autostop.
+    /// The last id given to a request at a worker or to a round of autostop. Both use this counter.
     last_work: u64,
-    /// The number of hints sent. A hint tells an edge that a slot is free.
+    /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
     hints: u64,
     /// The number of client requests so far, which is also the id of the last one.
     requests: u64,
     /// The time at which all faults were healed.
     healed: Option<Micros>,
-    /// The registry's leader since then.
+    /// The registry leader that a majority of the voters follows. Tracked only after all faults are healed.
     lead: Option<FollowedLeader>,
     counts: Counts,
     causes: Causes,

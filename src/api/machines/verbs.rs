@@ -42,7 +42,7 @@ impl UpdateMachine {
     /// Checks the request and takes the configuration out of it.
     ///
     /// # Errors
-    /// The reason for which the configuration or another member is refused.
+    /// If the configuration is missing or invalid, or the request sets an unsupported field.
     pub(super) fn take_config(&mut self) -> Result<MachineConfig, ApiError> {
         if self.lsvd {
             return Err(lsvd_not_supported());
@@ -65,7 +65,7 @@ pub(super) async fn update(
     check_lease(&state, target.id, &headers)?;
     let config = body.take_config()?;
     let facts = state.facts();
-    // Gossip, and with it the snapshot, may not have a new Machine yet.
+    // Look the Machine up on this node: the gossip snapshot may not contain a newly created Machine yet.
     let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
     let app = app.ok_or_else(|| ApiError::not_found("app"))?;
     check_shared_address(&state, app.id, &config)?;
@@ -137,7 +137,8 @@ pub(super) async fn start(
     Ok(ok(&Started { message: "", status, previous_state }))
 }
 
-/// Starts to suspend the Machine and returns. Clients wait for the end with `wait` and `state=suspended`.
+/// Begins to suspend the Machine and responds at once. Clients call the `wait` endpoint with `state=suspended` to learn
+/// when the Machine is suspended.
 pub(super) async fn suspend(
     State(state): State<ApiState>,
     target: TargetMachine,
@@ -161,8 +162,8 @@ impl StopMachine {
         self.signal.clone().map(Signal::text).filter(|signal| !signal.is_empty())
     }
 
-    /// The time between the signal and SIGTERM. `None` means the timeout in the Machine's configuration, as does the
-    /// value `0s`, which Go clients send when the field is unset.
+    /// How long the process has to exit after the stop signal, before it gets SIGTERM and then SIGKILL. `None` means
+    /// the timeout in the Machine's configuration. Go clients send `0s` for an unset field, so zero becomes `None`.
     fn timeout(&self) -> Option<Duration> {
         self.timeout.map(|timeout| timeout.0).filter(|timeout| !timeout.is_zero())
     }
@@ -249,7 +250,7 @@ pub(super) async fn uncordon(
     Ok(done())
 }
 
-/// A number of seconds, or a duration with a unit.
+/// Parses a number of seconds (`30`) or a Go duration (`1m30s`).
 pub(super) fn seconds(text: &str) -> Result<Duration, ApiError> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Ok(Duration::from_secs(seconds.into()));
@@ -275,6 +276,7 @@ pub(super) async fn events(
     Ok(ok(&events))
 }
 
+/// Responds with 501, naming the part of the path after `/v1/apps/{app}/machines/{machine}/`.
 pub(super) async fn not_supported(_target: TargetMachine, uri: Uri) -> ApiError {
     let verb = uri.path().splitn(7, '/').nth(6).unwrap_or_default().to_owned();
     ApiError::not_supported(&format!("{verb} of Machines is"))
@@ -285,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn update_refuses_unsupported_members() {
+    fn update_refuses_unsupported_fields() {
         let take_config = |mut body: serde_json::Value| {
             body["config"] = serde_json::json!({"image": "skein/hello"});
             serde_json::from_value::<UpdateMachine>(body).unwrap().take_config()
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_ignores_unknown_members() {
+    fn stop_ignores_unknown_fields() {
         let stop: StopMachine = serde_json::from_str(r#"{"id":"m1","timeout":"10s"}"#).unwrap();
         assert_eq!(stop.timeout(), Some(Duration::from_secs(10)));
         let stop: StopMachine = serde_json::from_str(r#"{"timeout":5000000000,"signal":"SIGTERM"}"#).unwrap();

@@ -101,10 +101,10 @@ impl Key {
         }
     }
 
-    /// Whether `signed` is this key's signature of `plain`.
-    pub(super) fn verify(&self, plain: &[u8], signed: &[u8]) -> Result<bool, ApiError> {
+    /// Whether `signature` is this key's signature of `plain`.
+    pub(super) fn verify(&self, plain: &[u8], signature: &[u8]) -> Result<bool, ApiError> {
         let is_signed_by = |algorithm: &'static dyn signature::VerificationAlgorithm, public: &[u8]| {
-            UnparsedPublicKey::new(algorithm, public).verify(plain, signed).is_ok()
+            UnparsedPublicKey::new(algorithm, public).verify(plain, signature).is_ok()
         };
         match self {
             Self::Hmac { .. } => {
@@ -112,7 +112,7 @@ impl Key {
                 let comparison_key = hmac::Key::new(hmac::HMAC_SHA256, &entropy::secret::<32>());
                 Ok(hmac::verify(
                     &comparison_key,
-                    signed,
+                    signature,
                     hmac::sign(&comparison_key, &self.sign(plain)?).as_ref(),
                 )
                 .is_ok())
@@ -156,13 +156,13 @@ mod tests {
         ] {
             let key = Key::new(kind, &generate(kind).unwrap()).unwrap();
             let other = Key::new(kind, &generate(kind).unwrap()).unwrap();
-            let mut signed = key.sign(b"text").unwrap();
-            assert!(key.verify(b"text", &signed).unwrap(), "{kind:?}");
-            assert!(!other.verify(b"text", &signed).unwrap(), "{kind:?}");
-            assert!(!key.verify(b"test", &signed).unwrap(), "{kind:?}");
-            assert!(!key.verify(b"text", &signed[1..]).unwrap(), "{kind:?}");
-            signed[3] ^= 1;
-            assert!(!key.verify(b"text", &signed).unwrap(), "{kind:?}");
+            let mut signature = key.sign(b"text").unwrap();
+            assert!(key.verify(b"text", &signature).unwrap(), "{kind:?}");
+            assert!(!other.verify(b"text", &signature).unwrap(), "{kind:?}");
+            assert!(!key.verify(b"test", &signature).unwrap(), "{kind:?}");
+            assert!(!key.verify(b"text", &signature[1..]).unwrap(), "{kind:?}");
+            signature[3] ^= 1;
+            assert!(!key.verify(b"text", &signature).unwrap(), "{kind:?}");
             assert!(key.cipher().is_err(), "{kind:?}");
         }
         let cipher = Key::new(KeyKind::Xaes256gcm, &[1; 32]).unwrap();

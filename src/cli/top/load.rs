@@ -1,4 +1,4 @@
-//! Loads the details of a row from the API.
+//! Polls the API for the details of the row that the user opened in `skein top`: a node, app, Machine, log or request.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,8 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines that are kept.
 const MAX_LINES: usize = 1_000;
 
-/// Sends the details of a subject again and again, until the receiver is dropped. Those of a request do not change, so
-/// they are sent once.
+/// Loads the details of `subject` every [`INTERVAL`] and sends them to `updates`, until the receiver is dropped. The
+/// record of a request never changes, so polling stops once it has been loaded.
 pub(super) async fn load(subject: Subject, ctx: Ctx, updates: mpsc::Sender<Update>) {
     let mut log = None;
     loop {
@@ -71,7 +71,7 @@ async fn load_once(subject: &Subject, ctx: &Ctx, log: &mut Option<Log>) -> anyho
         Subject::Machine(app, id) => {
             let mut machine: Value = client.get(&machines::path(app, &id.to_string())).await?;
             if let Some(members) = machine.as_object_mut() {
-                // The log shows the events.
+                // Omit the events: the Machine's log view already shows them.
                 members.remove("events");
             }
             Ok(details::description(&machine))

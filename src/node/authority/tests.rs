@@ -21,7 +21,8 @@ impl RaftTransport for NoPeers {
     }
 }
 
-fn init() -> Vec<Command> {
+/// The commands that create a cluster of one node, without certificate authorities for clients.
+fn bootstrap_commands() -> Vec<Command> {
     let settings = Settings {
         cluster: Ulid(1),
         base_domain: "localhost".into(),
@@ -49,25 +50,25 @@ fn init() -> Vec<Command> {
     vec![Command::Init { settings, org: OrgId(Ulid(1)), slug, token }, first]
 }
 
-/// The registry is set up without an authority, as older releases did.
+/// A cluster that an older release founded has no certificate authority for clients, so the leader creates one.
 #[tokio::test]
 async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
     let dir = tempfile::tempdir().unwrap();
     let (number, key) = (NodeNumber(1), DataKey::generate());
     let config = RegistryConfig::new(number, dir.path().join("registry"));
     let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
-    registry.bootstrap(init()).await.unwrap();
+    registry.bootstrap(bootstrap_commands()).await.unwrap();
     assert!(registry.state().client_authority().is_none());
     let cancel = CancellationToken::new();
     let stop = cancel.clone().drop_guard();
-    let following = run(registry.clone(), number, key.clone(), cancel);
+    let authority_task = run(registry.clone(), number, key.clone(), cancel);
     let creation = async {
         let mut states = registry.watch();
         let changed = states.wait_for(|(_, state)| state.client_authority().is_some()).await;
         let authority = changed.unwrap().1.client_authority().cloned().unwrap();
         // The authority exists: a second attempt changes nothing.
         create_authority(&registry, create_command("localhost", &key)).await;
-        // The authority for private names follows once all nodes can read it.
+        // The authority for private names is created only once the registry's format level is 2.
         assert!(registry.state().private_authority().is_none());
         registry.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
         let private = states.wait_for(|(_, state)| state.private_authority().is_some()).await;
@@ -75,7 +76,7 @@ async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
         drop(stop);
         authority
     };
-    let both = async { tokio::join!(following, creation) };
+    let both = async { tokio::join!(authority_task, creation) };
     let ((), authority) =
         tokio::time::timeout(Duration::from_secs(60), both).await.expect("the authority is created");
     assert_eq!(registry.state().client_authority(), Some(&authority));

@@ -6,7 +6,7 @@ use skein_core::restart::Exit;
 
 use super::settings::Settings;
 
-/// The state that a Machine has to reach. It is stored.
+/// The state that a Machine has to reach. It is persisted, so it survives a restart of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Desired {
     /// Its process runs.
@@ -24,7 +24,7 @@ pub enum Desired {
 pub struct StopOptions {
     /// The number of the first signal.
     pub signal: Option<i32>,
-    /// The time between the first signal and SIGTERM.
+    /// How long the process has to exit after the first signal, before it gets SIGTERM and then SIGKILL.
     pub timeout: Option<Duration>,
     /// How long requests in flight may take before the first signal.
     pub drain: Option<Duration>,
@@ -32,8 +32,10 @@ pub struct StopOptions {
     pub force: bool,
 }
 
-/// An input of the lifecycle: a call, or an event of a run, which lasts from the start of the Machine's process
-/// to its end. Each `u64` is the number of the run.
+/// An input of the lifecycle state machine: a command, or an event of a run.
+///
+/// A run lasts from the start of the Machine's process to its exit. The `u64` in an event is the number of its run, so
+/// that late events of an earlier run can be ignored.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
     /// Start the Machine: after a call, after its creation, or after a restart of its node.
@@ -44,25 +46,25 @@ pub enum Input {
     Restart(StopOptions),
     /// Suspend the Machine.
     Suspend(Source),
-    /// The node has started again, and the Machine was suspended before. The Machine's process may still be there.
+    /// Take over the process of a suspended Machine after a restart of the node, if the process still exists.
     Reclaim,
-    /// The Machine has another configuration.
+    /// Apply a new configuration.
     Update {
-        /// The settings of the configuration.
+        /// The settings from the new configuration.
         settings: Settings,
-        /// Whether the Machine starts with it.
+        /// Whether to start the Machine after the update.
         launch: bool,
     },
     /// Destroy the Machine.
     Destroy {
-        /// Kills its process. Without it, a Machine that runs is not destroyed.
+        /// Whether to kill a running process. If false, the command is refused for a running Machine.
         force: bool,
     },
     /// Send the process a signal.
     Signal(i32),
     /// The process has started, or was resumed.
     Up(u64),
-    /// The process accepts connections, or did not in time, with the reason.
+    /// The wait for the process to accept connections has ended. `Err` holds the reason why it did not in time.
     Listens(u64, Result<(), String>),
     /// All processes are suspended.
     Suspended(u64),

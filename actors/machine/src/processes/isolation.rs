@@ -1,7 +1,8 @@
 //! Finds out whether Machines can have namespaces of their own on this computer.
 //!
-//! The settings of the kernel do not tell: permissions of devices, security modules and containers decide,
-//! too. So a machine-init makes namespaces as for a Machine, reports the result, and ends.
+//! Reading the kernel's settings is not enough, because device permissions, security modules and container runtimes can
+//! also forbid namespaces. The probe therefore starts a `skein machine-init` process, which creates the namespaces that
+//! a Machine would get, reports the result and exits.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +18,7 @@ use super::spawner::Spawner;
 use crate::config::InitProgram;
 use crate::protocol::{self, FromInit, NamespaceError, NamespaceSettings, ToInit};
 
-/// How long a try may take on a busy computer. It usually takes milliseconds.
+/// The timeout of the probe, long enough for a busy computer. A probe usually takes milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The isolation of Machines on this node.
@@ -25,14 +26,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct ChosenIsolation {
     /// The isolation.
     pub isolation: Isolation,
-    /// The reason for it, for people.
+    /// A human-readable explanation of why this isolation was chosen.
     pub reason: String,
 }
 
 /// Why Machines can't have namespaces here.
 #[derive(Debug, thiserror::Error)]
 pub enum Unavailable {
-    /// This computer does not allow a step.
+    /// A step of the namespace setup failed.
     #[error("{}", namespace_error::describe(*.0))]
     Step(NamespaceError),
     /// machine-init could not be started, or did not answer.
@@ -47,7 +48,7 @@ impl From<io::Error> for Unavailable {
 }
 
 impl Unavailable {
-    /// Returns the steps that make namespaces available.
+    /// Returns advice for the operator on how to make namespaces available.
     pub fn remedy(&self) -> String {
         match self {
             Self::Step(error) => namespace_error::remedy(*error).to_owned(),
@@ -56,27 +57,27 @@ impl Unavailable {
     }
 }
 
-/// Makes namespaces as for a Machine, with the program at `exe`, and ends them.
+/// Runs the program at `exe` as machine-init to test whether it can create the namespaces of a Machine.
 ///
 /// # Errors
 /// [`Unavailable`] names the step that failed.
 pub async fn probe(exe: &Path) -> Result<(), Unavailable> {
     let spawner = Spawner::new(&InitProgram { path: exe.to_owned(), hidden: Vec::new() })?;
-    let inside = NamespaceSettings {
+    let settings = NamespaceSettings {
         hostname: "probe".to_owned(),
         address: sixpn::machine(NetworkId(0), NodeNumber(0), 0),
         api: None,
         hidden: Vec::new(),
         mounts: Vec::new(),
     };
-    let answer = tokio::time::timeout(PROBE_TIMEOUT, make_namespaces(&spawner, inside)).await;
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, make_namespaces(&spawner, settings)).await;
     answer.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-async fn make_namespaces(spawner: &Spawner, inside: NamespaceSettings) -> Result<(), Unavailable> {
+async fn make_namespaces(spawner: &Spawner, settings: NamespaceSettings) -> Result<(), Unavailable> {
     let (stream, mut child) = spawner.spawn("probe".to_owned()).await?;
     let InitConnection { mut stream, mut received } = InitConnection::new(stream);
-    stream.write_all(&protocol::frame(&ToInit::Probe(inside))).await?;
+    stream.write_all(&protocol::frame(&ToInit::Probe(settings))).await?;
     let outcome = loop {
         match received.next().map_err(io::Error::other)? {
             Some(FromInit::NamespacesReady) => break Ok(()),

@@ -11,7 +11,7 @@ use skein_core::MachineId;
 
 use super::orphans;
 
-/// A process, with the members that clients of the Machines API read.
+/// A process, with the fields that clients of the Machines API read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ProcessStat {
     /// The process id in the Machine's own namespace.

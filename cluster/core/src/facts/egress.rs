@@ -32,8 +32,8 @@ pub struct AddressPair {
 }
 
 impl AddressPair {
-    /// Whether the pair is a placeholder for public addresses that this host does not have, as in a testbed. Its IPv4
-    /// address is a loopback address, which only servers on the same host see.
+    /// Whether the pair only simulates public addresses, as in a testbed. Such a pair has a loopback IPv4 address, so
+    /// it can be the source only of connections to the same host.
     pub fn is_stand_in(&self) -> bool {
         self.v4.is_loopback()
     }
@@ -77,17 +77,17 @@ pub struct EgressAssignment {
 }
 
 impl State {
-    /// All pairs, by IPv4 address.
+    /// All pairs, ordered by IPv4 address.
     pub fn egress(&self) -> impl Iterator<Item = &Arc<EgressPair>> {
         self.egress.values()
     }
 
-    /// The pairs of an app, by IPv4 address.
+    /// The pairs of an app, ordered by IPv4 address.
     pub fn egress_of(&self, app: AppId) -> impl Iterator<Item = &Arc<EgressPair>> {
         self.egress.values().filter(move |pair| pair.app == app)
     }
 
-    /// The pair of an app with this address of either version.
+    /// The pair of an app whose IPv4 or IPv6 address is `ip`.
     pub fn egress_at(&self, app: AppId, ip: IpAddr) -> Option<&Arc<EgressPair>> {
         self.egress_of(app).find(|pair| pair.addresses.source_to(ip) == ip)
     }
@@ -114,20 +114,20 @@ impl State {
 
     /// Whether another Machine of the app in this region can get a pair.
     pub fn has_egress_room(&self, app: AppId, region: RegionCode) -> bool {
-        let machines = self.egress_use();
+        let machine_counts = self.egress_use();
         self.egress_of(app).any(|pair| {
-            let used = machines.get(&pair.addresses.v4).copied().unwrap_or_default();
+            let used = machine_counts.get(&pair.addresses.v4).copied().unwrap_or_default();
             pair.region == region && pair.machine.is_none() && used < MAX_EGRESS_MACHINES
         })
     }
 
     /// The number of Machines that use each pair, by IPv4 address.
     pub fn egress_use(&self) -> BTreeMap<Ipv4Addr, usize> {
-        let mut machines = BTreeMap::new();
+        let mut machine_counts = BTreeMap::new();
         for assignment in self.egress_assignments.values() {
-            *machines.entry(assignment.v4).or_default() += 1;
+            *machine_counts.entry(assignment.v4).or_default() += 1;
         }
-        machines
+        machine_counts
     }
 
     /// Allocates the first free candidate to the app.
@@ -220,7 +220,7 @@ impl State {
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
         let region = self.nodes.get(&node).ok_or_else(|| Refusal::NotFound("node".into()))?.region;
-        let mut machines_of = self.egress_use();
+        let mut machine_counts = self.egress_use();
         let shared = self.egress_of(app).filter(|pair| pair.region == region && pair.machine.is_none());
         let shared: Vec<Ipv4Addr> = shared.map(|pair| pair.addresses.v4).collect();
         let unassigned = machines.iter().filter(|machine| !self.egress_assignments.contains_key(*machine));
@@ -228,19 +228,19 @@ impl State {
         let mut is_full = false;
         for (machine, random) in unassigned.into_iter().zip(random as usize..) {
             let has_room =
-                |v4: &&Ipv4Addr| machines_of.get(v4).is_none_or(|used| *used < MAX_EGRESS_MACHINES);
+                |v4: &&Ipv4Addr| machine_counts.get(v4).is_none_or(|used| *used < MAX_EGRESS_MACHINES);
             let with_room: Vec<Ipv4Addr> = shared.iter().filter(has_room).copied().collect();
             let Some(v4) = with_room.get(random % with_room.len().max(1)).copied() else {
                 is_full = !shared.is_empty();
                 break;
             };
-            *machines_of.entry(v4).or_default() += 1;
+            *machine_counts.entry(v4).or_default() += 1;
             self.put_egress_assignment(EgressAssignment { machine, node, v4 }, changed);
         }
         if is_full && changed.is_empty() { Err(Refusal::EgressFull(region)) } else { Ok(Outcome::Done) }
     }
 
-    /// Ends the use of pairs by destroyed Machines, and releases the pairs that only they could use.
+    /// Removes the assignments of destroyed Machines, and releases the pairs that were reserved for these Machines.
     pub(super) fn end_egress(&mut self, machines: &BTreeSet<MachineId>, changed: &mut BTreeSet<FactKey>) {
         self.remove_egress_if(|pair| pair.machine.is_some_and(|owner| machines.contains(&owner)), changed);
         self.remove_egress_assignments_if(|assignment| machines.contains(&assignment.machine), changed);
@@ -251,8 +251,8 @@ impl State {
         self.remove_egress_if(|pair| pair.app == app, changed);
     }
 
-    /// Ends the use of pairs by the Machines of a removed node. The pairs remain, because an app's provider may still
-    /// admit them: another node can take them over, or the app releases them.
+    /// Removes the assignments of the Machines of a removed node. The pairs stay allocated, because external services
+    /// may have their addresses on an allow list. They can later be moved to another node or released.
     pub(super) fn end_egress_on(&mut self, node: NodeNumber, changed: &mut BTreeSet<FactKey>) {
         self.remove_egress_assignments_if(|assignment| assignment.node == node, changed);
     }

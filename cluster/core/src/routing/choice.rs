@@ -27,7 +27,7 @@ pub struct AttemptTarget {
     /// The intermediate node that forwards the attempt, if this edge cannot reach the Machine's node.
     pub via: Option<NodeNumber>,
     /// Whether another Machine could take the request, on a node that is alive and not suspect. False if this
-    /// Machine's own node is suspect.
+    /// Machine's node was already suspect when it was selected: the suspicion is then no reason to switch Machines.
     has_other_machine: bool,
     /// Whether an intermediate node may forward the attempt.
     may_relay: bool,
@@ -45,9 +45,11 @@ impl AttemptTarget {
         self.may_relay && relay_for(inputs, self.machine.node).is_some_and(|other| Some(other) != self.via)
     }
 
-    /// Whether to abort the attempt because its next hop does not respond. There must be another Machine or
-    /// another path to this Machine, and a retry in the app's budget, since the node may only be slow. Takes
-    /// the retry out of the budget.
+    /// Decides whether to abort the attempt because its next hop does not respond. If so, takes one retry from the
+    /// app's retry budget.
+    ///
+    /// The node may only be slow, so the attempt is aborted only if the request is safe to send again (`can_repeat`),
+    /// another Machine or another path to this Machine exists, and the budget has a retry left.
     pub fn may_abandon_silent_hop<S: Shared>(&self, can_repeat: bool, inputs: &RoutingInputs<'_, S>) -> bool {
         can_repeat
             && (self.has_other_machine || self.has_alternative(inputs))
@@ -86,6 +88,7 @@ fn relay_for<S>(inputs: &RoutingInputs<'_, S>, to: NodeNumber) -> Option<NodeNum
 }
 
 impl<S: Shared> Routing<S> {
+    /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
@@ -94,8 +97,9 @@ impl<S: Shared> Routing<S> {
             return Choice::Stop(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
+        // A request that is not queued yet must not overtake the requests that are.
         if self.place.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
-            let wake = self.start_for(&verdicts, None, StartWait::default(), inputs);
+            let wake = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(wake, inputs);
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
@@ -103,13 +107,16 @@ impl<S: Shared> Routing<S> {
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.exhausted_code.unwrap_or_else(|| self.no_machine_code(app)));
         let start = match &picked {
+            // Fast path: there is no Machine to start or to wait for.
             Ok(_) if !self.start_wait.waited_for_start && !wake::any_startable(&verdicts) => Wake::Nothing,
-            Ok(pick) => self.start_for(&verdicts, Some(pick), self.start_wait, inputs),
-            Err(_) => self.start_for(&verdicts, None, self.start_wait, inputs),
+            Ok(pick) => self.decide_start(&verdicts, Some(pick), self.start_wait, inputs),
+            Err(_) => self.decide_start(&verdicts, None, self.start_wait, inputs),
         };
-        let has_room = |pick: &Pick<'_>| self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full();
-        let goes =
-            picked.as_ref().is_ok_and(has_room) && matches!(start, Wake::Nothing | Wake::StartAndProceed(_));
+        // The edge's view of the load may be stale, so a Machine that seems full is tried until too many have refused.
+        let is_worth_trying =
+            |pick: &Pick<'_>| self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full();
+        let goes = picked.as_ref().is_ok_and(is_worth_trying)
+            && matches!(start, Wake::Nothing | Wake::StartAndProceed(_));
         let (constraint, regions) = (&self.constraint, inputs.regions);
         let log = self.log.at(inputs.now.saturating_duration_since(self.started));
         log.decided(&verdicts, picked.as_ref().map_err(|code| *code), constraint, regions);
@@ -123,10 +130,12 @@ impl<S: Shared> Routing<S> {
                 }
                 self.attempt(&pick, &candidates, inputs)
             }
+            // Wait for a free slot (PR04: every Machine is at its hard limit) or for a Machine to start.
             (Ok(_) | Err(ErrorCode::PR04), start)
             | (Err(_), start @ (Wake::Wait(_) | Wake::WaitUntilReady(_) | Wake::StartAndProceed(_))) => {
                 self.wait(start, inputs)
             }
+            // No Machine is available (PR01) even after the wait for a start: report that none came up (PM03).
             (Err(ErrorCode::PR01), Wake::Nothing) if self.start_wait.waited_for_start => {
                 self.no_candidate(RoutingError::new(Cause::NoMachine, ErrorCode::PM03), inputs)
             }
@@ -159,7 +168,7 @@ impl<S: Shared> Routing<S> {
 
     /// Decides which Machine to start for a request that would go to `pick`. `start_wait` tells whether the
     /// request already waited for a start.
-    fn start_for(
+    fn decide_start(
         &self,
         verdicts: &[Verdict<'_>],
         pick: Option<&Pick<'_>>,
@@ -195,8 +204,8 @@ impl<S: Shared> Routing<S> {
         self.start = None;
         let Candidate { machine, service, load, limits, suspect, .. } = pick.candidate;
         let may_relay = self.relay_state != RelayState::Closed;
-        // Check this before the next request in the queue may try: a Machine out of reach has no slots to
-        // offer.
+        // This check must precede `on_more_slots` below: the free slots of an unreachable Machine are no reason to wake
+        // the next queued request.
         if may_relay && relay::is_out_of_reach(inputs.snapshot, inputs.proximity, machine.node) {
             self.skip_unreachable_machine(machine, inputs);
             return Choice::Again;
@@ -213,6 +222,7 @@ impl<S: Shared> Routing<S> {
             self.log(inputs.now).relayed(machine.record.id, via);
             inputs.shared.count(Event::Relayed);
         }
+        // If the Machine has a free slot left after this request, wake the next queued request.
         if let Some(queued) = &self.place
             && limits.hard.is_none_or(|hard| load.saturating_add(1) < hard)
         {
@@ -221,6 +231,7 @@ impl<S: Shared> Routing<S> {
         if std::mem::replace(&mut self.has_tried, true) {
             inputs.shared.count(Event::Retried);
         }
+        // If this Machine replaces the preferred Machine, a request header tells the app so.
         self.set_preferred_unavailable(machine.record.id);
         self.attempts += 1;
         self.target = Some((machine.record.id, machine.node));
@@ -250,7 +261,7 @@ impl<S: Shared> Routing<S> {
         has_failed
     }
 
-    /// The error code if no Machine can take the request.
+    /// The error code if no Machine can take the request: PR02 if the requested Machine does not exist, else PR01.
     fn no_machine_code(&self, app: &AppView) -> ErrorCode {
         let exists = |id: MachineId| app.machines.keys().any(|(machine, _)| *machine == id);
         match self.constraint.machine {

@@ -10,8 +10,10 @@ use crate::policy::Transport;
 
 /// The first port that clients use for outgoing connections: the kernel's default range on Linux.
 const FIRST_EPHEMERAL: u16 = 32_768;
-/// The protocol number of an IPv6 fragment header (RFC 8200 section 4.5) and its length.
-const FRAGMENT: (u8, usize) = (44, 8);
+/// The protocol number of an IPv6 fragment header (RFC 8200 section 4.5).
+const FRAGMENT_PROTOCOL: u8 = 44;
+/// The length of an IPv6 fragment header, in bytes.
+const FRAGMENT_HEADER_LEN: usize = 8;
 
 /// What a packet is part of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,12 +50,12 @@ pub fn classify(bytes: &[u8]) -> PacketKind {
             let Some(packet) = parse_v6(bytes) else { return PacketKind::Other };
             let (protocol, payload) = (packet.next_header(), bytes.get(packet.header_len()..));
             match payload {
-                Some([next, _, offset, flags, ..]) if u8::from(protocol) == FRAGMENT.0 => {
+                Some([next, _, offset, flags, ..]) if u8::from(protocol) == FRAGMENT_PROTOCOL => {
                     // The lowest three bits are not part of the offset.
                     if u16::from_be_bytes([*offset, *flags]) >> 3 != 0 {
                         return PacketKind::Dependent;
                     }
-                    (IpProtocol::from(*next), payload.and_then(|payload| payload.get(FRAGMENT.1..)))
+                    (IpProtocol::from(*next), payload.and_then(|payload| payload.get(FRAGMENT_HEADER_LEN..)))
                 }
                 _ => (protocol, payload),
             }
@@ -87,7 +89,8 @@ pub fn classify(bytes: &[u8]) -> PacketKind {
 }
 
 /// Whether the sender of a packet probably opened its connection. This is a guess for connections whose first packet is
-/// unknown: clients use ephemeral ports, and servers do not.
+/// unknown: clients use ephemeral ports, and servers do not. If both ports or neither are ephemeral, the sender counts
+/// as the client.
 pub fn is_probably_client(source: u16, target: u16) -> bool {
     source >= FIRST_EPHEMERAL || target < FIRST_EPHEMERAL
 }
@@ -119,7 +122,7 @@ mod tests {
             let mut bytes = whole.clone();
             let [high, low] = (offset << 3 | 1).to_be_bytes();
             bytes.splice(40..40, [17, 0, high, low, 0, 0, 0, 9]);
-            bytes[6] = FRAGMENT.0;
+            bytes[6] = FRAGMENT_PROTOCOL;
             let length = (bytes.len() - 40) as u16;
             bytes[4..6].copy_from_slice(&length.to_be_bytes());
             bytes
@@ -131,7 +134,7 @@ mod tests {
     #[test]
     fn client_is_recognized_by_its_ephemeral_port() {
         assert!(is_probably_client(40_000, 5_432) && !is_probably_client(5_432, 40_000));
-        assert!(is_probably_client(53, 53), "the sender, if the ports tell nothing");
+        assert!(is_probably_client(53, 53), "with no ephemeral port, the sender counts as the client");
     }
 
     proptest! {

@@ -1,4 +1,4 @@
-//! Tests of the configuration of Machines.
+//! Tests the conversion of a `fly.toml` into the Machine configuration of each process group.
 
 use super::*;
 use crate::machine::Autostop::{Off, Stop, Suspend};
@@ -123,7 +123,7 @@ fn process_groups_get_their_own_services_checks_and_commands() {
     let config = valid(text);
     let names: Vec<String> = config.groups().iter().map(ToString::to_string).collect();
     assert_eq!(names, ["cron", "web", "worker"]);
-    assert_eq!(config.default_group(), "cron", "without a group app, the first group by name is the default");
+    assert_eq!(config.default_group(), "cron", "without `app`, the first group by name is the default");
 
     let web = machine(text, "web");
     assert_eq!(web.init.cmd, ["node", "server.js", "--name", "a b"]);
@@ -221,7 +221,7 @@ fn a_range_without_a_start_or_end_goes_to_the_first_or_last_port() {
 }
 
 #[test]
-fn times_of_http_options_are_whole_seconds() {
+fn durations_in_http_options_are_rounded_to_whole_seconds() {
     let option = |key: &str, value: &str| {
         let text = format!(
             "[http_service]\n[http_service.http_options]\n{key} = {value}\n\
@@ -257,7 +257,7 @@ fn a_top_level_check_takes_its_port_from_the_http_service_of_its_group() {
     let with = machine(&format!("{check}[http_service]\ninternal_port = 3000\n"), "app");
     assert_eq!(with.checks["a"].port, Some(3000));
     let other = "[processes]\napp = \"\"\nweb = \"\"\n[http_service]\nprocesses = [\"web\"]\n";
-    assert!(!read(&format!("{other}{check}")).is_valid(), "the group app has no http_service");
+    assert!(!read(&format!("{other}{check}")).is_valid(), "the group `app` has no http_service");
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn the_command_of_a_process_group_is_split_into_words() {
 }
 
 #[test]
-fn a_command_that_is_one_string_is_one_word() {
+fn a_command_string_in_the_experimental_section_is_not_split() {
     let init =
         machine("[experimental]\ncmd = \"run it\"\nexec = \"/e\"\nentrypoint = [\"a\", \"b\"]\n", "app").init;
     assert_eq!(
@@ -354,7 +354,7 @@ fn last_vm_section_that_names_the_group_is_used() {
 }
 
 #[test]
-fn dedicated_host_of_the_section_precedes_that_of_the_file() {
+fn host_dedication_id_of_a_vm_section_overrides_the_top_level_one() {
     let text = "host_dedication_id = \"top\"\n[processes]\na = \"\"\nb = \"\"\n[[vm]]\nprocesses = [\"a\"]\n\
                 [[vm]]\nprocesses = [\"b\"]\nhost_dedication_id = \"own\"\n";
     for (group, id) in [("a", "top"), ("b", "own")] {
