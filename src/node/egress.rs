@@ -124,6 +124,20 @@ impl Egress {
         }
     }
 
+    /// The loopback address that stands for a Machine's pair in a testbed. `None` if the Machine has no such pair.
+    ///
+    /// # Errors
+    /// If the node of the pair can't be reached. Any node of a testbed could bind the address, but on servers the
+    /// connection would fail.
+    pub(super) async fn stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
+        let facts = self.registry.state();
+        let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_stand_in()) else {
+            return Ok(None);
+        };
+        reachability::check(self, &facts, pair).await?;
+        Ok(Some(pair.addresses.v4.into()))
+    }
+
     fn pair_of(&self, machine: Option<MachineId>) -> Option<(MachineId, Arc<EgressPair>)> {
         let machine = machine?;
         self.registry.state().egress_of_machine(machine).map(|pair| (machine, Arc::clone(pair)))

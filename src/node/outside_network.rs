@@ -116,7 +116,7 @@ impl OutsideNetwork for OutsideConnector {
             let (caller, to) = (flow.caller, flow.addresses.to);
             if let Some(destination) = this.private_destination(to) {
                 let (machine, to) = destination?;
-                return egress::udp_socket(this.stand_in(caller, &machine, to), to).await;
+                return egress::udp_socket(this.stand_in(caller, &machine, to).await?, to).await;
             }
             if this.is_proxied(to.ip()) {
                 let to = this.servers()?.edge.local_udp_address(to).await?;
@@ -148,7 +148,7 @@ impl OutsideConnector {
         }
         if let Some(destination) = self.private_destination(to) {
             let (machine, to) = destination?;
-            return Ok(match self.stand_in(caller, &machine, to) {
+            return Ok(match self.stand_in(caller, &machine, to).await? {
                 Some(source) => {
                     Box::new(descriptors::connect_from(source, to, DescriptorUse::Machine).await?)
                 }
@@ -179,16 +179,30 @@ impl OutsideConnector {
 
     /// The source address of a connection to `server` if it is a server on this computer (`--external`) and the caller
     /// has static egress addresses of a testbed. These are loopback addresses, which only such servers can see.
-    fn stand_in(&self, caller: PrivateAddress, server: &LocalMachine, to: SocketAddr) -> Option<IpAddr> {
+    ///
+    /// # Errors
+    /// If the node of the caller's addresses can't be reached.
+    async fn stand_in(
+        &self,
+        caller: PrivateAddress,
+        server: &LocalMachine,
+        to: SocketAddr,
+    ) -> io::Result<Option<IpAddr>> {
         let is_external = matches!(server.upstream, Upstream::External(_));
         if !is_external || !to.ip().is_loopback() || !to.is_ipv4() {
-            return None;
+            return Ok(None);
         }
+        match self.machine_id(caller) {
+            Some(machine) => self.egress.stand_in(machine).await,
+            None => Ok(None),
+        }
+    }
+
+    /// The id of the Machine with this address, on any node.
+    fn machine_id(&self, address: PrivateAddress) -> Option<MachineId> {
         let snapshot = self.reader.load();
-        let mut machines = snapshot.nodes.get(&caller.node)?.machines.iter();
-        let (id, _) = machines.find(|(_, machine)| machine.record.number == caller.number)?;
-        let pair = snapshot.registry.egress_of_machine(*id)?.addresses;
-        pair.is_stand_in().then_some(pair.v4.into())
+        let mut machines = snapshot.nodes.get(&address.node)?.machines.iter();
+        machines.find(|(_, machine)| machine.record.number == address.number).map(|(id, _)| *id)
     }
 
     fn servers(&self) -> io::Result<&NodeServers> {

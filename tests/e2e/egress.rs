@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::external_hosts::{command_in, two_hosts};
 use crate::isolation::runs_as_root;
 use crate::support::cluster::{Home, User, text};
-use crate::support::process::{ChildGuard, run};
+use crate::support::process::{ChildGuard, CommandResult, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 /// A Machine that sends its id to port 7779 of the other host again and again, by TCP and UDP over IPv4 and IPv6.
@@ -219,12 +219,8 @@ fn last_pair_serves_one_app_until_it_is_released() {
     assert!(refused.contains("10.77.9.11 (iad-1)"), "{refused}");
 }
 
-#[test]
-fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
-    if !runs_as_root("egress addresses of a testbed") {
-        return;
-    }
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
+/// Deploys the app `db`: a server on this computer that answers each connection with the address of its client.
+fn deploy_external_server(cluster: &Cluster) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -237,20 +233,65 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
     let folder = tempfile::tempdir().unwrap();
     let toml = folder.path().join("db.toml");
     std::fs::write(&toml, "app = \"db\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n").unwrap();
-    cluster.skein(&["deploy", "-c", toml.to_str().unwrap(), "--external", &address.to_string()]).ok();
+    let (toml, address) = (toml.to_str().unwrap(), address.to_string());
+    cluster.skein(&["deploy", "-c", toml, "--regions", "lhr", "--external", &address]).ok();
+}
+
+/// Connects a Machine to the app `db`. The output is the address that the server saw.
+fn connect_to_external_server(cluster: &Cluster, machine: &str) -> CommandResult {
+    let script =
+        "import socket; print(socket.create_connection(('db.internal', 5432)).recv(99).decode(), end='')";
+    cluster.skein(&["machines", "exec", machine, "--", "python3", "-c", script])
+}
+
+#[test]
+fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
+    if !runs_as_root("egress addresses of a testbed") {
+        return;
+    }
+    let cluster = Cluster::up_as(User::Root, &["--regions", "lhr", "--no-demo"]);
+    deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).ok();
-    cluster.skein(&["machines", "run", "-a", "web", "--region", "iad", "--", "sleep", "3600"]).ok();
-    let machine = cluster.machines_in("web", "iad")[0].clone();
-    let seen = || {
-        let script =
-            "import socket; print(socket.create_connection(('db.internal', 5432)).recv(99).decode(), end='')";
-        cluster.skein(&["machines", "exec", &machine, "--", "python3", "-c", script]).ok()
-    };
+    cluster.skein(&["machines", "run", "-a", "web", "--region", "lhr", "--", "sleep", "3600"]).ok();
+    let machine = cluster.machines_in("web", "lhr")[0].clone();
+    let seen = || connect_to_external_server(&cluster, &machine).ok();
     assert_eq!(seen(), "127.0.0.1");
-    let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
+    let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "lhr", "--json"]);
     assert_eq!(text(&pair["machines"][0]), machine);
     assert_eq!(seen(), text(&pair["v4"]));
     let check = |to: &str| cluster.skein(&["egress", "check", "-a", "web", to]).refused();
     let inside = check("db.internal:5432");
     assert!(inside.contains("stays inside the cluster") && inside.contains(&text(&pair["v4"])), "{inside}");
+}
+
+#[test]
+fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
+    if !runs_as_root("egress addresses of a testbed") {
+        return;
+    }
+    let cluster = Cluster::up_as(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
+    deploy_external_server(&cluster);
+    cluster.skein(&["apps", "create", "web"]).ok();
+    let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
+    let (address, home_node) = (text(&pair["v4"]), text(&pair["node"]));
+    for _ in 0..2 {
+        cluster.skein(&["machines", "run", "-a", "web", "--region", "iad", "--", "sleep", "3600"]).ok();
+    }
+    let machines = cluster.machines("web");
+    let elsewhere = machines.iter().find(|machine| machine["node"] != *home_node);
+    let machine = text(&elsewhere.expect("a Machine on each node")["id"]);
+    let wait_for_connection = || {
+        eventually("the server sees the address of the pair", TIMEOUT, || {
+            let seen = connect_to_external_server(&cluster, &machine);
+            if seen.stdout == address { Ok(()) } else { Err(seen) }
+        });
+    };
+    wait_for_connection();
+
+    cluster.kill(&home_node);
+
+    let failed = connect_to_external_server(&cluster, &machine).refused();
+    assert!(failed.contains("No route to host"), "{failed}");
+    cluster.skein(&["node", "restart", &home_node]).ok();
+    wait_for_connection();
 }

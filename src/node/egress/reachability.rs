@@ -1,8 +1,9 @@
 //! Adds an event to a Machine when its connections can't leave from its static egress addresses any more, and when they
-//! can again.
+//! can again. [`check`] decides this for one pair.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::Duration;
 
 use serde_json::json;
@@ -51,11 +52,7 @@ async fn report(
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => unknown.insert(offer(egress, facts, node).await),
         };
-        let problem = match offer {
-            Ok(offer) if offer.pairs.contains(&addresses) => None,
-            Ok(_) => Some("its server does not have the address any more".to_owned()),
-            Err(error) => Some(error.clone()),
-        };
+        let problem = problem(offer, pair);
         let has_changed = match problem {
             Some(_) => unreachable.insert(machine),
             None => unreachable.remove(&machine),
@@ -72,6 +69,26 @@ async fn report(
         }
     }
     unreachable.retain(|machine| assigned.contains(machine));
+}
+
+/// Checks that connections can leave from a pair at this moment.
+///
+/// # Errors
+/// [`io::ErrorKind::HostUnreachable`] if the node of the pair does not answer, or does not have the pair.
+pub(super) async fn check(egress: &Egress, facts: &State, pair: &EgressPair) -> io::Result<()> {
+    match problem(&offer(egress, facts, pair.node).await, pair) {
+        Some(problem) => Err(io::Error::new(io::ErrorKind::HostUnreachable, problem)),
+        None => Ok(()),
+    }
+}
+
+/// Why connections can't leave from a pair, given the answer of its node. `None` if they can.
+fn problem(offer: &Result<EgressOffer, String>, pair: &EgressPair) -> Option<String> {
+    match offer {
+        Ok(offer) if offer.pairs.contains(&pair.addresses) => None,
+        Ok(_) => Some("its server does not have the address any more".to_owned()),
+        Err(error) => Some(error.clone()),
+    }
 }
 
 /// Asks the node for its addresses, which also shows whether it can be reached.
