@@ -117,6 +117,15 @@ fn error_source(to: Ipv6Addr) -> IpAddr {
     PrivateAddress::of(to).map_or(NAMESERVER, |to| server(to.network)).into()
 }
 
+/// The source address of the error that `destination` can't be reached. Within a private network this is the destination
+/// itself: the error may come from the destination's node, and other nodes accept only that node's addresses from it.
+fn unreachable_source(client: Ipv6Addr, destination: Ipv6Addr) -> IpAddr {
+    match (PrivateAddress::of(client), PrivateAddress::of(destination)) {
+        (Some(from), Some(to)) if from.network == to.network => destination.into(),
+        _ => error_source(client),
+    }
+}
+
 fn unreachable(bytes: &[u8], v6: Icmpv6DstUnreachable, v4: Icmpv4DstUnreachable) -> Option<Vec<u8>> {
     if bytes.first()? >> 4 == 4 {
         return unreachable_v4(bytes, v4);
@@ -129,7 +138,7 @@ fn unreachable(bytes: &[u8], v6: Icmpv6DstUnreachable, v4: Icmpv4DstUnreachable)
     let header = Ipv6Repr::parse(&packet).ok()?;
     let data = &packet.payload()[..packet.payload().len().min(MAX_QUOTED)];
     icmp_v6(
-        error_source(packet.src_addr()),
+        unreachable_source(packet.src_addr(), packet.dst_addr()),
         packet.src_addr().into(),
         &Icmpv6Repr::DstUnreachable { reason: v6, header, data },
     )
@@ -183,8 +192,10 @@ pub(super) fn build_packet(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sixpn::packet::{Origin, PacketAction, route};
     use crate::sixpn::transport::{FlowAddresses, TransportPacket, read};
     use crate::udp::MAX_PAYLOAD;
+    use crate::{NetworkId, NodeNumber};
 
     fn at(text: &str) -> SocketAddr {
         text.parse().unwrap()
@@ -211,6 +222,17 @@ mod tests {
             assert_eq!(read(&bytes), TransportPacket::Other);
         }
         assert_eq!(datagram(at("[fdaa::2]:5"), at("192.0.2.1:9"), b""), None);
+    }
+
+    #[test]
+    fn error_from_the_node_of_the_destination_is_accepted_at_the_node_of_the_client() {
+        let machine = |node| PrivateAddress { network: NetworkId(7), node: NodeNumber(node), number: 1 };
+        let (client, server) = (machine(1), machine(2));
+        let sent = datagram((client.address(), 5).into(), (server.address(), 9).into(), b"x").unwrap();
+        for error in [no_port(&sent), no_route(&sent)] {
+            let action = route(&error.unwrap(), Origin::Node(server.node), client.node);
+            assert_eq!(action, PacketAction::Here { from: server, to: client });
+        }
     }
 
     #[test]
@@ -250,7 +272,7 @@ mod tests {
         let long =
             datagram(at("[fdaa:0:7:0:1:8000:1:2]:5"), at("[fdaa:0:7:0:1:0:1:2]:9"), &[7; 1_400]).unwrap();
         let from = parse_v6(&too_big(&long).unwrap()).unwrap().src_addr();
-        assert_eq!(from, server(crate::NetworkId(7)), "a peer accepts only addresses of its own network");
+        assert_eq!(from, server(NetworkId(7)), "a peer accepts only addresses of its own network");
     }
 
     #[test]
