@@ -71,7 +71,10 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        std::fs::rename(&temporary, path)
+        std::fs::rename(&temporary, path)?;
+        // The rename survives a power loss only after its directory is synced.
+        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     };
     let result = match write() {
         Err(error) if is_full(&error) => {
