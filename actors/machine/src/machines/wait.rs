@@ -16,7 +16,8 @@ pub struct WaitFor {
     pub settled: bool,
     /// The Machine has this version.
     pub version: Option<VersionId>,
-    /// The Machine has had events after the one with this id. Ids of events have the format of version ids.
+    /// The Machine has had events after the one with this id. A state of `states` that one of them reports also
+    /// counts if the Machine has left it again. Ids of events have the format of version ids.
     pub after: Option<VersionId>,
 }
 
@@ -50,8 +51,13 @@ impl WaitFor {
         use MachineState::{Failed, LaunchFailed, Started, Stopped, Suspended};
         let StoredMachine { state, version, .. } = view.stored;
         let only = |wanted| !self.settled && self.states.iter().all(|state| *state == wanted);
-        let is_recent = self.after.is_none_or(|event| happened_after(&view.stored, event));
-        let is_wanted = self.states.contains(&state) || self.settled && is_settled(&view.stored);
+        let newer = self.after.map(|event| count_newer_events(&view.stored, event));
+        let is_recent = newer != Some(0);
+        let mut newer_events = view.stored.events.iter().take(newer.unwrap_or_default());
+        let was_wanted =
+            newer_events.any(|event| self.states.iter().any(|state| state.as_str() == event.status));
+        let is_wanted =
+            was_wanted || self.states.contains(&state) || self.settled && is_settled(&view.stored);
         if is_recent && is_wanted && self.version.is_none_or(|wanted| wanted == version) {
             return Progress::Reached;
         }
@@ -65,15 +71,13 @@ impl WaitFor {
     }
 }
 
-/// Whether the Machine has had events after `event`.
-fn happened_after(machine: &StoredMachine, event: VersionId) -> bool {
+/// The number of the Machine's events that happened after `event`.
+fn count_newer_events(machine: &StoredMachine, event: VersionId) -> usize {
     // The node creates the ids of events, so they are always valid.
     let id = |event: &skein_core::machine::MachineEvent| event.id.parse::<VersionId>().ok();
     // Ids of the same millisecond are unordered, so the position in the list decides. The newest event is first.
-    match machine.events.iter().position(|other| id(other) == Some(event)) {
-        Some(position) => position > 0,
-        None => machine.events.front().and_then(id) > Some(event),
-    }
+    let position = machine.events.iter().position(|other| id(other) == Some(event));
+    position.unwrap_or_else(|| machine.events.iter().take_while(|other| id(other) > Some(event)).count())
 }
 
 /// Whether the Machine stays in its state until a call or traffic changes it.
@@ -141,6 +145,16 @@ mod tests {
         assert_eq!(started(5).progress(&view), Progress::Reached);
         assert_eq!(started(3).progress(&view), Progress::Reached, "the event is no longer in the list");
         assert_eq!(started(10).progress(&view), Progress::Pending, "an event that has not happened yet");
+    }
+
+    #[test]
+    fn wait_with_event_id_sees_a_state_that_the_machine_has_left_again() {
+        let started = |after| WaitFor { after: Some(VersionId(Ulid(after))), ..MachineState::Started.into() };
+        let mut view = view(MachineState::Stopped, &[1, 2, 3]);
+        view.stored.events[1].status = "started".into();
+        assert_eq!(started(1).progress(&view), Progress::Reached);
+        assert_eq!(started(2).progress(&view), Progress::Pending);
+        assert_eq!(WaitFor::from(MachineState::Started).progress(&view), Progress::Pending);
     }
 
     #[test]
