@@ -65,8 +65,8 @@ pub enum IdentityError {
     /// An operation of the authority failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// The reply to a join does not match this node's key or the pinned authority. The member that
-    /// answered caused it.
+    /// The node that answered the join request sent a reply that is malformed, or that does not match this node's key
+    /// or the authority named in the join token.
     #[error("the certificate received does not prove this node's identity: {0}")]
     Mismatch(String),
 }
@@ -119,8 +119,8 @@ impl Identity {
     }
 
     /// Creates a cluster: generates the authority, the data key and the identity of node 1, and
-    /// stores them in `data_dir`. The authority's encrypted key is included, because the registry
-    /// does not hold it yet.
+    /// stores them in `data_dir`. The identity file also holds the authority's encrypted key, because the
+    /// registry does not hold that key yet.
     ///
     /// # Errors
     /// [`IdentityError`] if a key cannot be generated or a file cannot be written.

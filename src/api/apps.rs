@@ -108,7 +108,7 @@ async fn create(
 ) -> Result<Response, ApiError> {
     let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
     if body.enable_subdomains {
-        return Err(ApiError::not_supported("enable_subdomains is"));
+        return Err(ApiError::not_supported("enable_subdomains"));
     }
     let name = non_empty(body.name).ok_or_else(|| ApiError::bad_request("name is needed"))?;
     let name: AppName = name.parse().map_err(|error| ApiError::unprocessable(format!("{error}")))?;

@@ -76,7 +76,7 @@ pub(crate) fn ok(value: &impl Serialize) -> Response {
 }
 
 /// 200 `{"ok":true}`.
-pub(crate) fn done() -> Response {
+pub(crate) fn ok_true() -> Response {
     ok(&serde_json::json!({ "ok": true }))
 }
 

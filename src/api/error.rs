@@ -71,10 +71,9 @@ impl ApiError {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, message)
     }
 
-    /// 501: this version does not support this part of the Machines API. `feature` ends with its verb, as in "leases
-    /// are".
+    /// 501: this version does not support this part of the Machines API.
     pub(crate) fn not_supported(feature: &str) -> Self {
-        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{feature} not supported by this version of Skein"))
+        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{feature} is not supported by this version of Skein"))
     }
 
     /// 503: a retry may succeed.

@@ -76,7 +76,7 @@ impl AllocateRequest {
     fn check(&self, regions: &Regions) -> Result<RequestedAddress, ApiError> {
         let address_type = AddressType::parse(&self.kind)?;
         if !self.service_name.is_empty() {
-            return Err(ApiError::not_supported("service_name is"));
+            return Err(ApiError::not_supported("service_name"));
         }
         let region = Some(self.region.as_str()).filter(|region| !matches!(*region, "" | GLOBAL));
         let kind = match address_type {
@@ -88,7 +88,7 @@ impl AllocateRequest {
             }
         };
         if region.is_some() {
-            return Err(ApiError::not_supported("region (public addresses are global) is"));
+            return Err(ApiError::not_supported("region (public addresses are global)"));
         }
         if !self.network.is_empty() || !self.org_slug.is_empty() {
             return Err(ApiError::bad_request("network and org_slug are for private addresses only"));

@@ -128,7 +128,7 @@ fn spread(regions: &[RegionCode], count: u32) -> Vec<Placement> {
 }
 
 async fn not_supported(uri: Uri) -> ApiError {
-    ApiError::not_supported(&format!("{} is", uri.path()))
+    ApiError::not_supported(uri.path())
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use skein_core::{AppId, MachineId, PolicyId};
 
 use super::ApiState;
 use super::auth::Caller;
-use super::body::{JsonBody, Params, done, json, ok};
+use super::body::{JsonBody, Params, json, ok, ok_true};
 use super::error::ApiError;
 use super::routes::{Access, Route, delete, get, post};
 
@@ -214,7 +214,7 @@ async fn remove(
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     let id = policy.parse().map_err(|_| ApiError::not_found("network policy"))?;
     state.propose(Command::RemovePolicy { app, id }).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 /// Explains what happens to a connection of a Machine.

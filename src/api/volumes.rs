@@ -149,7 +149,7 @@ fn size(requested: Option<u32>) -> Result<u32, ApiError> {
 fn check_file_system(fstype: Option<&str>) -> Result<(), ApiError> {
     match fstype {
         None | Some("" | "ext4" | FOLDER) => Ok(()),
-        Some(other) => Err(ApiError::not_supported(&format!("fstype {other:?} (volumes are folders) is"))),
+        Some(other) => Err(ApiError::not_supported(&format!("fstype {other:?} (volumes are folders)"))),
     }
 }
 

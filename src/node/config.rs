@@ -49,8 +49,8 @@ pub struct NodeConfig {
     /// which is kept across restarts.
     #[serde(default = "loopback", deserialize_with = "specific_address")]
     pub backhaul_bind: SocketAddr,
-    /// The address that receives packets from other nodes' Machines. Default `127.0.0.1:0`: any free port, which is
-    /// kept across restarts. Only used where Machines have networks of their own.
+    /// The address that receives packets from other nodes' Machines and from WireGuard peers. Default `127.0.0.1:0`: any
+    /// free port, which is kept across restarts.
     #[serde(default = "loopback", deserialize_with = "specific_address")]
     pub wireguard_bind: SocketAddr,
     /// The address on which the edge accepts clients' connections to public addresses: an address of this computer, or

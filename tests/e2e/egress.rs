@@ -63,7 +63,7 @@ fn cluster_with_pool(host: &ChildGuard, regions: &str, pairs: u32) -> Cluster {
     });
     run(command_in(host, "sh").args(["-ec", &add.collect::<Vec<_>>().join("; ")]), TIMEOUT).ok();
     let mut home = Home::new();
-    home.network = Some(host.pid());
+    home.netns_pid = Some(host.pid());
     let pool = [v4, v6].concat().join(",");
     let args = ["--regions", regions, "--no-demo", "--latency", "none", "--egress-addresses", &pool];
     Cluster::up_as_in_home(home, User::Root, &args)
@@ -291,7 +291,7 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
     cluster.kill(&home_node);
 
     let failed = connect_to_external_server(&cluster, &machine).refused();
-    assert!(failed.contains("No route to host"), "{failed}");
+    assert!(failed.contains("Network is unreachable"), "{failed}");
     cluster.skein(&["node", "restart", &home_node]).ok();
     wait_for_connection();
 }

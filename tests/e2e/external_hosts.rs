@@ -70,7 +70,7 @@ const CALL: &str = "import errno, socket, sys\n\
 /// Starts a cluster on the given host and returns it with the id of its Machine.
 fn testbed(host: &ChildGuard) -> (Cluster, String) {
     let mut home = Home::new();
-    home.network = Some(host.pid());
+    home.netns_pid = Some(host.pid());
     let cluster = Cluster::up_as_in_home(home, User::Root, &["--regions", "iad"]);
     let machine = cluster.machines_in("hello", "iad")[0].clone();
     (cluster, machine)

@@ -24,8 +24,8 @@ pub(crate) struct Home {
     pub(crate) folder: tempfile::TempDir,
     pub(crate) name: String,
     /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
-    pub(crate) network: Option<u32>,
-    /// The hard limit of open files for the program, unless `network` is set. `None` means the limit of the
+    pub(crate) netns_pid: Option<u32>,
+    /// The hard limit of open files for the program, unless `netns_pid` is set. `None` means the limit of the
     /// test.
     pub(crate) open_files: Option<u32>,
 }
@@ -39,7 +39,7 @@ impl Home {
         Self {
             folder,
             name: format!("test-{}-{number}", std::process::id()),
-            network: None,
+            netns_pid: None,
             open_files: None,
         }
     }
@@ -51,7 +51,7 @@ impl Home {
     /// Returns a `skein` command with this state folder and without the caller's environment variables that
     /// affect it.
     pub(crate) fn skein(&self) -> Command {
-        let mut command = match (self.network, self.open_files) {
+        let mut command = match (self.netns_pid, self.open_files) {
             (None, None) => Command::new(SKEIN),
             (None, Some(limit)) => {
                 let mut command = Command::new("sh");
@@ -76,9 +76,12 @@ impl Home {
         command.env("SKEIN_HOME", self.path().join("state"));
     }
 
-    /// Returns a `skein` command that runs as an ordinary user who may open `/dev/net/tun`. The device, the
-    /// copy of the program and the subordinate ids of the user `games` exist only in the mount namespace of
-    /// the command.
+    /// Returns a `skein` command that runs as the ordinary user `user`.
+    ///
+    /// The command gets its own mount namespace, so these bind mounts do not affect the host:
+    /// - a `/dev/net/tun` that every user may open;
+    /// - the program, at a path that `user` can reach;
+    /// - `/etc/subuid` and `/etc/subgid` with subordinate ids for [`User::Games`].
     fn skein_as(&self, user: &str) -> Command {
         let script = "mknod -m 0666 $0/tun c 10 200; mount --bind $0/tun /dev/net/tun; \
                       touch $0/skein; mount --bind $1 $0/skein; \
@@ -319,7 +322,8 @@ impl Cluster {
     }
 }
 
-/// Returns the connect address of the dedicated IPv6 address in the output of `skein endpoint --json`.
+/// Finds the app's dedicated IPv6 address in the output of `skein endpoint --json`, and returns the local socket
+/// address that is mapped to it.
 #[track_caller]
 pub(crate) fn dedicated_ipv6(list: &Value) -> SocketAddr {
     let mut entries = list.as_array().unwrap_or_else(|| panic!("{list}")).iter();

@@ -96,7 +96,7 @@ impl Actor for MachineActor {
                 state.pauses.end(number, state.run.as_ref(), state.lifecycle.is_suspended());
             }
             Message::Close(reply) => {
-                state.feed_event(&myself, Input::Close);
+                state.feed_event(&myself, Input::NodeShutdown);
                 state.closers.push(reply);
             }
             Message::Kill => {

@@ -77,7 +77,7 @@ pub(super) async fn stop(args: &Args) -> anyhow::Result<Report> {
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
     let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
     let settings = format!(
-        "median of {} stops, from the call until the last of {} nodes gives no address, distances off; \
+        "median of {} stops, from the call until the last of {} nodes gives no address, no simulated latency; \
          p99 {p99} ms, at most {max} ms; goal: p99 at most 500 ms",
         args.changes, args.nodes
     );

@@ -34,7 +34,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
     let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
     let settings = format!(
-        "median of {} changes until the last of {} nodes has it, distances off; \
+        "median of {} changes until the last of {} nodes has it, no simulated latency; \
          p99 {p99} ms, at most {max} ms; goal: p99 at most 500 ms",
         args.changes, args.nodes
     );

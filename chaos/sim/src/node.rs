@@ -39,7 +39,7 @@ use crate::queue::Queue;
 use crate::request::{PORT, RoutedRequest};
 use crate::schedule::{MS, Micros};
 use crate::transition::Auto;
-use crate::world::Open;
+use crate::world::Preamble;
 
 /// A Machine and its state on the node that runs it.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ pub(crate) struct RelayedRequest {
     /// The node that receives the request.
     pub(crate) to: NodeNumber,
     /// The request's opening message, while it waits for a connection.
-    pub(crate) open: Option<Open>,
+    pub(crate) open: Option<Preamble>,
     /// The incarnation of the receiving node at the time of sending.
     pub(crate) incarnation: Option<u64>,
     /// The earliest time at which the next message about this request may arrive at the edge: messages of
@@ -178,7 +178,7 @@ pub(crate) struct OpenRequest {
     /// The attempt in progress.
     pub(crate) attempt: Option<Attempt>,
     /// The message that opens the request at the worker.
-    pub(crate) open: Option<Open>,
+    pub(crate) open: Option<Preamble>,
     /// The start time of the attempt.
     pub(crate) attempt_start: Micros,
 }

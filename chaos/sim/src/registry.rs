@@ -171,7 +171,7 @@ impl Registries {
     }
 
     /// Starts the writes that were submitted since the last call. Returns the nodes that submitted them.
-    pub fn settle(
+    pub fn process_pending_calls(
         &mut self,
         now: Micros,
         network: &mut Network,

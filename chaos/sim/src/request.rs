@@ -268,7 +268,7 @@ impl Shared for EdgeRecorder {
             known,
             pick: decision.picked.ok().map(|pick| pick.candidate.machine.record.id),
             full: progress.full,
-            goes: decision.goes,
+            is_sent: decision.is_sent,
         })));
     }
 }
@@ -428,14 +428,14 @@ impl RoutedRequest {
     pub fn may_abandon(&mut self, can_repeat: bool) -> bool {
         let Some(Sent { target, .. }) = &self.sent else { return false };
         let (snapshot, estimates) = (self.recorder.load(), self.recorder.edge.estimates.borrow().clone());
-        target.may_abandon_silent_hop(can_repeat, &self.recorder.routing_inputs(&snapshot, &estimates))
+        target.try_abandon_silent_hop(can_repeat, &self.recorder.routing_inputs(&snapshot, &estimates))
     }
 
     /// Whether there is another path to the Machine of the current attempt.
-    pub fn has_alternative(&self) -> bool {
+    pub fn has_other_path(&self) -> bool {
         let Some(Sent { target, .. }) = &self.sent else { return false };
         let (snapshot, estimates) = (self.recorder.load(), self.recorder.edge.estimates.borrow().clone());
-        target.has_alternative(&self.recorder.routing_inputs(&snapshot, &estimates))
+        target.has_other_path(&self.recorder.routing_inputs(&snapshot, &estimates))
     }
 
     /// Handles the Machine's response. Returns the end of the request, or `None` if the response was a

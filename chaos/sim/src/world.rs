@@ -43,7 +43,7 @@ use crate::reference::Reference;
 use crate::registry::{self, Registries};
 use crate::schedule::{Micros, SECOND, Schedule};
 use crate::transition::Transition;
-pub(crate) use event::Open;
+pub(crate) use event::Preamble;
 use event::{Event, Packet};
 
 /// The longest time that a request waits for a Machine to admit it.
@@ -64,9 +64,9 @@ pub struct Setup {
     /// The region of each node, in order. Further nodes are spread over all regions.
     pub regions: &'static [&'static str],
     /// The time between two checks for idle Machines.
-    pub interval: Micros,
+    pub autostop_interval: Micros,
     /// The maximum number of Machines of an app that stop at once in a region.
-    pub batch: usize,
+    pub autostop_batch: usize,
     /// The limits of each edge's queue.
     pub bounds: Bounds,
 }
@@ -80,8 +80,8 @@ impl Setup {
             nodes: nodes.max(1),
             compare_every,
             regions: &[],
-            interval: 5 * SECOND,
-            batch: 1,
+            autostop_interval: 5 * SECOND,
+            autostop_batch: 1,
             bounds: BOUNDS,
         }
     }
@@ -128,9 +128,10 @@ pub struct Counts {
 /// The number of failures, by what failed and by the cause.
 pub type Causes = BTreeMap<(&'static str, &'static str), u64>;
 
-/// The registry's leader after healing, and its term.
+/// The registry leader that a majority of the voters follows after all faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FollowedLeader {
+    /// The leader's node and its Raft term.
     leader: (NodeNumber, u64),
     /// The time since which a majority of the voters has followed the leader.
     since: Micros,
@@ -156,17 +157,17 @@ pub struct World {
     waiting: BTreeMap<NodeNumber, VecDeque<Event>>,
     /// The reference model, which sees every event and verifies the cause of each failure.
     reference: Reference,
-    /// For each pair `(viewer, subject)`: when gossip last confirmed that the viewer's copy of the subject's facts was
-    /// current. The next check of the age of these facts compares against this time.
+    /// For each pair of nodes `(viewer, subject)`: when the viewer's copy of the subject's gossip state was last
+    /// confirmed to be current. An invariant checks that this time never moves backwards.
     confirmed: BTreeMap<(NodeNumber, NodeNumber), Micros>,
     /// The node and id of each Machine, by the number (`slot`) with which transitions refer to the Machine.
-    slots: BTreeMap<u8, (NodeNumber, MachineId)>,
+    trace_machines: BTreeMap<u8, (NodeNumber, MachineId)>,
     /// The configurations that a node has received and not folded yet.
     arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
     /// The number of node starts so far. Each start takes the next value as its incarnation number.
     incarnations: u64,
     /// The last id given to a request at a worker or to a round of autostop. Both use this counter.
-    last_work: u64,
+    last_work_id: u64,
     /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
     hints: u64,
     /// The number of client requests so far, which is also the id of the last one.
@@ -174,7 +175,7 @@ pub struct World {
     /// The time at which all faults were healed.
     healed: Option<Micros>,
     /// The registry leader that a majority of the voters follows. Tracked only after all faults are healed.
-    lead: Option<FollowedLeader>,
+    followed_leader: Option<FollowedLeader>,
     counts: Counts,
     causes: Causes,
     log: String,
@@ -218,14 +219,14 @@ impl World {
             waiting: BTreeMap::new(),
             reference: Reference::new(setup.bounds),
             confirmed: BTreeMap::new(),
-            slots: BTreeMap::new(),
+            trace_machines: BTreeMap::new(),
             arrived: BTreeMap::new(),
             incarnations: 0,
-            last_work: 0,
+            last_work_id: 0,
             hints: 0,
             requests: 0,
             healed: None,
-            lead: None,
+            followed_leader: None,
             counts: Counts::default(),
             causes: Causes::new(),
             log: String::new(),
@@ -258,7 +259,8 @@ impl World {
                 None => {
                     let number = event.node();
                     self.dispatch(event);
-                    self.settle(number);
+                    // Process the registry writes and gossip changes that the event caused.
+                    self.process_pending_calls(number);
                 }
             }
         }
@@ -273,10 +275,13 @@ impl World {
             let text = violation.to_string();
             self.note(format_args!("VIOLATION {text}"));
         }
+        // A node takes its gossip generation from the wall clock when it starts. If the clock was set back since the
+        // previous start, peers know a higher generation and the node must raise its own. Report how often it happened.
         let gossipers = self.node_regions.iter().filter_map(|(number, _)| self.gossip.gossiper(*number));
         let generation_raises = gossipers.map(|gossiper| gossiper.counts().generation_raises).sum();
         if generation_raises > 0 {
-            self.causes.insert(("skew", "a clock that went back over a restart"), generation_raises);
+            self.causes
+                .insert(("skew", "gossip generation raised after the clock was set back"), generation_raises);
         }
         self.counts.at = self.now();
         let Counts { requests, answered, failed, orphaned, decisions, folds, .. } = self.counts;

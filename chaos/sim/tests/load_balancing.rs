@@ -165,7 +165,7 @@ fn idle_machines_stop_within_a_minute_down_to_the_minimum() {
     let machines: Vec<(u8, u8, u8)> = (0..250).map(|slot| (slot % 2, 2, 2)).collect();
     let mut steps = app(&machines, Auto::Both(3));
     steps.push((70 * SECOND, load(1, 1, 1, 30)));
-    let setup = Setup { batch: 125, interval: 5 * SECOND, ..Setup::at(&["fra", "nrt"]) };
+    let setup = Setup { autostop_batch: 125, autostop_interval: 5 * SECOND, ..Setup::at(&["fra", "nrt"]) };
     let result = run(setup, steps);
     let rests: Vec<&str> = result.log.lines().filter(|line| line.ends_with("comes to rest")).collect();
     assert_eq!(rests.len(), 250 - 2 * 3, "all Machines but the minimum of each region stop");

@@ -33,7 +33,7 @@ pub use challenges::{Challenge, ChallengeKind};
 pub use command::{Command, Outcome, Proposal, Refusal};
 pub use deferred::{Deferred, MAX_DEFERRED_CONFIG, Work};
 pub use domains::{AcmeAccount, Duty, Issuance, Lease, Ownership};
-pub use egress::{AddressPair, EgressAssignment, EgressPair, MAX_EGRESS, MAX_EGRESS_MACHINES};
+pub use egress::{AddressPair, EgressAssignment, EgressPair, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS};
 pub use fact::{
     Address, AddressKind, App, Counters, Fact, FactKey, JoinToken, Network, Node, Org, Scope, Settings, Token,
 };
@@ -366,7 +366,7 @@ impl State {
                 self.fenced.insert(node.key);
                 self.remove_deferred_if(|deferred| deferred.node == *number, changed);
                 self.remove_volumes_on(*number, changed);
-                self.end_egress_on(*number, changed);
+                self.unassign_egress_on_node(*number, changed);
                 changed.extend([FactKey::Node(*number), FactKey::Fenced(node.key)]);
                 Ok(Outcome::Done)
             }
@@ -430,7 +430,7 @@ impl State {
                 self.assign_egress(*app, *node, machines, *random, changed)
             }
             Command::EndEgress { machines } => {
-                self.end_egress(machines, changed);
+                self.unassign_egress(machines, changed);
                 Ok(Outcome::Done)
             }
             Command::SetPools { pools } => {

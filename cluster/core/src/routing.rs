@@ -128,17 +128,17 @@ pub struct Timeouts {
 enum RelayState {
     /// An intermediate node may be used.
     #[default]
-    Open,
+    Allowed,
     /// The last intermediate node could not reach the Machine's node either.
     Failed,
     /// No further intermediate node is tried.
-    Closed,
+    Disabled,
 }
 
 /// The routing state of one request or connection.
 #[derive(Debug)]
 pub struct Routing<S: Shared> {
-    started: Instant,
+    began_at: Instant,
     deadline: Instant,
     timeouts: Timeouts,
     port: PublicPort,
@@ -192,9 +192,9 @@ pub struct Routing<S: Shared> {
     /// Number of refusals because the Machine was full.
     full_refusals: u32,
 
-    place: Option<Box<queueing::Queued<S::Place>>>,
+    queued: Option<Box<queueing::Queued<S::Place>>>,
     /// The start of a Machine that the request waits for.
-    start: Option<queueing::AwaitedStart<S::Start>>,
+    awaited_start: Option<queueing::AwaitedStart<S::Start>>,
     /// The events that `skein explain` shows. They are not the values of [`Step`] that were returned.
     log: Steps,
 }
@@ -207,12 +207,12 @@ impl<S: Shared> Routing<S> {
         port: impl Into<PublicPort>,
         selection: ClientSelection,
         mark: u64,
-        started: Instant,
+        began_at: Instant,
         timeouts: Timeouts,
     ) -> Self {
         let mut routing = Self {
-            started,
-            deadline: started + timeouts.route,
+            began_at,
+            deadline: began_at + timeouts.route,
             timeouts,
             port: port.into(),
             attempts: 0,
@@ -236,14 +236,14 @@ impl<S: Shared> Routing<S> {
             failures: 0,
             stale_failures: 0,
             exhausted_code: None,
-            relay_state: RelayState::Open,
+            relay_state: RelayState::Allowed,
             must_charge_retry: false,
             start_wait: StartWait::default(),
             refused: Vec::new(),
             temporary_refusals: Vec::new(),
             full_refusals: 0,
-            place: None,
-            start: None,
+            queued: None,
+            awaited_start: None,
             log: Steps::default(),
         };
         routing.apply_selection(app, selection);
@@ -257,10 +257,10 @@ impl<S: Shared> Routing<S> {
                 Some(error) => error,
                 None if self.accepted.is_some() => return Step::ReadBody,
                 None => match self.choose(inputs, rng) {
-                    Choice::Go(target) => return Step::Attempt(target),
+                    Choice::Attempt(target) => return Step::Attempt(target),
                     Choice::Wait(wait) => return Step::Wait(wait),
-                    Choice::Again => continue,
-                    Choice::Stop(error) => error,
+                    Choice::Reconsider => continue,
+                    Choice::Fail(error) => error,
                 },
             };
             if !self.return_to_origin(&error, inputs) && !self.fall_back(&error, inputs) {
@@ -343,7 +343,7 @@ impl<S: Shared> Routing<S> {
 
     /// Returns a log for events at `now`. `skein explain` shows them.
     pub fn log(&mut self, now: Instant) -> DecisionLog<'_> {
-        self.log.at(now.saturating_duration_since(self.started))
+        self.log.at(now.saturating_duration_since(self.began_at))
     }
 
     /// The events logged so far.
@@ -361,7 +361,7 @@ impl<S: Shared> Routing<S> {
     fn route_to(&mut self, app: AppId, constraint: Constraint) {
         (self.app, self.constraint, self.named) = (app, constraint, None);
         (self.has_tried, self.failures, self.stale_failures, self.exhausted_code) = (false, 0, 0, None);
-        (self.relay_state, self.must_charge_retry) = (RelayState::Open, false);
+        (self.relay_state, self.must_charge_retry) = (RelayState::Allowed, false);
         self.refused.clear();
         self.temporary_refusals.clear();
         self.full_refusals = 0;

@@ -138,7 +138,7 @@ pub(super) fn author(caller: Caller) -> Author {
 }
 
 pub(super) fn lsvd_not_supported() -> ApiError {
-    ApiError::not_supported("lsvd (volumes kept in object storage) is")
+    ApiError::not_supported("lsvd (volumes kept in object storage)")
 }
 
 /// Refuses a configuration that gives an app its first ports if the app's shared address leads to none of them.

@@ -16,7 +16,7 @@ use super::owner::last_known_machine;
 use super::verbs::UpdateMachine;
 use crate::api::ApiState;
 use crate::api::auth::Caller;
-use crate::api::body::{Params, done, json, parse};
+use crate::api::body::{Params, json, ok_true, parse};
 use crate::api::error::ApiError;
 
 /// A call that can wait until the Machine's node is back.
@@ -73,7 +73,7 @@ impl Deferrable {
         let id = TokenId::generate(clock::unix_ms(), &mut Entropy::default()).0;
         state.propose(Command::Defer { deferred: Deferred { id, machine, app: app.id, node, work } }).await?;
         Ok(match self {
-            Self::Destroy => done(),
+            Self::Destroy => ok_true(),
             Self::Update => json(StatusCode::ACCEPTED, &machine_json),
         })
     }

@@ -11,7 +11,7 @@ use skein_core::MachineId;
 use super::owner::TargetMachine;
 use crate::api::ApiState;
 use crate::api::auth::Caller;
-use crate::api::body::{JsonBody, Params, done, json, ok};
+use crate::api::body::{JsonBody, Params, json, ok, ok_true};
 use crate::api::error::ApiError;
 use crate::api::forward::LEASE_NONCE;
 use crate::api::lease::{Lease, LeaseError, Now};
@@ -103,5 +103,5 @@ pub(super) async fn release(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     state.leases(|leases| leases.release(target.id, nonce(&headers), now().monotonic))?;
-    Ok(done())
+    Ok(ok_true())
 }

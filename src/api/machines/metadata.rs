@@ -36,7 +36,7 @@ pub(super) struct SetMetadata {
 fn refuse_updated_at(updated_at: Option<&str>) -> Result<(), ApiError> {
     match updated_at {
         None | Some("") => Ok(()),
-        Some(_) => Err(ApiError::not_supported("updated_at of metadata (use machine_version) is")),
+        Some(_) => Err(ApiError::not_supported("updated_at of metadata (use machine_version)")),
     }
 }
 

@@ -14,7 +14,7 @@ use super::create::{author, check_shared_address, lsvd_not_supported};
 use super::leases::check_lease;
 use super::owner::TargetMachine;
 use crate::api::ApiState;
-use crate::api::body::{JsonBody, Params, done, ok};
+use crate::api::body::{JsonBody, Params, ok, ok_true};
 use crate::api::error::ApiError;
 use crate::api::validate::check_and_set_defaults;
 use crate::api::volumes::mounts::node_of_volumes;
@@ -48,7 +48,7 @@ impl UpdateMachine {
             return Err(lsvd_not_supported());
         }
         if self.lease_ttl.is_some_and(|ttl| ttl > 0) {
-            return Err(ApiError::not_supported("lease_ttl of an update (take the lease before) is"));
+            return Err(ApiError::not_supported("lease_ttl of an update (take the lease before)"));
         }
         let mut config = self.config.take().ok_or_else(|| ApiError::bad_request("config is needed"))?;
         check_and_set_defaults(&mut config)?;
@@ -108,10 +108,11 @@ pub(super) async fn destroy(
     let force = params.flag("force") || params.flag("kill");
     state.node().machines.destroy(target.id, force).await.map_err(conflict)?;
     state.leases(|leases| leases.forget(target.id));
-    Ok(done())
+    Ok(ok_true())
 }
 
-/// Maps a Machine state that does not permit the call to 409, as the Machines API does for these calls.
+/// Converts an error of `start` or `destroy`. For these two calls, the Machines API reports a failed precondition (such
+/// as the wrong Machine state) as 409 instead of the usual 412.
 fn conflict(error: MachineError) -> ApiError {
     if matches!(error, MachineError::Precondition(_)) {
         return ApiError::conflict(error.to_string());
@@ -146,7 +147,7 @@ pub(super) async fn suspend(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     state.node().machines.suspend(target.id).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -177,7 +178,7 @@ pub(super) async fn stop(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     state.node().machines.stop(target.id, body.signal(), body.timeout()).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 pub(super) async fn restart(
@@ -189,12 +190,12 @@ pub(super) async fn restart(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     let signal = params.get("signal").map(str::to_owned).or_else(|| body.signal());
-    let timeout = params.get("timeout").map(seconds).transpose()?.filter(|timeout| !timeout.is_zero());
+    let timeout = params.get("timeout").map(parse_duration).transpose()?.filter(|timeout| !timeout.is_zero());
     let timeout = timeout.or_else(|| body.timeout());
     // A timeout of zero kills the process at once.
     let timeout = if params.flag("force_stop") { Some(Duration::ZERO) } else { timeout };
     state.node().machines.restart(target.id, signal, timeout).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 /// A signal by name or number: the `kill` call of fly-go sends the number 9.
@@ -227,7 +228,7 @@ pub(super) async fn signal(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     state.node().machines.signal(target.id, body.signal.text()).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 pub(super) async fn cordon(
@@ -237,7 +238,7 @@ pub(super) async fn cordon(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     state.node().machines.cordon(target.id).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 pub(super) async fn uncordon(
@@ -247,11 +248,11 @@ pub(super) async fn uncordon(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     state.node().machines.uncordon(target.id).await?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 /// Parses a number of seconds (`30`) or a Go duration (`1m30s`).
-pub(super) fn seconds(text: &str) -> Result<Duration, ApiError> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, ApiError> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Ok(Duration::from_secs(seconds.into()));
     }
@@ -279,7 +280,7 @@ pub(super) async fn events(
 /// Responds with 501, naming the part of the path after `/v1/apps/{app}/machines/{machine}/`.
 pub(super) async fn not_supported(_target: TargetMachine, uri: Uri) -> ApiError {
     let verb = uri.path().splitn(7, '/').nth(6).unwrap_or_default().to_owned();
-    ApiError::not_supported(&format!("{verb} of Machines is"))
+    ApiError::not_supported(&format!("{verb} of Machines"))
 }
 
 #[cfg(test)]

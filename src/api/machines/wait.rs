@@ -10,7 +10,7 @@ use skein_core::machine::MachineState;
 use skein_machine::WaitFor;
 
 use super::owner::TargetMachine;
-use super::verbs::seconds;
+use super::verbs::parse_duration;
 use crate::api::ApiState;
 use crate::api::body::{Params, ok};
 use crate::api::error::ApiError;
@@ -39,7 +39,7 @@ fn parse(params: &Params) -> Result<(WaitFor, Duration), ApiError> {
     if condition.states.is_empty() && !condition.settled {
         condition.states.push(MachineState::Started);
     }
-    let timeout = params.get("timeout").map(seconds).transpose()?.unwrap_or(MAX_WAIT);
+    let timeout = params.get("timeout").map(parse_duration).transpose()?.unwrap_or(MAX_WAIT);
     if timeout > MAX_WAIT {
         return Err(bad(&format_args!("timeout is at most {} seconds", MAX_WAIT.as_secs())));
     }

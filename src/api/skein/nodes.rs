@@ -13,7 +13,7 @@ use skein_core::wire::ApiAnswer;
 
 use crate::api::ApiState;
 use crate::api::body::complete::ok;
-use crate::api::body::done;
+use crate::api::body::ok_true;
 use crate::api::error::ApiError;
 use crate::api::forward::{self, Forwarded};
 use crate::node::config::EdgeLimits;
@@ -65,7 +65,7 @@ pub(super) async fn drain(
     }
     let remaining = deadline.saturating_duration_since(clock::now());
     node.drain(remaining).await.map_err(|error| ApiError::too_late(format!("{name}: {error:#}")))?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 pub(super) async fn undrain(
@@ -77,7 +77,7 @@ pub(super) async fn undrain(
         return Ok(answer);
     }
     state.node().undrain();
-    Ok(done())
+    Ok(ok_true())
 }
 
 /// Removes a node from the cluster for good, with its Machines, and refuses its identity from then on.
@@ -97,7 +97,7 @@ pub(super) async fn remove(
     let number = number.ok_or_else(|| super::no_node(&name, facts.nodes().map(|node| &node.name)))?;
     if forwarded && number == this_node.number {
         this_node.registry.hand_over().await?;
-        return Ok(done());
+        return Ok(ok_true());
     }
     if facts.nodes().count() == 1 {
         return Err(ApiError::conflict(format!("{name} is the cluster's only node and can't be removed")));
@@ -128,7 +128,7 @@ pub(super) async fn remove(
     tokio::select! {
         removed = state.propose(Command::RemoveNode { number }) => drop(removed?),
         // The other nodes may close their connections to this removed node before the registry's response arrives.
-        () = this_node.until_removed(), if number == this_node.number => return Ok(done()),
+        () = this_node.until_removed(), if number == this_node.number => return Ok(ok_true()),
     }
     if let Err(error) = this_node.barrier(BARRIER_TIMEOUT).await {
         tracing::warn!(
@@ -137,7 +137,7 @@ pub(super) async fn remove(
             "some nodes do not know yet that the node was removed"
         );
     }
-    Ok(done())
+    Ok(ok_true())
 }
 
 /// Moves the leadership of the registry from the node `name` to another node.

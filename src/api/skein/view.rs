@@ -18,7 +18,7 @@ use skein_core::{MachineId, NodeNumber};
 use crate::api::ApiState;
 use crate::api::auth::Caller;
 use crate::api::body::complete::ok;
-use crate::api::body::{Params, done};
+use crate::api::body::{Params, ok_true};
 use crate::api::error::ApiError;
 use crate::node::policies;
 
@@ -135,7 +135,7 @@ pub(super) async fn machines(
 /// Responds once every live node has seen everything that any of them knew when the call began.
 pub(super) async fn barrier(State(state): State<ApiState>) -> Result<Response, ApiError> {
     state.node().barrier(BARRIER_TIMEOUT).await.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
-    Ok(done())
+    Ok(ok_true())
 }
 
 /// Gauges of this process. Those of file descriptors have the names that Prometheus' own client libraries use.

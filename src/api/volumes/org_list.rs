@@ -48,7 +48,7 @@ struct Filter<'a> {
 impl<'a> Filter<'a> {
     fn parse(params: &'a Params) -> Result<Self, ApiError> {
         if params.get("updated_after").is_some() {
-            return Err(ApiError::not_supported("updated_after of volumes is"));
+            return Err(ApiError::not_supported("updated_after of volumes"));
         }
         let states = params.all("state").flat_map(|list| list.split(',')).map(str::trim);
         let states: Vec<&str> = states.filter(|state| !state.is_empty()).collect();

@@ -6,7 +6,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::change::Change;
 use super::details::Subject;
 use super::feed::{self, Feed};
-use super::load;
+use super::poll::poll_details;
 use super::state::Update;
 use crate::cli::ctx::Ctx;
 
@@ -36,8 +36,8 @@ impl Tasks {
             task.abort();
         }
         self.loading = subject.map(|subject| {
-            let load = load::load(subject.clone(), self.ctx.clone(), self.updates.clone());
-            (subject.clone(), self.running.spawn(load))
+            let poll = poll_details(subject.clone(), self.ctx.clone(), self.updates.clone());
+            (subject.clone(), self.running.spawn(poll))
         });
     }
 

@@ -68,7 +68,8 @@ async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
         let authority = changed.unwrap().1.client_authority().cloned().unwrap();
         // The authority exists: a second attempt changes nothing.
         create_authority(&registry, create_command("localhost", &key)).await;
-        // The authority for private names is created only once the registry's format level is 2.
+        // A second authority signs the private names (`<app>.flycast`). Older releases cannot read it, so it is created
+        // only after the registry's format level (the data format that all nodes can read) is raised to 2.
         assert!(registry.state().private_authority().is_none());
         registry.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
         let private = states.wait_for(|(_, state)| state.private_authority().is_some()).await;

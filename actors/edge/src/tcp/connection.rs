@@ -253,7 +253,7 @@ async fn open_remote<'c>(
     };
     let may_abandon = || {
         let estimates = state.estimates.load();
-        target.may_abandon_silent_hop(true, &state.routing_inputs(snapshot, &estimates, clock::now()))
+        target.try_abandon_silent_hop(true, &state.routing_inputs(snapshot, &estimates, clock::now()))
     };
     let abandoned = async {
         state.peers.until_suspect(node).await;
@@ -273,7 +273,7 @@ async fn open_remote<'c>(
     let until = deadline.min(clock::now() + timeout * 2);
     let unreachable = |is_budget_charged| {
         let is_stale =
-            target.has_alternative(&state.routing_inputs(snapshot, &state.estimates.load(), clock::now()));
+            target.has_other_path(&state.routing_inputs(snapshot, &state.estimates.load(), clock::now()));
         Failed { is_stale, is_budget_charged, ..Failed::new(Failure::Unreachable) }
     };
     let (sender, receiver, load) = tokio::select! {

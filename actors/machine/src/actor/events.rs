@@ -21,7 +21,7 @@ impl State {
                 if let Some(run) = self.run(number) {
                     run.resume_checks();
                 }
-                Input::Up(number)
+                Input::ProcessStarted(number)
             }
             ProcessEvent::Suspended => Input::Suspended(number),
             ProcessEvent::NotSuspended => Input::NotSuspended(number),
@@ -64,7 +64,7 @@ impl State {
             // The time of a start that failed is not measured.
             self.measured_start = None;
         }
-        self.feed_event(myself, Input::Listens(number, outcome));
+        self.feed_event(myself, Input::ListenResult(number, outcome));
         self.update_health(myself);
         self.publish();
     }

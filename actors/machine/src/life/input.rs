@@ -11,7 +11,7 @@ use super::settings::Settings;
 pub enum Desired {
     /// Its process runs.
     Started,
-    /// Its process is suspended. If there is none, the Machine is stopped.
+    /// Its process is suspended. If that process is lost, the Machine counts as stopped.
     Suspended,
     /// It has no process.
     Stopped,
@@ -38,7 +38,7 @@ pub struct StopOptions {
 /// that late events of an earlier run can be ignored.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
-    /// Start the Machine: after a call, after its creation, or after a restart of its node.
+    /// Start the Machine: on an API call or autostart, after its creation, or after a restart of its node.
     Start(Source),
     /// Stop the Machine.
     Stop(Source, StopOptions),
@@ -63,9 +63,9 @@ pub enum Input {
     /// Send the process a signal.
     Signal(i32),
     /// The process has started, or was resumed.
-    Up(u64),
-    /// The wait for the process to accept connections has ended. `Err` holds the reason why it did not in time.
-    Listens(u64, Result<(), String>),
+    ProcessStarted(u64),
+    /// The process accepts connections (`Ok`), or it did not begin to accept them in time (`Err`, with the reason).
+    ListenResult(u64, Result<(), String>),
     /// All processes are suspended.
     Suspended(u64),
     /// Some process could not be suspended, so all of them run.
@@ -81,7 +81,7 @@ pub enum Input {
     /// No request is in flight.
     Idle(u64),
     /// The node shuts down. The Machine is stopped, and keeps its desired state.
-    Close,
+    NodeShutdown,
     /// Time has passed.
     Tick,
 }

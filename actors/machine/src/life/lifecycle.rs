@@ -139,17 +139,17 @@ impl Lifecycle {
                 };
                 out.push(Effect::Signal { run, signal });
             }
-            Input::Close => self.close(now, out),
+            Input::NodeShutdown => self.close(now, out),
             Input::Tick => self.tick(now, out),
             Input::Idle(run) if self.run == Some(run) => self.on_idle(now, out),
-            Input::Up(run) if self.run == Some(run) => self.on_up(out),
+            Input::ProcessStarted(run) if self.run == Some(run) => self.on_up(out),
             Input::Suspended(run) if self.run == Some(run) => self.on_suspended(out),
             Input::NotSuspended(run) if self.run == Some(run) => self.on_not_suspended(now, out),
-            Input::Listens(run, outcome) if self.run == Some(run) => self.on_listens(outcome, out),
+            Input::ListenResult(run, outcome) if self.run == Some(run) => self.on_listens(outcome, out),
             // Late messages of a run that has ended.
             Input::Idle(_)
-            | Input::Up(_)
-            | Input::Listens(..)
+            | Input::ProcessStarted(_)
+            | Input::ListenResult(..)
             | Input::Suspended(_)
             | Input::NotSuspended(_) => {}
             // machine-init can't refuse a process that runs already, so this run counts as lost.

@@ -47,7 +47,7 @@ impl Simulation {
     fn started(json: &str) -> Self {
         let mut sim = Self::new(json);
         sim.feed(Input::Start(Source::User)).unwrap();
-        sim.feed(Input::Up(1)).unwrap();
+        sim.feed(Input::ProcessStarted(1)).unwrap();
         assert_eq!(sim.lifecycle.state(), S::Started);
         sim
     }
@@ -156,7 +156,7 @@ fn crashes_are_restarted_with_backoff_up_to_the_retry_limit() {
         assert_eq!(sim.lifecycle.state(), S::Restarting);
         assert!(sim.lifecycle.deadline().is_some());
         sim.tick_at_deadline();
-        sim.feed(Input::Up(run + 1)).unwrap();
+        sim.feed(Input::ProcessStarted(run + 1)).unwrap();
     }
     sim.feed(Input::Ended(3, Exit::Code(1), String::new())).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.lifecycle.desired()), (S::Stopped, Desired::Stopped));
@@ -184,7 +184,7 @@ fn launch_failure_is_not_retried() {
 #[test]
 fn shutdown_stops_the_process_and_keeps_the_desired_state() {
     let mut sim = Simulation::started("{}");
-    sim.feed(Input::Close).unwrap();
+    sim.feed(Input::NodeShutdown).unwrap();
     sim.feed(Input::Idle(1)).unwrap();
     sim.feed(Input::Ended(1, Exit::Signal(2), String::new())).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.lifecycle.desired()), (S::Stopped, Desired::Started));
@@ -192,7 +192,7 @@ fn shutdown_stops_the_process_and_keeps_the_desired_state() {
     // A crash that was about to be followed by a restart is not.
     let mut sim = Simulation::started("{}");
     sim.feed(Input::Ended(1, Exit::Code(1), String::new())).unwrap();
-    sim.feed(Input::Close).unwrap();
+    sim.feed(Input::NodeShutdown).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.lifecycle.desired()), (S::Stopped, Desired::Started));
     assert!(sim.lifecycle.is_at_rest());
 }
@@ -211,8 +211,12 @@ fn events_of_an_earlier_run_are_ignored() {
     sim.feed(Input::Restart(StopOptions { force: true, ..StopOptions::default() })).unwrap();
     sim.feed(Input::Ended(1, Exit::Signal(9), String::new())).unwrap();
     assert_eq!(sim.lifecycle.state(), S::Starting);
-    for stale in [Input::Up(1), Input::Ended(1, Exit::Code(0), String::new()), Input::Lost(1), Input::Idle(1)]
-    {
+    for stale in [
+        Input::ProcessStarted(1),
+        Input::Ended(1, Exit::Code(0), String::new()),
+        Input::Lost(1),
+        Input::Idle(1),
+    ] {
         sim.feed(stale).unwrap();
         assert_eq!(sim.lifecycle.state(), S::Starting);
     }
@@ -241,7 +245,7 @@ fn suspension_waits_for_requests_in_flight_and_start_resumes_the_run() {
     assert_eq!(sim.lifecycle.state(), S::Suspended, "a repeated suspension has no effect");
     sim.feed(Input::Start(Source::User)).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.frozen), (S::Starting, false));
-    sim.feed(Input::Up(1)).unwrap();
+    sim.feed(Input::ProcessStarted(1)).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.lifecycle.desired()), (S::Started, Desired::Started));
     let states = [S::Created, S::Starting, S::Started, S::Suspending, S::Suspended, S::Starting, S::Started];
     assert_eq!(sim.states, states);
@@ -273,7 +277,7 @@ fn start_cancels_a_suspension_in_progress() {
     assert_eq!((sim.lifecycle.state(), sim.frozen), (S::Suspending, true));
     sim.feed(Input::Suspended(1)).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.frozen), (S::Starting, false));
-    sim.feed(Input::Up(1)).unwrap();
+    sim.feed(Input::ProcessStarted(1)).unwrap();
     assert_eq!(sim.lifecycle.state(), S::Started);
 }
 
@@ -338,18 +342,18 @@ fn restarted_node_adopts_a_suspended_machine_or_marks_it_stopped() {
     };
     let mut adopted = restored();
     // machine-init reports that the process exists, then that it is suspended.
-    adopted.feed(Input::Up(1)).unwrap();
+    adopted.feed(Input::ProcessStarted(1)).unwrap();
     adopted.feed(Input::Suspended(1)).unwrap();
     assert_eq!(adopted.lifecycle.state(), S::Suspended);
     adopted.feed(Input::Start(Source::User)).unwrap();
-    adopted.feed(Input::Up(1)).unwrap();
+    adopted.feed(Input::ProcessStarted(1)).unwrap();
     assert_eq!((adopted.lifecycle.state(), adopted.run), (S::Started, Some((1, false))));
     let mut lost = restored();
     lost.feed(Input::Lost(1)).unwrap();
     assert_eq!((lost.lifecycle.state(), lost.lifecycle.desired()), (S::Stopped, Desired::Stopped));
     // After a shutdown the process has ended, and the next node does not start it.
     let mut closed = restored();
-    closed.feed(Input::Close).unwrap();
+    closed.feed(Input::NodeShutdown).unwrap();
     closed.feed(Input::Idle(1)).unwrap();
     closed.feed(Input::Ended(1, Exit::Code(0), String::new())).unwrap();
     assert_eq!((closed.lifecycle.state(), closed.lifecycle.desired()), (S::Stopped, Desired::Suspended));
@@ -411,7 +415,7 @@ fn apply(sim: &mut Simulation, step: Step) {
             }
             return;
         }
-        Step::Up => Input::Up(run),
+        Step::Up => Input::ProcessStarted(run),
         Step::Ends(code) => Input::Ended(run, Exit::Code(code), String::new()),
         Step::Lost => Input::Lost(run),
         Step::LaunchFailed => Input::LaunchFailed(run, "no".into()),
@@ -464,7 +468,7 @@ proptest! {
     fn stop_always_ends_the_process(steps in proptest::collection::vec(steps(), 0..40), close: bool) {
         let mut sim = Simulation::new("{}");
         for step in steps { apply(&mut sim, step); }
-        let stop = if close { Input::Close } else { Input::Stop(Source::User, StopOptions::default()) };
+        let stop = if close { Input::NodeShutdown } else { Input::Stop(Source::User, StopOptions::default()) };
         if sim.feed(stop).is_ok() {
             run_until_settled(&mut sim);
             prop_assert!(sim.run.is_none());

@@ -93,7 +93,8 @@ async fn make_namespaces(spawner: &Spawner, settings: NamespaceSettings) -> Resu
     outcome
 }
 
-/// The isolation for a choice of the operator. `auto` means namespaces where they can be made.
+/// Resolves the operator's `choice` to an isolation. `auto` selects namespaces if the probe succeeds, and otherwise
+/// [`Isolation::Portable`], which runs Machines as ordinary processes.
 ///
 /// # Errors
 /// [`Unavailable`] if the operator chose namespaces and they can't be made.

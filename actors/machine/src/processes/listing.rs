@@ -1,15 +1,18 @@
-//! Lists the processes of a Machine.
+//! Lists the processes of a Machine. They are found by the Machine's id in their environment, which `/proc` shows.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::SocketAddr;
 
+use nix::unistd::Pid;
 use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process};
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use serde::Serialize;
 use skein_core::MachineId;
 
-use super::orphans;
+/// A variable in the environment of every process of a Machine.
+const KEY: &[u8] = b"FLY_MACHINE_ID=";
 
 /// A process, with the fields that clients of the Machines API read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -43,7 +46,7 @@ pub struct ListenSocket {
 
 /// The processes of a Machine, by process id. Reads `/proc`, which blocks.
 pub(crate) fn list(machine: MachineId, now_ms: u64) -> Vec<ProcessStat> {
-    let pids = orphans::processes_of(&BTreeSet::from([machine]));
+    let pids = processes_of(&BTreeSet::from([machine]));
     // A process that ends in the meantime cannot be read any more.
     let mut all: Vec<_> = pids.into_iter().filter_map(|pid| read(pid, now_ms / 1_000).ok()).collect();
     all.sort_by_key(|process| process.pid);
@@ -52,9 +55,27 @@ pub(crate) fn list(machine: MachineId, now_ms: u64) -> Vec<ProcessStat> {
 
 /// The addresses on which the processes of a Machine accept TCP connections. Reads `/proc`, which blocks.
 pub(crate) fn listen_addresses(machine: MachineId) -> Vec<SocketAddr> {
-    let pids = orphans::processes_of(&BTreeSet::from([machine])).into_iter();
+    let pids = processes_of(&BTreeSet::from([machine])).into_iter();
     let sockets = pids.filter_map(|pid| listening_sockets(&Process::new(pid).ok()?).ok());
     sockets.flatten().collect()
+}
+
+/// The ids of the processes that were started for these Machines, without zombies, which have no environment.
+pub(crate) fn processes_of(machines: &BTreeSet<MachineId>) -> Vec<i32> {
+    let own = Pid::this().as_raw();
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    let belongs_to_machines = |pid: &i32| {
+        // The environment of other users' processes can't be read. This node did not start them.
+        let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        *pid != own && machine_in(&environ).is_some_and(|id| machines.contains(&id))
+    };
+    pids.filter(belongs_to_machines).collect()
+}
+
+fn machine_in(environ: &[u8]) -> Option<MachineId> {
+    let value = environ.split(|byte| *byte == 0).find_map(|pair| pair.strip_prefix(KEY))?;
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 fn read(pid: i32, now: u64) -> ProcResult<ProcessStat> {
@@ -112,5 +133,14 @@ mod tests {
         assert!(own.rss > 0 && own.stime <= now && own.rtime <= now - own.stime + 1, "{own:?}");
         let program = std::env::args().next().unwrap();
         assert!(own.command.starts_with(&program), "{own:?}");
+    }
+
+    #[test]
+    fn machine_id_is_read_only_from_its_exact_variable() {
+        let id: MachineId = "0123456789abcd".parse().unwrap();
+        assert_eq!(machine_in(b"A=b\0FLY_MACHINE_ID=0123456789abcd\0"), Some(id));
+        assert_eq!(machine_in(b"X_FLY_MACHINE_ID=0123456789abcd\0"), None);
+        assert_eq!(machine_in(b"FLY_MACHINE_ID=short\0"), None);
+        assert_eq!(machine_in(b""), None);
     }
 }

@@ -102,7 +102,7 @@ impl RegistryCluster {
             if let Some(answer) = poll(submitted.as_mut()) {
                 return answer;
             }
-            self.settle();
+            self.process_pending_calls();
             if !self.step(end) {
                 return not_running();
             }
@@ -123,9 +123,9 @@ impl RegistryCluster {
         true
     }
 
-    fn settle(&mut self) {
+    fn process_pending_calls(&mut self) {
         let mut later = FutureEvents::new();
-        self.registries.settle(self.schedule.now(), &mut self.network, &mut later);
+        self.registries.process_pending_calls(self.schedule.now(), &mut self.network, &mut later);
         self.put(later);
     }
 

@@ -120,7 +120,7 @@ impl World {
 
     /// Checks whether more Machines run than the load needs.
     pub(super) fn check_idle(&mut self, number: NodeNumber, incarnation: u64) {
-        let (now, interval) = (self.now(), self.setup.interval);
+        let (now, interval) = (self.now(), self.setup.autostop_interval);
         let at = self.clock.instant(now);
         self.schedule.after(interval, Event::CheckIdle(number, incarnation));
         let Some(node) = self.nodes.get_mut(&number) else { return };
@@ -140,7 +140,8 @@ impl World {
             let has_own_machine = app.machines.values().any(|machine| machine.node == number);
             if has_own_machine && decider::decides(number, app, region, &snapshot) {
                 let groups = stop::running(app, region, &snapshot, |id| node.in_flight(id));
-                let stops = groups.values().map(|running| stop::select_stops(running, self.setup.batch));
+                let stops =
+                    groups.values().map(|running| stop::select_stops(running, self.setup.autostop_batch));
                 rounds.extend(stops.filter(|stops| stops.count > 0).map(|stops| (app.app.id, stops)));
             }
         }
@@ -154,13 +155,13 @@ impl World {
             });
             let other = other.map(|node| node.number).filter(|_| self.reference.is_settled(now));
             self.check(invariants::single_decider(app, region, number, other));
-            self.last_work += 1;
+            self.last_work_id += 1;
             let round =
                 StopRound { left: stops.count, candidates: VecDeque::from(stops.candidates), requests: 0 };
             if let Some(node) = self.nodes.get_mut(&number) {
-                node.stop_rounds.insert(self.last_work, round);
+                node.stop_rounds.insert(self.last_work_id, round);
             }
-            self.continue_stop_round(number, self.last_work, None);
+            self.continue_stop_round(number, self.last_work_id, None);
         }
     }
 
@@ -228,7 +229,7 @@ impl World {
     }
 
     fn may_rest(&mut self, number: NodeNumber, id: MachineId, now: Micros) -> Option<IdleAction> {
-        let interval = Duration::from_micros(self.setup.interval);
+        let interval = Duration::from_micros(self.setup.autostop_interval);
         let node = self.nodes.get_mut(&number)?;
         let observation = node.observe(id, now)?;
         let machine = node.machines.get(&id).filter(|machine| machine.state == MachineState::Started)?;

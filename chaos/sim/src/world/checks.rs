@@ -47,19 +47,19 @@ impl World {
         let now = self.now();
         let healed = self.healed.unwrap_or(now);
         let (majority, all) = (self.registry.leader_of_majority(now), self.registry.leader_of_all(now));
-        let before = self.lead.filter(|lead| majority.is_none_or(|now| now == lead.leader));
-        if let Some(lost) = self.lead.filter(|lead| lead.by_all && before.is_none()) {
+        let before = self.followed_leader.filter(|lead| majority.is_none_or(|now| now == lead.leader));
+        if let Some(lost) = self.followed_leader.filter(|lead| lead.by_all && before.is_none()) {
             self.check(invariants::leader_stays(lost.leader, majority));
         }
         let lead = before.or(majority.map(|leader| FollowedLeader { leader, since: now, by_all: false }));
         let lead =
             lead.map(|lead| FollowedLeader { by_all: lead.by_all || all == Some(lead.leader), ..lead });
-        if lead != self.lead {
+        if lead != self.followed_leader {
             let followed = lead.map(|lead| (lead.leader.0, if lead.by_all { "all" } else { "a majority" }));
             followed
                 .into_iter()
                 .for_each(|(leader, of)| self.note(format_args!("{of} of the voters follow {leader}")));
-            self.lead = lead;
+            self.followed_leader = lead;
         }
         match lead {
             Some(lead) if now >= lead.since + CONVERGENCE_LIMIT => self.compare_views(true),

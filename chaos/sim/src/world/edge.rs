@@ -6,7 +6,7 @@ use skein_core::retry::Failure;
 use skein_core::routing::{self, AttemptTarget};
 use skein_core::wire::RefuseReason;
 
-use super::{Event, Open, Packet, World};
+use super::{Event, Packet, Preamble, World};
 use crate::invariants;
 use crate::node::Attempt;
 use crate::peers::PROBE_INTERVAL;
@@ -117,7 +117,7 @@ impl World {
         };
         open_request.attempt = Some(attempt);
         let client = &open_request.routing.client;
-        let open = Open {
+        let open = Preamble {
             request,
             attempt: number,
             edge,
@@ -327,7 +327,7 @@ impl World {
         let has_timed_out = !sent && now >= open_request.attempt_start + DIAL_TIMEOUT;
         let can_repeat = !(sent && open_request.routing.client.post);
         let is_abandoned = is_suspect && open_request.routing.may_abandon(can_repeat);
-        let is_stale = open_request.routing.has_alternative();
+        let is_stale = open_request.routing.has_other_path();
         self.record(edge, request);
         let failure = if sent {
             Failure::Broken { code: ErrorCode::PU03, reached_app: true }

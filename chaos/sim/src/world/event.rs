@@ -19,7 +19,7 @@ use crate::{gossipers, registry};
 pub(super) enum Packet {
     Ping(Micros),
     Pong(Micros),
-    Open(Open),
+    Open(Preamble),
     Admitted {
         request: u64,
         attempt: u32,
@@ -93,7 +93,7 @@ impl Packet {
 
 /// The message that opens a request at a worker.
 #[derive(Debug, Clone)]
-pub(crate) struct Open {
+pub(crate) struct Preamble {
     pub(super) request: u64,
     pub(super) attempt: u32,
     /// The edge that holds the client's connection.

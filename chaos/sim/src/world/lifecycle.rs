@@ -40,7 +40,7 @@ impl World {
         node.announce_node();
         self.put_gossip(gossips);
         self.put_registry(votes);
-        self.settle(Some(number));
+        self.process_pending_calls(Some(number));
         // Like a real node, it folds the state on its disk before it accepts requests.
         self.fold(number);
         self.schedule.after(PROBE_INTERVAL, Event::Probe(number, incarnation));

@@ -6,13 +6,13 @@ use skein_core::suspicion::Proximity as _;
 use skein_core::wire::RefuseReason;
 
 use super::edge::DIAL_TIMEOUT;
-use super::{Event, Open, Packet, World};
+use super::{Event, Packet, Preamble, World};
 use crate::invariants;
 use crate::node::RelayedRequest;
 
 impl World {
     /// Handles a request that must be relayed to another node.
-    pub(super) fn relay(&mut self, number: NodeNumber, from: NodeNumber, to: NodeNumber, open: Open) {
+    pub(super) fn relay(&mut self, number: NodeNumber, from: NodeNumber, to: NodeNumber, open: Preamble) {
         let now = self.now();
         let key = (open.request, open.attempt);
         let times = self.reference.record_relay(key);
@@ -35,7 +35,7 @@ impl World {
         });
         let (incarnation, peer_incarnation) =
             (node.incarnation, self.nodes.get(&to).and_then(|node| node.incarnation));
-        let open = Open { relay_to: None, hops: open.hops.saturating_add(1), ..open };
+        let open = Preamble { relay_to: None, hops: open.hops.saturating_add(1), ..open };
         let waiting = (!connected).then(|| open.clone());
         let relayed =
             RelayedRequest { edge: from, to, open: waiting, incarnation: peer_incarnation, not_before: 0 };

@@ -5,7 +5,7 @@ use skein_core::code::ErrorCode;
 use skein_core::wire::{RefuseReason, Target};
 use skein_core::{MachineId, NodeNumber};
 
-use super::{Event, Open, Packet, World};
+use super::{Event, Packet, Preamble, World};
 use crate::invariants;
 use crate::node::ServedRequest;
 use crate::request::PORT;
@@ -17,9 +17,11 @@ const MAX_OVERTAKING: u32 = 40;
 
 impl World {
     /// Handles a request that arrives at a worker.
-    pub(super) fn open(&mut self, number: NodeNumber, from: NodeNumber, open: Open) {
+    pub(super) fn open(&mut self, number: NodeNumber, from: NodeNumber, open: Preamble) {
         let now = self.now();
-        let Open { request, attempt, edge, hops, replays, app, machine, post, takes, instruction, .. } = open;
+        let Preamble {
+            request, attempt, edge, hops, replays, app, machine, post, takes, instruction, ..
+        } = open;
         let Some(node) = self.nodes.get(&number) else { return };
         let target = Target::Machine(machine);
         let admission = if node.is_draining() {
@@ -61,8 +63,8 @@ impl World {
             !post,
             times,
         ));
-        self.last_work += 1;
-        let work = self.last_work;
+        self.last_work_id += 1;
+        let work = self.last_work_id;
         let not_before = self.send(number, from, Packet::Admitted { request, attempt, load }, 0);
         let key = (from, request, attempt);
         let permit = admission.permit;

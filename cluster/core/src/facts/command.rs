@@ -11,7 +11,7 @@ use super::certificates::{Certificate, MAX_HOSTNAMES, Source};
 use super::challenges::Challenge;
 use super::deferred::Deferred;
 use super::domains::{AcmeAccount, Issuance, Lease};
-use super::egress::{AddressPair, EgressPair, MAX_EGRESS, MAX_EGRESS_MACHINES};
+use super::egress::{AddressPair, EgressPair, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS};
 use super::fact::{Address, AddressKind, App, JoinToken, Settings, Token};
 use super::flycast::{FlycastAddress, MAX_FLYCAST};
 use super::peers::{NewPeer, Peer};
@@ -400,7 +400,7 @@ pub enum Refusal {
     TooManyPolicies,
     /// The app would have too many pairs of static egress addresses.
     #[error(
-        "an app may have at most {MAX_EGRESS} pairs of static egress addresses; release some with `skein ips release-egress IP -a APP`"
+        "an app may have at most {MAX_EGRESS_PAIRS} pairs of static egress addresses; release some with `skein ips release-egress IP -a APP`"
     )]
     TooManyEgress,
     /// Each pair of static egress addresses has as many Machines as it can serve.

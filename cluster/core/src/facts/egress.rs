@@ -21,7 +21,7 @@ use crate::region::RegionCode;
 /// The maximum number of Machines that can share a pair.
 pub const MAX_EGRESS_MACHINES: usize = 64;
 /// The maximum number of pairs that an app can have.
-pub const MAX_EGRESS: usize = 100;
+pub const MAX_EGRESS_PAIRS: usize = 100;
 
 /// An IPv4 and an IPv6 address of the same server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,9 +112,9 @@ impl State {
         self.egress_of(app).any(|pair| pair.region == region && pair.machine.is_none())
     }
 
-    /// Whether another Machine of the app in this region can get a pair.
+    /// Whether a shared pair of the app in this region has room for one more Machine.
     pub fn has_egress_room(&self, app: AppId, region: RegionCode) -> bool {
-        let machine_counts = self.egress_use();
+        let machine_counts = self.machines_per_egress_pair();
         self.egress_of(app).any(|pair| {
             let used = machine_counts.get(&pair.addresses.v4).copied().unwrap_or_default();
             pair.region == region && pair.machine.is_none() && used < MAX_EGRESS_MACHINES
@@ -122,7 +122,7 @@ impl State {
     }
 
     /// The number of Machines that use each pair, by IPv4 address.
-    pub fn egress_use(&self) -> BTreeMap<Ipv4Addr, usize> {
+    pub fn machines_per_egress_pair(&self) -> BTreeMap<Ipv4Addr, usize> {
         let mut machine_counts = BTreeMap::new();
         for assignment in self.egress_assignments.values() {
             *machine_counts.entry(assignment.v4).or_default() += 1;
@@ -130,7 +130,8 @@ impl State {
         machine_counts
     }
 
-    /// Allocates the first free candidate to the app.
+    /// Allocates to the app the first address pair in `candidates` that is not in use and whose node exists. If
+    /// `machine` is set, the pair is reserved for that Machine and assigned to it.
     pub(super) fn allocate_egress(
         &mut self,
         app: AppId,
@@ -142,7 +143,7 @@ impl State {
         if !self.apps.contains_key(&app) {
             return Err(Refusal::NotFound("app".into()));
         }
-        if self.egress_of(app).count() >= MAX_EGRESS {
+        if self.egress_of(app).count() >= MAX_EGRESS_PAIRS {
             return Err(Refusal::TooManyEgress);
         }
         let owner = machine.map(|(machine, _)| machine);
@@ -210,7 +211,7 @@ impl State {
     }
 
     /// Assigns a random pair of the app in the node's region to each of these Machines that has none. If all pairs are
-    /// full, the remaining Machines get none.
+    /// full, the remaining Machines get none. That is an error ([`Refusal::EgressFull`]) only if no Machine got a pair.
     pub(super) fn assign_egress(
         &mut self,
         app: AppId,
@@ -220,7 +221,7 @@ impl State {
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
         let region = self.nodes.get(&node).ok_or_else(|| Refusal::NotFound("node".into()))?.region;
-        let mut machine_counts = self.egress_use();
+        let mut machine_counts = self.machines_per_egress_pair();
         let shared = self.egress_of(app).filter(|pair| pair.region == region && pair.machine.is_none());
         let shared: Vec<Ipv4Addr> = shared.map(|pair| pair.addresses.v4).collect();
         let unassigned = machines.iter().filter(|machine| !self.egress_assignments.contains_key(*machine));
@@ -241,7 +242,11 @@ impl State {
     }
 
     /// Removes the assignments of destroyed Machines, and releases the pairs that were reserved for these Machines.
-    pub(super) fn end_egress(&mut self, machines: &BTreeSet<MachineId>, changed: &mut BTreeSet<FactKey>) {
+    pub(super) fn unassign_egress(
+        &mut self,
+        machines: &BTreeSet<MachineId>,
+        changed: &mut BTreeSet<FactKey>,
+    ) {
         self.remove_egress_if(|pair| pair.machine.is_some_and(|owner| machines.contains(&owner)), changed);
         self.remove_egress_assignments_if(|assignment| machines.contains(&assignment.machine), changed);
     }
@@ -253,7 +258,7 @@ impl State {
 
     /// Removes the assignments of the Machines of a removed node. The pairs stay allocated, because external services
     /// may have their addresses on an allow list. They can later be moved to another node or released.
-    pub(super) fn end_egress_on(&mut self, node: NodeNumber, changed: &mut BTreeSet<FactKey>) {
+    pub(super) fn unassign_egress_on_node(&mut self, node: NodeNumber, changed: &mut BTreeSet<FactKey>) {
         self.remove_egress_assignments_if(|assignment| assignment.node == node, changed);
     }
 

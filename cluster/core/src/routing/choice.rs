@@ -26,9 +26,10 @@ pub struct AttemptTarget {
     pub service: usize,
     /// The intermediate node that forwards the attempt, if this edge cannot reach the Machine's node.
     pub via: Option<NodeNumber>,
-    /// Whether another Machine could take the request, on a node that is alive and not suspect. False if this
-    /// Machine's node was already suspect when it was selected: the suspicion is then no reason to switch Machines.
-    has_other_machine: bool,
+    /// Whether the request may switch to another Machine if this Machine's node stops responding. This requires another
+    /// candidate on a node that is alive and not suspect. It is always false if this Machine was selected although its
+    /// node was already suspect.
+    may_switch_machine: bool,
     /// Whether an intermediate node may forward the attempt.
     may_relay: bool,
 }
@@ -41,7 +42,7 @@ impl AttemptTarget {
 
     /// Whether another path to the same Machine exists. A failure of this path then says nothing about the
     /// Machine.
-    pub fn has_alternative<S>(&self, inputs: &RoutingInputs<'_, S>) -> bool {
+    pub fn has_other_path<S>(&self, inputs: &RoutingInputs<'_, S>) -> bool {
         self.may_relay && relay_for(inputs, self.machine.node).is_some_and(|other| Some(other) != self.via)
     }
 
@@ -50,9 +51,9 @@ impl AttemptTarget {
     ///
     /// The node may only be slow, so the attempt is aborted only if the request is safe to send again (`can_repeat`),
     /// another Machine or another path to this Machine exists, and the budget has a retry left.
-    pub fn may_abandon_silent_hop<S: Shared>(&self, can_repeat: bool, inputs: &RoutingInputs<'_, S>) -> bool {
+    pub fn try_abandon_silent_hop<S: Shared>(&self, can_repeat: bool, inputs: &RoutingInputs<'_, S>) -> bool {
         can_repeat
-            && (self.has_other_machine || self.has_alternative(inputs))
+            && (self.may_switch_machine || self.has_other_path(inputs))
             && inputs.shared.take_retry(self.app, inputs.now_ms)
     }
 }
@@ -61,13 +62,13 @@ impl AttemptTarget {
 #[derive(Debug)]
 pub enum Choice {
     /// Try this Machine.
-    Go(AttemptTarget),
+    Attempt(AttemptTarget),
     /// The request waits.
     Wait(Wait),
     /// Decide again: the constraint or the use of intermediate nodes has changed.
-    Again,
+    Reconsider,
     /// The request ends with this error, unless a fallback is possible.
-    Stop(RoutingError),
+    Fail(RoutingError),
 }
 
 /// A routing decision, reported to observers.
@@ -80,7 +81,7 @@ pub struct Decision<'a, 's> {
     /// The selected Machine, or the error code if there is none.
     pub picked: Result<&'a Pick<'s>, ErrorCode>,
     /// Whether the request is sent to the selected Machine instead of waiting.
-    pub goes: bool,
+    pub is_sent: bool,
 }
 
 fn relay_for<S>(inputs: &RoutingInputs<'_, S>, to: NodeNumber) -> Option<NodeNumber> {
@@ -94,11 +95,11 @@ impl<S: Shared> Routing<S> {
             return Choice::Wait(Wait::Pause(pause));
         }
         let Some(app) = inputs.snapshot.apps.get(&self.app) else {
-            return Choice::Stop(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
+            return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
         // A request that is not queued yet must not overtake the requests that are.
-        if self.place.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
+        if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let wake = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(wake, inputs);
         }
@@ -106,34 +107,35 @@ impl<S: Shared> Routing<S> {
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.exhausted_code.unwrap_or_else(|| self.no_machine_code(app)));
-        let start = match &picked {
+        let wake = match &picked {
             // Fast path: there is no Machine to start or to wait for.
             Ok(_) if !self.start_wait.waited_for_start && !wake::any_startable(&verdicts) => Wake::Nothing,
             Ok(pick) => self.decide_start(&verdicts, Some(pick), self.start_wait, inputs),
             Err(_) => self.decide_start(&verdicts, None, self.start_wait, inputs),
         };
-        // The edge's view of the load may be stale, so a Machine that seems full is tried until too many have refused.
+        // The edge's view of the load may be stale, so a Machine that seems full is still tried. Once Machines have
+        // refused this request `MAX_FULL_REFUSALS` times for being full, the request waits instead.
         let is_worth_trying =
             |pick: &Pick<'_>| self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full();
-        let goes = picked.as_ref().is_ok_and(is_worth_trying)
-            && matches!(start, Wake::Nothing | Wake::StartAndProceed(_));
+        let is_sent = picked.as_ref().is_ok_and(is_worth_trying)
+            && matches!(wake, Wake::Nothing | Wake::StartAndProceed(_));
         let (constraint, regions) = (&self.constraint, inputs.regions);
-        let log = self.log.at(inputs.now.saturating_duration_since(self.started));
+        let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
         log.decided(&verdicts, picked.as_ref().map_err(|code| *code), constraint, regions);
         let outcome = picked.as_ref().map_err(|code| *code);
-        inputs.shared.on_decision(&Decision { constraint, verdicts: &verdicts, picked: outcome, goes });
-        match (picked, start) {
-            (Ok(pick), start) if goes => {
-                if let Wake::StartAndProceed(target) = start {
+        inputs.shared.on_decision(&Decision { constraint, verdicts: &verdicts, picked: outcome, is_sent });
+        match (picked, wake) {
+            (Ok(pick), wake) if is_sent => {
+                if let Wake::StartAndProceed(target) = wake {
                     inputs.shared.count(Event::StartWanted);
                     inputs.shared.request_start(self.app, self.port.number(), target);
                 }
                 self.attempt(&pick, &candidates, inputs)
             }
             // Wait for a free slot (PR04: every Machine is at its hard limit) or for a Machine to start.
-            (Ok(_) | Err(ErrorCode::PR04), start)
-            | (Err(_), start @ (Wake::Wait(_) | Wake::WaitUntilReady(_) | Wake::StartAndProceed(_))) => {
-                self.wait(start, inputs)
+            (Ok(_) | Err(ErrorCode::PR04), wake)
+            | (Err(_), wake @ (Wake::Wait(_) | Wake::WaitUntilReady(_) | Wake::StartAndProceed(_))) => {
+                self.wait(wake, inputs)
             }
             // No Machine is available (PR01) even after the wait for a start: report that none came up (PM03).
             (Err(ErrorCode::PR01), Wake::Nothing) if self.start_wait.waited_for_start => {
@@ -198,20 +200,20 @@ impl<S: Shared> Routing<S> {
         inputs: &RoutingInputs<'_, S>,
     ) -> Choice {
         if let Err(error) = self.charge_retry(inputs) {
-            return Choice::Stop(error);
+            return Choice::Fail(error);
         }
-        // Stop waiting for a start.
-        self.start = None;
+        // The request has a Machine to try, so it no longer waits for a Machine to start.
+        self.awaited_start = None;
         let Candidate { machine, service, load, limits, suspect, .. } = pick.candidate;
-        let may_relay = self.relay_state != RelayState::Closed;
+        let may_relay = self.relay_state != RelayState::Disabled;
         // This check must precede `on_more_slots` below: the free slots of an unreachable Machine are no reason to wake
         // the next queued request.
         if may_relay && relay::is_out_of_reach(inputs.snapshot, inputs.proximity, machine.node) {
             self.skip_unreachable_machine(machine, inputs);
-            return Choice::Again;
+            return Choice::Reconsider;
         }
         let is_other = |other: &Candidate<'_>| other.machine.record.id != machine.record.id;
-        let has_other_machine =
+        let may_switch_machine =
             !suspect && candidates.iter().any(|other| is_other(other) && other.alive && !other.suspect);
         let via = if suspect && may_relay && machine.node != inputs.node {
             relay_for(inputs, machine.node)
@@ -223,7 +225,7 @@ impl<S: Shared> Routing<S> {
             inputs.shared.count(Event::Relayed);
         }
         // If the Machine has a free slot left after this request, wake the next queued request.
-        if let Some(queued) = &self.place
+        if let Some(queued) = &self.queued
             && limits.hard.is_none_or(|hard| load.saturating_add(1) < hard)
         {
             queued.place.on_more_slots();
@@ -232,11 +234,11 @@ impl<S: Shared> Routing<S> {
             inputs.shared.count(Event::Retried);
         }
         // If this Machine replaces the preferred Machine, a request header tells the app so.
-        self.set_preferred_unavailable(machine.record.id);
+        self.set_preferred_unavailable_header(machine.record.id);
         self.attempts += 1;
         self.target = Some((machine.record.id, machine.node));
         let machine = Arc::clone(machine);
-        Choice::Go(AttemptTarget { app: self.app, machine, service, via, has_other_machine, may_relay })
+        Choice::Attempt(AttemptTarget { app: self.app, machine, service, via, may_switch_machine, may_relay })
     }
 
     /// No known Machine can take the request. Relaxes the constraint if possible.
@@ -245,17 +247,17 @@ impl<S: Shared> Routing<S> {
             || self.retry_forced_machine(inputs.now)
             || self.retry_without_relay()
         {
-            return Choice::Again;
+            return Choice::Reconsider;
         }
-        Choice::Stop(error)
+        Choice::Fail(error)
     }
 
-    /// Whether to decide again without an intermediate node: both this edge and the intermediate node failed
-    /// to reach a Machine, but its node may only be slow.
+    /// If an intermediate node failed to reach a Machine's node, disables relaying, makes the Machines that refused the
+    /// request candidates again, and returns true. The node may only be slow, so a direct attempt can still succeed.
     fn retry_without_relay(&mut self) -> bool {
         let has_failed = self.relay_state == RelayState::Failed;
         if has_failed {
-            self.relay_state = RelayState::Closed;
+            self.relay_state = RelayState::Disabled;
             self.readmit_refused();
         }
         has_failed

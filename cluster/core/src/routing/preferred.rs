@@ -120,7 +120,7 @@ impl<S: Shared> Routing<S> {
             named.unavailable = machine.map(|machine| machine.to_string().into());
         }
         named.choice = MachineChoice::Require;
-        (self.relay_state, self.full_refusals) = (RelayState::Open, 0);
+        (self.relay_state, self.full_refusals) = (RelayState::Allowed, 0);
         self.log_preferred_unavailable(inputs);
         self.stop_waiting();
         true
@@ -136,12 +136,12 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Sets the header that tells the Machine of the next attempt which preferred Machine it replaces.
-    pub(super) fn set_preferred_unavailable(&mut self, machine: MachineId) {
+    pub(super) fn set_preferred_unavailable_header(&mut self, machine: MachineId) {
         let Some(unavailable) = self.named.as_ref().and_then(|named| named.unavailable.as_deref()) else {
             return;
         };
         let replaced = (machine.to_string() != unavailable).then_some(unavailable);
-        self.rewrite.get_or_insert_default().set_preferred_unavailable(replaced);
+        self.rewrite.get_or_insert_default().set_preferred_unavailable_header(replaced);
     }
 
     /// Whether to retry a forced Machine, after the next of [`FORCED_PAUSES`]. False if there is no pause left, or

@@ -57,42 +57,42 @@ pub(super) struct AwaitedStart<T> {
 impl<S: Shared> Routing<S> {
     /// The request's position in the queue, while it waits.
     pub fn place(&self) -> Option<&S::Place> {
-        self.place.as_ref().map(|queued| &queued.place)
+        self.queued.as_ref().map(|queued| &queued.place)
     }
 
     /// The start that the request waits for.
     pub fn awaited_start(&self) -> Option<wake::StartTarget> {
-        self.start.as_ref().map(|start| start.target)
+        self.awaited_start.as_ref().map(|start| start.target)
     }
 
     /// Puts the request into the queue, and requests the start that `wake` names, if any.
     pub(super) fn wait(&mut self, wake: Wake, inputs: &RoutingInputs<'_, S>) -> Choice {
         self.await_start(wake, inputs);
-        let awaits_only_start = self.start.as_ref().is_some_and(|start| start.is_only_option);
+        let awaits_only_start = self.awaited_start.as_ref().is_some_and(|start| start.is_only_option);
         // A request waits for the start of a preferred Machine, but not for a free slot at it.
         if !awaits_only_start && self.drop_preferred_machine(inputs) {
-            return Choice::Again;
+            return Choice::Reconsider;
         }
         if let Err(error) = self.charge_retry(inputs) {
-            return Choice::Stop(error);
+            return Choice::Fail(error);
         }
-        self.relay_state = RelayState::Open;
+        self.relay_state = RelayState::Allowed;
         self.readmit_refused();
         if let Err(QueueFull) = self.enter_queue(inputs) {
             let error = RoutingError::new(Cause::QueueFull, ErrorCode::PR04);
-            return Choice::Stop(error.because("too many requests wait already"));
+            return Choice::Fail(error.because("too many requests wait already"));
         }
-        let until = match &self.place {
+        let until = match &self.queued {
             Some(queued) if !awaits_only_start || self.prefers() => queued.until,
             Some(_) | None => self.deadline,
         };
-        Choice::Wait(Wait::Turn { until, or_snapshot_change: self.start.is_some() })
+        Choice::Wait(Wait::Turn { until, or_snapshot_change: self.awaited_start.is_some() })
     }
 
     /// Keeps the request's position in the queue, or adds the request at the end.
     fn enter_queue(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), QueueFull> {
         let (filter, now) = (self.machine_filter(), inputs.now);
-        if let Some(queued) = &mut self.place {
+        if let Some(queued) = &mut self.queued {
             queued.turn_wait_began = now;
             queued.place.keep_waiting(filter);
             return Ok(());
@@ -101,22 +101,22 @@ impl<S: Shared> Routing<S> {
         let max_wait =
             if self.prefers() { self.timeouts.queue.min(PREFERRED_START) } else { self.timeouts.queue };
         let until = self.deadline.min(now + max_wait);
-        self.place =
+        self.queued =
             Some(Box::new(Queued { place, since: now, until, turn_wait_began: now, turn_began: now }));
         Ok(())
     }
 
     /// A wait has ended.
     pub fn on_wake(&mut self, woken: Woken, inputs: &RoutingInputs<'_, S>) {
-        let Some(queued) = &mut self.place else { return };
+        let Some(queued) = &mut self.queued else { return };
         queued.turn_began = inputs.now;
         let waited = inputs.now.saturating_duration_since(queued.turn_wait_began);
-        let start = self.start.as_ref().map(|start| Awaited::new(start.target, start.is_only_option));
+        let start = self.awaited_start.as_ref().map(|start| Awaited::new(start.target, start.is_only_option));
         self.log(inputs.now).queued(waited, woken == Woken::Turn, start);
         if woken == Woken::Turn || self.drop_preferred_machine(inputs) {
             return;
         }
-        let (cause, code, why) = match &self.start {
+        let (cause, code, why) = match &self.awaited_start {
             Some(start) if start.is_only_option => {
                 (Cause::NotStarted, ErrorCode::PM03, "none came up in time")
             }
@@ -132,23 +132,23 @@ impl<S: Shared> Routing<S> {
     /// Records which start the request waits for, and requests the start if it is new.
     fn await_start(&mut self, wake: Wake, inputs: &RoutingInputs<'_, S>) {
         let (target, is_only_option) = match wake {
-            Wake::Nothing => return self.start = None,
+            Wake::Nothing => return self.awaited_start = None,
             Wake::StartAndProceed(target) => (target, false),
             Wake::Wait(target) | Wake::WaitUntilReady(target) => (target, true),
         };
         self.start_wait.record(wake, inputs.now_ms);
-        let existing = self.start.take().filter(|start| start.guard.is_for(self.app, target));
+        let existing = self.awaited_start.take().filter(|start| start.guard.is_for(self.app, target));
         let request_start = || {
             inputs.shared.count(Event::StartWanted);
             inputs.shared.await_start(self.app, self.port.number(), target)
         };
         let guard = existing.map(|start| start.guard).or_else(request_start);
-        self.start = guard.map(|guard| AwaitedStart { guard, target, is_only_option });
+        self.awaited_start = guard.map(|guard| AwaitedStart { guard, target, is_only_option });
     }
 
     /// Leaves the queue and adds the time in it to the total.
     pub(super) fn leave_queue(&mut self) {
-        if let Some(queued) = self.place.take() {
+        if let Some(queued) = self.queued.take() {
             let waited = queued.turn_began.saturating_duration_since(queued.since);
             self.time_in_queues = Some(self.time_in_queues.unwrap_or_default() + waited);
         }
@@ -157,7 +157,7 @@ impl<S: Shared> Routing<S> {
     /// Leaves the queue and stops waiting for a start.
     pub(super) fn stop_waiting(&mut self) {
         self.leave_queue();
-        self.start = None;
+        self.awaited_start = None;
         self.start_wait = StartWait::default();
     }
 }

@@ -137,7 +137,7 @@ impl<S: Shared> Routing<S> {
             // The request counts as a new request for the target app.
             inputs.shared.count_request(self.app, inputs.now_ms);
         }
-        self.deadline = (self.started + self.timeouts.route).max(inputs.now + MIN_TIME);
+        self.deadline = (self.began_at + self.timeouts.route).max(inputs.now + MIN_TIME);
         self.accepted = Some(Box::new(Accepted {
             replay,
             form,
@@ -285,7 +285,7 @@ impl<S: Shared> Routing<S> {
         self.route_to(fallback_target.app, Default::default());
         self.return_to(fallback_target.source, fallback_target.fallback);
         (self.rewrite, self.replays, self.replay_until) = (Some(rewrite), replays, None);
-        self.deadline = (self.started + self.timeouts.route).max(inputs.now + MIN_TIME);
+        self.deadline = (self.began_at + self.timeouts.route).max(inputs.now + MIN_TIME);
         true
     }
 }

@@ -29,7 +29,7 @@ pub struct Failed {
     /// Whether the failure says nothing about the Machine: the Machine closed an idle connection at the same
     /// moment, or there is another path to it.
     pub is_stale: bool,
-    /// Whether the retry was already taken from the app's budget, by [`AttemptTarget::may_abandon_silent_hop`].
+    /// Whether the retry was already taken from the app's budget, by [`AttemptTarget::try_abandon_silent_hop`].
     pub is_budget_charged: bool,
     /// Duration of the attempt.
     pub took: Duration,
@@ -111,7 +111,7 @@ impl<S: Shared> Routing<S> {
             }
         }
         self.must_charge_retry |= !before_admission && !is_budget_charged;
-        if failure == Failure::Refused(RefuseReason::Unreachable) && self.relay_state == RelayState::Open {
+        if failure == Failure::Refused(RefuseReason::Unreachable) && self.relay_state == RelayState::Allowed {
             self.relay_state = RelayState::Failed;
         }
         self.stale_failures += u32::from(is_stale);

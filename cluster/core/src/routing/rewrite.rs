@@ -115,7 +115,7 @@ impl RequestRewrite {
     }
 
     /// Sets or removes the header that names the unavailable preferred Machine.
-    pub(super) fn set_preferred_unavailable(&mut self, machine: Option<&str>) {
+    pub(super) fn set_preferred_unavailable_header(&mut self, machine: Option<&str>) {
         let value = machine.and_then(|machine| HeaderValue::from_str(machine).ok());
         self.set_added(FLY_PREFERRED_INSTANCE_UNAVAILABLE, value);
     }

@@ -68,9 +68,10 @@ async fn damaged_configuration_is_dropped_and_the_others_are_kept() {
     let path = dir.path().join("configs");
     let (mut cache, _) = ConfigCache::open(&path).await.unwrap();
     let (good, other) = (json("skein/good"), json("skein/other"));
-    let wrong = (json("skein/wrong").0, other.1);
+    // A damaged entry: the hash of one configuration with the JSON of another.
+    let hash_mismatch = (json("skein/wrong").0, other.1);
     let good_hash = good.0;
-    cache.write(vec![good, wrong]).await.unwrap();
+    cache.write(vec![good, hash_mismatch]).await.unwrap();
     drop(cache);
     assert_eq!(hashes(&path).await, [good_hash]);
 }

@@ -230,7 +230,7 @@ impl AttemptPath<'_> {
     fn may_abandon(self, can_repeat: bool) -> bool {
         let Self { state, snapshot, target } = self;
         let estimates = state.estimates.load();
-        target.may_abandon_silent_hop(can_repeat, &state.routing_inputs(snapshot, &estimates, clock::now()))
+        target.try_abandon_silent_hop(can_repeat, &state.routing_inputs(snapshot, &estimates, clock::now()))
     }
 
     /// The failure of an attempt that was given up because of its path. If there is another path, the failure
@@ -239,7 +239,7 @@ impl AttemptPath<'_> {
         let Self { state, snapshot, target } = self;
         let estimates = state.estimates.load();
         let inputs = state.routing_inputs(snapshot, &estimates, clock::now());
-        Failed { is_stale: target.has_alternative(&inputs), is_budget_charged, ..failed }
+        Failed { is_stale: target.has_other_path(&inputs), is_budget_charged, ..failed }
     }
 
     /// Opens a stream to the next hop, and sends the first frames in the same write.

@@ -221,7 +221,7 @@ fn a_range_without_a_start_or_end_goes_to_the_first_or_last_port() {
 }
 
 #[test]
-fn durations_in_http_options_are_rounded_to_whole_seconds() {
+fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
     let option = |key: &str, value: &str| {
         let text = format!(
             "[http_service]\n[http_service.http_options]\n{key} = {value}\n\
@@ -235,6 +235,7 @@ fn durations_in_http_options_are_rounded_to_whole_seconds() {
             read(&text).diagnostics.len(),
         )
     };
+    // Fractions of a second are rounded up. The warning is not about rounding: it reports a `ttl_seconds` below 10.
     for key in ["idle_timeout", "headers_read_timeout"] {
         for (value, seconds, warnings) in [
             ("600", 600, 0),
@@ -297,7 +298,7 @@ fn the_method_of_top_level_checks_becomes_upper_case() {
 }
 
 #[test]
-fn the_command_of_a_process_group_is_split_into_words() {
+fn processes_may_be_a_list_of_tables() {
     let list = "[[processes]]\nname = \"web\"\ncommand = \"./web\"\n[[processes]]\nname = \"bare\"\n";
     assert_eq!(machine(list, "web").init.cmd, ["./web"]);
     assert!(machine(list, "bare").init.cmd.is_empty(), "an empty command means the image's command");

@@ -91,7 +91,7 @@ fn pair_serves_at_most_64_machines() {
     let mut registry = Registry::new();
     registry.allocate(APP, &[pair(1)]).unwrap();
     registry.assign(1..=70).unwrap();
-    assert_eq!(registry.state.egress_use()[&pair(1).v4], MAX_EGRESS_MACHINES);
+    assert_eq!(registry.state.machines_per_egress_pair()[&pair(1).v4], MAX_EGRESS_MACHINES);
     assert_eq!(registry.assign([100]), Err(Refusal::EgressFull("iad".parse().unwrap())));
     registry.allocate(APP, &[pair(2)]).unwrap();
     registry.assign([100]).unwrap();
@@ -105,7 +105,7 @@ fn machines_are_spread_over_the_pairs_of_their_region() {
         registry.allocate(APP, &[pair(number)]).unwrap();
     }
     registry.assign(1..=40).unwrap();
-    assert!(registry.state.egress_use().values().all(|machines| *machines == 10));
+    assert!(registry.state.machines_per_egress_pair().values().all(|machines| *machines == 10));
 }
 
 #[test]

@@ -26,7 +26,7 @@ const MAX_LINES: usize = 1_000;
 
 /// Loads the details of `subject` every [`INTERVAL`] and sends them to `updates`, until the receiver is dropped. The
 /// record of a request never changes, so polling stops once it has been loaded.
-pub(super) async fn load(subject: Subject, ctx: Ctx, updates: mpsc::Sender<Update>) {
+pub(super) async fn poll_details(subject: Subject, ctx: Ctx, updates: mpsc::Sender<Update>) {
     let mut log = None;
     loop {
         let attempt = load_once(&subject, &ctx, &mut log);
@@ -36,7 +36,8 @@ pub(super) async fn load(subject: Subject, ctx: Ctx, updates: mpsc::Sender<Updat
         };
         let is_complete = result.is_ok() && matches!(subject, Subject::Request(_));
         if result.is_err() {
-            // The cluster may have another address after a restart, and its log begins anew.
+            // `Log` holds a client for the cluster's address, which can change when the cluster restarts. Discard it,
+            // so that the next attempt uses a new client and reads the log from the beginning.
             log = None;
         }
         let loaded = Loaded { subject: subject.clone(), result };
@@ -112,7 +113,7 @@ mod tests {
         ctx.environment.skein_home = Some(file.path().into());
         let (updates, mut received) = mpsc::channel(1);
         let update = tokio::select! {
-            () = load(Subject::Node("iad-1".parse().unwrap()), ctx, updates) => None,
+            () = poll_details(Subject::Node("iad-1".parse().unwrap()), ctx, updates) => None,
             update = received.recv() => update,
         };
         let Some(Update::Loaded(Loaded { result: Err(error), .. })) = update else {
