@@ -53,6 +53,15 @@ struct AppJson {
     organization: OrgInfo,
 }
 
+/// The response to the creation of an app. fly-go reads it as a whole app.
+#[derive(Debug, Serialize)]
+struct CreatedApp {
+    #[serde(flatten)]
+    app: AppJson,
+    /// Milliseconds since 1970.
+    created_at: u64,
+}
+
 #[derive(Debug, Serialize)]
 struct OrgInfo {
     name: String,
@@ -118,10 +127,17 @@ async fn create(
     };
     let org = caller.org(&state.facts(), non_empty(body.org_slug).as_deref())?.id;
     let id = AppId::generate(clock::unix_ms(), &mut Entropy::default());
-    let Outcome::App(app) = state.propose(Command::CreateApp { id, name, org, network }).await? else {
+    let Outcome::App(app) =
+        state.propose(Command::CreateApp { id, name, org, network: network.clone() }).await?
+    else {
         return Err(ApiError::internal("the registry did not create the app and gave no reason"));
     };
-    let created = serde_json::json!({ "id": app.id.to_string(), "created_at": app.created_ms });
+    // This node's copy of the registry may not have a new network yet.
+    let shown = AppJson {
+        network: network.to_string(),
+        ..app_json(&state.facts(), &state.node().reader.load(), &app)
+    };
+    let created = CreatedApp { app: shown, created_at: app.created_ms };
     Ok(json(StatusCode::CREATED, &created))
 }
 

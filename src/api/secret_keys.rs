@@ -279,7 +279,7 @@ async fn decrypt(
     let key = find_key(&state, caller, path, &params).await?;
     let plaintext = key.cipher()?.open(&input.associated_data.0, &input.ciphertext.0);
     let plaintext = plaintext.map_err(|_| {
-        ApiError::unprocessable("the text can't be decrypted with this key and associated data")
+        ApiError::bad_request("the text can't be decrypted with this key and associated data")
     })?;
     Ok(ok(&serde_json::json!({ "plaintext": Binary(plaintext) })))
 }
@@ -305,7 +305,7 @@ async fn verify(
     if find_key(&state, caller, path, &params).await?.verify(&input.plaintext.0, &input.signature.0)? {
         Ok(no_content())
     } else {
-        Err(ApiError::unprocessable("the signature does not match this key and this text"))
+        Err(ApiError::bad_request("the signature does not match this key and this text"))
     }
 }
 

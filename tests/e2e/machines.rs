@@ -47,6 +47,26 @@ fn machine_runs_a_command_and_can_be_stopped_started_and_destroyed() {
     cluster.skein(&["machines", "list", "-a", "files", "--json"]).refused();
 }
 
+#[test]
+fn created_app_is_returned_whole_and_its_keys_refuse_wrong_input_as_bad_requests() {
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    let post = |path: &str, body: Value| {
+        let call = cluster.api("POST", path).header("content-type", "application/json");
+        call.body(body.to_string()).send().unwrap()
+    };
+
+    let app = post("/v1/apps", json!({ "name": "keys", "org_slug": "personal", "network": "own" })).json();
+
+    let shown = [&app["name"], &app["network"], &app["organization"]["slug"]].map(text);
+    assert_eq!(shown, ["keys", "own", "personal"]);
+    for (kind, verb, wrong) in [("hs256", "verify", "signature"), ("xaes256gcm", "decrypt", "ciphertext")] {
+        let key = format!("/v1/apps/keys/secretkeys/{kind}");
+        assert_eq!(post(&format!("{key}/generate"), json!({ "type": kind })).status, 201);
+        let reply = post(&format!("{key}/{verb}"), json!({ wrong: "AAAA" }));
+        assert!(reply.status == 400 && reply.text().contains("this key"), "{}", reply.text());
+    }
+}
+
 /// The answer is 409 at every node, also if the other Machine runs on another node.
 #[test]
 fn machine_name_is_unique_within_an_app() {
