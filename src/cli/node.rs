@@ -155,7 +155,9 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
             if ctx.json {
                 return out::json(&join_token);
             }
-            out::note("on the new node: skein node run --region REGION --join TOKEN");
+            out::note(
+                "on the new server, set `join` in node.toml to this token, and start `skein node run --config node.toml`",
+            );
             out::data(&join_token.token)
         }
         NodeCommand::Drain { name } => {
