@@ -3,6 +3,7 @@
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
+use serde_json::{Value, json};
 use skein_core::api::events::EventJson;
 
 use super::cluster::Event;
@@ -195,4 +196,29 @@ fn every_size_of_a_terminal_can_be_drawn() {
             screen(&mut top, width, height);
         }
     }
+}
+
+#[test]
+fn machine_of_a_large_cluster_is_found_by_a_filter() {
+    let mut state: Value = serde_json::from_str(STATE).unwrap();
+    for number in 1..=200 {
+        let mut node = state["nodes"]["1"].clone();
+        node["name"] = json!(format!("iad-{number}"));
+        state["nodes"][number.to_string()] = node;
+    }
+    for number in 4..=3_000 {
+        let app = format!("app-{:03}", number % 998);
+        state["apps"][&app] = json!({ "org": "personal" });
+        let mut machine = state["machines"]["00000000000001"].clone();
+        (machine["app"], machine["node"]) = (json!(app), json!(number % 200 + 1));
+        state["machines"][format!("{number:014x}")] = machine;
+    }
+    let mut top = Top::new("demo".into());
+    top.on_update(Update::Event(Event::State(serde_json::from_str(&state.to_string()).unwrap())));
+
+    press(&mut top, ":machines⏎/app-997⏎");
+
+    let lines = screen(&mut top, 80, 12);
+    assert_eq!(lines[0], "skein top  demo: 200 nodes, 3000 Machines, 1000 apps");
+    assert_eq!(lines[4..].iter().filter(|line| line.contains(" app-997 ")).count(), 3, "{lines:#?}");
 }
