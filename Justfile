@@ -45,7 +45,8 @@ acceptance *args:
 screenshots:
     mkdir -p docs/pictures
     SKEIN_PICTURES="{{ justfile_directory() }}/docs/pictures" cargo test --locked --test acceptance -- --exact \
-        dashboard::pictures_for_the_documentation_can_be_taken chaos_express::picture_of_a_report_can_be_taken
+        dashboard::pictures_for_the_documentation_can_be_taken chaos_express::picture_of_a_report_can_be_taken \
+        dashboard::page_runs_a_scenario_and_shows_its_time_line_and_verdicts
 
 # The load tests (tests/soak), `scale` times as long as in CI, with their figures.
 soak scale="20" *args:
@@ -68,6 +69,16 @@ sim-planted *names:
 # Each bug of chaos/mutations, or those named, must be found by `skein chaos run`. Builds the program for each of them.
 chaos-planted *names:
     chaos/mutations/check "$@"
+
+# Builds an earlier commit, by default the first release, and upgrades a cluster from it under load.
+upgrade commit="15833ae":
+    #!/usr/bin/env bash
+    set -euo pipefail
+    earlier="{{ justfile_directory() }}/target/earlier"
+    rm -rf "$earlier/source" && mkdir -p "$earlier/source"
+    git archive "$1" | tar --extract --touch --directory "$earlier/source"
+    cargo build --locked --bin skein --manifest-path "$earlier/source/Cargo.toml" --target-dir "$earlier"
+    cargo run --locked -- chaos run rolling-upgrade --upgrade-from "$earlier/debug/skein"
 
 # The patches with these bugs still fit the code.
 planted-apply:

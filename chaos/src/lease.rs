@@ -99,6 +99,9 @@ async fn begin(State(runs): State<Runs>, body: Result<Json<BeginRun>, JsonReject
         let error = format!("faults are active already: {}; `skein chaos heal` ends them", texts.join(", "));
         return refusal(StatusCode::CONFLICT, &error);
     }
+    if let Err(refused) = check_apps_are_new(runs.0.faults.testbed(), &apps).await {
+        return refused;
+    }
     let machines = match machines(runs.0.faults.testbed()).await {
         Ok(machines) => machines,
         Err(error) => return refusal(StatusCode::BAD_GATEWAY, &format!("list the Machines: {error}")),
@@ -109,6 +112,27 @@ async fn begin(State(runs): State<Runs>, body: Result<Json<BeginRun>, JsonReject
     *current = Some(Current { id: id.clone(), scenario, expires, apps, machines });
     runs.watch(id.clone());
     (StatusCode::CREATED, Json(RunJson { id })).into_response()
+}
+
+/// Refuses a run whose apps exist already: the run would replace them, and its end would destroy them.
+async fn check_apps_are_new(testbed: &Testbed, apps: &[AppName]) -> Result<(), Response> {
+    for app in apps {
+        let url = format!("{}/v1/apps/{app}", testbed.api_url());
+        match testbed.client().get::<serde_json::Value>(&url, CALL_TIMEOUT).await {
+            Err(CallError::Refused { status: 404, .. }) => {}
+            Err(error) => {
+                return Err(refusal(StatusCode::BAD_GATEWAY, &format!("look for the app {app}: {error}")));
+            }
+            Ok(_) => {
+                let error = format!(
+                    "the scenario deploys and destroys an app {app}, and this cluster has an app of that name; run \
+                     the scenario on a cluster of its own: `skein chaos run` without --cluster"
+                );
+                return Err(refusal(StatusCode::CONFLICT, &error));
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn renew(State(runs): State<Runs>, Path(id): Path<String>) -> Response {

@@ -26,11 +26,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::report::Reporter;
 use super::client::{Client, Target};
-use super::config;
-use super::ctx::Ctx;
+use super::ctx::{Ctx, Environment};
 use super::deploy::Deploy;
 use super::logs::LogReader;
-use super::snapshot;
+use super::{chaos, config, snapshot};
 use crate::node::config::EgressPool;
 use crate::telemetry::collector_url;
 
@@ -214,7 +213,7 @@ pub(crate) async fn run(mut args: UpArgs, ctx: &Ctx) -> anyhow::Result<ExitCode>
     descriptors::close_all_on_exec().context("keep the launcher's open files from the nodes")?;
     skein_cluster::descriptors::raise_limit().context("raise the limit of open files")?;
     skein_testbed::adopt_orphans().context("become the parent of dead nodes' remaining processes")?;
-    let up = Up { args, name, home, nodes, app, reporter };
+    let up = Up { args, name, home, environment: ctx.environment.clone(), nodes, app, reporter };
     let result = up.run().await;
     if let Err(error) = &result {
         up.reporter.failed(error);
@@ -230,6 +229,7 @@ struct Up {
     args: UpArgs,
     name: ClusterName,
     home: Home,
+    environment: Environment,
     nodes: Vec<NodeSpec>,
     app: App,
     reporter: Reporter,
@@ -296,6 +296,7 @@ impl Up {
             name: self.name.clone(),
             nodes: self.nodes.clone(),
             exe: std::env::current_exe().context("find this program")?,
+            upgrade_from: None,
             prepare: skein_cluster::descriptors::restore_limits,
             latency: match self.args.latency {
                 Latency::Real => skein_testbed::Latency::Real,
@@ -327,7 +328,9 @@ impl Up {
 
     async fn serve(&self, testbed: &Testbed, signals: &mut Signals) -> anyhow::Result<End> {
         let faults = skein_chaos::Faults::new(testbed.clone());
-        let routes = skein_chaos::router(faults).merge(snapshot::router(testbed.clone()));
+        let routes = skein_chaos::router(faults)
+            .merge(snapshot::router(testbed.clone()))
+            .merge(chaos::run::api::router(testbed.clone(), self.environment.clone()));
         let _front = Front::serve(testbed, routes)?;
         let ready = async {
             let app = match self.deploy(testbed).await {

@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +67,8 @@ pub struct LaunchOptions {
     pub nodes: Vec<NodeSpec>,
     /// The program, which must support `node run --config FILE`.
     pub exe: PathBuf,
+    /// The program of an earlier release that each node runs until its first restart, to try an upgrade.
+    pub upgrade_from: Option<PathBuf>,
     /// A function that can modify the command of each node before it runs.
     pub prepare: fn(&mut Command),
     /// The simulated latency between regions.
@@ -140,10 +142,11 @@ impl Testbed {
         let starter = Arc::new(Starter {
             processes,
             exe: options.exe.clone(),
+            upgrade_from: options.upgrade_from.clone(),
             prepare: options.prepare,
             progress: progress.clone(),
         });
-        write_config(first, &node_toml(&options, &dir, first, None, &otlp))?;
+        starter.write_config(first, &node_toml(&options, &dir, first, None, &otlp))?;
         let bound = starter.start(first).await?;
         let token = operator_token(&dir, first).await?;
         let client = NodeClient::new(token.clone())
@@ -155,7 +158,7 @@ impl Testbed {
                 .await
                 .map_err(|source| TestbedError::Call { node: first.spec.name.clone(), source })?;
             for node in &nodes[1..] {
-                write_config(node, &node_toml(&options, &dir, node, Some(join.clone()), &otlp))?;
+                starter.write_config(node, &node_toml(&options, &dir, node, Some(join.clone()), &otlp))?;
             }
             start_all(&starter, &nodes[1..]).await?;
         }
@@ -257,17 +260,19 @@ fn node_toml(
     }
 }
 
-/// Writes the node's configuration into its directory, which is created if it does not exist.
-fn write_config(node: &Node, config: &NodeToml) -> Result<(), TestbedError> {
-    std::fs::create_dir_all(&node.dir).map_err(TestbedError::io(format!("make {}", node.dir.display())))?;
-    let path = config_path(node);
-    let text = toml::to_string(config).map_err(std::io::Error::other);
-    text.and_then(|text| crate::home::replace(&path, text.as_bytes()))
+fn write_toml(path: &Path, config: Result<toml::Table, toml::ser::Error>) -> Result<(), TestbedError> {
+    let config = config.map_err(std::io::Error::other);
+    config
+        .and_then(|config| crate::home::replace(path, config.to_string().as_bytes()))
         .map_err(TestbedError::io(format!("write {}", path.display())))
 }
 
 fn config_path(node: &Node) -> PathBuf {
     node.dir.join("node.toml")
+}
+
+fn config_path_before_upgrade(node: &Node) -> PathBuf {
+    node.dir.join("node-before-upgrade.toml")
 }
 
 fn bound_path(node: &Node) -> PathBuf {
@@ -285,11 +290,30 @@ struct StartedProcess {
 pub(crate) struct Starter {
     processes: Processes,
     exe: PathBuf,
+    upgrade_from: Option<PathBuf>,
     prepare: fn(&mut Command),
     pub(crate) progress: Progress,
 }
 
 impl Starter {
+    /// Writes the node's configuration into its directory, which is created if it does not exist.
+    fn write_config(&self, node: &Node, config: &NodeToml) -> Result<(), TestbedError> {
+        std::fs::create_dir_all(&node.dir)
+            .map_err(TestbedError::io(format!("make {}", node.dir.display())))?;
+        if self.upgrade_from.is_some() {
+            write_toml(&config_path_before_upgrade(node), config.for_first_release())?;
+        }
+        write_toml(&config_path(node), toml::Table::try_from(config))
+    }
+
+    /// The program and the configuration for the next start of `node`.
+    fn program_and_config(&self, node: &Node) -> (&Path, PathBuf) {
+        match &self.upgrade_from {
+            Some(earlier) if node.view().incarnation == 0 => (earlier, config_path_before_upgrade(node)),
+            Some(_) | None => (&self.exe, config_path(node)),
+        }
+    }
+
     /// Starts `node`. Returns its addresses once its API listens.
     pub(crate) async fn start(&self, node: &Node) -> Result<RunningNodeJson, TestbedError> {
         let started = self.begin(node)?;
@@ -309,11 +333,12 @@ impl Starter {
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(node.log());
         let log = log.map_err(TestbedError::io(format!("open {}", node.log().display())))?;
         let errors = log.try_clone().map_err(TestbedError::io("share a log"))?;
-        let mut command = Command::new(&self.exe);
-        command.args(["node", "run", "--config"]).arg(config_path(node)).stdout(log).stderr(errors);
+        let (program, config) = self.program_and_config(node);
+        let mut command = Command::new(program);
+        command.args(["node", "run", "--config"]).arg(config).stdout(log).stderr(errors);
         (self.prepare)(&mut command);
         let process = self.processes.spawn(&mut command);
-        let process = process.map_err(TestbedError::io(format!("run {}", self.exe.display())))?;
+        let process = process.map_err(TestbedError::io(format!("run {}", program.display())))?;
         let process_state = process.process_state();
         node.with(|state| {
             state.process = Some(process);

@@ -78,6 +78,18 @@ pub(crate) struct NodeToml {
     pub(crate) edge: EdgeToml,
 }
 
+impl NodeToml {
+    /// The keys that were added after the first release.
+    const LATER_KEYS: [&str; 3] = ["hide_from_machines", "egress_addresses", "replace_voter_after_ms"];
+
+    /// Returns the configuration without the keys that the first release refuses. Every release reads it.
+    pub(crate) fn for_first_release(&self) -> Result<toml::Table, toml::ser::Error> {
+        let mut table = toml::Table::try_from(self)?;
+        table.retain(|key, _| !Self::LATER_KEYS.contains(&key));
+        Ok(table)
+    }
+}
+
 /// The `acme` table of a node's configuration: the certificate authority for host names.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct AcmeOptions {

@@ -81,6 +81,29 @@ async fn failed_start_is_reported_with_the_end_of_the_log() {
 }
 
 #[tokio::test]
+async fn node_runs_the_earlier_release_until_its_first_restart() {
+    let (dir, earlier_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let program = fake::program(dir.path(), "fake_node");
+    // The earlier release refuses a key that it does not know, and counts its starts.
+    let starts = earlier_dir.path().join("starts");
+    let script = format!(
+        "grep egress_addresses \"$4\" && exit 1; echo >>'{}'; exec '{}' \"$@\"",
+        starts.display(),
+        program.display()
+    );
+    let upgrade_from = Some(fake::script(earlier_dir.path(), &script));
+    let options = LaunchOptions { upgrade_from, ..fake::options(&program, "iad,lhr") };
+    let testbed =
+        Testbed::launch(&Home::new(dir.path().join("state")), options, Progress::new(|_| {})).await.unwrap();
+    let earlier_starts = || std::fs::read_to_string(&starts).unwrap().lines().count();
+    assert_eq!(earlier_starts(), 2);
+
+    testbed.restart("lhr-1").await.unwrap();
+
+    assert_eq!(earlier_starts(), 2);
+}
+
+#[tokio::test]
 async fn launch_without_nodes_is_refused_with_the_permitted_numbers() {
     let dir = tempfile::tempdir().unwrap();
     let options = LaunchOptions { nodes: Vec::new(), ..fake::options(&dir.path().join("program"), "iad") };

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{Home, STARTUP_TIMEOUT};
 use crate::support::process::{ChildGuard, CommandResult, run, signal};
-use crate::support::{Cluster, TIMEOUT, eventually};
+use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
 /// A scenario of five seconds in which a node dies.
 const NODE_DIES: &str = "title = \"A server dies\"\n\
@@ -81,6 +81,8 @@ fn wrong_scenario_or_option_is_refused_before_anything_starts() {
     refused(&["no/such.toml"], "no/such.toml");
     refused(&["node-dies", "--report", "no/such/folder/a.html"], "no folder");
     refused(&["node-dies", "--app", "shop"], "--cluster");
+    refused(&["rolling-upgrade", "--upgrade-from", "no/such/skein"], "--upgrade-from no/such/skein");
+    refused(&["rolling-upgrade", "--upgrade-from", "/"], "not an executable file");
     for (name, text, words) in [
         ("field", "title = \"a\"\n[expect]\nfailed_request = 0\n", "field.toml:3:1"),
         (
@@ -139,6 +141,53 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
             if faults == Value::Array(Vec::new()) && is_whole { Ok(()) } else { Err((faults, machines)) }
         });
     }
+}
+
+#[test]
+fn scenario_does_not_replace_an_app_of_a_running_cluster() {
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    cluster.skein(&["apps", "create", "shop"]).ok();
+    let text =
+        "title = \"a\"\ncluster = { regions = [\"iad\"] }\nduration = \"1s\"\n[[app]]\nname = \"shop\"\n";
+    let file = write(cluster.home.path(), "shop.toml", text);
+
+    let result = cluster.skein(&["chaos", "run", &file]);
+
+    assert_eq!(result.status.code(), Some(3), "{result:#?}");
+    assert!(result.stderr.contains("this cluster has an app of that name"), "{result:#?}");
+    assert!(cluster.skein(&["apps", "list"]).ok().contains("shop"));
+}
+
+#[test]
+fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
+    const RUN: &str = "/skein/v1/testbed/scenarios/run";
+    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let start = |scenario: &str| {
+        let body = serde_json::json!({ "scenario": scenario }).to_string();
+        cluster.api("POST", RUN).header("content-type", "application/json").body(body)
+    };
+    let refused = |request: Request, status: u16, words: &str| {
+        let reply = request.send().unwrap();
+        assert!(reply.status == status && reply.field("error").contains(words), "{}", reply.text());
+    };
+    let faults = || cluster.json_of(&["chaos", "list", "--json"])["faults"].as_array().unwrap().len();
+    let file = write(cluster.home.path(), "file.toml", NODE_DIES);
+    refused(start("slow-cable").with_token("skt_wrong"), 401, "operator's token");
+    refused(start(&file), 422, "there is no scenario");
+    refused(start("region-cut-off"), 422, "needs iad-1, iad-2");
+    refused(cluster.api("DELETE", RUN), 404, "no scenario is running");
+
+    assert_eq!(start("slow-cable").send().unwrap().status, 202);
+    eventually("the fault is injected", TIMEOUT, || if faults() == 1 { Ok(()) } else { Err("no fault") });
+    refused(start("slow-cable"), 409, "a scenario is running");
+    assert_eq!(cluster.api("DELETE", RUN).send().unwrap().status, 202);
+
+    eventually("the run has stopped", TIMEOUT, || {
+        let run = cluster.api("GET", RUN).send().unwrap().json();
+        if run["state"] == "stopped" { Ok(()) } else { Err(run) }
+    });
+    assert_eq!(faults(), 0);
+    refused(cluster.api("GET", &format!("{RUN}/report")), 404, "no run has finished");
 }
 
 /// Runs only some scenarios, because `skein chaos run all` takes ten minutes. Other tests cover the faults of

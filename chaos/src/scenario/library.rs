@@ -73,6 +73,9 @@ const BUILTINS: &[Builtin] = builtins! {
         "37-dead-dns"
         "38-poison-and-restart"
     ;
+    "UPGRADES":
+        "39-rolling-upgrade"
+    ;
 };
 
 /// The file's name without its number.

@@ -1,12 +1,14 @@
 //! `skein chaos run`: runs scenarios and reports two verdicts for each, whether the faults happened, and whether the app
 //! survived them.
 
+pub(crate) mod api;
 mod display;
 mod find;
 mod prepare;
 mod reports;
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -18,6 +20,7 @@ use skein_core::AppName;
 use skein_core::api::ClusterJson;
 use skein_testbed::NodeClient;
 
+use self::display::{LiveDisplay, Terminal};
 use self::find::Found;
 use self::prepare::RunContext;
 use crate::cli::ctx::Ctx;
@@ -32,7 +35,7 @@ const NOT_CONFIRMED: u8 = 2;
 pub(crate) const NOT_RUN: u8 = 3;
 
 /// The arguments of `skein chaos run`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = "Exit codes:\n\
     \x20 0  all faults happened, and the app survived them\n\
     \x20 1  the app or the cluster did not do what the scenario expects, or a fault could not be healed\n\
@@ -55,6 +58,9 @@ pub(crate) struct RunArgs {
     /// Deploys this app in the place of the sample app, one Machine per node
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Starts the nodes with this earlier release of Skein; a node that is restarted runs the current one
+    #[arg(long, value_name = "PROGRAM")]
+    upgrade_from: Option<PathBuf>,
     /// The command that the app's Machines run
     #[arg(last = true, requires = "config")]
     command: Vec<String>,
@@ -111,6 +117,7 @@ async fn run_all(args: RunArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
     // Everything that can be checked in advance is checked before anything starts.
     let scenarios = find::scenarios(&args.scenario)?;
     reports::check(&args.report)?;
+    let upgrade_from = args.upgrade_from.as_deref().map(prepare::earlier_program).transpose()?;
     let own_app = args.config.as_deref().map(prepare::app_name).transpose()?;
     let tested_app = args.app.as_ref().or(own_app.as_ref());
     let running: Option<ClusterJson> = ctx.cluster.is_some().then(|| ctx.testbed()).transpose()?;
@@ -123,28 +130,35 @@ async fn run_all(args: RunArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
                 "--config needs a cluster of its own; with --cluster, name an app that runs there with --app"
             )
         }
+        Some(_) if args.upgrade_from.is_some() => {
+            bail!("--upgrade-from needs a cluster of its own; leave out --cluster")
+        }
         None => prepare_process()?,
         Some(_) => {}
     }
-    let scenarios: Vec<Found> = scenarios
-        .into_iter()
-        .map(|found| match tested_app {
-            Some(app) => Found { scenario: found.scenario.with_app(app), ..found },
-            None => found,
-        })
-        .collect();
+    let scenarios: Vec<Found> = scenarios.into_iter().map(|found| found.with_app(tested_app)).collect();
     for found in &scenarios {
         prepare::check(&found.scenario, own_app.as_ref(), running.as_ref())
             .with_context(|| format!("the scenario {} can't be run", found.name))?;
     }
 
-    let seed = args.seed.unwrap_or_else(|| fastrand::u64(..100_000));
+    let seed = args.seed.unwrap_or_else(random_seed);
     let mut signals = Signals::new()?;
     let (mut runs, mut not_run) = (Vec::new(), Vec::new());
     for found in &scenarios {
-        let context = RunContext { args: &args, running: running.as_ref(), home: ctx.state_root()?, ctx };
+        let context = RunContext {
+            args: &args,
+            running: running.as_ref(),
+            upgrade_from: upgrade_from.as_deref(),
+            home: ctx.state_root()?,
+            ctx,
+        };
         display::title(found, seed);
-        match run_one(&context, found, seed, &mut signals).await {
+        let interruption = async {
+            signals.next().await;
+            out::note("interrupted: everything that the scenario broke is being healed");
+        };
+        match run_one(&context, found, seed, interruption, &mut Terminal).await {
             Ok(Some(record)) => {
                 if !ctx.json {
                     display::verdicts(&record)?;
@@ -169,6 +183,11 @@ async fn run_all(args: RunArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
     Ok(exit_code(&runs, !not_run.is_empty()))
 }
 
+/// A seed that is short enough to be typed again.
+fn random_seed() -> u64 {
+    fastrand::u64(..100_000)
+}
+
 /// The exit code of the command: that of a failure if there is one, else that of a scenario that could not be run, else
 /// that of a fault that was not confirmed.
 fn exit_code(runs: &[RunRecord], some_not_run: bool) -> ExitCode {
@@ -184,19 +203,21 @@ fn exit_code(runs: &[RunRecord], some_not_run: bool) -> ExitCode {
     }
 }
 
-/// Runs a scenario on its own cluster, or on the running one. Returns `None` if a signal interrupted it.
+/// Runs a scenario on its own cluster, or on the running one. Returns `None` if `interruption` completed first.
 async fn run_one(
     context: &RunContext<'_>,
     found: &Found,
     seed: u64,
-    signals: &mut Signals,
+    interruption: impl Future<Output = ()>,
+    display: &mut impl LiveDisplay,
 ) -> anyhow::Result<Option<RunRecord>> {
+    let mut interruption = pin!(interruption);
     let own = match context.running {
         Some(_) => None,
         None => tokio::select! {
             own = context.launch(&found.scenario) => Some(own?),
             // Dropping the launch kills the nodes.
-            _ = signals.next() => return Ok(None),
+            () = &mut interruption => return Ok(None),
         },
     };
     let cluster = own.as_ref().map_or_else(|| context.running.cloned(), |own| Some(own.describe()));
@@ -208,14 +229,10 @@ async fn run_one(
     let apps = scenario_apps.chain([scratch_app.clone()]).collect();
     let lease = Lease::take(client, &cluster.api.url, &found.name, apps).await;
     let lease = lease.map_err(|error| anyhow!(error))?;
+    let options = options(found, seed, context, &cluster, scratch_app);
     let result = tokio::select! {
-        record = context.run(own.as_ref(), &cluster, &found.scenario, options(found, seed, context, &cluster, scratch_app)) => {
-            record.map(Some)
-        }
-        _ = signals.next() => {
-            out::note("interrupted: everything that the scenario broke is being healed");
-            Ok(None)
-        }
+        record = context.run(own.as_ref(), &cluster, &found.scenario, options, display) => record.map(Some),
+        () = interruption => Ok(None),
     };
     match own {
         // The faults end with the cluster.

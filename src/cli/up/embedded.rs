@@ -1,5 +1,7 @@
 //! A testbed inside the process of another command. The testbed ends with that process, even if the process is killed.
 
+use std::path::PathBuf;
+
 use anyhow::Context as _;
 use skein_core::AppName;
 use skein_core::api::ClusterJson;
@@ -31,6 +33,8 @@ pub(crate) struct EmbeddedOptions {
     pub(crate) nodes: Vec<NodeSpec>,
     pub(crate) latency: Latency,
     pub(crate) isolation: IsolationChoice,
+    /// The program that each node runs until its first restart; `None` for this program.
+    pub(crate) upgrade_from: Option<PathBuf>,
     pub(crate) progress: Progress,
 }
 
@@ -44,7 +48,7 @@ pub(crate) fn prepare_process() -> anyhow::Result<()> {
 impl EmbeddedCluster {
     /// Launches a testbed without apps. Returns when every node sees all nodes.
     pub(crate) async fn launch(home: &Home, options: EmbeddedOptions) -> anyhow::Result<Self> {
-        let EmbeddedOptions { name, nodes, latency, isolation, progress } = options;
+        let EmbeddedOptions { name, nodes, latency, isolation, upgrade_from, progress } = options;
         let chosen = choose(isolation, OWN_PROGRAM.as_ref()).await;
         let isolation = chosen.map_err(|error| anyhow::anyhow!("{error}; {}", error.remedy()))?.isolation;
         for number in 1..=MAX_CLUSTERS {
@@ -57,6 +61,7 @@ impl EmbeddedCluster {
                 name,
                 nodes: nodes.clone(),
                 exe: std::env::current_exe().context("find this program")?,
+                upgrade_from: upgrade_from.clone(),
                 prepare: skein_cluster::descriptors::restore_limits,
                 latency,
                 isolation,

@@ -56,6 +56,7 @@ pub(crate) fn options(program: &Path, regions: &str) -> LaunchOptions {
         name: "default".parse().unwrap(),
         nodes: by_regions(regions, &skein_core::region::Regions::default()).unwrap(),
         exe: program.to_owned(),
+        upgrade_from: None,
         latency: Latency::None,
         isolation: skein_core::isolation::Isolation::Portable,
         trace_sample: None,

@@ -8,6 +8,28 @@ use skein_core::api::ClusterJson;
 use super::find::Found;
 use crate::cli::out::{self, announce as note};
 
+/// Shows a run while it lasts.
+pub(super) trait LiveDisplay {
+    /// The apps are ready, and the load begins.
+    fn begin(&mut self, scenario: &Scenario, cluster: &ClusterJson);
+
+    /// A second has passed, or the time line has a new entry.
+    fn progress(&mut self, progress: RunProgress);
+}
+
+/// Prints the time line on stderr.
+pub(super) struct Terminal;
+
+impl LiveDisplay for Terminal {
+    fn begin(&mut self, scenario: &Scenario, cluster: &ClusterJson) {
+        heading(scenario, cluster);
+    }
+
+    fn progress(&mut self, progress: RunProgress) {
+        line(&progress);
+    }
+}
+
 /// Prints the title, the description and the seed of a scenario.
 pub(super) fn title(found: &Found, seed: u64) {
     note(&format!("\n{}: {}", found.name, found.scenario.title));
@@ -18,7 +40,7 @@ pub(super) fn title(found: &Found, seed: u64) {
 }
 
 /// Prints the heading of the time line: the cluster, the load and the columns.
-pub(super) fn begin(scenario: &Scenario, cluster: &ClusterJson) {
+fn heading(scenario: &Scenario, cluster: &ClusterJson) {
     let nodes: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
     let rate: f64 = scenario.loads.iter().map(|load| load.rate).sum();
     note(&format!(
@@ -31,7 +53,7 @@ pub(super) fn begin(scenario: &Scenario, cluster: &ClusterJson) {
 }
 
 /// Prints the next line of the time line.
-pub(super) fn live(progress: &RunProgress) {
+fn line(progress: &RunProgress) {
     note(&match progress {
         RunProgress::Second { at, traffic: Second { sent, failed, p50_ms, p99_ms } } => {
             let answered = sent - failed;

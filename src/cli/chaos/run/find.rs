@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use skein_chaos::{Builtin, MAX_FILE_BYTES, Scenario, builtin, builtins, parse_scenario};
+use skein_core::AppName;
 
 use crate::cli::out;
 
@@ -15,6 +16,16 @@ pub(super) struct Found {
     /// The argument that names it again.
     pub(super) argument: String,
     pub(super) scenario: Scenario,
+}
+
+impl Found {
+    /// Puts `app` in the place of the sample app.
+    pub(super) fn with_app(self, app: Option<&AppName>) -> Self {
+        match app {
+            Some(app) => Self { scenario: self.scenario.with_app(app), ..self },
+            None => self,
+        }
+    }
 }
 
 /// Returns the scenarios that an argument names.
@@ -29,14 +40,17 @@ pub(super) fn scenarios(argument: &str) -> anyhow::Result<Vec<Found>> {
     if path.extension().is_some_and(|extension| extension == "toml") || argument.contains('/') {
         return Ok(vec![file(path)?]);
     }
-    let names = builtins().iter().map(|builtin| builtin.name);
-    let near = fly_toml::did_you_mean(argument, names);
-    bail!(
-        "there is no scenario {argument:?}{near}; `skein chaos list` shows them, and a file is given as ./{argument}.toml"
-    )
+    bail!("{}, and a file is given as ./{argument}.toml", unknown(argument))
 }
 
-fn built_in(builtin: &Builtin) -> anyhow::Result<Found> {
+/// The error for a name that no built-in scenario has.
+pub(super) fn unknown(name: &str) -> anyhow::Error {
+    let near = fly_toml::did_you_mean(name, builtins().iter().map(|builtin| builtin.name));
+    anyhow!("there is no scenario {name:?}{near}; `skein chaos list` shows them")
+}
+
+/// Reads a built-in scenario.
+pub(super) fn built_in(builtin: &Builtin) -> anyhow::Result<Found> {
     let scenario = parse_scenario(builtin.text);
     let scenario =
         scenario.map_err(|_| anyhow!("invariant: built-in scenarios are valid: {}", builtin.file))?;

@@ -14,8 +14,9 @@ use skein_core::api::ClusterJson;
 use skein_core::isolation::IsolationChoice;
 use skein_testbed::{Home, Latency, NodeSpec, Progress};
 
+use super::RunArgs;
+use super::display::LiveDisplay;
 use super::find::Found;
-use super::{RunArgs, display};
 use crate::cli::ctx::Ctx;
 use crate::cli::deploy::{self, Deploy, Placement};
 use crate::cli::machines::MachinesCommand;
@@ -31,6 +32,8 @@ pub(super) struct RunContext<'a> {
     pub(super) args: &'a RunArgs,
     /// The running cluster that `--cluster` names.
     pub(super) running: Option<&'a ClusterJson>,
+    /// The absolute path of the program that `--upgrade-from` names.
+    pub(super) upgrade_from: Option<&'a Path>,
     /// The directory for the state of clusters.
     pub(super) home: PathBuf,
     pub(super) ctx: &'a Ctx,
@@ -42,6 +45,20 @@ pub(super) fn app_name(path: &Path) -> anyhow::Result<AppName> {
     let name =
         file.app.with_context(|| format!("{} names no app; write app = \"…\" at its top", path.display()))?;
     Ok(name.parse()?)
+}
+
+/// The absolute path of the program that `--upgrade-from` names.
+pub(super) fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
+    let context = || format!("--upgrade-from {}", path.display());
+    let program = path.canonicalize().with_context(context)?;
+    let metadata = program.metadata().with_context(context)?;
+    if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
+        bail!(
+            "{}: this is not an executable file; name the program `skein` of an earlier release",
+            context()
+        );
+    }
+    Ok(program)
 }
 
 /// Checks that a scenario fits the cluster and the apps, and that its commands are valid.
@@ -171,6 +188,7 @@ impl RunContext<'_> {
             nodes: scenario.cluster.nodes.clone(),
             latency: if scenario.cluster.real_latency { Latency::Real } else { Latency::None },
             isolation,
+            upgrade_from: self.upgrade_from.map(Path::to_owned),
             // The time line of the run shows the faults of nodes instead.
             progress: Progress::new(|_| {}),
         };
@@ -184,6 +202,7 @@ impl RunContext<'_> {
         cluster: &ClusterJson,
         scenario: &Scenario,
         options: RunOptions,
+        display: &mut impl LiveDisplay,
     ) -> anyhow::Result<RunRecord> {
         // A running cluster has the sample app already.
         let sample_app = own.and_then(|_| scenario.sample_app());
@@ -214,8 +233,9 @@ impl RunContext<'_> {
             }
         }
         drop(muted);
-        display::begin(scenario, cluster);
-        let record = skein_chaos::run(cluster, scenario, options, |live| display::live(&live)).await?;
+        display.begin(scenario, cluster);
+        let record =
+            skein_chaos::run(cluster, scenario, options, |progress| display.progress(progress)).await?;
         drop(writes);
         Ok(record)
     }
@@ -285,6 +305,9 @@ impl RunContext<'_> {
         }
         if let Some(config) = &self.args.config {
             words.push(format!("--config {}", quoted(&config.display().to_string())));
+        }
+        if let Some(program) = &self.args.upgrade_from {
+            words.push(format!("--upgrade-from {}", quoted(&program.display().to_string())));
         }
         if !self.args.command.is_empty() {
             words.push("--".into());
