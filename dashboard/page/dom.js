@@ -44,6 +44,15 @@ export function text(element, value) {
   if (element.textContent !== String(value)) element.textContent = value;
 }
 
+/** Sets the options of a `select`, each a value and a name. The chosen value stays if it is among them. */
+export function fillSelect(select, options) {
+  if (select.dataset.options === JSON.stringify(options)) return;
+  select.dataset.options = JSON.stringify(options);
+  const { value } = select;
+  select.replaceChildren(...options.map(([key, name]) => h("option", { value: key }, name)));
+  if (options.some(([key]) => key === value)) select.value = value;
+}
+
 /**
  * Makes the children of `parent` match `items`. An element is kept for as long as its item's key is listed, so it keeps
  * focus and scroll position. `create(item)` returns an element, and `update(element, item)` fills it.

@@ -1,4 +1,4 @@
-// Faults: inject them, heal them, and read what the cluster noticed.
+// Faults: inject them, heal them, run scenarios, and read what the cluster noticed.
 
 import { get } from "./api.js";
 import { h, list, set, text } from "./dom.js";
@@ -6,6 +6,7 @@ import { describe, followFaults, heal, inject } from "./faultstate.js";
 import { clock, duration } from "./format.js";
 import { nodeRow } from "./nodemenu.js";
 import { snapshot } from "./recorded.js";
+import { scenarioPanel } from "./scenarios.js";
 import { store, watch } from "./store.js";
 
 const EXAMPLES = [
@@ -29,6 +30,7 @@ export function startFaults() {
     parent.append(
       h("section", { class: "panel" }, h("div", { class: "panel-head" }, h("h2", null, "Active faults"), healAll()), active),
       h("section", { class: "panel" }, h("h2", null, "Inject a fault"), injectForm()),
+      scenarioPanel(),
       h("section", { class: "panel" }, h("h2", null, "Nodes"), nodes),
     );
   } else if (snapshot) {
@@ -73,7 +75,7 @@ function healAll() {
 }
 
 function drawFaults(parent) {
-  const advice = snapshot ? "" : " Click a link on the map to cut it, or choose a fault below.";
+  const advice = snapshot ? "" : " Click a link on the map to cut it, or inject a fault.";
   parent.dataset.empty = store.faults.length === 0 ? `None.${advice}` : "";
   const create = (fault) =>
     h(

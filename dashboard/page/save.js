@@ -16,15 +16,16 @@ export function startSave(button) {
     // Only the API of `skein up` knows the injected faults and the traces.
     const path = store.isTestbed ? "/skein/v1/testbed/snapshot" : "/skein/v1/snapshot?html";
     const file = await attempt(() => getFile(path));
-    if (file) download(file);
+    if (file) download(file, store.cluster);
     button.disabled = false;
     text(button, "Snapshot");
   });
 }
 
-function download(file) {
+/** Saves an HTML file. Its name contains `subject` and the time. */
+export function download(file, subject) {
   const time = new Date().toISOString().slice(0, 16).replace(/[-:]/g, "").replace("T", "-");
   const href = URL.createObjectURL(file);
-  h("a", { href, download: `skein-${store.cluster}-${time}.html` }).click();
+  h("a", { href, download: `skein-${subject}-${time}.html` }).click();
   URL.revokeObjectURL(href);
 }

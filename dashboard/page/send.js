@@ -2,7 +2,7 @@
 // other addresses.
 
 import { call } from "./api.js";
-import { h, text } from "./dom.js";
+import { fillSelect, h, text } from "./dom.js";
 import { city } from "./format.js";
 import { attempt, say } from "./message.js";
 import { store, watch } from "./store.js";
@@ -20,18 +20,11 @@ export function startSend(form) {
     h("span", { class: "line" }, "Send a ", method, path),
     h("span", { class: "line" }, " from ", from, " to ", app, button),
   );
-  const fill = (select, options) => {
-    if (select.dataset.options === JSON.stringify(options)) return;
-    select.dataset.options = JSON.stringify(options);
-    const { value } = select;
-    select.replaceChildren(...options.map(([key, name]) => h("option", { value: key }, name)));
-    if (options.some(([key]) => key === value)) select.value = value;
-  };
   const update = () => {
     // The easternmost region comes first: by default, it is the furthest from the sample app's primary region.
     const regions = [...store.regions].sort(([, a], [, b]) => b.longitude - a.longitude);
-    fill(from, regions.map(([code, region]) => [code, city(region)]));
-    fill(app, [...store.apps.keys()].sort().slice(0, 1_000).map((name) => [name, name]));
+    fillSelect(from, regions.map(([code, region]) => [code, city(region)]));
+    fillSelect(app, [...store.apps.keys()].sort().slice(0, 1_000).map((name) => [name, name]));
   };
   watch((names) => (names.has("regions") || names.has("apps")) && update());
   update();

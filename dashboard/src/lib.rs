@@ -60,6 +60,7 @@ const FILES: &[(&str, &str)] = files! {
     "regions.js"
     "requests.js"
     "save.js"
+    "scenarios.js"
     "send.js"
     "snapshot.js"
     "store.js"

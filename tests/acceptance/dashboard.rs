@@ -86,6 +86,66 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
     assert_eq!(cluster.json_of(&["chaos", "list", "--json"])["faults"], json!([]));
 }
 
+/// Runs the first scenario of the list in the view *Faults*, and waits until its time line shows the fault.
+fn start_scenario(browser: &Browser) {
+    browser.click("[data-view=faults]");
+    browser.wait_for("#scenario-form select", "The only server in Tokyo");
+    browser.click("#scenario-form button");
+    browser.wait_for("#scenario-run .events", "kill nrt-1");
+}
+
+#[test]
+fn page_runs_a_scenario_and_shows_its_time_line_and_verdicts() {
+    let browser = match Browser::start() {
+        Ok(browser) => browser,
+        Err(reason) => return skipped("scenarios in the dashboard", &reason),
+    };
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    open(&browser, &cluster);
+
+    start_scenario(&browser);
+
+    browser.wait_for("#scenario-run .outcome", "Running");
+    browser.wait_for(".verdicts h3", "Did the app survive?");
+    assert_eq!(
+        browser.texts("#scenario-run .outcome"),
+        ["✓ Survived"],
+        "{:#?}",
+        browser.texts(".verdicts li")
+    );
+    browser.wait_for(".verdicts li", "got no answer from nrt-1");
+    let report = cluster.api("GET", "/skein/v1/testbed/scenarios/run/report").send().unwrap().text();
+    assert!(report.contains("The only server in Tokyo"), "{report}");
+    if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
+        browser.resize(1_280, 800);
+        browser.run("document.querySelector('#scenarios').scrollIntoView()");
+        browser.take_picture(&folder.join("dashboard-scenario.webp"));
+    }
+}
+
+#[test]
+fn page_follows_the_cluster_after_its_node_has_restarted_and_shows_markup_as_text() {
+    let browser = match Browser::start() {
+        Ok(browser) => browser,
+        Err(reason) => return skipped("dashboard", &reason),
+    };
+    let cluster = Cluster::up(&["--regions", "iad"]);
+    open(&browser, &cluster);
+
+    cluster.kill("iad-1");
+    browser.wait_for("#connection", "Connecting");
+    cluster.skein(&["node", "restart", "iad-1"]).ok();
+    browser.wait_for("#connection", "Live");
+
+    // As HTML, this path would be shown as `/<b>`.
+    let path = "/&lt;b&gt;";
+    eventually("the page shows a new request", TIMEOUT, || {
+        Request::get(cluster.endpoint("hello", "iad-1"), path).send().unwrap();
+        let rows = browser.texts("#latest a");
+        if rows.iter().any(|row| row.contains(path)) { Ok(()) } else { Err(rows) }
+    });
+}
+
 #[test]
 fn page_without_a_valid_token_shows_nothing() {
     let browser = match Browser::start() {
