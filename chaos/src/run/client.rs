@@ -24,6 +24,9 @@ use crate::verdict::seconds;
 
 /// How often a client sends a request whose connection breaks, in all.
 const MAX_ATTEMPTS: u32 = 3;
+/// The pause before the second attempt; each further one waits this much longer. Without it, all attempts can use pooled
+/// connections to an edge that has just died.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The most TLS sessions that the clients of a load in one region can resume.
 const MAX_SESSIONS: usize = 256;
 /// The largest answer that a client reads, in bytes.
@@ -191,7 +194,10 @@ impl Client {
                 Ok(result) => return result,
                 // As browsers do: the request may have been lost with the connection, and may be repeated.
                 Err(Broken::Connection(_))
-                    if self.request.method.is_idempotent() && finished.attempts < MAX_ATTEMPTS => {}
+                    if self.request.method.is_idempotent() && finished.attempts < MAX_ATTEMPTS =>
+                {
+                    tokio::time::sleep(RETRY_PAUSE * finished.attempts).await;
+                }
                 Err(broken) => return Err(broken.into()),
             }
         }
@@ -269,22 +275,47 @@ pub(super) fn tls(roots: rustls::RootCertStore) -> Result<rustls::ClientConfig, 
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
+
+    fn client(method: &str, path: &str, address: SocketAddr, is_sample: bool) -> Client {
+        let load = format!("[[load]]\nrate = \"1/s\"\nmethod = \"{method}\"\npath = \"{path}\"\n");
+        let load = crate::scenario::parse(&format!("title = \"A test\"\n{load}")).unwrap().loads.remove(0);
+        let host = "hello.localhost".into();
+        let endpoint = Endpoint { address, host, tls: None, is_sample, keeps_writes: is_sample };
+        Client::new(&load, load.from[0], endpoint).unwrap()
+    }
+
+    #[tokio::test]
+    async fn read_is_repeated_after_the_connections_of_a_dying_edge_have_closed() {
+        let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let client = Arc::new(client("GET", "/", listener.local_addr().unwrap(), false));
+        let edge = async {
+            let first = listener.accept().await.unwrap();
+            let dying_until = Instant::now() + RETRY_PAUSE / 2;
+            drop(first);
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                if Instant::now() >= dying_until && stream.read(&mut [0; 1_024]).await.unwrap() > 0 {
+                    stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+                }
+            }
+        };
+
+        let finished = tokio::select! {
+            finished = client.send(Duration::ZERO) => finished,
+            () = edge => unreachable!("the edge does not end"),
+        };
+
+        assert_eq!((finished.result.is_ok(), finished.attempts), (true, 2));
+    }
 
     #[test]
     fn sample_app_has_to_list_only_the_writes_that_it_stores() {
         let is_write = |method: &str, path: &str, is_sample: bool| {
-            let load = format!("[[load]]\nrate = \"1/s\"\nmethod = \"{method}\"\npath = \"{path}\"\n");
-            let load =
-                crate::scenario::parse(&format!("title = \"A test\"\n{load}")).unwrap().loads.remove(0);
-            let endpoint = Endpoint {
-                address: SocketAddr::from(([127, 0, 0, 1], 80)),
-                host: "hello.localhost".into(),
-                tls: None,
-                is_sample,
-                keeps_writes: is_sample,
-            };
-            Client::new(&load, load.from[0], endpoint).unwrap().initial_result(Duration::ZERO).is_write
+            let address = SocketAddr::from(([127, 0, 0, 1], 80));
+            client(method, path, address, is_sample).initial_result(Duration::ZERO).is_write
         };
         assert!(is_write("POST", "/", true) && is_write("POST", "/notes", false));
         assert!(!is_write("POST", "/echo", true) && !is_write("PUT", "/", true));
