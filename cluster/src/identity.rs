@@ -83,6 +83,7 @@ struct Stored {
     sealed_authority_key: Option<Vec<u8>>,
 }
 
+// Lets `codec` encode and decode `Stored`. The string names the format in error messages.
 skein_core::formats! { Stored: "identity", }
 
 /// A node's identity. It is immutable and shared by all tasks that authenticate as the node.

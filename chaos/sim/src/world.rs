@@ -166,7 +166,7 @@ pub struct World {
     arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
     /// The number of node starts so far. Each start takes the next value as its incarnation number.
     incarnations: u64,
-    /// The last id given to a request at a worker or to a round of autostop. Both use this counter.
+    /// The last id taken from the counter that numbers both autostop rounds and the requests that workers admit.
     last_work_id: u64,
     /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
     hints: u64,

@@ -35,6 +35,7 @@ pub(super) struct UpdateMachine {
     name: Option<String>,
     lease_ttl: Option<u64>,
     skip_service_registration: bool,
+    /// Requests a volume that is kept in object storage (Fly.io's LSVD). Not supported: `true` is refused.
     lsvd: bool,
 }
 

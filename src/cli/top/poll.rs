@@ -117,7 +117,7 @@ mod tests {
             update = received.recv() => update,
         };
         let Some(Update::Loaded(Loaded { result: Err(error), .. })) = update else {
-            panic!("the directory for the state of clusters is a file");
+            panic!("expected an error, because `skein_home` is a file and not a directory");
         };
         assert!(error.contains("Not a directory"), "{error}");
     }

@@ -26,7 +26,7 @@ pub struct StopOptions {
     pub signal: Option<i32>,
     /// How long the process has to exit after the first signal, before it gets SIGTERM and then SIGKILL.
     pub timeout: Option<Duration>,
-    /// How long requests in flight may take before the first signal.
+    /// How long to wait for requests in flight to finish before the first signal is sent. Defaults to `timeout`.
     pub drain: Option<Duration>,
     /// Sends SIGKILL at once.
     pub force: bool,

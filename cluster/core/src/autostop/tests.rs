@@ -508,7 +508,7 @@ fn decide_after_refusals(
         temporary_refusals: &temporary_refusals,
         refused: &refused,
         start_wait,
-        prefers: false,
+        has_preferred_machine: false,
     };
     let context =
         WakeContext { snapshot: &snapshot, proximity: &proximity, regions: &regions, now_ms: 100_000 };

@@ -119,7 +119,7 @@ pub struct WakeRequest<'a> {
     /// How the request has waited so far.
     pub start_wait: StartWait,
     /// Whether the Machine in the constraint is only preferred, not required.
-    pub prefers: bool,
+    pub has_preferred_machine: bool,
 }
 
 /// The data that a decision is based on.
@@ -314,13 +314,13 @@ fn will_be_ready(
         // A new version comes with a new configuration, which this node first has to fetch.
         PassedOver::Unhealthy | PassedOver::Unconfigured => started_recently(machine, now_ms),
         PassedOver::NotStarted(_) => {
-            let alone = !has_alternative && !request.prefers;
+            let alone = !has_alternative && !request.has_preferred_machine;
             machine.is_becoming_ready() && alone && started_recently(machine, now_ms)
         }
         // The refusal is newer than gossip, which reported the Machine as healthy a moment ago.
         PassedOver::Tried => {
             request.temporary_refusals.contains(&(machine.record.id, TemporaryRefusal::Unready))
-                && !request.prefers
+                && !request.has_preferred_machine
         }
         PassedOver::Cordoned | PassedOver::Draining | PassedOver::NoService | PassedOver::NotAsked => false,
     }
@@ -350,7 +350,7 @@ fn will_return(
     let is_recent =
         draining_since.is_none_or(|since| context.now_ms.saturating_sub(since) <= NODE_RESTART_MS);
     let is_startable = || machine.last_config().is_some_and(|config| starts_on(config, request.port));
-    is_leaving && is_recent && !request.prefers && !machine.record.cordoned && is_startable()
+    is_leaving && is_recent && !request.has_preferred_machine && !machine.record.cordoned && is_startable()
 }
 
 /// Whether the Machine started or restarted so recently that it may still be starting up, rather than be

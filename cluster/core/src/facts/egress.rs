@@ -89,7 +89,7 @@ impl State {
 
     /// The pair of an app whose IPv4 or IPv6 address is `ip`.
     pub fn egress_at(&self, app: AppId, ip: IpAddr) -> Option<&Arc<EgressPair>> {
-        self.egress_of(app).find(|pair| pair.addresses.source_to(ip) == ip)
+        self.egress_of(app).find(|pair| ip == pair.addresses.v4 || ip == pair.addresses.v6)
     }
 
     /// The pair that a Machine uses; `None` if it connects from the address of its node.

@@ -186,7 +186,7 @@ impl<S: Shared> Routing<S> {
             temporary_refusals: &self.temporary_refusals,
             refused: &self.refused,
             start_wait,
-            prefers: self.prefers(),
+            has_preferred_machine: self.has_preferred_machine(),
         };
         let RoutingInputs { snapshot, proximity, regions, now_ms, .. } = *inputs;
         wake::decide_start(verdicts, pick, request, WakeContext { snapshot, proximity, regions, now_ms })

@@ -102,7 +102,7 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Whether the Machine in the constraint is only preferred.
-    pub(super) fn prefers(&self) -> bool {
+    pub(super) fn has_preferred_machine(&self) -> bool {
         self.named
             .as_ref()
             .is_some_and(|named| matches!(named.choice, MachineChoice::Prefer | MachineChoice::Return))
@@ -111,7 +111,7 @@ impl<S: Shared> Routing<S> {
     /// Gives up a preferred Machine, so that another Machine can take the request. Returns false if no
     /// Machine was preferred. Machines that failed the request stay excluded.
     pub(super) fn drop_preferred_machine(&mut self, inputs: &RoutingInputs<'_, S>) -> bool {
-        if !self.prefers() {
+        if !self.has_preferred_machine() {
             return false;
         }
         let machine = self.constraint.machine.take();

@@ -83,7 +83,7 @@ impl<S: Shared> Routing<S> {
             return Choice::Fail(error.because("too many requests wait already"));
         }
         let until = match &self.queued {
-            Some(queued) if !awaits_only_start || self.prefers() => queued.until,
+            Some(queued) if !awaits_only_start || self.has_preferred_machine() => queued.until,
             Some(_) | None => self.deadline,
         };
         Choice::Wait(Wait::Turn { until, or_snapshot_change: self.awaited_start.is_some() })
@@ -98,8 +98,11 @@ impl<S: Shared> Routing<S> {
             return Ok(());
         }
         let place = inputs.shared.join(self.service(), filter)?;
-        let max_wait =
-            if self.prefers() { self.timeouts.queue.min(PREFERRED_START) } else { self.timeouts.queue };
+        let max_wait = if self.has_preferred_machine() {
+            self.timeouts.queue.min(PREFERRED_START)
+        } else {
+            self.timeouts.queue
+        };
         let until = self.deadline.min(now + max_wait);
         self.queued =
             Some(Box::new(Queued { place, since: now, until, turn_wait_began: now, turn_began: now }));

@@ -73,7 +73,7 @@ pub fn classify(bytes: &[u8]) -> PacketKind {
             accepts: packet.syn() && packet.ack(),
         };
     }
-    // The length of a fragmented datagram exceeds that of its first packet, so it is not checked.
+    // Skip the check of the UDP length field: it covers the whole datagram, and this packet may be only a fragment.
     if protocol == IpProtocol::Udp && payload.len() >= smoltcp::wire::UDP_HEADER_LEN {
         let packet = UdpPacket::new_unchecked(payload);
         let (source, target) = (packet.src_port(), packet.dst_port());
