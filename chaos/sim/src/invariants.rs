@@ -167,13 +167,16 @@ fn reason_to_prefer(
     if below(other) != below(pick) {
         return below(other).then_some("it is below its soft limit, the pick is not");
     }
+    if !below(pick) {
+        return other.lighter_than(pick).then_some("both are above their soft limit, and it is less loaded");
+    }
     // Within a region, round-trip times are compared in steps of 5 ms above the region's lowest.
     let pool = all.iter().filter(|c| {
         c.region == pick.region
             && c.has_room()
             && c.tier() == pick.tier()
             && c.silent == pick.silent
-            && below(c) == below(pick)
+            && below(c)
     });
     let shortest = pool.map(|c| c.rtt).min().unwrap_or_default();
     let near = |known: &KnownMachine| known.rtt.saturating_sub(shortest) <= Duration::from_millis(5);

@@ -7,7 +7,7 @@
 //!    ejected ones ([`outlier`](crate::outlier)), then fresh data to data older than [`MAX_FRESH_AGE`];
 //! 2. the nearest region that has a Machine below its hard limit;
 //! 3. inside that region, Machines without overdue responses, then Machines below their soft limit;
-//! 4. the shortest round trip, where differences of up to [`EQUAL_RTT`] do not count;
+//! 4. among Machines below their soft limit, the shortest round trip, where differences of up to [`EQUAL_RTT`] do not count;
 //! 5. the lowest ratio of requests in flight to the soft limit. Ties are broken at random.
 //!
 //! Soft limits shift load inside a region only. Traffic leaves a region when each of its Machines is at its hard limit,
@@ -334,11 +334,13 @@ fn nearest<'c, 'a>(
     }
     let is_below = |c: &Candidate<'_>| c.load < c.limits.soft;
     let below = remaining.iter().any(|c| is_below(c));
+    // Above the soft limits only the load counts. Otherwise the nearest Machine would get all further requests, and
+    // the round trips of a busy node easily differ by more than `EQUAL_RTT`.
     if below {
         remaining.retain(|c| is_below(c));
+        let shortest = remaining.iter().map(|c| c.rtt).min()?;
+        remaining.retain(|c| c.rtt.saturating_sub(shortest) <= EQUAL_RTT);
     }
-    let shortest = remaining.iter().map(|c| c.rtt).min()?;
-    remaining.retain(|c| c.rtt.saturating_sub(shortest) <= EQUAL_RTT);
     let reason = if below { PickReason::Nearest } else { PickReason::AboveSoft };
     least_loaded(remaining, rng).map(|c| (c, reason))
 }

@@ -45,6 +45,17 @@ fn pick_any<'a>(candidates: &[Candidate<'a>], rng: &mut Seed) -> Option<Pick<'a>
     pick(candidates, &Constraint::default(), &Regions::default(), rng)
 }
 
+#[test]
+fn round_trip_within_a_region_counts_only_below_the_soft_limits() {
+    let (near, far) = (view(1, "iad"), view(2, "iad"));
+    let picked = |near_load, far_load| {
+        let candidates = [candidate(&near, 0, near_load, 20, 9_000), candidate(&far, 8, far_load, 20, 9_000)];
+        pick_any(&candidates, &mut Seed::new(1)).unwrap().candidate.machine.record.id
+    };
+    assert_eq!(picked(19, 0), near.record.id);
+    assert_eq!(picked(5_000, 20), far.record.id);
+}
+
 /// The worked example of the public documentation (`reference/load-balancing` of `superfly/docs`): soft limit
 /// 20, hard limit 25, ten Machines, three of them in ams.
 #[test]

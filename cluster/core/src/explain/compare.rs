@@ -84,7 +84,8 @@ impl<'a> Comparison<'a> {
         if let Some(reason) = self.reason_before_load(other) {
             return reason;
         }
-        if !balance::is_full(self.chosen) && other.rtt.saturating_sub(self.shortest) > EQUAL_RTT {
+        let is_below_soft = !balance::is_full(self.chosen) && self.chosen.load < self.chosen.limits.soft;
+        if is_below_soft && other.rtt.saturating_sub(self.shortest) > EQUAL_RTT {
             return NotChosenReason::Further;
         }
         if balance::by_load(other, self.chosen).is_gt() {
