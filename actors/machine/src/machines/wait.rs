@@ -16,7 +16,7 @@ pub struct WaitFor {
     pub settled: bool,
     /// The Machine has this version.
     pub version: Option<VersionId>,
-    /// The Machine has had events after the one with this id. A state of `states` that one of them reports also
+    /// The Machine has had events after the one with this id. A state of `states` that it entered since then also
     /// counts if the Machine has left it again. Ids of events have the format of version ids.
     pub after: Option<VersionId>,
 }
@@ -53,9 +53,9 @@ impl WaitFor {
         let only = |wanted| !self.settled && self.states.iter().all(|state| *state == wanted);
         let newer = self.after.map(|event| count_newer_events(&view.stored, event));
         let is_recent = newer != Some(0);
-        let mut newer_events = view.stored.events.iter().take(newer.unwrap_or_default());
-        let was_wanted =
-            newer_events.any(|event| self.states.iter().any(|state| state.as_str() == event.status));
+        let was_wanted = states_entered(&view.stored)
+            .take(newer.unwrap_or_default())
+            .any(|entered| self.states.iter().any(|state| Some(state.as_str()) == entered));
         let is_wanted =
             was_wanted || self.states.contains(&state) || self.settled && is_settled(&view.stored);
         if is_recent && is_wanted && self.version.is_none_or(|wanted| wanted == version) {
@@ -78,6 +78,13 @@ fn count_newer_events(machine: &StoredMachine, event: VersionId) -> usize {
     // Ids of the same millisecond are unordered, so the position in the list decides. The newest event is first.
     let position = machine.events.iter().position(|other| id(other) == Some(event));
     position.unwrap_or_else(|| machine.events.iter().take_while(|other| id(other) > Some(event)).count())
+}
+
+/// For each event, the newest first, the state that the Machine entered. `None` for an event without a change of the
+/// state, such as a cordon.
+fn states_entered(machine: &StoredMachine) -> impl Iterator<Item = Option<&str>> {
+    let pairs = machine.events.iter().zip(machine.events.iter().skip(1));
+    pairs.map(|(event, previous)| (event.status != previous.status).then_some(event.status.as_str()))
 }
 
 /// Whether the Machine stays in its state until a call or traffic changes it.
@@ -155,6 +162,8 @@ mod tests {
         assert_eq!(started(1).progress(&view), Progress::Reached);
         assert_eq!(started(2).progress(&view), Progress::Pending);
         assert_eq!(WaitFor::from(MachineState::Started).progress(&view), Progress::Pending);
+        view.stored.events[2].status = "started".into();
+        assert_eq!(started(1).progress(&view), Progress::Pending, "it was started before the event");
     }
 
     #[test]
