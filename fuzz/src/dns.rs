@@ -56,7 +56,8 @@ thread_local! {
 /// If an answer breaks one of these rules.
 pub fn dns(bytes: &[u8]) {
     let server = SERVER.with(Dns::clone);
-    // Each client has an IPv6 prefix that it must not see. A private network's prefix is `fdaa` and the network's id.
+    // Each client is paired with an IPv6 prefix that its answers must not contain. The prefix of a private network is
+    // `fdaa` followed by the network's id.
     for (client, hidden_prefix) in [
         (DnsClient::Network(NetworkId(1)), &[0xfd, 0xaa, 0, 0, 0, 2][..]),
         (DnsClient::Network(NetworkId(2)), &[0xfd, 0xaa, 0, 0, 0, 1]),

@@ -277,7 +277,8 @@ fn warning(
         let more = needed.saturating_sub(pairs).max(1);
         format!("allocate {more} more with `skein ips allocate-egress -a {app} -r {region}`")
     };
-    let has = format!("{region} has {machines} Machines and {pairs} pairs of static egress addresses");
+    let noun = if pairs == 1 { "pair" } else { "pairs" };
+    let has = format!("{region} has {machines} Machines and {pairs} {noun} of static egress addresses");
     if machines == 0 {
         return Some(format!("{region} has static egress addresses and no Machines that could use them"));
     }
@@ -287,7 +288,7 @@ fn warning(
     if machines > pairs * MAX_EGRESS_MACHINES {
         let advice = advice(machines.div_ceil(MAX_EGRESS_MACHINES));
         return Some(format!(
-            "{has}, which serve {MAX_EGRESS_MACHINES} Machines each: the others connect from their nodes' addresses; {advice}"
+            "{has}, and a pair serves {MAX_EGRESS_MACHINES} Machines: the others connect from their nodes' addresses; {advice}"
         ));
     }
     let busy = if is_bluegreen { MAX_UNWARNED_MACHINES_BLUEGREEN } else { MAX_UNWARNED_MACHINES };

@@ -124,12 +124,13 @@ impl Egress {
         }
     }
 
-    /// The loopback address that stands for a Machine's pair in a testbed. `None` if the Machine has no such pair.
+    /// Returns the loopback address that stands for a Machine's pair in a testbed, after asking the node of the pair
+    /// whether it is in service. `None` if the Machine has no such pair.
     ///
     /// # Errors
     /// If the node of the pair can't be reached. Any node of a testbed could bind the address, but on servers the
     /// connection would fail.
-    pub(super) async fn stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
+    pub(super) async fn check_stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
         let facts = self.registry.state();
         let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_stand_in()) else {
             return Ok(None);

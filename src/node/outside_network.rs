@@ -193,7 +193,7 @@ impl OutsideConnector {
             return Ok(None);
         }
         match self.machine_id(caller) {
-            Some(machine) => self.egress.stand_in(machine).await,
+            Some(machine) => self.egress.check_stand_in(machine).await,
             None => Ok(None),
         }
     }

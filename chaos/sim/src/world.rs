@@ -72,8 +72,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Returns a setup with `nodes` nodes. Every fold is compared up to 25 nodes, and every tenth fold
-    /// above that.
+    /// Returns a setup with `nodes` nodes. `compare_every` is 1 for clusters of up to 25 nodes, and 10 for larger ones.
     pub fn new(nodes: u8) -> Self {
         let compare_every = if nodes <= 25 { 1 } else { 10 };
         Self {
@@ -125,7 +124,11 @@ pub struct Counts {
     pub at: Micros,
 }
 
-/// The number of failures, by what failed and by the cause.
+/// The number of failures by `(kind, cause)`. The kind is one of:
+/// - the error code of a failed request;
+/// - `"no app"`, for a request whose app the edge did not find;
+/// - `"attempt"`, for a failed attempt;
+/// - `"skew"`, which is not a failure: a node raised its gossip generation after its clock was set back.
 pub type Causes = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.

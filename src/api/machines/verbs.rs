@@ -30,7 +30,7 @@ pub(super) struct UpdateMachine {
     region: Option<String>,
     skip_launch: bool,
     current_version: Option<String>,
-    /// The user that the Machine's processes run as, as for a new Machine.
+    /// The user that the Machine's processes run as. Only an operator may change it.
     user: Option<String>,
     name: Option<String>,
     lease_ttl: Option<u64>,

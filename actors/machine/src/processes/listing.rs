@@ -90,6 +90,7 @@ fn read(pid: i32, now: u64) -> ProcResult<ProcessStat> {
         rtime,
         command: process.cmdline()?.join(" "),
         directory: process.cwd().map(|directory| directory.display().to_string()).unwrap_or_default(),
+        // `stat.stime` is the CPU time in kernel mode (proc(5)), unlike the API's `stime`, which is the start time.
         cpu: (stat.utime + stat.stime) * 100 / ticks_per_second() / rtime.max(1),
         rss: stat.rss * page_size(),
         listen_sockets: listening_sockets(&process)?

@@ -180,7 +180,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Lets all Machines of the app in the region use a pair that only one Machine could use.
+    /// Turns a pair that is reserved for one Machine into a pair that all Machines of the app in the region can share.
     pub(super) fn promote_egress(
         &mut self,
         app: AppId,

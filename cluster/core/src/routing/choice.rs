@@ -67,7 +67,8 @@ pub enum Choice {
     Wait(Wait),
     /// Decide again: the constraint or the use of intermediate nodes has changed.
     Reconsider,
-    /// The request ends with this error, unless a fallback is possible.
+    /// The request fails with this error. A replayed request may instead be routed back to its original app, if the
+    /// replay has a fallback or came from the replay cache.
     Fail(RoutingError),
 }
 
@@ -252,8 +253,9 @@ impl<S: Shared> Routing<S> {
         Choice::Fail(error)
     }
 
-    /// If an intermediate node failed to reach a Machine's node, disables relaying, makes the Machines that refused the
-    /// request candidates again, and returns true. The node may only be slow, so a direct attempt can still succeed.
+    /// If an intermediate node failed to reach a Machine's node, disables relaying and returns true: the Machine's node
+    /// may only be slow, so a direct attempt can still succeed. The list of Machines that refused the request
+    /// is then cleared, so they can be tried again.
     fn retry_without_relay(&mut self) -> bool {
         let has_failed = self.relay_state == RelayState::Failed;
         if has_failed {

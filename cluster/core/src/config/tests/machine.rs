@@ -401,7 +401,7 @@ proptest! {
         let loaded = load(&text, Format::Toml);
         prop_assert_eq!(loaded.config.is_none(), loaded.diagnostics_of(Severity::Error).next().is_some());
         for diagnostic in &loaded.diagnostics {
-            // Every reported position must be valid in the rendered text.
+            // Rendering uses the diagnostic's position in `text`. It must not panic, and must include the message.
             prop_assert!(diagnostic.render("fly.toml", &text).contains(&diagnostic.message));
         }
         if let Some(config) = loaded.config {
