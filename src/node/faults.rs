@@ -11,6 +11,8 @@ use skein_core::api::NodeFaults;
 use skein_dns::Dns;
 use skein_machine::Machines;
 
+use super::cores::Stall;
+
 /// The parts of the node that can have faults, and the current faults.
 pub struct InjectedFaults {
     /// The database of the node's Machines.
@@ -20,6 +22,7 @@ pub struct InjectedFaults {
     pub(super) dns: Dns,
     pub(super) machines: Machines,
     pub(super) certificates: Arc<ClusterCertificates>,
+    pub(super) stall: Stall,
     // Locked only for calls of the API.
     pub(super) current: Mutex<NodeFaults>,
     /// Whether there was any fault since the start of the node.
@@ -51,6 +54,7 @@ impl InjectedFaults {
         self.machines.set_faults(faults.machines.clone());
         self.certificates.set_expired(faults.expired_certificates.clone());
         self.gossip.set_unreadable(faults.unreadable_gossip);
+        self.stall.set(faults.stalled);
         *current = faults;
     }
 }

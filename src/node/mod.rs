@@ -41,6 +41,7 @@ mod terminals;
 mod transport;
 mod trusted_roots;
 mod volume_cleanup;
+mod watchdog;
 
 pub use bootstrap::OPERATOR_TOKEN;
 pub use config::NodeConfig;

@@ -163,6 +163,15 @@ fn gossip_metrics(counters: GossipCounters) -> String {
     families.text()
 }
 
+/// The number of backhaul connections that this node has refused.
+fn backhaul_metrics(refused: u64) -> String {
+    let mut families = Families::default();
+    let help =
+        "Backhaul connections that were refused: from removed nodes, copies of this node, or other clusters.";
+    families.counters("skein_backhaul_refused_connections", help, [(vec![], refused)]);
+    families.text()
+}
+
 /// How long this node's disk takes until it has stored a change of the registry.
 fn disk_metrics(syncs: &Durations) -> String {
     let mut families = Families::default();
@@ -177,10 +186,20 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     let packets = node.packet_router.metrics();
     let denied = policies::metrics(node.packet_router.denied(), &state.facts());
     let gossip = gossip_metrics(node.gossip.counters());
+    let backhaul = backhaul_metrics(node.backhaul.refused_connections());
     let links = node.links.metrics();
     let disk = disk_metrics(node.registry.disk_syncs());
-    let metrics =
-        [node.edge.metrics(), node.dns.metrics(), packets, denied, gossip, links, disk, process_metrics()];
+    let metrics = [
+        node.edge.metrics(),
+        node.dns.metrics(),
+        packets,
+        denied,
+        gossip,
+        backhaul,
+        links,
+        disk,
+        process_metrics(),
+    ];
     let mut response = metrics.concat().into_response();
     let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, text);

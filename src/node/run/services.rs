@@ -19,6 +19,7 @@ use super::cluster::Cluster;
 use super::prepare::Prepared;
 use crate::api;
 use crate::node::autostop::{self, Autostop};
+use crate::node::cores::Stall;
 use crate::node::datagrams::MachineDatagrams;
 use crate::node::dns;
 use crate::node::egress::Egress;
@@ -123,6 +124,7 @@ impl Services {
             dns: dns.clone(),
             machines: machines.clone(),
             certificates: Arc::clone(&certificates),
+            stall: Stall::new(&cluster.cores),
             current: Mutex::default(),
             were_injected: false.into(),
         };

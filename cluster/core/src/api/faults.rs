@@ -27,6 +27,8 @@ pub struct NodeFaults {
     pub expired_certificates: BTreeSet<String>,
     /// Whether the node publishes a gossip value that cannot be decoded.
     pub unreadable_gossip: bool,
+    /// Whether the threads that handle requests are blocked, as in a deadlock.
+    pub stalled: bool,
 }
 
 /// The faults of a node's disk.
