@@ -52,17 +52,19 @@ async fn history(State(faults): State<Faults>) -> Response {
 
 async fn inject(State(faults): State<Faults>, body: Result<Json<InjectJson>, JsonRejection>) -> Response {
     match body {
-        Ok(Json(body)) => answer(faults.inject(body).await),
+        Ok(Json(body)) => {
+            answer(faults.clone().uninterrupted(async move { faults.inject(body).await }).await)
+        }
         Err(error) => refusal(StatusCode::BAD_REQUEST, &error.body_text()),
     }
 }
 
 async fn heal(State(faults): State<Faults>, Path(id): Path<String>) -> Response {
-    answer(faults.heal(&id).await)
+    answer(faults.clone().uninterrupted(async move { faults.heal(&id).await }).await)
 }
 
 async fn heal_all(State(faults): State<Faults>) -> Response {
-    answer(faults.heal_all().await)
+    answer(faults.clone().uninterrupted(async move { faults.heal_all().await }).await)
 }
 
 fn answer(result: Result<impl serde::Serialize, ChaosError>) -> Response {

@@ -19,6 +19,7 @@ pub(crate) fn confirm(
 ) -> Option<String> {
     match fault {
         Fault::Kill { node } | Fault::Pause { node } => confirm_silence(node, before, now),
+        Fault::Clone { node } => confirm_refused_copy(node, before, now),
         Fault::Drain { node } => confirm_drain(node, now),
         Fault::Restart { node } => confirm_drain(node, now).or_else(|| confirm_silence(node, before, now)),
         Fault::Machine { machine, place, effect } => {
@@ -120,6 +121,7 @@ fn confirm_node_fault(
             let is_skewed = ahead_s * 2e3 * ahead_ms.signum() as f64 >= ahead_ms.unsigned_abs() as f64;
             is_skewed.then(|| format!("the clock of {node} changed by {ahead_s:+.1} s"))
         }
+        NodeFault::Stall => confirm_silence(node, before, now),
         NodeFault::Poison => {
             let unreadable = |observation: &Observation, viewer: &str| {
                 observation.report(viewer).map_or(0, |report| report.metrics.unreadable_gossip)
@@ -157,6 +159,12 @@ fn confirm_silence(node: &str, before: &Observation, now: &Observation) -> Optio
     let others = now.nodes.keys().filter(|other| other.as_str() != node).count();
     let ended = before.report(node).is_some() && now.report(node).is_none();
     (ended && known.len() == others).then(|| format!("the API of {node} did not answer"))
+}
+
+/// The node has refused a connection: a copy asks the original whether it still runs.
+fn confirm_refused_copy(node: &str, before: &Observation, now: &Observation) -> Option<String> {
+    let refused = |observation: &Observation| Some(observation.report(node)?.metrics.refused_connections);
+    (refused(now)? > refused(before)?).then(|| format!("{node} refused a connection of its copy"))
 }
 
 fn confirm_drain(node: &str, now: &Observation) -> Option<String> {

@@ -11,6 +11,7 @@ impl fmt::Display for Fault {
             Self::Kill { node } => write!(f, "kill {node}"),
             Self::Pause { node } => write!(f, "pause {node}"),
             Self::Restart { node } => write!(f, "restart {node}"),
+            Self::Clone { node } => write!(f, "clone {node}"),
             Self::Drain { node } => write!(f, "drain {node}"),
             Self::Link { from, to, one_way, effect } => {
                 match *effect {
@@ -54,6 +55,7 @@ impl fmt::Display for Fault {
                 NodeFault::DiskSlow { delay_ms } => write!(f, "disk {node} slow {}", Millis(delay_ms)),
                 NodeFault::DnsDead => write!(f, "dns {node} dead"),
                 NodeFault::DnsSlow { delay_ms } => write!(f, "dns {node} slow {}", Millis(delay_ms)),
+                NodeFault::Stall => write!(f, "stall {node}"),
                 NodeFault::Poison => write!(f, "poison {node}"),
             },
             Self::Expire { host } => write!(f, "expire {host}"),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use skein_testbed::{NodeSpec, NodeView, ProcessState, Testbed, TestbedError};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -30,6 +31,8 @@ struct Inner {
     /// The faults that were last sent to each node. The lock serializes changes.
     applied: tokio::sync::Mutex<AppliedFaults>,
     tasks: Mutex<JoinSet<()>>,
+    /// Each change of [`Faults::uninterrupted`] holds a receiver until it is complete.
+    changes_in_progress: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +66,7 @@ impl Faults {
             table: Mutex::default(),
             applied: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
+            changes_in_progress: watch::Sender::new(()),
         });
         // The task must not keep the testbed alive, because the testbed ends its nodes when the last handle
         // is dropped.
@@ -134,6 +138,7 @@ impl Faults {
             Fault::Pause { node } => testbed.pause(node).await?,
             Fault::Drain { node } => drain(testbed, node).await?,
             Fault::Restart { node } => drop(testbed.restart(node).await?),
+            Fault::Clone { node } => testbed.start_copy(node).await?,
             Fault::Link { .. } => drop(rules([&fault], &specs(&testbed.nodes()))?),
             Fault::Machine { machine, place, effect } => {
                 let found = lookup::machines(testbed, machine, place.as_deref(), *effect).await?;
@@ -184,6 +189,31 @@ impl Faults {
         Ok(describe(id, &active, true))
     }
 
+    /// Carries out a change in a task of its own. An API handler is dropped when its client disconnects, which would
+    /// leave a node between its drain and its start.
+    ///
+    /// # Errors
+    /// Those of `change`.
+    pub(crate) async fn uninterrupted<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = Result<T, ChaosError>> + Send + 'static,
+    ) -> Result<T, ChaosError> {
+        let in_progress = self.0.changes_in_progress.subscribe();
+        let (sender, result) = oneshot::channel();
+        self.0.spawn(async move {
+            if let Err(Err(error)) = sender.send(change.await) {
+                tracing::warn!(%error, "a change of the faults failed after its client had disconnected");
+            }
+            drop(in_progress);
+        });
+        result.await.unwrap_or(Err(TestbedError::Ending.into()))
+    }
+
+    /// Waits until all changes of [`Self::uninterrupted`] are complete.
+    pub(crate) async fn wait_for_changes(&self) {
+        self.0.changes_in_progress.closed().await;
+    }
+
     fn next_id(&self) -> u64 {
         self.with(|table| {
             table.last += 1;
@@ -224,6 +254,7 @@ impl Faults {
             Fault::Pause { node } => testbed.resume(node).await?,
             Fault::Drain { node } => testbed.undrain(node).await?,
             Fault::Restart { .. }
+            | Fault::Clone { .. }
             | Fault::Link { .. }
             | Fault::Machine { .. }
             | Fault::Inside { .. }
@@ -243,7 +274,7 @@ impl Faults {
         faults.sort_by_key(|fault| match fault.fault {
             Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => 0,
             Fault::Pause { .. } => 1,
-            Fault::Drain { .. } | Fault::Restart { .. } => 2,
+            Fault::Drain { .. } | Fault::Restart { .. } | Fault::Clone { .. } => 2,
             Fault::Kill { .. } => 3,
         });
         let (mut healed, mut failed) = (Vec::new(), None);
@@ -324,7 +355,7 @@ fn is_active(active: &Active, nodes: &[NodeView]) -> bool {
     let current = node.filter(|node| node.incarnation == active.incarnation);
     match &active.fault {
         Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => true,
-        Fault::Restart { .. } => false,
+        Fault::Restart { .. } | Fault::Clone { .. } => false,
         Fault::Kill { .. } => {
             current.is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)))
         }

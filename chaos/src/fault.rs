@@ -32,6 +32,12 @@ pub enum Fault {
         /// The node.
         node: String,
     },
+    /// A second process is started from a copy of a node's data directory, and has to be refused. This fault needs no
+    /// healing.
+    Clone {
+        /// The node.
+        node: String,
+    },
     /// A node is drained. Healing ends the drain.
     Drain {
         /// The node.
@@ -83,6 +89,7 @@ impl Fault {
             Self::Kill { node }
             | Self::Pause { node }
             | Self::Restart { node }
+            | Self::Clone { node }
             | Self::Drain { node }
             | Self::Inside { node, .. } => Some(node),
             Self::Link { .. } | Self::Machine { .. } | Self::Expire { .. } => None,
@@ -95,6 +102,7 @@ impl Fault {
             Self::Kill { node }
             | Self::Pause { node }
             | Self::Restart { node }
+            | Self::Clone { node }
             | Self::Drain { node }
             | Self::Inside { node, .. } => *node = name,
             Self::Link { .. } | Self::Machine { .. } | Self::Expire { .. } => {}
@@ -103,14 +111,21 @@ impl Fault {
 
     /// Whether the fault is over as soon as it has been injected, so that there is nothing to heal.
     pub fn is_momentary(&self) -> bool {
-        matches!(self, Self::Restart { .. } | Self::Machine { effect: MachineFault::Crash, .. })
+        matches!(
+            self,
+            Self::Restart { .. } | Self::Clone { .. } | Self::Machine { effect: MachineFault::Crash, .. }
+        )
     }
 
     /// Whether nodes imitate the fault. The testbed causes all others itself.
     pub(crate) fn is_imitated(&self) -> bool {
         match self {
             Self::Link { .. } | Self::Machine { .. } | Self::Inside { .. } | Self::Expire { .. } => true,
-            Self::Kill { .. } | Self::Pause { .. } | Self::Restart { .. } | Self::Drain { .. } => false,
+            Self::Kill { .. }
+            | Self::Pause { .. }
+            | Self::Restart { .. }
+            | Self::Clone { .. }
+            | Self::Drain { .. } => false,
         }
     }
 
@@ -124,6 +139,7 @@ impl Fault {
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Restart { .. }
+            | Self::Clone { .. }
             | Self::Drain { .. }
             | Self::Expire { .. } => None,
         }
@@ -182,6 +198,8 @@ pub enum NodeFault {
     },
     /// The node publishes a gossip value that no node can read.
     Poison,
+    /// The threads that handle requests are blocked, as in a deadlock. Gossip and the API keep running.
+    Stall,
 }
 
 impl NodeFault {
@@ -194,7 +212,7 @@ impl NodeFault {
             Self::DiskSlow { delay_ms } | Self::DnsSlow { delay_ms } => {
                 (!(1..=HOUR_MS).contains(&delay_ms)).then_some("a delay is between 1ms and 1h")
             }
-            Self::DiskFull | Self::DnsDead | Self::Poison => None,
+            Self::DiskFull | Self::DnsDead | Self::Poison | Self::Stall => None,
         }
     }
 }

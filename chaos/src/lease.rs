@@ -198,6 +198,7 @@ impl Runs {
     }
 
     async fn undo(&self, ending: Current) -> Result<(), String> {
+        self.0.faults.wait_for_changes().await;
         let healed = self.0.faults.heal_all().await.map_err(|error| format!("heal the faults: {error}"));
         let testbed = self.0.faults.testbed();
         let api = testbed.api_url();

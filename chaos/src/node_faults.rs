@@ -40,6 +40,7 @@ pub(crate) fn node_faults<'a>(
             | Fault::Kill { .. }
             | Fault::Pause { .. }
             | Fault::Restart { .. }
+            | Fault::Clone { .. }
             | Fault::Drain { .. }
             | Fault::Link { .. } => {}
         }
@@ -56,6 +57,7 @@ fn add_effect(faults: &mut NodeFaults, effect: NodeFault) {
         NodeFault::DiskSlow { delay_ms } => faults.disk.delay_ms = faults.disk.delay_ms.max(delay_ms),
         NodeFault::DnsDead => faults.dns.dead = true,
         NodeFault::DnsSlow { delay_ms } => faults.dns.delay_ms = faults.dns.delay_ms.max(delay_ms),
+        NodeFault::Stall => faults.stalled = true,
         NodeFault::Poison => faults.unreadable_gossip = true,
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct NodeMetrics {
     pub(crate) failed_handshakes: BTreeMap<String, u64>,
     /// The entries in gossip that the node could not read.
     pub(crate) unreadable_gossip: u64,
+    /// The backhaul connections that the node has refused.
+    pub(crate) refused_connections: u64,
 }
 
 /// The traffic of one Machine since the start of its node.
@@ -79,6 +81,7 @@ impl NodeMetrics {
                 "skein_dns_upstream_seconds_sum" => metrics.dns.sum_s = value,
                 "skein_dns_queries" if label("outcome") == "failed" => metrics.failed_dns = value as u64,
                 "skein_gossip_unreadable_entries" => metrics.unreadable_gossip = value as u64,
+                "skein_backhaul_refused_connections" => metrics.refused_connections = value as u64,
                 // There is a sample for each code.
                 "fly_edge_tls_handshake_errors" => {
                     *metrics.failed_handshakes.entry(label("servername")).or_default() += value as u64;

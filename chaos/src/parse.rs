@@ -8,11 +8,13 @@ use crate::place::Place;
 use crate::units::{micros, millis, offset_ms, percent, rate};
 
 /// The form of each fault, for the help and for error messages.
-pub const FORMS: [&str; 20] = [
+pub const FORMS: [&str; 22] = [
     "kill NODE",
     "pause NODE",
     "restart NODE",
     "drain NODE",
+    "stall NODE",
+    "clone NODE",
     "partition PLACE [PLACE] [--one-way]",
     "latency PLACE PLACE 200ms [--jitter 20ms] [--one-way]",
     "loss PLACE PLACE 10% [--one-way]",
@@ -134,6 +136,8 @@ impl Arguments<'_> {
             ("disk", [node, "slow", delay]) => inside(node, NodeFault::DiskSlow { delay_ms: millis(delay)? }),
             ("dns", [node, "dead"]) => inside(node, NodeFault::DnsDead),
             ("dns", [node, "slow", delay]) => inside(node, NodeFault::DnsSlow { delay_ms: millis(delay)? }),
+            ("stall", [node]) => inside(node, NodeFault::Stall),
+            ("clone", [node]) => Ok(Fault::Clone { node: (*node).to_owned() }),
             ("poison", [node]) => inside(node, NodeFault::Poison),
             ("expire", [host]) => Ok(Fault::Expire { host: host.trim_end_matches('.').to_lowercase() }),
             (_, words) => Err(unexpected_arguments(kind, words)),
@@ -202,6 +206,8 @@ mod tests {
             "dns lhr-1 slow 2s",
             "expire hello.localhost",
             "poison lhr-1",
+            "stall lhr-1",
+            "clone lhr-1",
         ] {
             assert_eq!(parsed(text).to_string(), text);
         }

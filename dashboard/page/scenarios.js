@@ -40,7 +40,7 @@ const isActive = (run) => run?.state === "preparing" || run?.state === "running"
 
 function startForm(button, draw) {
   const scenario = h("select", { name: "scenario", "aria-label": "Scenario" });
-  const app = h("select", { name: "app", "aria-label": "App that gets the load" });
+  const app = h("select", { name: "app", "aria-label": "App in the place of the sample app" });
   const form = h("form", { id: "scenario-form", class: "inject" }, h("span", { class: "line" }, scenario, app, button));
   const fillApps = () => {
     const others = [...store.apps.keys()].filter((name) => name !== SAMPLE_APP).sort().slice(0, 1_000);
@@ -67,7 +67,7 @@ function optionGroups(scenarios) {
 }
 
 function drawRun(parent, run) {
-  const key = `${run.scenario} ${run.seed}`;
+  const key = String(run.number);
   if (parent.dataset.run !== key) {
     parent.dataset.run = key;
     parent.replaceChildren(...runElements(run));
@@ -100,7 +100,7 @@ function runElements({ scenario, title, seed }) {
       h("button", { type: "button", class: "quiet stop", click: stop }, "Stop and heal"),
       h("button", { type: "button", class: "quiet report", click: report }, "Save the report"),
     ),
-    h("p", { class: "outcome", role: "status" }),
+    h("p", { class: "outcome" }),
     h("div", { class: "seconds", "aria-hidden": "true" }),
     h("p", { class: "traffic hint" }),
     h("div", { class: "run-grid" }, h("div", null, h("h3", null, "Time line"), h("ol", { class: "events" })), h("div", { class: "verdicts" })),
@@ -110,9 +110,9 @@ function runElements({ scenario, title, seed }) {
 /** The state of a run in words, with its class. */
 function status(run) {
   if (run.state === "preparing") return ["Preparing…", "off"];
-  if (run.state === "running") return [`Running for ${Math.round(run.length_ms / 1_000)} s…`, "off"];
-  if (run.state === "stopped") return ["Stopped. Everything that the scenario broke is healed.", "off"];
-  if (run.state === "not_run") return [`✗ The scenario could not be run: ${run.error}`, "bad"];
+  if (run.state === "running") return [`Running: ${run.seconds.length} of ${Math.round(run.length_ms / 1_000)} s`, "off"];
+  if (run.state === "stopped") return ["Stopped. The faults of the scenario are healed.", "off"];
+  if (run.state === "error") return [`✗ No verdict: ${run.error}`, "bad"];
   return OUTCOMES[run.outcome];
 }
 

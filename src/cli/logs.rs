@@ -98,7 +98,7 @@ impl LogReader {
     pub(crate) async fn follow(mut self) {
         loop {
             match self.next().await {
-                Ok(lines) => lines.iter().for_each(|line| out::note(&format_line(line))),
+                Ok(lines) => lines.iter().for_each(|line| out::announce(&format_line(line))),
                 Err(error) => tracing::debug!(%error, "no log lines"),
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -77,6 +77,12 @@ pub enum TestbedError {
         /// The node.
         node: NodeName,
     },
+    /// A copy of a running node started, although it should have been refused.
+    #[error("a copy of node {node} started beside the original, and was killed")]
+    CopyRuns {
+        /// The node.
+        node: NodeName,
+    },
     /// The testbed is shutting down.
     #[error("the testbed is ending")]
     Ending,
@@ -99,7 +105,11 @@ impl TestbedError {
             Self::NotRunning { .. } | Self::Lock(_) | Self::AlreadyServed => 409,
             Self::Ending => 503,
             Self::Timeout { .. } => 504,
-            Self::Collector(_) | Self::Io { .. } | Self::Died { .. } | Self::Call { .. } => 500,
+            Self::Collector(_)
+            | Self::Io { .. }
+            | Self::Died { .. }
+            | Self::Call { .. }
+            | Self::CopyRuns { .. } => 500,
         }
     }
 }

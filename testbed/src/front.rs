@@ -45,7 +45,7 @@ pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropp
 struct Shared {
     testbed: Testbed,
     anycast: Anycast,
-    connections: TaskTracker,
+    tasks: TaskTracker,
 }
 
 impl Front {
@@ -70,7 +70,7 @@ impl Front {
 
 fn router(testbed: Testbed, extra_routes: Router) -> Router {
     let anycast = Anycast::new(testbed.clone());
-    let shared = Shared { testbed, anycast, connections: TaskTracker::new() };
+    let shared = Shared { testbed, anycast, tasks: TaskTracker::new() };
     let testbed_routes = Router::new()
         .route("/", get(describe))
         .route("/down", post(down))
@@ -129,7 +129,12 @@ async fn down(State(shared): State<Shared>) -> Response {
 async fn change_node(State(shared): State<Shared>, Path((name, verb)): Path<(String, String)>) -> Response {
     let testbed = &shared.testbed;
     let result = match verb.as_str() {
-        "restart" => testbed.restart(&name).await.map(drop),
+        "restart" => {
+            // A task of its own: the node must start again although the client disconnects, which drops this handler.
+            let (testbed, name) = (testbed.clone(), name.clone());
+            let restart = shared.tasks.spawn(async move { testbed.restart(&name).await.map(drop) });
+            restart.await.unwrap_or(Err(TestbedError::Ending))
+        }
         "kill" => testbed.kill(&name).await,
         "pause" => testbed.pause(&name).await,
         "resume" => testbed.resume(&name).await,
@@ -314,7 +319,7 @@ async fn forward_upgrade(
         Err(error) => return bad_gateway(&error),
     };
     // The request and the upgraded stream report the same error to the caller.
-    shared.connections.spawn(async move { drop(connection.with_upgrades().await) });
+    shared.tasks.spawn(async move { drop(connection.with_upgrades().await) });
     let mut request = copy_head(&request);
     request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     request.headers_mut().insert(header::UPGRADE, protocol);
@@ -324,7 +329,7 @@ async fn forward_upgrade(
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let node_upgrade = hyper::upgrade::on(&mut response);
-        shared.connections.spawn(async move {
+        shared.tasks.spawn(async move {
             if let (Ok(client_upgrade), Ok(node_upgrade)) = tokio::join!(client_upgrade, node_upgrade) {
                 // The other side sees the end of the connection itself.
                 let _broken =
@@ -351,7 +356,7 @@ async fn send_to_node(
     request: Request,
 ) -> Result<Response, hyper::Error> {
     let (mut sender, connection) = http1::handshake(io).await?;
-    shared.connections.spawn(async move {
+    shared.tasks.spawn(async move {
         // The request and the response body report the same error to the caller.
         if let Err(error) = connection.await {
             tracing::debug!(error = %ErrorChain(&error), "a connection to a node ended");

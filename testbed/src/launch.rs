@@ -267,7 +267,7 @@ fn write_toml(path: &Path, config: Result<toml::Table, toml::ser::Error>) -> Res
         .map_err(TestbedError::io(format!("write {}", path.display())))
 }
 
-fn config_path(node: &Node) -> PathBuf {
+pub(crate) fn config_path(node: &Node) -> PathBuf {
     node.dir.join("node.toml")
 }
 
@@ -320,7 +320,18 @@ impl Starter {
         self.wait_for_addresses(node, started).await
     }
 
+    /// As [`Self::start`], but never with the program of an earlier release.
+    pub(crate) async fn start_current_program(&self, node: &Node) -> Result<RunningNodeJson, TestbedError> {
+        let started = self.spawn(node, &self.exe, config_path(node))?;
+        self.wait_for_addresses(node, started).await
+    }
+
     fn begin(&self, node: &Node) -> Result<StartedProcess, TestbedError> {
+        let (program, config) = self.program_and_config(node);
+        self.spawn(node, program, config)
+    }
+
+    fn spawn(&self, node: &Node, program: &Path, config: PathBuf) -> Result<StartedProcess, TestbedError> {
         let started_at = Instant::now();
         let bound_path = bound_path(node);
         // Remove the addresses of an earlier start.
@@ -333,7 +344,6 @@ impl Starter {
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(node.log());
         let log = log.map_err(TestbedError::io(format!("open {}", node.log().display())))?;
         let errors = log.try_clone().map_err(TestbedError::io("share a log"))?;
-        let (program, config) = self.program_and_config(node);
         let mut command = Command::new(program);
         command.args(["node", "run", "--config"]).arg(config).stdout(log).stderr(errors);
         (self.prepare)(&mut command);

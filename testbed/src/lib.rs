@@ -6,6 +6,7 @@
 
 mod anycast;
 mod client;
+mod copy;
 mod down;
 mod egress;
 mod error;

@@ -79,13 +79,31 @@ pub(crate) struct NodeToml {
 }
 
 impl NodeToml {
-    /// The keys that were added after the first release.
-    const LATER_KEYS: [&str; 3] = ["hide_from_machines", "egress_addresses", "replace_voter_after_ms"];
+    /// The keys that the first release reads. It refuses all others.
+    const FIRST_RELEASE_KEYS: &[&str] = &[
+        "name",
+        "region",
+        "data_dir",
+        "bootstrap",
+        "join",
+        "base_domain",
+        "latency",
+        "isolation",
+        "exit_with_stdin",
+        "otlp",
+        "trace_sample",
+        "adopt_grace_ms",
+        "drain_ms",
+        "autostop_interval_ms",
+        "log",
+        "acme",
+        "edge",
+    ];
 
     /// Returns the configuration without the keys that the first release refuses. Every release reads it.
     pub(crate) fn for_first_release(&self) -> Result<toml::Table, toml::ser::Error> {
         let mut table = toml::Table::try_from(self)?;
-        table.retain(|key, _| !Self::LATER_KEYS.contains(&key));
+        table.retain(|key, _| Self::FIRST_RELEASE_KEYS.contains(&key));
         Ok(table)
     }
 }

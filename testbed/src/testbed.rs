@@ -265,6 +265,18 @@ impl Testbed {
         Ok(bound)
     }
 
+    /// Starts a second process from a copy of a running node's data directory. Returns when the copy has ended, because
+    /// it has found the original.
+    ///
+    /// # Errors
+    /// If there is no such node, it does not run, or the copy was not refused.
+    pub async fn start_copy(&self, name: &str) -> Result<(), TestbedError> {
+        let node = self.node(name)?;
+        let _turn = node.restart_lock.lock().await;
+        node.view().api().ok_or_else(|| not_running(node))?;
+        crate::copy::start_until_refused(&self.0.starter, node).await
+    }
+
     async fn barrier(&self, node: &Node) -> Result<(), TestbedError> {
         let view = node.view();
         let api = view.api().ok_or_else(|| not_running(node))?;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -190,12 +191,38 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
     refused(cluster.api("GET", &format!("{RUN}/report")), 404, "no run has finished");
 }
 
-/// Runs only some scenarios, because `skein chaos run all` takes ten minutes. Other tests cover the faults of
+#[test]
+fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
+    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let pid_of_lhr = || {
+        let testbed = cluster.api("GET", "/skein/v1/testbed").reply().json();
+        let mut nodes = testbed["nodes"].as_array().unwrap().iter();
+        nodes.find(|node| node["name"] == "lhr-1").map(|node| node["pid"].clone())
+    };
+    let inject = cluster.api("POST", "/skein/v1/testbed/faults").header("content-type", "application/json");
+    let restart = cluster.api("POST", "/skein/v1/testbed/nodes/lhr-1/restart");
+    for request in [inject.body(r#"{"fault":"restart lhr-1"}"#), restart] {
+        let before = pid_of_lhr();
+
+        request.timeout(Duration::from_millis(50)).send().expect_err("a restart takes longer");
+
+        eventually("another process of the node is in service", TIMEOUT, || {
+            let nodes = cluster.json_of(&["node", "list", "--json"]);
+            let is_back = nodes[1]["alive"] == true && nodes[1]["draining"] == false;
+            let now = pid_of_lhr();
+            if is_back && now.is_some() && now != before { Ok(()) } else { Err(nodes) }
+        });
+    }
+}
+
+/// Runs only some scenarios, because `skein chaos run all` takes a quarter of an hour. Other tests cover the faults of
 /// the remaining ones.
 #[test]
 fn scenarios_of_the_library_survive() {
     let home = Home::new();
-    for name in ["node-dies", "half-an-answer", "missed-deploy", "neighbours"] {
+    for name in
+        ["node-dies", "half-an-answer", "missed-deploy", "neighbours", "lasting-deadlock", "cloned-server"]
+    {
         let result = run(home.skein().args(["chaos", "run", name, "--seed", "1"]), STARTUP_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }

@@ -54,6 +54,7 @@ pub(super) struct Client {
     http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     connections: Semaphore,
     request: RequestTemplate,
+    answer_contains: String,
     from: RegionCode,
     app: AppName,
     timeout: Duration,
@@ -123,6 +124,7 @@ impl Client {
             http: builder.build(connector),
             connections: Semaphore::new(load.connections as usize),
             request,
+            answer_contains: load.answer_contains.clone(),
             from,
             app: load.app.clone(),
             timeout: load.timeout,
@@ -225,8 +227,16 @@ impl Client {
             }
             finished.answering_app = serde_json::from_slice(&body).ok().map(|Answer { app }| app);
         }
-        Ok(judge(status, code))
+        Ok(judge(status, code).and_then(|()| check_body(&body, &self.answer_contains)))
     }
+}
+
+/// Fails if the body lacks the `expected` text, for example because it was cut short without an error.
+fn check_body(body: &[u8], expected: &str) -> Result<(), Problem> {
+    if expected.is_empty() || String::from_utf8_lossy(body).contains(expected) {
+        return Ok(());
+    }
+    Err(Problem { text: format!("the answer does not contain {expected:?}"), code: None })
 }
 
 fn header_text(response: &Response<Incoming>, name: &str) -> Option<String> {
@@ -319,6 +329,15 @@ mod tests {
         };
         assert!(is_write("POST", "/", true) && is_write("POST", "/notes", false));
         assert!(!is_write("POST", "/echo", true) && !is_write("PUT", "/", true));
+    }
+
+    #[test]
+    fn answer_without_the_expected_text_is_a_failure() {
+        assert!(check_body(b"id: 9\nid: 10\n", "id: 10").is_ok() && check_body(b"", "").is_ok());
+        assert_eq!(
+            check_body(b"id: 9\n", "id: 10").unwrap_err().text,
+            "the answer does not contain \"id: 10\""
+        );
     }
 
     #[test]

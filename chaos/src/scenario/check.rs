@@ -137,9 +137,11 @@ fn exclusion(earlier: &TimedFault, later: &TimedFault) -> Option<String> {
 /// Returns the node whose process the fault changes. Two such faults of one node exclude each other.
 fn process_of(fault: &Fault) -> Option<&str> {
     match fault {
-        Fault::Kill { node } | Fault::Pause { node } | Fault::Restart { node } | Fault::Drain { node } => {
-            Some(node)
-        }
+        Fault::Kill { node }
+        | Fault::Pause { node }
+        | Fault::Restart { node }
+        | Fault::Clone { node }
+        | Fault::Drain { node } => Some(node),
         Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => None,
     }
 }

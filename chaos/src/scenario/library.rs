@@ -76,6 +76,18 @@ const BUILTINS: &[Builtin] = builtins! {
     "UPGRADES":
         "39-rolling-upgrade"
     ;
+    "HARD CASES":
+        "40-short-deadlock"
+        "41-lasting-deadlock"
+        "42-cloned-server"
+        "43-similar-names"
+        "44-writes-meet-a-freeze"
+        "45-no-majority"
+        "46-terrible-cable"
+        "47-split-and-change"
+        "48-clock-behind"
+        "49-slow-disk-and-script"
+    ;
 };
 
 /// The file's name without its number.

@@ -118,6 +118,8 @@ pub struct Load {
     pub headers: BTreeMap<String, String>,
     /// The body.
     pub body: String,
+    /// A text that the body of a successful answer has to contain. Empty if any body is accepted.
+    pub answer_contains: String,
     /// The maximum number of connections that the clients of a region have open.
     pub connections: u32,
     /// How long a client waits for the end of an answer.
@@ -255,6 +257,7 @@ impl Scenario {
                 Fault::Kill { .. }
                 | Fault::Pause { .. }
                 | Fault::Restart { .. }
+                | Fault::Clone { .. }
                 | Fault::Drain { .. }
                 | Fault::Link { .. }
                 | Fault::Inside { .. } => {}

@@ -213,6 +213,7 @@ fn default_load(app: &AppName, rate: f64, from: &[RegionCode]) -> Load {
         path: "/".into(),
         headers: BTreeMap::new(),
         body: String::new(),
+        answer_contains: String::new(),
         connections: CONNECTIONS,
         timeout: TIMEOUT,
         start: Duration::ZERO,
@@ -258,6 +259,7 @@ fn load(fields: &mut Fields<'_, '_>, only_app: Option<&AppName>, regions: &[Regi
         Ok(headers)
     });
     let body = fields.optional("body", value::text);
+    let answer_contains = fields.optional("answer_contains", value::text);
     let connections =
         fields.optional("connections", |value| value::count_between(value, 1, MOST_CONNECTIONS));
     let timeout = fields.optional("timeout", value::positive_duration);
@@ -270,6 +272,7 @@ fn load(fields: &mut Fields<'_, '_>, only_app: Option<&AppName>, regions: &[Regi
         path: path.unwrap_or(default.path),
         headers: headers.unwrap_or_default(),
         body: body.unwrap_or_default(),
+        answer_contains: answer_contains.unwrap_or_default(),
         connections: connections.unwrap_or(default.connections),
         timeout: timeout.unwrap_or(default.timeout),
         start: start.unwrap_or_default(),

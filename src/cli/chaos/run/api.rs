@@ -4,6 +4,9 @@
 //! A run does the same as `skein chaos run --cluster`, on a thread of the launcher. The launcher keeps the latest run,
 //! so every page shows it, and it continues when the page is closed.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use anyhow::anyhow;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use axum::http::StatusCode;
@@ -40,6 +43,8 @@ struct LatestRun(watch::Sender<Option<Run>>);
 /// A run, as far as it has come.
 #[derive(Serialize)]
 struct Run {
+    /// Counts the runs of this testbed, from 1.
+    number: u64,
     scenario: String,
     title: String,
     seed: u64,
@@ -66,7 +71,7 @@ enum RunState {
     /// The run was stopped, and its effects are undone.
     Stopped,
     /// The scenario could not be run, or its effects could not be undone.
-    NotRun { error: String },
+    Error { error: String },
 }
 
 impl Run {
@@ -164,14 +169,17 @@ async fn start(State(state): State<Scenarios>, body: Result<Json<StartJson>, Jso
     let mut display = state.latest.clone();
     // A thread of its own: the load must not delay the testbed's API, which the run observes.
     let spawned = std::thread::Builder::new().name("scenario".into()).spawn(move || {
-        let mut run = || {
+        let run = || {
             let home = ctx.state_root()?;
             let context =
                 RunContext { args: &args, running: Some(&cluster), upgrade_from: None, home, ctx: &ctx };
             single_thread_runtime()?.block_on(run_one(&context, &found, seed, stop.cancelled(), &mut display))
         };
-        let result = run();
-        display.end_run(result);
+        // Without this, a panic would leave the run active, and no other could start.
+        let result = catch_unwind(AssertUnwindSafe(run));
+        display.end_run(
+            result.unwrap_or_else(|_| Err(anyhow!("the run panicked; see the output of `skein up`"))),
+        );
     });
     if let Err(error) = spawned {
         state.latest.end_run(Err(anyhow::Error::from(error).context("start a thread")));
@@ -187,7 +195,9 @@ impl LatestRun {
             if latest.as_ref().is_some_and(Run::is_active) {
                 return false;
             }
+            let number = latest.as_ref().map_or(1, |run| run.number + 1);
             *latest = Some(Run {
+                number,
                 scenario: found.name.clone(),
                 title: found.scenario.title.clone(),
                 seed,
@@ -208,7 +218,7 @@ impl LatestRun {
                 RunState::Finished { outcome: record.verdicts.outcome(), record: Box::new(record) }
             }
             Ok(None) => RunState::Stopped,
-            Err(error) => RunState::NotRun { error: format!("{error:#}") },
+            Err(error) => RunState::Error { error: format!("{error:#}") },
         };
         self.update(|run| run.state = state);
     }

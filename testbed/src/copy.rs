@@ -1,0 +1,44 @@
+//! Starts a second process from a copy of a node's data directory, as happens when the disk of a server is cloned.
+
+use std::fs;
+use std::io;
+
+use crate::error::TestbedError;
+use crate::launch::{Starter, config_path};
+use crate::node::Node;
+
+/// Starts a copy of a running node, and waits until the copy has ended by itself. The copy's files are removed.
+///
+/// # Errors
+/// [`TestbedError::CopyRuns`] if the copy was not refused; it is then killed. Others if the files can't be copied.
+pub(crate) async fn start_until_refused(starter: &Starter, original: &Node) -> Result<(), TestbedError> {
+    let name = &original.spec.name;
+    let copy = Node::new(original.spec.clone(), original.dir.with_file_name(format!("{name}-copy")));
+    let dir = copy.dir.clone();
+    let started = match copy_files(original, &copy) {
+        Ok(()) => starter.start_current_program(&copy).await,
+        Err(error) => Err(TestbedError::io(format!("copy the files of {name} to {}", dir.display()))(error)),
+    };
+    // Kills the process if it still runs.
+    drop(copy);
+    let removed = fs::remove_dir_all(&dir).map_err(TestbedError::io(format!("remove {}", dir.display())));
+    match started {
+        Err(TestbedError::Died { .. }) => removed,
+        Err(error) => Err(error),
+        Ok(_) => Err(TestbedError::CopyRuns { node: name.clone() }),
+    }
+}
+
+/// Copies the identity, the databases and the configuration. The folders of Machines and volumes are left out.
+fn copy_files(original: &Node, copy: &Node) -> io::Result<()> {
+    fs::create_dir(&copy.dir)?;
+    for entry in fs::read_dir(&original.dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() && entry.path() != original.log() {
+            fs::copy(entry.path(), copy.dir.join(entry.file_name()))?;
+        }
+    }
+    let mut config: toml::Table = fs::read_to_string(config_path(copy))?.parse().map_err(io::Error::other)?;
+    config.insert("data_dir".into(), copy.dir.display().to_string().into());
+    fs::write(config_path(copy), config.to_string())
+}
