@@ -50,8 +50,8 @@ use event::{Event, Packet};
 const ADMISSION_TIMEOUT: Micros = 20 * SECOND;
 /// After all faults are healed, the gossip views of all nodes must be equal within this time.
 const CONVERGENCE_LIMIT: Micros = 3 * SECOND;
-/// After all faults are healed, a majority of the voters must follow a leader within this time. The
-/// registry views must be equal [`CONVERGENCE_LIMIT`] after that.
+/// After all faults are healed, a majority of the voters must follow a leader within this time. The registry views of
+/// all nodes must then converge within [`CONVERGENCE_LIMIT`].
 const ELECTION_LIMIT: Micros = 5 * SECOND;
 
 /// The configuration of a run.

@@ -44,7 +44,7 @@ pub struct ListenSocket {
     pub address: String,
 }
 
-/// The processes of a Machine, by process id. Reads `/proc`, which blocks.
+/// The processes of a Machine, sorted by process id. Reads `/proc`, which blocks.
 pub(crate) fn list(machine: MachineId, now_ms: u64) -> Vec<ProcessStat> {
     let pids = processes_of(&BTreeSet::from([machine]));
     // A process that ends in the meantime cannot be read any more.

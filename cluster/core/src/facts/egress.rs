@@ -97,7 +97,7 @@ impl State {
         self.egress.get(&self.egress_assignments.get(&machine)?.v4)
     }
 
-    /// Which pair a Machine uses.
+    /// The record that assigns a pair to a Machine. [`Self::egress_of_machine`] returns the pair itself.
     pub fn egress_assignment(&self, machine: MachineId) -> Option<&EgressAssignment> {
         self.egress_assignments.get(&machine)
     }
