@@ -82,7 +82,9 @@ function drawRun(parent, run) {
   const seconds = run.record?.traffic.seconds ?? run.seconds;
   drawSeconds(part(".seconds"), seconds, run);
   text(part(".traffic"), `Requests that ${run.record ? "began" : "ended"} in each second: ${describeTraffic(seconds)}`);
-  list(part(".events"), [...run.timeline.entries()], ([index]) => index, ([, entry]) => timelineRow(entry), () => {});
+  // An observation is reported when all nodes have answered, which can be after later entries.
+  const entries = [...run.timeline.entries()].sort(([, a], [, b]) => a.at_ms - b.at_ms);
+  list(part(".events"), entries, ([index]) => index, ([, entry]) => timelineRow(entry), () => {});
   if (part(".verdicts").dataset.state !== run.state) {
     part(".verdicts").dataset.state = run.state;
     part(".verdicts").replaceChildren(...(run.record ? verdicts(run.record) : []));
