@@ -1,7 +1,8 @@
 //! The time until every node has learned of a change of a Machine.
 //!
-//! A Machine's record contains the time of its last change, and each node notes when it received the record. On
-//! one host both times come from the same clock, so the result does not depend on how often this program polls.
+//! A Machine's record contains the time of its last change, and each node notes when it received the record. The result
+//! is the difference of these times, so it does not depend on how often this program polls. All nodes run on one host,
+//! so both times come from the same clock.
 
 use anyhow::Context as _;
 use serde_json::Value;

@@ -3,9 +3,10 @@
 //! Every random choice derives from one seed and all iteration is ordered, so a seed always produces the
 //! same run. After each event the [`invariants`](crate::invariants) are checked.
 //!
-//! A trace is the list of timed [`Transition`]s that drives a run. The seed generates the full trace, and a run may use
-//! only a subset of it. A fold is the step in which a node merges changes from gossip and the registry into its
-//! snapshot of the cluster.
+//! A trace is the list of timed [`Transition`]s that drives a run. The seed generates the full trace. To shrink a
+//! failing run, the simulator repeats it with some of the transitions left out.
+//!
+//! A fold is the step in which a node merges changes from gossip and the registry into its snapshot of the cluster.
 
 mod apply;
 mod auto;
@@ -138,7 +139,7 @@ struct FollowedLeader {
     leader: (NodeNumber, u64),
     /// The time since which a majority of the voters has followed the leader.
     since: Micros,
-    /// Whether all voters have followed the leader.
+    /// Whether all voters have followed the leader at the same time. From then on, a change of the leader is a violation.
     by_all: bool,
 }
 
