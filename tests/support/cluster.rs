@@ -178,7 +178,7 @@ impl Cluster {
         Self::up_as_in_home(Home::new(), user, args)
     }
 
-    /// Like [`Self::up_as`], with a given state folder and network namespace.
+    /// Like [`Self::up_as`], but uses the given `home`. [`Home::netns_pid`] applies only to [`User::Root`].
     #[track_caller]
     pub(crate) fn up_as_in_home(home: Home, user: User, args: &[&str]) -> Self {
         let mut up = match user {

@@ -93,7 +93,8 @@ impl Setup {
 
     fn region(&self, regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
-        // Take every fifth region. This reaches all regions as long as their number is not a multiple of 5.
+        // Step through the list of regions five at a time, wrapping around. With enough nodes, every region is used
+        // unless the length of the list is a multiple of 5.
         named.unwrap_or_else(|| region_of(regions, NodeNumber(number.0 * 5)))
     }
 }
