@@ -169,7 +169,7 @@ pub struct World {
     trace_machines: BTreeMap<u8, (NodeNumber, MachineId)>,
     /// The configurations that a node has received and not folded yet.
     arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
-    /// The number of node starts so far. Each start takes the next value as its incarnation number.
+    /// How many times a node has been started. Each start takes the next value as its incarnation number.
     incarnations: u64,
     /// The last id taken from the counter that numbers both autostop rounds and the requests that workers admit.
     last_work_id: u64,

@@ -193,7 +193,7 @@ pub(super) async fn restart(
     let signal = params.get("signal").map(str::to_owned).or_else(|| body.signal());
     let timeout = params.get("timeout").map(parse_duration).transpose()?.filter(|timeout| !timeout.is_zero());
     let timeout = timeout.or_else(|| body.timeout());
-    // A timeout of zero kills the process at once.
+    // `force_stop` is passed on as a timeout of zero, which makes `restart` kill the process at once.
     let timeout = if params.flag("force_stop") { Some(Duration::ZERO) } else { timeout };
     state.node().machines.restart(target.id, signal, timeout).await?;
     Ok(ok_true())

@@ -75,8 +75,8 @@ pub enum Input {
     /// The process has ended, and all its descendants are gone. The text is the reason, from its standard
     /// error; it may be empty.
     Ended(u64, Exit, String),
-    /// `skein machine-init`, which owns the process, ended without reporting an exit, or the process that a
-    /// restarted node wanted to take over is gone.
+    /// The process is lost, and its exit status is unknown. Either `skein machine-init`, which owns the process, ended
+    /// without reporting an exit, or the node restarted and found no process to take over.
     Lost(u64),
     /// No request is in flight.
     Idle(u64),

@@ -26,8 +26,10 @@ pub struct AttemptTarget {
     pub service: usize,
     /// The intermediate node that forwards the attempt, if this edge cannot reach the Machine's node.
     pub via: Option<NodeNumber>,
-    /// Whether the request may switch to another Machine if this Machine's node stops responding. True if, when this
-    /// Machine was selected, its node was not suspect and another candidate was on a live node that was not suspect.
+    /// Whether the request may switch to another Machine if this Machine's node stops responding. True if both of these
+    /// held when this Machine was selected:
+    /// - its node was not suspect;
+    /// - another candidate's node was alive and not suspect.
     may_switch_machine: bool,
     /// Whether an intermediate node may forward the attempt.
     may_relay: bool,
