@@ -140,7 +140,7 @@ struct FollowedLeader {
     leader: (NodeNumber, u64),
     /// The time since which a majority of the voters has followed the leader.
     since: Micros,
-    /// Whether all voters have followed the leader at the same time. From then on, a change of the leader is a violation.
+    /// Set once every voter follows the leader. After that, the leader must not change.
     by_all: bool,
 }
 

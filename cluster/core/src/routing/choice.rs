@@ -26,10 +26,7 @@ pub struct AttemptTarget {
     pub service: usize,
     /// The intermediate node that forwards the attempt, if this edge cannot reach the Machine's node.
     pub via: Option<NodeNumber>,
-    /// Whether the request may switch to another Machine if this Machine's node stops responding. True if both of these
-    /// held when this Machine was selected:
-    /// - its node was not suspect;
-    /// - another candidate's node was alive and not suspect.
+    /// Whether the request may switch to another Machine if this Machine's node stops responding.
     may_switch_machine: bool,
     /// Whether an intermediate node may forward the attempt.
     may_relay: bool,
@@ -68,8 +65,7 @@ pub enum Choice {
     Wait(Wait),
     /// Decide again: the constraint or the use of intermediate nodes has changed.
     Reconsider,
-    /// The request fails with this error. A replayed request may instead be routed back to its original app, if the
-    /// replay has a fallback or came from the replay cache.
+    /// No Machine can take the request. The caller returns this error, or uses the fallback of a replay.
     Fail(RoutingError),
 }
 
@@ -215,6 +211,7 @@ impl<S: Shared> Routing<S> {
             return Choice::Reconsider;
         }
         let is_other = |other: &Candidate<'_>| other.machine.record.id != machine.record.id;
+        // A Machine on a suspect node is the last resort. Otherwise the request can switch to any responsive node.
         let may_switch_machine =
             !suspect && candidates.iter().any(|other| is_other(other) && other.alive && !other.suspect);
         let via = if suspect && may_relay && machine.node != inputs.node {
@@ -254,13 +251,13 @@ impl<S: Shared> Routing<S> {
         Choice::Fail(error)
     }
 
-    /// If an intermediate node failed to reach a Machine's node, disables relaying and returns true: the Machine's node
-    /// may only be slow, so a direct attempt can still succeed. The list of Machines that refused the request
-    /// is then cleared, so they can be tried again.
+    /// Prepares direct attempts after an intermediate node has failed to reach a Machine's node, which may only be slow.
+    /// Returns false if no intermediate node has failed.
     fn retry_without_relay(&mut self) -> bool {
         let has_failed = self.relay_state == RelayState::Failed;
         if has_failed {
             self.relay_state = RelayState::Disabled;
+            // Machines that have refused the request become candidates again.
             self.readmit_refused();
         }
         has_failed
