@@ -93,8 +93,7 @@ impl Setup {
 
     fn region(&self, regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
-        // Step through the list of regions five at a time, wrapping around. With enough nodes, every region is used
-        // unless the length of the list is a multiple of 5.
+        // A node without a configured region gets one from the table of all regions. A step of 5 spreads the nodes.
         named.unwrap_or_else(|| region_of(regions, NodeNumber(number.0 * 5)))
     }
 }

@@ -130,7 +130,8 @@ mod tests {
         let now = skein_cluster::clock::unix_ms() / 1_000;
         let own = read(std::process::id().try_into().unwrap(), now).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert_eq!(own.listen_sockets, [ListenSocket { proto: "tcp", address }]);
+        // Other tests of this process may listen, too.
+        assert!(own.listen_sockets.contains(&ListenSocket { proto: "tcp", address }), "{own:?}");
         assert!(own.rss > 0 && own.stime <= now && own.rtime <= now - own.stime + 1, "{own:?}");
         let program = std::env::args().next().unwrap();
         assert!(own.command.starts_with(&program), "{own:?}");

@@ -34,7 +34,7 @@ pub enum KeyKind {
     NaclAuth,
     /// Ed25519.
     NaclSign,
-    /// XAES-256-GCM encryption.
+    /// Encryption. The API names the type `xaes256gcm`, but Skein encrypts with AES-256-GCM.
     Xaes256gcm,
 }
 

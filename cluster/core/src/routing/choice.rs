@@ -211,7 +211,8 @@ impl<S: Shared> Routing<S> {
             return Choice::Reconsider;
         }
         let is_other = |other: &Candidate<'_>| other.machine.record.id != machine.record.id;
-        // A Machine on a suspect node is the last resort. Otherwise the request can switch to any responsive node.
+        // A switch needs another candidate on a responsive node. A Machine on a suspect node is picked only as the last
+        // resort, so there is no better Machine to switch to.
         let may_switch_machine =
             !suspect && candidates.iter().any(|other| is_other(other) && other.alive && !other.suspect);
         let via = if suspect && may_relay && machine.node != inputs.node {

@@ -235,7 +235,7 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
             read(&text).diagnostics.len(),
         )
     };
-    // Fractions of a second are rounded up. The warning is not about rounding: it reports a `ttl_seconds` below 10.
+    // The last column is the number of warnings. A `ttl_seconds` below 10 causes one; rounding causes none.
     for key in ["idle_timeout", "headers_read_timeout"] {
         for (value, seconds, warnings) in [
             ("600", 600, 0),
