@@ -53,8 +53,8 @@ pub enum IdentityError {
     Store(#[from] IdentityFileError),
     /// A file in the data directory is damaged or missing.
     #[error(
-        "{file} in the data directory is damaged: {reason}; put a copy of it back, or give the node an empty data directory \
-         and let it join again, after `skein node remove NODE` at another node"
+        "{file} in the data directory is damaged: {reason}; restore a copy of the file, or run \
+         `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
     Damaged {
         /// The file's name.
@@ -130,7 +130,7 @@ impl Identity {
         let data_key = DataKey::generate();
         let key = NodeKey::load_or_create(data_dir)?;
         let number = NodeNumber(1);
-        let certificate = authority.sign(&key.request()?, number)?;
+        let certificate = authority.sign(&key.certificate_request()?, number)?;
         let identity = Self {
             stored: Stored {
                 number,
@@ -180,7 +180,7 @@ impl Identity {
         name: NodeName,
     ) -> Result<Self, IdentityError> {
         let key = NodeKey::generate()?;
-        let certificate = authority.sign(&key.request()?, number)?;
+        let certificate = authority.sign(&key.certificate_request()?, number)?;
         let stored = Stored {
             number,
             name,

@@ -132,7 +132,7 @@ async fn join_within(
         secret,
         name: args.name,
         region: args.region,
-        csr: key.request().map_err(IdentityError::from)?,
+        csr: key.certificate_request().map_err(IdentityError::from)?,
         backhaul: args.backhaul,
     };
     let reply = ask_until_decided(&token, &request, retries).await?;

@@ -69,7 +69,7 @@ pub(super) async fn obtain_identity(
     {
         anyhow::bail!(
             "{dir} has a node's {store}, but the node's identity is gone; put the files `identity` and `node.key` back, or \
-             give the node an empty `data_dir` and a new token, after `skein node remove NODE` at another node",
+             run `skein node remove NODE` at another node and then give this node an empty `data_dir` and a new token",
             dir = data_dir.display()
         );
     }

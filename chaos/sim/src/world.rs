@@ -47,6 +47,8 @@ use crate::transition::Transition;
 pub(crate) use event::Preamble;
 use event::{Event, Packet};
 
+/// The number of Raft voters in the registry.
+const VOTERS: usize = 3;
 /// The longest time that a request waits for a Machine to admit it.
 const ADMISSION_TIMEOUT: Micros = 20 * SECOND;
 /// After all faults are healed, the gossip views of all nodes must be equal within this time.
@@ -93,7 +95,7 @@ impl Setup {
 
     fn region(&self, regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
-        // A node without a configured region gets one from the table of all regions. A step of 5 spreads the nodes.
+        // Nodes without a configured region take every fifth entry of the region table, to spread them over the table.
         named.unwrap_or_else(|| region_of(regions, NodeNumber(number.0 * 5)))
     }
 }
@@ -203,7 +205,7 @@ impl World {
         network.add(node_regions.iter().copied());
         let numbers = node_regions.iter().map(|(number, _)| *number);
         let (initial_commands, raft) = (facts::initial_commands(&node_regions), registry::Params::default());
-        let registry = Registries::new(numbers, 3, initial_commands, raft, seed.child("registry"));
+        let registry = Registries::new(numbers, VOTERS, initial_commands, raft, seed.child("registry"));
         let node = |(number, region): &(NodeNumber, RegionCode)| {
             let peers = Arc::new(Peers::new(*number, &node_regions, &regions, &clock));
             (*number, Node::new(*number, *region, setup.bounds, peers))

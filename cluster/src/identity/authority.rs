@@ -198,7 +198,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// [`AuthorityError::NotMade`] if the key cannot sign.
-    pub fn request(&self) -> Result<Vec<u8>, AuthorityError> {
+    pub fn certificate_request(&self) -> Result<Vec<u8>, AuthorityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         Ok(params.serialize_request(&self.0).map_err(not_made)?.der().to_vec())

@@ -51,7 +51,7 @@ fn authority_opens_only_with_the_data_key() {
 fn certificate_request_must_be_signed_by_its_key() {
     let authority = Authority::generate().unwrap();
     let key = NodeKey::generate().unwrap();
-    let request = key.request().unwrap();
+    let request = key.certificate_request().unwrap();
     assert_eq!(Authority::request_key_hash(&request).unwrap(), key.hash());
     let certificate = authority.sign(&request, NodeNumber(7)).unwrap();
     assert_eq!(PeerIdentity::of_verified(&certificate).unwrap().number, NodeNumber(7));
@@ -75,11 +75,11 @@ fn join_reply_for_another_key_or_number_is_refused() {
         data_key: vec![1; 32],
         peers: vec![],
     };
-    let other_request = NodeKey::generate().unwrap().request().unwrap();
+    let other_request = NodeKey::generate().unwrap().certificate_request().unwrap();
     assert!(matches!(Identity::from_reply(key, &reply(2, &other_request)), Err(IdentityError::Mismatch(_))));
     let dir = tempfile::tempdir().unwrap();
     let key = NodeKey::load_or_create(dir.path()).unwrap();
-    let own_request = key.request().unwrap();
+    let own_request = key.certificate_request().unwrap();
     assert!(matches!(Identity::from_reply(key, &reply(3, &own_request)), Err(IdentityError::Mismatch(_))));
     let key = NodeKey::load_or_create(dir.path()).unwrap();
     let identity = Identity::from_reply(key, &reply(2, &own_request)).unwrap();

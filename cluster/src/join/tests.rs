@@ -233,7 +233,7 @@ async fn too_old_program_cannot_join() {
         secret,
         name: None,
         region: "iad".parse().unwrap(),
-        csr: NodeKey::generate().unwrap().request().unwrap(),
+        csr: NodeKey::generate().unwrap().certificate_request().unwrap(),
         backhaul: "127.0.0.1:2".parse().unwrap(),
     };
     let mut answers = Vec::new();

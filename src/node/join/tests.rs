@@ -114,7 +114,7 @@ async fn join(
         secret: data_encoding::HEXLOWER.encode(&secret),
         name: None,
         region: "iad".parse().unwrap(),
-        csr: key.request().unwrap(),
+        csr: key.certificate_request().unwrap(),
         backhaul: "127.0.0.1:2".parse().unwrap(),
     };
     through.join(request, "127.0.0.1:3".parse().unwrap()).await

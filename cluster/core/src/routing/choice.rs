@@ -204,6 +204,9 @@ impl<S: Shared> Routing<S> {
         self.awaited_start = None;
         let Candidate { machine, service, load, limits, suspect, .. } = pick.candidate;
         let may_relay = self.relay_state != RelayState::Disabled;
+        // Skip a node that both this edge and an intermediate node recently failed to reach. Once relaying is disabled,
+        // a direct attempt is the last resort, so the node is tried anyway (see `retry_without_relay`).
+        //
         // This check must precede `on_more_slots` below: the free slots of an unreachable Machine are no reason to wake
         // the next queued request.
         if may_relay && relay::is_out_of_reach(inputs.snapshot, inputs.proximity, machine.node) {
@@ -211,8 +214,8 @@ impl<S: Shared> Routing<S> {
             return Choice::Reconsider;
         }
         let is_other = |other: &Candidate<'_>| other.machine.record.id != machine.record.id;
-        // A switch needs another candidate on a responsive node. A Machine on a suspect node is picked only as the last
-        // resort, so there is no better Machine to switch to.
+        // A switch needs another candidate on a responsive node. If the selected Machine's own node is suspect, the
+        // Machine was picked as the last resort, so there is no better Machine to switch to.
         let may_switch_machine =
             !suspect && candidates.iter().any(|other| is_other(other) && other.alive && !other.suspect);
         let via = if suspect && may_relay && machine.node != inputs.node {
@@ -252,8 +255,9 @@ impl<S: Shared> Routing<S> {
         Choice::Fail(error)
     }
 
-    /// Prepares direct attempts after an intermediate node has failed to reach a Machine's node, which may only be slow.
-    /// Returns false if no intermediate node has failed.
+    /// Switches to direct attempts after an intermediate node has failed to reach a Machine's node. The Machine's node
+    /// may be slow rather than down, so a direct attempt can still succeed. Returns false if no intermediate node has
+    /// failed.
     fn retry_without_relay(&mut self) -> bool {
         let has_failed = self.relay_state == RelayState::Failed;
         if has_failed {
