@@ -53,7 +53,7 @@ pub enum IdentityError {
     Store(#[from] IdentityFileError),
     /// A file in the data directory is damaged or missing.
     #[error(
-        "{file} in the data directory is damaged: {reason}; restore a copy of the file, or run \
+        "{file} in the data directory is damaged: {reason}; put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
     Damaged {

@@ -156,7 +156,7 @@ pub enum RegistryError {
     InUse(PathBuf),
     /// The file cannot be opened: the permissions do not allow it, or the file is damaged.
     #[error(
-        "cannot open the registry {path}: {reason}; if the file is damaged, restore a copy of the file, or run \
+        "cannot open the registry {path}: {reason}; if the file is damaged, put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
     Open {
@@ -167,7 +167,7 @@ pub enum RegistryError {
     },
     /// The file is missing, and the configuration does not allow a new one.
     #[error(
-        "the registry {path} is gone, and with it what node {node} has agreed to; restore a copy of the file, or run \
+        "the registry {path} is gone, and with it what node {node} has agreed to; put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory; \
          a node that was alone begins a new cluster there"
     )]

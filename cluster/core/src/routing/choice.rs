@@ -89,6 +89,7 @@ fn relay_for<S>(inputs: &RoutingInputs<'_, S>, to: NodeNumber) -> Option<NodeNum
 impl<S: Shared> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
+        // A Machine that the client has forced is retried only after a pause (see `retry_forced_machine`).
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
         }
@@ -262,7 +263,7 @@ impl<S: Shared> Routing<S> {
         let has_failed = self.relay_state == RelayState::Failed;
         if has_failed {
             self.relay_state = RelayState::Disabled;
-            // Machines that have refused the request become candidates again.
+            // An unreachable Machine is recorded as a refusal, so readmit the refused Machines for the direct attempt.
             self.readmit_refused();
         }
         has_failed
