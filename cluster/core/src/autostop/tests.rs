@@ -11,7 +11,9 @@ use super::start::{
     self, DEMAND_TTL, Demand, RETRY_DELAY, RunningMachine, START_TIMEOUT, Starter, StoppedMachine,
 };
 use super::stop::{MachineActivity, Running, StopRefusal, check_stop, select_stops};
-use super::wake::{StartTarget, StartWait, TemporaryRefusal, Wake, WakeContext, WakeRequest, decide_start};
+use super::wake::{
+    StartDecision, StartTarget, StartWait, TemporaryRefusal, WakeContext, WakeRequest, decide_start,
+};
 use super::*;
 use crate::balance::{self, Constraint};
 use crate::facts::App;
@@ -478,7 +480,7 @@ fn decide_with(
     constraint: &Constraint,
     stopped: &[u64],
     start_wait: StartWait,
-) -> Wake {
+) -> StartDecision {
     decide_after_refusals(machines, constraint, stopped, &[], start_wait)
 }
 
@@ -490,7 +492,7 @@ fn decide_after_refusals(
     stopped: &[u64],
     unready: &[u64],
     start_wait: StartWait,
-) -> Wake {
+) -> StartDecision {
     let snapshot = snapshot(machines);
     let (regions, proximity) = (Regions::default(), RoundTrips(|node| u64::from(node - 1) * 50));
     let app = &snapshot.apps[&WEB];
@@ -516,14 +518,14 @@ fn decide_after_refusals(
     if !wake::any_startable(&verdicts) && refused.is_empty() && !start_wait.waited_for_start {
         assert_eq!(
             decision,
-            Wake::Nothing,
+            StartDecision::Nothing,
             "any_startable must not miss a Machine that decide_start would wait for"
         );
     }
     decision
 }
 
-fn decide(machines: &[TestMachine]) -> Wake {
+fn decide(machines: &[TestMachine]) -> StartDecision {
     decide_with(machines, &Constraint::default(), &[], StartWait::default())
 }
 
@@ -534,56 +536,64 @@ fn region(code: &str) -> StartTarget {
 #[test]
 fn region_without_running_machines_starts_one() {
     let distant = TestMachine { load: LoadClass::BelowSoft, ..machine(30, "nrt", Started) };
-    assert_eq!(decide(&[machine(1, "iad", Stopped)]), Wake::Wait(region("iad")));
+    assert_eq!(decide(&[machine(1, "iad", Stopped)]), StartDecision::Wait(region("iad")));
     assert_eq!(
         decide(&[machine(1, "iad", Suspended), machine(2, "lhr", Stopped)]),
-        Wake::Wait(region("iad")),
+        StartDecision::Wait(region("iad")),
         "nearest first"
     );
     assert_eq!(
         decide(&[machine(1, "iad", Stopped), machine(2, "lhr", Started)]),
-        Wake::StartAndProceed(region("iad")),
+        StartDecision::StartAndProceed(region("iad")),
         "50 ms are less than a start"
     );
     assert_eq!(
         decide(&[machine(1, "iad", Stopped), distant]),
-        Wake::Wait(region("iad")),
+        StartDecision::Wait(region("iad")),
         "1,450 ms are more"
     );
     assert_eq!(
         decide(&[machine(1, "iad", Starting)]),
-        Wake::Wait(region("iad")),
+        StartDecision::Wait(region("iad")),
         "another request started the Machine"
     );
-    assert_eq!(decide(&[machine(1, "iad", Started), machine(2, "lhr", Stopped)]), Wake::Nothing);
+    assert_eq!(decide(&[machine(1, "iad", Started), machine(2, "lhr", Stopped)]), StartDecision::Nothing);
     assert_eq!(
         decide(&[machine(1, "iad", Started), machine(2, "iad", Stopped)]),
-        Wake::Nothing,
+        StartDecision::Nothing,
         "the running Machine has room"
     );
-    assert_eq!(decide(&[]), Wake::Nothing);
+    assert_eq!(decide(&[]), StartDecision::Nothing);
 }
 
 #[test]
 fn request_waits_for_a_restarting_node_if_no_other_machine_can_serve() {
     let draining = |state, since| TestMachine { draining_ms: Some(since), ..machine(1, "iad", state) };
     for state in [Started, Stopped, Starting, MachineState::Stopping] {
-        assert_eq!(decide(&[draining(state, 99_000)]), Wake::WaitUntilReady(region("iad")), "{state:?}");
+        assert_eq!(
+            decide(&[draining(state, 99_000)]),
+            StartDecision::WaitUntilReady(region("iad")),
+            "{state:?}"
+        );
     }
     assert_eq!(
         decide(&[draining(Started, 99_000), machine(2, "lhr", Started)]),
-        Wake::Nothing,
+        StartDecision::Nothing,
         "lhr serves now"
     );
-    assert_eq!(decide(&[draining(Started, 60_000)]), Wake::Nothing, "draining for 40 s is not a restart");
+    assert_eq!(
+        decide(&[draining(Started, 60_000)]),
+        StartDecision::Nothing,
+        "draining for 40 s is not a restart"
+    );
     let cordoned = TestMachine { change: |record| record.cordoned = true, ..draining(Started, 99_000) };
-    assert_eq!(decide(&[cordoned]), Wake::Nothing);
+    assert_eq!(decide(&[cordoned]), StartDecision::Nothing);
 }
 
 /// A request that has waited for a start since `ms`. The current time is 100,000 ms.
 fn since(ms: u64) -> StartWait {
     let mut start_wait = StartWait::default();
-    start_wait.record(Wake::Wait(region("iad")), ms);
+    start_wait.record(StartDecision::Wait(region("iad")), ms);
     start_wait
 }
 
@@ -596,11 +606,15 @@ fn overdue_start_is_not_awaited_while_a_distant_machine_runs() {
         let both = [starting.clone(), machine(30, "nrt", Started)];
         assert_eq!(
             decide_since(&both, 98_000),
-            Wake::Wait(region("iad")),
+            StartDecision::Wait(region("iad")),
             "a start may take twice its usual time"
         );
-        assert_eq!(decide_since(&both, 97_999), Wake::StartAndProceed(region("iad")));
-        assert_eq!(decide_since(&[starting], 40_000), Wake::Wait(region("iad")), "no other Machine exists");
+        assert_eq!(decide_since(&both, 97_999), StartDecision::StartAndProceed(region("iad")));
+        assert_eq!(
+            decide_since(&[starting], 40_000),
+            StartDecision::Wait(region("iad")),
+            "no other Machine exists"
+        );
     }
 }
 
@@ -612,34 +626,46 @@ fn region_at_its_soft_limits_starts_a_machine_and_keeps_the_request() {
         load: LoadClass::AtHard,
         ..machine(1, "iad", Started)
     };
-    assert_eq!(decide(&[busy.clone(), machine(2, "iad", Stopped)]), Wake::StartAndProceed(region("iad")));
+    assert_eq!(
+        decide(&[busy.clone(), machine(2, "iad", Stopped)]),
+        StartDecision::StartAndProceed(region("iad"))
+    );
     assert_eq!(
         decide(&[busy.clone(), machine(2, "lhr", Stopped)]),
-        Wake::Nothing,
+        StartDecision::Nothing,
         "soft limits do not send requests to other regions"
     );
     assert_eq!(
         decide(&[full.clone(), machine(2, "lhr", Stopped)]),
-        Wake::Wait(region("lhr")),
+        StartDecision::Wait(region("lhr")),
         "only lhr can have room"
     );
-    assert_eq!(decide(&[full, machine(2, "lhr", Started), machine(3, "lhr", Stopped)]), Wake::Nothing);
-    assert_eq!(decide(&[busy, machine(2, "iad", Started), machine(3, "iad", Stopped)]), Wake::Nothing);
+    assert_eq!(
+        decide(&[full, machine(2, "lhr", Started), machine(3, "lhr", Stopped)]),
+        StartDecision::Nothing
+    );
+    assert_eq!(
+        decide(&[busy, machine(2, "iad", Started), machine(3, "iad", Stopped)]),
+        StartDecision::Nothing
+    );
 }
 
 #[test]
 fn request_does_not_wait_for_a_machine_without_autostart() {
     let without_autostart =
         |id, region| TestMachine { settings: r#","autostart":false"#, ..machine(id, region, Stopped) };
-    assert_eq!(decide(&[without_autostart(1, "iad")]), Wake::Nothing);
-    assert_eq!(decide(&[without_autostart(1, "iad"), machine(2, "lhr", Stopped)]), Wake::Wait(region("lhr")));
+    assert_eq!(decide(&[without_autostart(1, "iad")]), StartDecision::Nothing);
+    assert_eq!(
+        decide(&[without_autostart(1, "iad"), machine(2, "lhr", Stopped)]),
+        StartDecision::Wait(region("lhr"))
+    );
     assert_eq!(
         decide(&[machine(1, "iad", Failed)]),
-        Wake::Nothing,
+        StartDecision::Nothing,
         "traffic does not start a failed Machine"
     );
     let cordoned = TestMachine { change: |record| record.cordoned = true, ..machine(1, "iad", Stopped) };
-    assert_eq!(decide(&[cordoned]), Wake::Nothing);
+    assert_eq!(decide(&[cordoned]), StartDecision::Nothing);
 }
 
 #[test]
@@ -647,28 +673,40 @@ fn start_respects_the_constraint_of_the_request() {
     let machines = [machine(1, "iad", Stopped), machine(2, "lhr", Stopped), machine(3, "lhr", Stopped)];
     let only_third = Constraint { machine: Some(MachineId::from_bits(3)), ..Constraint::default() };
     let third = StartTarget::Machine(MachineId::from_bits(3), NodeNumber(3));
-    assert_eq!(decide_with(&machines, &only_third, &[], StartWait::default()), Wake::Wait(third));
+    assert_eq!(decide_with(&machines, &only_third, &[], StartWait::default()), StartDecision::Wait(third));
     let eu = Constraint { regions: vec!["eu".into()], ..Constraint::default() };
-    assert_eq!(decide_with(&machines, &eu, &[], StartWait::default()), Wake::Wait(region("lhr")));
+    assert_eq!(decide_with(&machines, &eu, &[], StartWait::default()), StartDecision::Wait(region("lhr")));
     let prefer = Constraint { prefer: vec!["lhr".into()], ..Constraint::default() };
-    assert_eq!(decide_with(&machines, &prefer, &[], StartWait::default()), Wake::Wait(region("lhr")));
+    assert_eq!(
+        decide_with(&machines, &prefer, &[], StartWait::default()),
+        StartDecision::Wait(region("lhr"))
+    );
     let excluded = Constraint { exclude: vec![MachineId::from_bits(1)], ..Constraint::default() };
-    assert_eq!(decide_with(&machines, &excluded, &[], StartWait::default()), Wake::Wait(region("lhr")));
+    assert_eq!(
+        decide_with(&machines, &excluded, &[], StartWait::default()),
+        StartDecision::Wait(region("lhr"))
+    );
     // The running Machine failed this request. The deciding node only sees a running Machine with room, so
     // the request has to name the Machine to start.
     let running_and_stopped = [machine(1, "iad", Started), machine(2, "iad", Stopped)];
     let second = StartTarget::Machine(MachineId::from_bits(2), NodeNumber(2));
-    assert_eq!(decide_with(&running_and_stopped, &excluded, &[], StartWait::default()), Wake::Wait(second));
+    assert_eq!(
+        decide_with(&running_and_stopped, &excluded, &[], StartWait::default()),
+        StartDecision::Wait(second)
+    );
 }
 
 #[test]
 fn machine_that_refused_as_stopped_is_started_only_if_no_other_serves() {
     let excluded = Constraint { exclude: vec![MachineId::from_bits(1)], ..Constraint::default() };
     let alone = [machine(1, "iad", Started)];
-    assert_eq!(decide_with(&alone, &excluded, &[1], StartWait::default()), Wake::Wait(region("iad")));
+    assert_eq!(
+        decide_with(&alone, &excluded, &[1], StartWait::default()),
+        StartDecision::Wait(region("iad"))
+    );
     assert_eq!(
         decide_with(&alone, &excluded, &[], StartWait::default()),
-        Wake::Nothing,
+        StartDecision::Nothing,
         "other failures start no Machine"
     );
     assert_eq!(
@@ -678,7 +716,7 @@ fn machine_that_refused_as_stopped_is_started_only_if_no_other_serves() {
             &[1],
             StartWait::default()
         ),
-        Wake::Nothing
+        StartDecision::Nothing
     );
 }
 
@@ -692,17 +730,25 @@ fn request_waits_for_a_recently_started_but_not_an_unhealthy_machine() {
         },
         ..machine(1, "iad", Started)
     };
-    assert_eq!(decide(&[unhealthy(true)]), Wake::WaitUntilReady(region("iad")), "its last start took long");
+    assert_eq!(
+        decide(&[unhealthy(true)]),
+        StartDecision::WaitUntilReady(region("iad")),
+        "its last start took long"
+    );
     assert_eq!(
         decide(&[unhealthy(true), machine(2, "iad", Stopped)]),
-        Wake::WaitUntilReady(region("iad")),
+        StartDecision::WaitUntilReady(region("iad")),
         "the Machine is almost ready"
     );
-    assert_eq!(decide(&[unhealthy(true), machine(2, "lhr", Started)]), Wake::Nothing, "50 ms are less");
-    assert_eq!(decide(&[unhealthy(false)]), Wake::Nothing, "known for 100 s");
+    assert_eq!(
+        decide(&[unhealthy(true), machine(2, "lhr", Started)]),
+        StartDecision::Nothing,
+        "50 ms are less"
+    );
+    assert_eq!(decide(&[unhealthy(false)]), StartDecision::Nothing, "known for 100 s");
     assert_eq!(
         decide(&[unhealthy(false), machine(2, "iad", Stopped)]),
-        Wake::Wait(region("iad")),
+        StartDecision::Wait(region("iad")),
         "another Machine is needed"
     );
 }
@@ -718,12 +764,16 @@ fn request_waits_for_a_machine_that_was_never_ready_since_its_start() {
         state_ms,
         ..machine(1, "iad", Started)
     };
-    assert_eq!(decide(&[unready(1, 70_000)]), Wake::WaitUntilReady(region("iad")), "started for 30 s");
-    assert_eq!(decide(&[unready(1, 60_000)]), Wake::Nothing, "for 40 s");
+    assert_eq!(
+        decide(&[unready(1, 70_000)]),
+        StartDecision::WaitUntilReady(region("iad")),
+        "started for 30 s"
+    );
+    assert_eq!(decide(&[unready(1, 60_000)]), StartDecision::Nothing, "for 40 s");
     let was_ready = TestMachine { seen_ms: 90_000, ..unready(0, 80_000) };
-    assert_eq!(decide(&[was_ready]), Wake::Nothing, "unhealthy for 10 s after it was ready");
+    assert_eq!(decide(&[was_ready]), StartDecision::Nothing, "unhealthy for 10 s after it was ready");
     let without_autostart = TestMachine { settings: r#","autostart":false"#, ..unready(1, 99_000) };
-    assert_eq!(decide(&[without_autostart]), Wake::Nothing);
+    assert_eq!(decide(&[without_autostart]), StartDecision::Nothing);
 }
 
 /// A request for an app's only Machine while that Machine restarts or gets a new version.
@@ -738,29 +788,33 @@ fn request_waits_for_the_only_machine_while_it_restarts() {
         };
         assert_eq!(
             decide(&[restarting(1, 70_000)]),
-            Wake::WaitUntilReady(region("iad")),
+            StartDecision::WaitUntilReady(region("iad")),
             "restarting for 30 s"
         );
-        assert_eq!(decide(&[restarting(1, 60_000)]), Wake::Nothing, "for 40 s");
-        assert_eq!(decide(&[restarting(4, 99_000)]), Wake::Nothing, "the Machine restarts repeatedly");
+        assert_eq!(decide(&[restarting(1, 60_000)]), StartDecision::Nothing, "for 40 s");
+        assert_eq!(
+            decide(&[restarting(4, 99_000)]),
+            StartDecision::Nothing,
+            "the Machine restarts repeatedly"
+        );
         assert_eq!(
             decide(&[restarting(1, 99_000), machine(2, "iad", Started)]),
-            Wake::Nothing,
+            StartDecision::Nothing,
             "another Machine can serve"
         );
         assert_eq!(
             decide(&[restarting(1, 99_000), machine(2, "lhr", Started)]),
-            Wake::Nothing,
+            StartDecision::Nothing,
             "50 ms are less"
         );
         let quick_start = TestMachine { change: |record| record.start_ms = 10, ..restarting(1, 99_000) };
         assert_eq!(
             decide(&[quick_start, machine(2, "lhr", Started)]),
-            Wake::Nothing,
+            StartDecision::Nothing,
             "the old process may take long to end"
         );
         let without_autostart = TestMachine { settings: r#","autostart":false"#, ..restarting(1, 99_000) };
-        assert_eq!(decide(&[without_autostart]), Wake::Nothing);
+        assert_eq!(decide(&[without_autostart]), StartDecision::Nothing);
     }
 }
 
@@ -772,13 +826,17 @@ fn request_waits_for_a_machine_that_refused_as_unready_if_alone() {
         decide_after_refusals(machines, &excluded, &[], &[1], StartWait::default())
     };
     let running = TestMachine { seen_ms: 0, ..machine(1, "iad", Started) };
-    assert_eq!(decide_after(std::slice::from_ref(&running)), Wake::WaitUntilReady(region("iad")));
+    assert_eq!(decide_after(std::slice::from_ref(&running)), StartDecision::WaitUntilReady(region("iad")));
     assert_eq!(
         decide_after(&[running.clone(), machine(2, "iad", Started)]),
-        Wake::Nothing,
+        StartDecision::Nothing,
         "another Machine can serve"
     );
-    assert_eq!(decide_after(&[running, machine(2, "lhr", Started)]), Wake::Nothing, "50 ms are less");
+    assert_eq!(
+        decide_after(&[running, machine(2, "lhr", Started)]),
+        StartDecision::Nothing,
+        "50 ms are less"
+    );
 }
 
 /// An edge learns of a new version before it has the version's configuration.
@@ -791,7 +849,8 @@ fn request_waits_for_a_machine_whose_configuration_is_missing() {
             state_ms: 99_000,
             ..machine(1, "iad", state)
         };
-        let expected = if awaited { Wake::WaitUntilReady(region("iad")) } else { Wake::Nothing };
+        let expected =
+            if awaited { StartDecision::WaitUntilReady(region("iad")) } else { StartDecision::Nothing };
         assert_eq!(decide(&[unconfigured]), expected, "{state}");
     }
 }
@@ -801,10 +860,10 @@ fn waiting_request_also_waits_for_health_checks_and_restarts() {
     let unhealthy = TestMachine { change: |record| record.healthy = false, ..machine(1, "iad", Started) };
     let restarting = machine(1, "iad", MachineState::Restarting);
     for starting in [unhealthy, restarting] {
-        assert_eq!(decide(std::slice::from_ref(&starting)), Wake::Nothing);
+        assert_eq!(decide(std::slice::from_ref(&starting)), StartDecision::Nothing);
         assert_eq!(
             decide_with(std::slice::from_ref(&starting), &Constraint::default(), &[], since(99_999)),
-            Wake::Wait(region("iad"))
+            StartDecision::Wait(region("iad"))
         );
     }
 }

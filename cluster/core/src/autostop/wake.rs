@@ -38,7 +38,7 @@ impl std::fmt::Display for StartTarget {
 
 /// What a request does about Machines that do not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wake {
+pub enum StartDecision {
     /// The request is sent to the picked Machine, or fails if there is none.
     Nothing,
     /// A start is requested, and the request is sent to the picked Machine meanwhile.
@@ -62,9 +62,9 @@ pub struct StartWait {
 
 impl StartWait {
     /// Records the decision `wake`.
-    pub fn record(&mut self, wake: Wake, now_ms: u64) {
-        self.waited_for_start |= matches!(wake, Wake::Wait(_));
-        if matches!(wake, Wake::Wait(_) | Wake::WaitUntilReady(_)) {
+    pub fn record(&mut self, wake: StartDecision, now_ms: u64) {
+        self.waited_for_start |= matches!(wake, StartDecision::Wait(_));
+        if matches!(wake, StartDecision::Wait(_) | StartDecision::WaitUntilReady(_)) {
             self.since_ms.get_or_insert(now_ms);
         }
     }
@@ -204,7 +204,7 @@ pub fn decide_start(
     pick: Option<&Pick<'_>>,
     request: WakeRequest<'_>,
     context: WakeContext<'_>,
-) -> Wake {
+) -> StartDecision {
     let is_usable = |pick: &&Pick<'_>| pick.reason != PickReason::LastResort && !is_full(&pick.candidate);
     let alternative = pick.filter(is_usable);
     let mut region_states: BTreeMap<RegionCode, RegionState<'_>> = BTreeMap::new();
@@ -248,32 +248,32 @@ pub fn decide_start(
             if let Some(start_ms) = shortest_start(&state.starting_up) {
                 // A Machine that is about to be ready comes before any stopped Machine.
                 return if use_alternative(start_ms) {
-                    Wake::Nothing
+                    StartDecision::Nothing
                 } else {
-                    Wake::WaitUntilReady(target())
+                    StartDecision::WaitUntilReady(target())
                 };
             }
             if let Some(start_ms) = shortest_start(&state.stopped) {
                 return if use_alternative(start_ms) {
-                    Wake::StartAndProceed(target())
+                    StartDecision::StartAndProceed(target())
                 } else {
-                    Wake::Wait(target())
+                    StartDecision::Wait(target())
                 };
             }
             continue;
         }
         if state.running.iter().any(|candidate| candidate.load < candidate.limits.soft) {
-            return Wake::Nothing;
+            return StartDecision::Nothing;
         }
         if !state.stopped.is_empty() {
-            return Wake::StartAndProceed(target());
+            return StartDecision::StartAndProceed(target());
         }
         if !state.running.iter().all(|candidate| is_full(candidate)) {
             // Soft limits never send a request to another region.
-            return Wake::Nothing;
+            return StartDecision::Nothing;
         }
     }
-    Wake::Nothing
+    StartDecision::Nothing
 }
 
 /// Returns what to start in a region. The node that decides for the region starts no Machine while a running one has

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::shared::{Event, QueuePlace, RoutingInputs, Shared};
 use super::{Cause, RelayState, Routing, RoutingError, Wait};
-use crate::autostop::wake::{self, StartWait, Wake, WakeContext, WakeRequest};
+use crate::autostop::wake::{self, StartDecision, StartWait, WakeContext, WakeRequest};
 use crate::balance::{self, Candidate, Constraint, PassedOver, Pick, Verdict};
 use crate::code::ErrorCode;
 use crate::id::{AppId, MachineId, NodeNumber};
@@ -99,16 +99,19 @@ impl<S: Shared> Routing<S> {
         let verdicts = self.evaluate(app, inputs);
         // A request that is not queued yet must not overtake the requests that are.
         if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
-            let wake = self.decide_start(&verdicts, None, StartWait::default(), inputs);
-            return self.wait(wake, inputs);
+            let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
+            return self.wait(start_decision, inputs);
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
+        // If no Machine is left to try, the client gets the error of the failed attempts, if there were any.
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.exhausted_code.unwrap_or_else(|| self.no_machine_code(app)));
-        let wake = match &picked {
+        let start_decision = match &picked {
             // Fast path: there is no Machine to start or to wait for.
-            Ok(_) if !self.start_wait.waited_for_start && !wake::any_startable(&verdicts) => Wake::Nothing,
+            Ok(_) if !self.start_wait.waited_for_start && !wake::any_startable(&verdicts) => {
+                StartDecision::Nothing
+            }
             Ok(pick) => self.decide_start(&verdicts, Some(pick), self.start_wait, inputs),
             Err(_) => self.decide_start(&verdicts, None, self.start_wait, inputs),
         };
@@ -117,30 +120,33 @@ impl<S: Shared> Routing<S> {
         let is_worth_trying =
             |pick: &Pick<'_>| self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full();
         let is_sent = picked.as_ref().is_ok_and(is_worth_trying)
-            && matches!(wake, Wake::Nothing | Wake::StartAndProceed(_));
+            && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
         let (constraint, regions) = (&self.constraint, inputs.regions);
         let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
         log.decided(&verdicts, picked.as_ref().map_err(|code| *code), constraint, regions);
         let outcome = picked.as_ref().map_err(|code| *code);
         inputs.shared.on_decision(&Decision { constraint, verdicts: &verdicts, picked: outcome, is_sent });
-        match (picked, wake) {
-            (Ok(pick), wake) if is_sent => {
-                if let Wake::StartAndProceed(target) = wake {
+        match (picked, start_decision) {
+            (Ok(pick), start_decision) if is_sent => {
+                if let StartDecision::StartAndProceed(target) = start_decision {
                     inputs.shared.count(Event::StartWanted);
                     inputs.shared.request_start(self.app, self.port.number(), target);
                 }
                 self.attempt(&pick, &candidates, inputs)
             }
             // Wait for a free slot (PR04: every Machine is at its hard limit) or for a Machine to start.
-            (Ok(_) | Err(ErrorCode::PR04), wake)
-            | (Err(_), wake @ (Wake::Wait(_) | Wake::WaitUntilReady(_) | Wake::StartAndProceed(_))) => {
-                self.wait(wake, inputs)
-            }
+            (Ok(_) | Err(ErrorCode::PR04), start_decision)
+            | (
+                Err(_),
+                start_decision @ (StartDecision::Wait(_)
+                | StartDecision::WaitUntilReady(_)
+                | StartDecision::StartAndProceed(_)),
+            ) => self.wait(start_decision, inputs),
             // No Machine is available (PR01) even after the wait for a start: report that none came up (PM03).
-            (Err(ErrorCode::PR01), Wake::Nothing) if self.start_wait.waited_for_start => {
+            (Err(ErrorCode::PR01), StartDecision::Nothing) if self.start_wait.waited_for_start => {
                 self.no_candidate(RoutingError::new(Cause::NoMachine, ErrorCode::PM03), inputs)
             }
-            (Err(code), Wake::Nothing) => {
+            (Err(code), StartDecision::Nothing) => {
                 self.no_candidate(RoutingError::new(Cause::NoMachine, code), inputs)
             }
         }
@@ -167,7 +173,8 @@ impl<S: Shared> Routing<S> {
         app.is_some_and(|app| self.evaluate(app, inputs).iter().any(|(_, verdict)| verdict.is_ok()))
     }
 
-    /// Decides which Machine to start for a request that would go to `pick`. `start_wait` tells whether the
+    /// Decides whether to start a Machine, and whether the request waits for it. `pick` is the running Machine that the
+    /// balancer selected, or `None` if there is none or other requests are queued first. `start_wait` tells whether the
     /// request already waited for a start.
     fn decide_start(
         &self,
@@ -175,9 +182,9 @@ impl<S: Shared> Routing<S> {
         pick: Option<&Pick<'_>>,
         start_wait: StartWait,
         inputs: &RoutingInputs<'_, S>,
-    ) -> Wake {
+    ) -> StartDecision {
         if !inputs.shared.can_start() {
-            return Wake::Nothing;
+            return StartDecision::Nothing;
         }
         let request = WakeRequest {
             port: self.port.number(),

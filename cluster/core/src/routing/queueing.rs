@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::preferred::PREFERRED_START;
 use super::shared::{Event, QueuePlace, RoutingInputs, Shared, Start};
 use super::{Cause, Choice, RelayState, Routing, RoutingError};
-use crate::autostop::wake::{self, StartWait, Wake};
+use crate::autostop::wake::{self, StartDecision, StartWait};
 use crate::code::ErrorCode;
 use crate::explain::Awaited;
 use crate::queue::QueueFull;
@@ -66,8 +66,8 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Puts the request into the queue, and requests the start that `wake` names, if any.
-    pub(super) fn wait(&mut self, wake: Wake, inputs: &RoutingInputs<'_, S>) -> Choice {
-        self.await_start(wake, inputs);
+    pub(super) fn wait(&mut self, start_decision: StartDecision, inputs: &RoutingInputs<'_, S>) -> Choice {
+        self.await_start(start_decision, inputs);
         let awaits_only_start = self.awaited_start.as_ref().is_some_and(|start| start.is_only_option);
         // A request waits for the start of a preferred Machine, but not for a free slot at it.
         if !awaits_only_start && self.drop_preferred_machine(inputs) {
@@ -133,13 +133,13 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Records which start the request waits for, and requests the start if it is new.
-    fn await_start(&mut self, wake: Wake, inputs: &RoutingInputs<'_, S>) {
-        let (target, is_only_option) = match wake {
-            Wake::Nothing => return self.awaited_start = None,
-            Wake::StartAndProceed(target) => (target, false),
-            Wake::Wait(target) | Wake::WaitUntilReady(target) => (target, true),
+    fn await_start(&mut self, start_decision: StartDecision, inputs: &RoutingInputs<'_, S>) {
+        let (target, is_only_option) = match start_decision {
+            StartDecision::Nothing => return self.awaited_start = None,
+            StartDecision::StartAndProceed(target) => (target, false),
+            StartDecision::Wait(target) | StartDecision::WaitUntilReady(target) => (target, true),
         };
-        self.start_wait.record(wake, inputs.now_ms);
+        self.start_wait.record(start_decision, inputs.now_ms);
         let existing = self.awaited_start.take().filter(|start| start.guard.is_for(self.app, target));
         let request_start = || {
             inputs.shared.count(Event::StartWanted);
