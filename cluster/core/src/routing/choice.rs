@@ -65,7 +65,8 @@ pub enum Choice {
     Wait(Wait),
     /// Decide again: the constraint or the use of intermediate nodes has changed.
     Reconsider,
-    /// No Machine can take the request. The caller returns this error, or uses the fallback of a replay.
+    /// No Machine can take the request. The caller returns this error, unless a `fly-replay` with a `fallback` sends
+    /// the request back to the Machine that asked for the replay.
     Fail(RoutingError),
 }
 
@@ -134,7 +135,8 @@ impl<S: Shared> Routing<S> {
                 }
                 self.attempt(&pick, &candidates, inputs)
             }
-            // Wait for a free slot (PR04: every Machine is at its hard limit) or for a Machine to start.
+            // The request waits for a free slot or for a Machine to start. With `Ok`, the picked Machine is full, or a
+            // better one is starting. With PR04, no Machine is left to try, and at least one was full.
             (Ok(_) | Err(ErrorCode::PR04), start_decision)
             | (
                 Err(_),
