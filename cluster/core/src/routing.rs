@@ -14,7 +14,7 @@
 //! }
 //! ```
 //!
-//! Each submodule holds one rule: `choice` selects the Machine, `retries` handles failures,
+//! Each submodule holds one rule: `choice` selects the Machine, `attempt` the path to it, `retries` handles failures,
 //! `queueing` waits for a free slot or a start, `replays` follows `fly-replay`,
 //! `preferred` handles Machines that the client or an instruction names, and `replay_cache` uses and fills
 //! the replay cache. `rewrite` holds the changes to the request, and `shared` the inputs of all rules.
@@ -28,6 +28,7 @@
 //! direct links. A replay resets this state, and a request is replayed at most
 //! [`replay::MAX_REPLAYS`](crate::replay::MAX_REPLAYS) times.
 
+mod attempt;
 mod choice;
 mod preferred;
 mod queueing;
@@ -52,7 +53,8 @@ use crate::replay::client_selection::ClientSelection;
 use crate::service::PublicPort;
 use crate::snapshot::AppView;
 
-pub use choice::{AttemptTarget, Choice, Decision};
+pub use attempt::AttemptTarget;
+pub use choice::{Choice, Decision};
 pub use preferred::{FORCED_PAUSES, PREFERRED_START};
 pub use queueing::{Wait, Woken};
 pub use replay_cache::ReplayCacheState;

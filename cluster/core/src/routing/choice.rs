@@ -1,60 +1,16 @@
 //! Decides which Machine to try next, or whether the request waits or fails.
 
-use std::sync::Arc;
-
 use smallvec::SmallVec;
 
-use super::shared::{Event, QueuePlace, RoutingInputs, Shared};
-use super::{Cause, RelayState, Routing, RoutingError, Wait};
+use super::shared::{Event, RoutingInputs, Shared};
+use super::{AttemptTarget, Cause, Routing, RoutingError, Wait};
 use crate::autostop::wake::{self, StartDecision, StartWait, WakeContext, WakeRequest};
 use crate::balance::{self, Candidate, Constraint, PassedOver, Pick, Verdict};
 use crate::code::ErrorCode;
-use crate::id::{AppId, MachineId, NodeNumber};
+use crate::id::MachineId;
 use crate::queue;
 use crate::random::Random;
-use crate::relay;
-use crate::snapshot::{AppView, MachineView};
-
-/// The target of an attempt.
-#[derive(Debug, Clone)]
-pub struct AttemptTarget {
-    /// The app that the attempt is for.
-    pub app: AppId,
-    /// The Machine.
-    pub machine: Arc<MachineView>,
-    /// Index of the service in the Machine's configuration.
-    pub service: usize,
-    /// The intermediate node that forwards the attempt, if this edge cannot reach the Machine's node.
-    pub via: Option<NodeNumber>,
-    /// Whether the request may switch to another Machine if this Machine's node stops responding.
-    may_switch_machine: bool,
-    /// Whether an intermediate node may forward the attempt.
-    may_relay: bool,
-}
-
-impl AttemptTarget {
-    /// The node that the attempt is sent to.
-    pub fn next_hop(&self) -> NodeNumber {
-        self.via.unwrap_or(self.machine.node)
-    }
-
-    /// Whether another path to the same Machine exists. A failure of this path then says nothing about the
-    /// Machine.
-    pub fn has_other_path<S>(&self, inputs: &RoutingInputs<'_, S>) -> bool {
-        self.may_relay && relay_for(inputs, self.machine.node).is_some_and(|other| Some(other) != self.via)
-    }
-
-    /// Decides whether to abort the attempt because its next hop does not respond. If so, takes one retry from the
-    /// app's retry budget.
-    ///
-    /// The node may only be slow, so the attempt is aborted only if the request is safe to send again (`can_repeat`),
-    /// another Machine or another path to this Machine exists, and the budget has a retry left.
-    pub fn try_abandon_silent_hop<S: Shared>(&self, can_repeat: bool, inputs: &RoutingInputs<'_, S>) -> bool {
-        can_repeat
-            && (self.may_switch_machine || self.has_other_path(inputs))
-            && inputs.shared.take_retry(self.app, inputs.now_ms)
-    }
-}
+use crate::snapshot::AppView;
 
 /// The result of a decision.
 #[derive(Debug)]
@@ -63,7 +19,7 @@ pub enum Choice {
     Attempt(AttemptTarget),
     /// The request waits.
     Wait(Wait),
-    /// Decide again: the constraint or the use of intermediate nodes has changed.
+    /// Decide again, because the set of Machines that the request can try has changed.
     Reconsider,
     /// No Machine can take the request. The caller returns this error, unless a `fly-replay` with a `fallback` sends
     /// the request back to the Machine that asked for the replay.
@@ -83,10 +39,6 @@ pub struct Decision<'a, 's> {
     pub is_sent: bool,
 }
 
-fn relay_for<S>(inputs: &RoutingInputs<'_, S>, to: NodeNumber) -> Option<NodeNumber> {
-    relay::via(inputs.snapshot, inputs.proximity, inputs.regions, inputs.node, to)
-}
-
 impl<S: Shared> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
@@ -98,7 +50,8 @@ impl<S: Shared> Routing<S> {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
-        // A request that is not queued yet must not overtake the requests that are.
+        // A request that is not in the queue must not overtake the requests that are. It joins them like a new request,
+        // so this start decision ignores any wait for a start before an earlier attempt.
         if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(start_decision, inputs);
@@ -116,42 +69,54 @@ impl<S: Shared> Routing<S> {
             Ok(pick) => self.decide_start(&verdicts, Some(pick), self.start_wait, inputs),
             Err(_) => self.decide_start(&verdicts, None, self.start_wait, inputs),
         };
-        // The edge's view of the load may be stale, so a Machine that seems full is still tried. Once Machines have
-        // refused this request `MAX_FULL_REFUSALS` times for being full, the request waits instead.
-        let is_worth_trying =
-            |pick: &Pick<'_>| self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full();
-        let is_sent = picked.as_ref().is_ok_and(is_worth_trying)
+        let is_sent = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
-        let (constraint, regions) = (&self.constraint, inputs.regions);
+        let (constraint, outcome) = (&self.constraint, picked.as_ref().map_err(|code| *code));
         let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
-        log.decided(&verdicts, picked.as_ref().map_err(|code| *code), constraint, regions);
-        let outcome = picked.as_ref().map_err(|code| *code);
+        log.decided(&verdicts, outcome, constraint, inputs.regions);
         inputs.shared.on_decision(&Decision { constraint, verdicts: &verdicts, picked: outcome, is_sent });
-        match (picked, start_decision) {
-            (Ok(pick), start_decision) if is_sent => {
+        match picked {
+            Ok(pick) if is_sent => {
                 if let StartDecision::StartAndProceed(target) = start_decision {
                     inputs.shared.count(Event::StartWanted);
                     inputs.shared.request_start(self.app, self.port.number(), target);
                 }
                 self.attempt(&pick, &candidates, inputs)
             }
-            // The request waits for a free slot or for a Machine to start. With `Ok`, the picked Machine is full, or a
-            // better one is starting. With PR04, no Machine is left to try, and at least one was full.
-            (Ok(_) | Err(ErrorCode::PR04), start_decision)
-            | (
-                Err(_),
-                start_decision @ (StartDecision::Wait(_)
-                | StartDecision::WaitUntilReady(_)
-                | StartDecision::StartAndProceed(_)),
-            ) => self.wait(start_decision, inputs),
-            // No Machine is available (PR01) even after the wait for a start: report that none came up (PM03).
-            (Err(ErrorCode::PR01), StartDecision::Nothing) if self.start_wait.waited_for_start => {
-                self.no_candidate(RoutingError::new(Cause::NoMachine, ErrorCode::PM03), inputs)
-            }
-            (Err(code), StartDecision::Nothing) => {
-                self.no_candidate(RoutingError::new(Cause::NoMachine, code), inputs)
-            }
+            // The picked Machine is full, or a better one is starting.
+            Ok(_) => self.wait(start_decision, inputs),
+            Err(code) => self.choose_without_machine(code, start_decision, inputs),
         }
+    }
+
+    /// Whether to send the request to the picked Machine. The edge's view of the load may be stale, so a Machine that
+    /// seems full is still tried, until full Machines have refused the request [`queue::MAX_FULL_REFUSALS`] times.
+    fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
+        self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full()
+    }
+
+    /// Decides what follows when no Machine is left to try. `code` says why there is none.
+    fn choose_without_machine(
+        &mut self,
+        code: ErrorCode,
+        start_decision: StartDecision,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> Choice {
+        let has_found_full_machine = code == ErrorCode::PR04;
+        if has_found_full_machine || start_decision != StartDecision::Nothing {
+            return self.wait(start_decision, inputs);
+        }
+        let has_start_failed = code == ErrorCode::PR01 && self.start_wait.waited_for_start;
+        let can_try_more = self.drop_preferred_machine(inputs)
+            || self.retry_forced_machine(inputs.now)
+            || self.retry_without_relay();
+        if can_try_more {
+            return Choice::Reconsider;
+        }
+        Choice::Fail(RoutingError::new(
+            Cause::NoMachine,
+            if has_start_failed { ErrorCode::PM03 } else { code },
+        ))
     }
 
     /// Evaluates all Machines of the app.
@@ -198,84 +163,6 @@ impl<S: Shared> Routing<S> {
         };
         let RoutingInputs { snapshot, proximity, regions, now_ms, .. } = *inputs;
         wake::decide_start(verdicts, pick, request, WakeContext { snapshot, proximity, regions, now_ms })
-    }
-
-    /// Prepares the attempt at the selected Machine, if the app's retry budget allows it.
-    fn attempt(
-        &mut self,
-        pick: &Pick<'_>,
-        candidates: &[Candidate<'_>],
-        inputs: &RoutingInputs<'_, S>,
-    ) -> Choice {
-        if let Err(error) = self.charge_retry(inputs) {
-            return Choice::Fail(error);
-        }
-        // The request has a Machine to try, so it no longer waits for a Machine to start.
-        self.awaited_start = None;
-        let Candidate { machine, service, load, limits, suspect, .. } = pick.candidate;
-        let may_relay = self.relay_state != RelayState::Disabled;
-        // Skip a node that both this edge and an intermediate node recently failed to reach. Once relaying is disabled,
-        // a direct attempt is the last resort, so the node is tried anyway (see `retry_without_relay`).
-        //
-        // This check must precede `on_more_slots` below: the free slots of an unreachable Machine are no reason to wake
-        // the next queued request.
-        if may_relay && relay::is_out_of_reach(inputs.snapshot, inputs.proximity, machine.node) {
-            self.skip_unreachable_machine(machine, inputs);
-            return Choice::Reconsider;
-        }
-        let is_other = |other: &Candidate<'_>| other.machine.record.id != machine.record.id;
-        // A switch needs another candidate on a responsive node. If the selected Machine's own node is suspect, the
-        // Machine was picked as the last resort, so there is no better Machine to switch to.
-        let may_switch_machine =
-            !suspect && candidates.iter().any(|other| is_other(other) && other.alive && !other.suspect);
-        let via = if suspect && may_relay && machine.node != inputs.node {
-            relay_for(inputs, machine.node)
-        } else {
-            None
-        };
-        if let Some(via) = via {
-            self.log(inputs.now).relayed(machine.record.id, via);
-            inputs.shared.count(Event::Relayed);
-        }
-        // If the Machine has a free slot left after this request, wake the next queued request.
-        if let Some(queued) = &self.queued
-            && limits.hard.is_none_or(|hard| load.saturating_add(1) < hard)
-        {
-            queued.place.on_more_slots();
-        }
-        if std::mem::replace(&mut self.has_tried, true) {
-            inputs.shared.count(Event::Retried);
-        }
-        // If this Machine replaces the preferred Machine, a request header tells the app so.
-        self.set_preferred_unavailable_header(machine.record.id);
-        self.attempts += 1;
-        self.target = Some((machine.record.id, machine.node));
-        let machine = Arc::clone(machine);
-        Choice::Attempt(AttemptTarget { app: self.app, machine, service, via, may_switch_machine, may_relay })
-    }
-
-    /// No known Machine can take the request. Relaxes the constraint if possible.
-    fn no_candidate(&mut self, error: RoutingError, inputs: &RoutingInputs<'_, S>) -> Choice {
-        if self.drop_preferred_machine(inputs)
-            || self.retry_forced_machine(inputs.now)
-            || self.retry_without_relay()
-        {
-            return Choice::Reconsider;
-        }
-        Choice::Fail(error)
-    }
-
-    /// Switches to direct attempts after an intermediate node has failed to reach a Machine's node. The Machine's node
-    /// may be slow rather than down, so a direct attempt can still succeed. Returns false if no intermediate node has
-    /// failed.
-    fn retry_without_relay(&mut self) -> bool {
-        let has_failed = self.relay_state == RelayState::Failed;
-        if has_failed {
-            self.relay_state = RelayState::Disabled;
-            // An unreachable Machine is recorded as a refusal, so readmit the refused Machines for the direct attempt.
-            self.readmit_refused();
-        }
-        has_failed
     }
 
     /// The error code if no Machine can take the request: PR02 if the requested Machine does not exist, else PR01.

@@ -65,7 +65,7 @@ impl<S: Shared> Routing<S> {
         self.awaited_start.as_ref().map(|start| start.target)
     }
 
-    /// Puts the request into the queue, and requests the start that `wake` names, if any.
+    /// Puts the request into the queue, and requests the start that `start_decision` names, if any.
     pub(super) fn wait(&mut self, start_decision: StartDecision, inputs: &RoutingInputs<'_, S>) -> Choice {
         self.await_start(start_decision, inputs);
         let awaits_only_start = self.awaited_start.as_ref().is_some_and(|start| start.is_only_option);
