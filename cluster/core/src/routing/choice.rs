@@ -51,7 +51,7 @@ impl<S: Shared> Routing<S> {
         };
         let verdicts = self.evaluate(app, inputs);
         // A request that is not in the queue must not overtake the requests that are. It joins them like a new request,
-        // so this start decision ignores any wait for a start before an earlier attempt.
+        // so the start decision gets an empty `StartWait`, even if the request has already waited for a start.
         if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(start_decision, inputs);
@@ -102,8 +102,9 @@ impl<S: Shared> Routing<S> {
         start_decision: StartDecision,
         inputs: &RoutingInputs<'_, S>,
     ) -> Choice {
-        let has_found_full_machine = code == ErrorCode::PR04;
-        if has_found_full_machine || start_decision != StartDecision::Nothing {
+        // A full Machine that refused an earlier attempt may soon have a free slot.
+        let was_refused_by_full_machine = code == ErrorCode::PR04;
+        if was_refused_by_full_machine || start_decision != StartDecision::Nothing {
             return self.wait(start_decision, inputs);
         }
         let has_start_failed = code == ErrorCode::PR01 && self.start_wait.waited_for_start;
