@@ -50,8 +50,7 @@ impl<S: Shared> Routing<S> {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
-        // A request that is not in the queue must not overtake the requests that are. It joins them like a new request,
-        // so the start decision gets an empty `StartWait`, even if the request has already waited for a start.
+        // A request that is not in the queue must not overtake the requests that are, so it joins them as a new request.
         if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(start_decision, inputs);
