@@ -145,6 +145,8 @@ fn top_shows_a_live_cluster_and_restores_the_terminal() {
     terminal.resize(3, 12);
     terminal.shows(&["skein top"]);
     terminal.resize(24, 80);
+    // crossterm 0.27 reports a key that arrives together with a change of the size only with the next key.
+    terminal.shows(&["Log of the Machine", "Esc back"]);
     terminal.press("\u{1b}");
     terminal.shows(&["Machines (2)"]);
 
