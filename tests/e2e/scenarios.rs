@@ -1,13 +1,14 @@
 //! Tests of `skein chaos run`: verdicts, exit codes, reports, and that nothing stays broken.
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::cluster::{Home, STARTUP_TIMEOUT};
+use crate::support::cluster::{Home, STARTUP_TIMEOUT, text};
 use crate::support::process::{ChildGuard, CommandResult, run, signal};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -194,23 +195,31 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
 #[test]
 fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let (url, token) = (text(&cluster.json["api"]["url"]), text(&cluster.json["api"]["token"]));
     let pid_of_lhr = || {
         let testbed = cluster.api("GET", "/skein/v1/testbed").reply().json();
         let mut nodes = testbed["nodes"].as_array().unwrap().iter();
         nodes.find(|node| node["name"] == "lhr-1").map(|node| node["pid"].clone())
     };
-    let inject = cluster.api("POST", "/skein/v1/testbed/faults").header("content-type", "application/json");
-    let restart = cluster.api("POST", "/skein/v1/testbed/nodes/lhr-1/restart");
-    for request in [inject.body(r#"{"fault":"restart lhr-1"}"#), restart] {
+    for (path, body) in [("faults", r#"{"fault":"restart lhr-1"}"#), ("nodes/lhr-1/restart", "")] {
         let before = pid_of_lhr();
+        let mut client = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
+        let request = format!(
+            "POST /skein/v1/testbed/{path} HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {token}\r\n\
+             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        client.write_all(request.as_bytes()).unwrap();
+        eventually("the old process has ended", TIMEOUT, || {
+            if pid_of_lhr() == before { Err("it runs") } else { Ok(()) }
+        });
 
-        request.timeout(Duration::from_millis(50)).send().expect_err("a restart takes longer");
+        drop(client);
 
-        eventually("another process of the node is in service", TIMEOUT, || {
+        eventually("the node is back in service", TIMEOUT, || {
             let nodes = cluster.json_of(&["node", "list", "--json"]);
             let is_back = nodes[1]["alive"] == true && nodes[1]["draining"] == false;
-            let now = pid_of_lhr();
-            if is_back && now.is_some() && now != before { Ok(()) } else { Err(nodes) }
+            if is_back && pid_of_lhr().is_some() { Ok(()) } else { Err(nodes) }
         });
     }
 }
