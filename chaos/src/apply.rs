@@ -87,8 +87,13 @@ async fn send<T: PartialEq + Serialize>(
         return Ok(());
     }
     // If this future is dropped during the call, the value of the node is unknown.
-    *applied = None;
-    testbed.client().put(url, &value, CALL_TIMEOUT).await?;
-    *applied = Some(value);
-    Ok(())
+    let previous = applied.take();
+    let result = testbed.client().put(url, &value, CALL_TIMEOUT).await;
+    *applied = match result {
+        Ok(()) => Some(value),
+        // The node has changed nothing. A node of an earlier release answers so if it does not know a fault.
+        Err(CallError::Refused { status: 400..500, .. }) => previous,
+        Err(_) => None,
+    };
+    result
 }

@@ -12,6 +12,8 @@ const MAX_CLOCK_OFFSET_MS: u64 = 20 * 365 * 24 * 3600 * 1000;
 const MAX_DELAY_MS: u64 = 3600 * 1000;
 
 /// All faults inside one node. The default has none.
+///
+/// Newer members are left out while they are unused, because a node of an earlier release refuses unknown members.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeFaults {
@@ -28,7 +30,12 @@ pub struct NodeFaults {
     /// Whether the node publishes a gossip value that cannot be decoded.
     pub unreadable_gossip: bool,
     /// Whether the threads that handle requests are blocked, as in a deadlock.
+    #[serde(skip_serializing_if = "is_default")]
     pub stalled: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The faults of a node's disk.
@@ -91,6 +98,17 @@ mod tests {
             faults
         );
         assert!(serde_json::from_str::<NodeFaults>(r#"{"disks":{}}"#).is_err());
+    }
+
+    #[test]
+    fn unused_faults_that_an_earlier_release_does_not_know_are_left_out() {
+        let json = serde_json::to_value(NodeFaults::default()).unwrap();
+        let mut members: Vec<&String> = json.as_object().unwrap().keys().collect();
+        members.sort_unstable();
+        assert_eq!(
+            members,
+            ["clock_ahead_ms", "disk", "dns", "expired_certificates", "machines", "unreadable_gossip"]
+        );
     }
 
     #[test]
