@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::apply::AppliedFaults;
 use crate::error::ChaosError;
-use crate::fault::{ActiveJson, Fault, InjectJson, LEADER, MachineFault};
+use crate::fault::{ActiveJson, Fault, InjectJson, LEADER, MachineFault, NodeFault};
 use crate::history::{ChangeJson, History};
 use crate::lookup;
 use crate::node_faults::AffectedMachine;
@@ -262,7 +262,21 @@ impl Faults {
         }
         self.remove(number).await?;
         self.with(|table| table.history.add(Instant::now(), active.fault.to_string(), true));
+        if let Fault::Inside { node, effect: NodeFault::Stall } = &active.fault {
+            self.start_if_ended_by_watchdog(node).await?;
+        }
         Ok(describe(number, &active, false))
+    }
+
+    /// Starts a node whose process has ended without the fault `kill`.
+    async fn start_if_ended_by_watchdog(&self, name: &str) -> Result<(), TestbedError> {
+        let has_ended = find(&self.0.testbed.nodes(), name)
+            .is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)));
+        let kill = Fault::Kill { node: name.to_owned() };
+        if has_ended && self.list().iter().all(|active| active.fault != kill) {
+            self.0.testbed.restart(name).await?;
+        }
+        Ok(())
     }
 
     /// Ends all faults. Those that nodes imitate come first, so that nodes which come back can reach each other.

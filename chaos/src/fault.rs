@@ -198,7 +198,8 @@ pub enum NodeFault {
     },
     /// The node publishes a gossip value that no node can read.
     Poison,
-    /// The threads that handle requests are blocked, as in a deadlock. Gossip and the API keep running.
+    /// The threads that handle requests are blocked, as in a deadlock. The API keeps running. Healing starts the
+    /// node again if its watchdog has ended it.
     Stall,
 }
 
