@@ -7,11 +7,28 @@ use crate::error::TestbedError;
 use crate::launch::{Starter, config_path};
 use crate::node::Node;
 
-/// Starts a copy of a running node, and waits until the copy has ended by itself. The copy's files are removed.
+/// The words in the log of a copy that has found its original.
+const REFUSAL: &str = "runs already";
+/// How often a copy is made. A database that the original writes to meanwhile may be unreadable in the copy.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Starts a copy of a running node, and waits until the copy has found the original and has ended. The copy's files are
+/// removed.
 ///
 /// # Errors
-/// [`TestbedError::CopyRuns`] if the copy was not refused; it is then killed. Others if the files can't be copied.
+/// [`TestbedError::CopyRuns`] if the copy was not refused; it is then killed. [`TestbedError::Died`] if each copy ended
+/// for another reason. Others if the files can't be copied.
 pub(crate) async fn start_until_refused(starter: &Starter, original: &Node) -> Result<(), TestbedError> {
+    for _ in 1..MAX_ATTEMPTS {
+        match start_once(starter, original).await {
+            Err(TestbedError::Died { .. }) => {}
+            result => return result,
+        }
+    }
+    start_once(starter, original).await
+}
+
+async fn start_once(starter: &Starter, original: &Node) -> Result<(), TestbedError> {
     let name = &original.spec.name;
     let copy = Node::new(original.spec.clone(), original.dir.with_file_name(format!("{name}-copy")));
     let dir = copy.dir.clone();
@@ -23,7 +40,7 @@ pub(crate) async fn start_until_refused(starter: &Starter, original: &Node) -> R
     drop(copy);
     let removed = fs::remove_dir_all(&dir).map_err(TestbedError::io(format!("remove {}", dir.display())));
     match started {
-        Err(TestbedError::Died { .. }) => removed,
+        Err(TestbedError::Died { tail, .. }) if tail.contains(REFUSAL) => removed,
         Err(error) => Err(error),
         Ok(_) => Err(TestbedError::CopyRuns { node: name.clone() }),
     }

@@ -8,7 +8,7 @@ use skein_core::code::ErrorCode;
 use skein_core::invariants::{self, Verdict, Violation};
 use skein_core::machine::MachineState;
 use skein_core::{AppName, MachineId};
-use skein_testbed::NodeSpec;
+use skein_testbed::{NodeSpec, TestbedError};
 
 use super::traffic::{Explained, FailureRef, Finished, TrafficLog};
 use crate::confirm;
@@ -247,8 +247,20 @@ impl RunState {
                 }
                 None
             }
-            Err(error) => Some(self.on_fault_error(index, at, "inject", error)),
+            Err(error) => {
+                self.check(at, self.check_copy_was_refused(&error));
+                Some(self.on_fault_error(index, at, "inject", error))
+            }
         }
+    }
+
+    /// The fault `clone` reports a copy that runs as an error of its injection, but it is a failure of Skein.
+    fn check_copy_was_refused(&self, error: &str) -> Verdict {
+        let copy_runs =
+            |node: &NodeSpec| TestbedError::CopyRuns { node: node.name.clone() }.to_string() == error;
+        invariants::ensure(!self.nodes.iter().any(copy_runs), "a copy of a node is refused", || {
+            error.to_owned()
+        })
     }
 
     /// Applies the result of a healing. Faults that are over at once are healed when they are done.

@@ -209,6 +209,20 @@ fn fault_that_is_over_at_once_is_confirmed_afterwards() {
 }
 
 #[test]
+fn copy_of_a_node_that_runs_fails_the_run() {
+    let outcome = |error: &str| {
+        let mut observed = Observed::new("");
+        observed.request(1_000, None);
+        let (index, _) = observed.state.on_inject(at(2_000), &"clone lhr-1".parse().unwrap(), None);
+        observed.state.on_injected(index, at(3_000), Err(error.into()));
+        observed.state.on_observation(healthy_cluster(3_500));
+        observed.end().verdicts.outcome()
+    };
+    assert_eq!(outcome("a copy of node lhr-1 started beside the original, and was killed"), Outcome::Failed);
+    assert_eq!(outcome("copy the files of lhr-1: no space left"), Outcome::NotConfirmed);
+}
+
+#[test]
 fn failed_request_is_explained_in_the_verdict() {
     let mut observed = Observed::new(&format!("{KILL}[expect]\nrecovered_within = \"1s\"\n"));
     observed.request(1_000, None);
