@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use skein_core::api::SeenMachineJson;
 use skein_core::machine::MachineState;
 use skein_core::{AppName, MachineId};
-use skein_testbed::{CallError, NodeClient, Testbed, refusal};
+use skein_testbed::{CallError, NodeClient, Testbed, TestbedError, refusal};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -146,7 +147,15 @@ async fn renew(State(runs): State<Runs>, Path(id): Path<String>) -> Response {
 }
 
 async fn end(State(runs): State<Runs>, Path(id): Path<String>) -> Response {
-    match runs.end(&id, |_| true).await {
+    // The handler is dropped when its client disconnects, so a task undoes the effects.
+    let (sender, result) = oneshot::channel();
+    let (ending_runs, ending_id) = (runs.clone(), id.clone());
+    runs.spawn(async move {
+        if let Err(Some(Err(error))) = sender.send(ending_runs.end(&ending_id, |_| true).await) {
+            tracing::error!(error, "the effects of a scenario could not be undone");
+        }
+    });
+    match result.await.unwrap_or_else(|_| Some(Err(TestbedError::Ending.to_string()))) {
         Some(Ok(())) => Json(RunJson { id }).into_response(),
         Some(Err(error)) => refusal(StatusCode::INTERNAL_SERVER_ERROR, &error),
         None => refuse_ended_run(),
@@ -184,6 +193,10 @@ impl Runs {
                 }
             }
         };
+        self.spawn(task);
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
@@ -257,7 +270,8 @@ fn restoring_verbs(before: &SeenMachineJson, now: &SeenMachineJson) -> Vec<&'sta
 pub struct Lease {
     client: NodeClient,
     url: String,
-    _renewal: JoinSet<()>,
+    /// The task that renews the lease. It ends when the testbed has taken the lease back.
+    renewal: JoinSet<()>,
 }
 
 impl Lease {
@@ -282,10 +296,18 @@ impl Lease {
                 tokio::time::sleep(RENEWAL).await;
                 // The lease outlasts a failed renewal, and the next one follows soon. The timeout is short, because a
                 // renewal without an answer would otherwise outlast the lease.
-                let _renewed = renewing.put(&renewed_url, &serde_json::json!({}), RENEWAL).await;
+                let renewed = renewing.put(&renewed_url, &serde_json::json!({}), RENEWAL).await;
+                if matches!(renewed, Err(CallError::Refused { status: 404, .. })) {
+                    return;
+                }
             }
         });
-        Ok(Self { client, url, _renewal: renewal })
+        Ok(Self { client, url, renewal })
+    }
+
+    /// Returns when the testbed has taken the lease back, for example because this process was stopped for a while.
+    pub async fn until_lost(&mut self) {
+        self.renewal.join_next().await;
     }
 
     /// Ends the lease. Returns when all effects of the run are undone.
@@ -300,6 +322,23 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn lease_is_lost_when_the_testbed_no_longer_knows_it() {
+        let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let api = format!("http://{}", listener.local_addr().unwrap());
+        let testbed = Router::new()
+            .route(RUNS, post(async || Json(RunJson { id: "r1".into() })))
+            .fallback(async || refuse_ended_run());
+        let mut server = JoinSet::new();
+        server.spawn(async move { axum::serve(listener, testbed).await.unwrap() });
+        let client = NodeClient::new(String::new()).unwrap();
+        let mut lease = Lease::take(client, &api, "test", Vec::new()).await.unwrap();
+
+        let lost = tokio::time::timeout(END_TIMEOUT, lease.until_lost()).await;
+
+        assert!(lost.is_ok(), "the lease is still renewed");
+    }
 
     #[test]
     fn machine_is_started_and_uncordoned_as_before_the_run() {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{FailureKind, RunRecord};
+use crate::record::{FailureKind, RunRecord, ViolationRecord};
 
 /// The verdicts of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -49,6 +49,22 @@ impl Verdicts {
             (true, false) => Outcome::NotConfirmed,
             (true, true) => Outcome::Survived,
         }
+    }
+}
+
+impl RunRecord {
+    /// Adds that the effects of the run could not be undone afterwards, which fails the run.
+    #[must_use]
+    pub fn with_failed_cleanup(mut self, error: String) -> Self {
+        self.violations.push(ViolationRecord {
+            at_ms: self.length_ms,
+            invariant: "the effects of the scenario are undone".into(),
+            seen: error,
+            times: 1,
+            explanation: Vec::new(),
+        });
+        self.verdicts = judge(&self);
+        self
     }
 }
 

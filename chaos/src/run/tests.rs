@@ -223,6 +223,14 @@ fn copy_of_a_node_that_runs_fails_the_run() {
 }
 
 #[test]
+fn run_whose_effects_can_not_be_undone_keeps_its_record_and_fails() {
+    let mut observed = Observed::new("");
+    observed.request(1_000, None);
+    let record = observed.end().with_failed_cleanup("destroy the app shop: no answer".into());
+    assert_eq!(broken(&record), ["the effects of the scenario are undone: destroy the app shop: no answer"]);
+}
+
+#[test]
 fn failed_request_is_explained_in_the_verdict() {
     let mut observed = Observed::new(&format!("{KILL}[expect]\nrecovered_within = \"1s\"\n"));
     observed.request(1_000, None);

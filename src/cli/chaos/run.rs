@@ -228,18 +228,29 @@ async fn run_one(
     let scenario_apps = found.scenario.apps.iter().map(|app| app.name.clone());
     let apps = scenario_apps.chain([scratch_app.clone()]).collect();
     let lease = Lease::take(client, &cluster.api.url, &found.name, apps).await;
-    let lease = lease.map_err(|error| anyhow!(error))?;
+    let mut lease = lease.map_err(|error| anyhow!(error))?;
     let options = options(found, seed, context, &cluster, scratch_app);
     let result = tokio::select! {
         record = context.run(own.as_ref(), &cluster, &found.scenario, options, display) => record.map(Some),
         () = interruption => Ok(None),
+        () = lease.until_lost() => bail!(
+            "the cluster has ended this run and healed its faults, because the run was silent for several seconds; \
+             run it again"
+        ),
     };
-    match own {
+    let undone = match own {
         // The faults end with the cluster.
-        Some(own) => own.down().await?,
-        None => lease.end().await.map_err(|error| anyhow!("undo the effects of the scenario: {error}"))?,
+        Some(own) => own.down().await,
+        None => lease.end().await.map_err(|error| anyhow!(error)),
+    };
+    match (result, undone) {
+        (result, Ok(())) => result,
+        (Ok(Some(record)), Err(error)) => Ok(Some(record.with_failed_cleanup(format!("{error:#}")))),
+        (Ok(None), Err(error)) => Err(error.context("undo the effects of the scenario")),
+        (Err(first), Err(error)) => {
+            Err(error.context(format!("{first:#}; undo the effects of the scenario")))
+        }
     }
-    result
 }
 
 fn options(
