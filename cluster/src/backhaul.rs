@@ -399,11 +399,6 @@ impl Backhaul {
         self.0.peers.load().get(&to).is_some_and(|peer| peer.send_udp(&self.0, message))
     }
 
-    /// The number of connections that this node has refused, because the peer is not an accepted member of the cluster.
-    pub fn refused_connections(&self) -> u64 {
-        self.0.counters.refused_connections.load(Ordering::Relaxed)
-    }
-
     /// Looks for another process with this node's identity at `address`; it exists when a copy of
     /// the data directory is in use. If there is no answer, this takes as long as the dial timeout.
     pub async fn find_duplicate(&self, address: SocketAddr) -> Option<DuplicateProcess> {

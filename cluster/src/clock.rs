@@ -2,7 +2,7 @@
 //! [`tokio::time`], which tests can pause.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
@@ -44,6 +44,20 @@ pub fn unix_ms() -> u64 {
 pub fn unix_us() -> u64 {
     let unix_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
     unix_us.saturating_add_signed(AHEAD_US.load(Ordering::Relaxed))
+}
+
+/// How many milliseconds older than they are the certificates of nodes appear. It is 0 except while `skein chaos`
+/// injects old certificates.
+static NODE_CERTIFICATE_AGE_MS: AtomicU64 = AtomicU64::new(0);
+
+/// Sets how many days older than they are the certificates of nodes appear to this process.
+pub fn set_node_certificate_age_days(days: u32) {
+    NODE_CERTIFICATE_AGE_MS.store(u64::from(days) * 24 * 3600 * 1000, Ordering::Relaxed);
+}
+
+/// Returns the time with which the validity of nodes' certificates is compared, in milliseconds since 1970.
+pub fn node_certificate_time_ms() -> u64 {
+    unix_ms() + NODE_CERTIFICATE_AGE_MS.load(Ordering::Relaxed)
 }
 
 /// Formats milliseconds since 1970 as RFC 3339, without trailing zeros in the fraction of a second.

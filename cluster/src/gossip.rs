@@ -140,6 +140,8 @@ impl GossipConfig {
 pub struct GossipCounters {
     /// Messages handed to the transport.
     pub sent: u64,
+    /// The bytes of these messages.
+    pub sent_bytes: u64,
     /// Valid messages received from peers.
     pub received: u64,
     /// Messages dropped because the queue was full.
@@ -164,6 +166,7 @@ pub struct GossipCounters {
 #[derive(Debug, Default)]
 struct Counters {
     sent: AtomicU64,
+    sent_bytes: AtomicU64,
     received: AtomicU64,
     dropped: AtomicU64,
     bad_messages: AtomicU64,
@@ -185,7 +188,7 @@ struct OwnState {
     /// The node's own record. Nothing is published before it is set, so that other nodes see a
     /// restarted node with all its Machines at once.
     node: Option<String>,
-    /// The reason why this node cannot follow the registry.
+    /// The reason why this node cannot follow the registry or update its snapshot.
     trouble: Option<String>,
     machines: BTreeMap<MachineId, String>,
     /// Whether an unreadable entry is published, because `skein chaos` injects that fault.
@@ -336,6 +339,7 @@ impl Gossip {
         let counters = &self.shared.counters;
         GossipCounters {
             sent: read(&counters.sent),
+            sent_bytes: read(&counters.sent_bytes),
             received: read(&counters.received),
             dropped: read(&counters.dropped),
             bad_messages: read(&counters.bad_messages),
@@ -356,7 +360,7 @@ impl Gossip {
         self.restart_state.lock().await.version_requests.close();
     }
 
-    /// Publishes the reason why this node cannot follow the registry, or `None` when it can.
+    /// Publishes the reason why this node cannot follow the registry or update its snapshot, or `None` when it can.
     ///
     /// # Errors
     /// [`ValueTooLong`] if the text is too long; nothing is changed then.

@@ -4,13 +4,14 @@
 //! Changes within [`FOLD_INTERVAL`] are folded together; the first change after a quiet period is folded at
 //! once. If a fold panics, its changes are folded one by one, and those that panic are logged,
 //! counted and left out. An unexpected value thus never stops the node, and the last good snapshot
-//! always stays available.
+//! always stays available. If a fold does not end, requests use the last snapshot, and [`PublishStatus::is_stale`]
+//! reports it.
 
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use skein_core::ConfigHash;
@@ -28,6 +29,12 @@ use crate::published_snapshot::SnapshotPublisher;
 
 /// The minimum time between two folds.
 pub const FOLD_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The snapshot counts as stale once a fold has lasted this long.
+pub const STALE_AFTER: Duration = Duration::from_secs(2);
+
+/// How often a fold with an injected freeze checks whether the fault has ended.
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum number of received configurations in one fold.
 const MAX_ARRIVED: usize = 256;
@@ -50,14 +57,28 @@ pub struct Inputs {
     pub configs: mpsc::Receiver<(ConfigHash, Arc<MachineConfig>)>,
 }
 
-/// Counters since the start of the node.
+/// The state of the task that publishes snapshots, and its counters since the start of the node.
 #[derive(Debug, Default)]
-pub struct PublishCounters {
+pub struct PublishStatus {
     folds: AtomicU64,
     left_out: AtomicU64,
+    /// When the current fold began, on the monotonic clock; 0 between folds.
+    fold_began_ms: AtomicU64,
+    is_frozen: AtomicBool,
 }
 
-impl PublishCounters {
+impl PublishStatus {
+    /// Whether a fold has been running for [`STALE_AFTER`] at `now_ms` on the monotonic clock.
+    pub fn is_stale(&self, now_ms: u64) -> bool {
+        let began_ms = self.fold_began_ms.load(Ordering::Relaxed);
+        began_ms != 0 && Duration::from_millis(now_ms.saturating_sub(began_ms)) >= STALE_AFTER
+    }
+
+    /// Blocks the thread of the next fold, or lets it continue. `skein chaos` injects this fault.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        self.is_frozen.store(is_frozen, Ordering::Relaxed);
+    }
+
     /// The number of published snapshots.
     pub fn folds(&self) -> u64 {
         self.folds.load(Ordering::Relaxed)
@@ -80,10 +101,10 @@ type Fold = fn(&Snapshot, Changes) -> Snapshot;
 pub fn run(
     inputs: Inputs,
     publisher: SnapshotPublisher,
-    counters: Arc<PublishCounters>,
+    status: Arc<PublishStatus>,
     cancel: CancellationToken,
 ) -> impl Future<Output = ()> + Send {
-    SnapshotBuilder::new(counters).run(inputs, publisher, cancel)
+    SnapshotBuilder::new(status).run(inputs, publisher, cancel)
 }
 
 /// Makes the next snapshot from the last one and new changes. It has no timers and tasks; [`run`]
@@ -96,7 +117,7 @@ pub struct SnapshotBuilder {
     fold: Fold,
     /// The number of unused configurations that are kept.
     spare: usize,
-    counters: Arc<PublishCounters>,
+    status: Arc<PublishStatus>,
 }
 
 impl std::fmt::Debug for SnapshotBuilder {
@@ -107,9 +128,9 @@ impl std::fmt::Debug for SnapshotBuilder {
 
 impl SnapshotBuilder {
     /// Starts with an empty snapshot.
-    pub fn new(counters: Arc<PublishCounters>) -> Self {
+    pub fn new(status: Arc<PublishStatus>) -> Self {
         let (last, folded) = (Snapshot::default(), Members::new());
-        Self { last, folded, fold, spare: SPARE_CONFIGS, counters }
+        Self { last, folded, fold, spare: SPARE_CONFIGS, status }
     }
 
     /// Returns the last snapshot.
@@ -139,10 +160,16 @@ impl SnapshotBuilder {
         let members = inputs.members.borrow_and_update().clone();
         let registry = inputs.registry.borrow_and_update().clone();
         let before = self.last.version;
-        let has_changes = self.step(members, registry, arrived, clock::monotonic_ms());
+        let now_ms = clock::monotonic_ms();
+        self.status.fold_began_ms.store(now_ms, Ordering::Relaxed);
+        while self.status.is_frozen.load(Ordering::Relaxed) {
+            std::thread::sleep(FREEZE_POLL_INTERVAL);
+        }
+        let has_changes = self.step(members, registry, arrived, now_ms);
         if self.last.version != before {
             publisher.publish(self.last.clone());
         }
+        self.status.fold_began_ms.store(0, Ordering::Relaxed);
         has_changes
     }
 
@@ -205,7 +232,7 @@ impl SnapshotBuilder {
             tracing::warn!(reason, "updating the snapshot failed; its changes are applied one by one");
             for (description, change) in one_by_one(changes) {
                 if let Err(reason) = self.try_fold(change) {
-                    self.counters.left_out.fetch_add(1, Ordering::Relaxed);
+                    self.status.left_out.fetch_add(1, Ordering::Relaxed);
                     tracing::error!(
                         what = description,
                         reason,
@@ -216,7 +243,7 @@ impl SnapshotBuilder {
         }
         if self.last.version != before {
             forget_configs(&mut self.last, self.spare);
-            self.counters.folds.fetch_add(1, Ordering::Relaxed);
+            self.status.folds.fetch_add(1, Ordering::Relaxed);
         }
         true
     }

@@ -3,18 +3,14 @@
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use anyhow::Context as _;
+use skein_cluster::metrics::Durations;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
 use super::watchdog;
-
-/// How often a thread with an injected stall checks whether the fault has ended.
-const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A single-threaded runtime that can handle requests.
 pub(crate) fn single() -> anyhow::Result<Runtime> {
@@ -26,6 +22,7 @@ pub(crate) fn single() -> anyhow::Result<Runtime> {
 #[derive(Debug)]
 pub(super) struct Cores {
     handles: Vec<Handle>,
+    delays: Arc<Durations>,
     end: CancellationToken,
 }
 
@@ -49,46 +46,23 @@ impl Cores {
                 .spawn(move || runtime.block_on(end.cancelled()))
                 .context("start a thread")?;
         }
+        let delays = Arc::<Durations>::default();
         if !handles.is_empty() {
-            let (handles, end) = (handles.clone(), end.clone());
+            let (handles, delays, end) = (handles.clone(), Arc::clone(&delays), end.clone());
             let watchdog = thread::Builder::new().name("watchdog".into());
-            watchdog.spawn(move || watchdog::run(handles, &end)).context("start a thread")?;
+            watchdog.spawn(move || watchdog::run(handles, &delays, &end)).context("start a thread")?;
         }
-        Ok(Self { handles, end })
+        Ok(Self { handles, delays, end })
     }
 
     /// Handles to the runtimes.
     pub(super) fn handles(&self) -> Vec<Handle> {
         self.handles.clone()
     }
-}
 
-/// Imitates a deadlock of the threads that handle requests, for `skein chaos`.
-#[derive(Debug)]
-pub(super) struct Stall {
-    runtimes: Vec<Handle>,
-    is_active: Arc<AtomicBool>,
-}
-
-impl Stall {
-    pub(super) fn new(cores: &Cores) -> Self {
-        Self { runtimes: cores.handles(), is_active: Arc::default() }
-    }
-
-    /// Blocks the threads, or lets them continue.
-    pub(super) fn set(&self, is_active: bool) {
-        let was_active = self.is_active.swap(is_active, Ordering::Relaxed);
-        if was_active || !is_active {
-            return;
-        }
-        for runtime in &self.runtimes {
-            let is_active = Arc::clone(&self.is_active);
-            runtime.spawn(async move {
-                while is_active.load(Ordering::Relaxed) {
-                    thread::sleep(STALL_POLL_INTERVAL);
-                }
-            });
-        }
+    /// How long work has waited for the runtimes, sampled once a second.
+    pub(super) fn delays(&self) -> Arc<Durations> {
+        Arc::clone(&self.delays)
     }
 }
 

@@ -2,18 +2,21 @@
 //! names; every node reports its own certificate and the cluster's certificate authority.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::clock;
 use skein_cluster::identity::{Identity, expires_at_ms};
 use skein_cluster::registry::RaftRegistry;
-use skein_core::HostName;
 use skein_core::facts::{Source, State};
+use skein_core::{HostName, NodeNumber};
 use tokio_util::sync::CancellationToken;
 
-/// The interval between checks.
+/// The interval between checks of the certificates of host names.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval between comparisons of the clock with the time of the last check of the node's certificate.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// A day in milliseconds. Also the interval between warnings about one certificate.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -80,18 +83,32 @@ fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
 
 /// Checks the certificates until cancelled.
 pub(super) async fn run(registry: RaftRegistry, identity: Arc<Identity>, cancel: CancellationToken) {
-    let (mut warned, own, mut next_warning_ms) = (LastWarnings::default(), identity.number(), 0);
+    tokio::select! {
+        () = cancel.cancelled() => {}
+        never = check_node_certificates(&identity) => match never {},
+        never = check_host_certificates(&registry, identity.number()) => match never {},
+    }
+}
+
+/// Checks once a day, and at once when the clock is set to another day.
+async fn check_node_certificates(identity: &Identity) -> Infallible {
+    let mut checked_ms = 0;
+    loop {
+        let now_ms = clock::node_certificate_time_ms();
+        if now_ms.abs_diff(checked_ms) >= DAY_MS {
+            warn_about_node_certificates(identity, now_ms);
+            checked_ms = now_ms;
+        }
+        tokio::time::sleep(CLOCK_INTERVAL).await;
+    }
+}
+
+async fn check_host_certificates(registry: &RaftRegistry, own: NodeNumber) -> Infallible {
+    let mut warned = LastWarnings::default();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     loop {
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
+        ticks.tick().await;
         let now_ms = clock::unix_ms();
-        if now_ms >= next_warning_ms {
-            warn_about_node_certificates(&identity, now_ms);
-            next_warning_ms = now_ms + DAY_MS;
-        }
         if registry.status().leader != Some(own) {
             continue;
         }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use skein_cluster::certificates::ClusterCertificates;
+use skein_cluster::publish::PublishStatus;
 use skein_cluster::registry::RaftRegistry;
 use skein_cluster::store::Store;
 use skein_cluster::{Gossip, clock};
@@ -11,7 +12,7 @@ use skein_core::api::NodeFaults;
 use skein_dns::Dns;
 use skein_machine::Machines;
 
-use super::cores::Stall;
+use super::stall::Stall;
 
 /// The parts of the node that can have faults, and the current faults.
 pub struct InjectedFaults {
@@ -23,6 +24,7 @@ pub struct InjectedFaults {
     pub(super) machines: Machines,
     pub(super) certificates: Arc<ClusterCertificates>,
     pub(super) stall: Stall,
+    pub(super) publishing: Arc<PublishStatus>,
     // Locked only for calls of the API.
     pub(super) current: Mutex<NodeFaults>,
     /// Whether there was any fault since the start of the node.
@@ -54,7 +56,9 @@ impl InjectedFaults {
         self.machines.set_faults(faults.machines.clone());
         self.certificates.set_expired(faults.expired_certificates.clone());
         self.gossip.set_unreadable(faults.unreadable_gossip);
-        self.stall.set(faults.stalled);
+        self.stall.set(if faults.stalled { 1.0 } else { faults.overloaded });
+        self.publishing.set_frozen(faults.frozen);
+        clock::set_node_certificate_age_days(faults.certificate_age_days);
         *current = faults;
     }
 }

@@ -9,6 +9,8 @@ use skein_cluster::backhaul::{Backhaul, Peers};
 use skein_cluster::barrier;
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::identity::Identity;
+use skein_cluster::metrics::Durations;
+use skein_cluster::publish::PublishStatus;
 use skein_cluster::registry::{RaftRegistry, Registry as _};
 use skein_core::isolation::Isolation;
 use skein_core::key::NodeRecord;
@@ -51,6 +53,10 @@ pub struct NodeHandle {
     pub backhaul: Backhaul,
     /// Round-trip times and failure suspicion of the other nodes.
     pub peers: Arc<Peers>,
+    /// How long work has waited for the threads that handle requests.
+    pub thread_delays: Arc<Durations>,
+    /// Whether the snapshots are up to date, and counters of their updates.
+    pub publishing: Arc<PublishStatus>,
     /// The edge proxy.
     pub edge: Edge,
     /// The DNS server.

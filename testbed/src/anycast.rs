@@ -48,7 +48,7 @@ struct FrontKey {
 ///
 /// An edge gets no new connections from the moment at which its process ends or is paused. If it is draining,
 /// it gets none as soon as the nodes have noticed this, plus [`REPORT_LIFETIME`]. An edge that most other
-/// nodes cannot reach is tried last. If an edge does not accept a connection, the next one is tried. Open
+/// nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does not accept a connection, the next one is tried. Open
 /// connections end with their edge.
 #[derive(Debug, Clone)]
 pub(crate) struct Anycast(Arc<Shared>);
@@ -263,14 +263,21 @@ impl Shared {
 }
 
 /// Combines the reports of several nodes. A node is suspect if most of the others say so: a node that only one of them
-/// does not reach, because a single link is cut, still serves its clients.
-fn combine(reports: Vec<(NodeName, Vec<NodeJson>)>) -> Vec<NodeJson> {
+/// does not reach, because a single link is cut, still serves its clients. A node with a stale view is suspect too, and
+/// its report counts only if there is no other.
+fn combine(mut reports: Vec<(NodeName, Vec<NodeJson>)>) -> Vec<NodeJson> {
+    let is_current = |(reporter, nodes): &(NodeName, Vec<NodeJson>)| {
+        !nodes.iter().any(|node| node.name == *reporter && node.is_stale())
+    };
+    if reports.iter().any(is_current) {
+        reports.retain(is_current);
+    }
     let mut nodes = reports.first().map(|(_, nodes)| nodes.clone()).unwrap_or_default();
     for node in &mut nodes {
         let others = reports.iter().filter(|(reporter, _)| *reporter != node.name);
         let opinions = others.filter_map(|(_, nodes)| nodes.iter().find(|other| other.name == node.name));
         let (suspect, rest): (Vec<_>, Vec<_>) = opinions.partition(|opinion| opinion.suspect);
-        node.suspect = suspect.len() > rest.len();
+        node.suspect = suspect.len() > rest.len() || node.is_stale();
     }
     nodes
 }
@@ -298,6 +305,17 @@ mod tests {
 
     fn suspects(reports: Vec<(NodeName, Vec<NodeJson>)>) -> Vec<String> {
         combine(reports).iter().filter(|node| node.suspect).map(|node| node.name.to_string()).collect()
+    }
+
+    #[test]
+    fn node_with_a_stale_view_is_suspect_and_its_report_is_ignored() {
+        let mut reports = vec![report("iad-1", &["lhr-1"]), report("nrt-1", &[])];
+        for (_, nodes) in &mut reports {
+            nodes[0].trouble = Some(skein_core::api::STALE_VIEW.into());
+        }
+        reports[0].1[2].alive = false;
+        assert!(combine(reports.clone()).iter().all(|node| node.alive));
+        assert_eq!(suspects(reports), ["iad-1"]);
     }
 
     #[test]

@@ -316,6 +316,19 @@ impl Edge {
         self.0.state.worker.set_draining(false);
     }
 
+    /// Makes the next response of each connection its last one, so that clients can connect to another node. The
+    /// Machines of this node still take requests.
+    pub fn release_clients(&self) {
+        self.0.state.drain.end_after_next_response();
+    }
+
+    /// Keeps new connections open again after [`Self::release_clients`], unless the node drains.
+    pub fn keep_clients(&self) {
+        if !self.0.state.worker.is_draining() {
+            self.0.state.drain.reopen();
+        }
+    }
+
     /// Drains, closes the listeners, and serves the connections that were accepted before that.
     pub async fn shutdown(&self, timeout: Duration) {
         *self.0.open.lock().await = None;

@@ -85,6 +85,9 @@ pub struct DigJson {
     pub answers: Vec<String>,
 }
 
+/// The [`NodeJson::trouble`] of a node whose snapshot is no longer updated.
+pub const STALE_VIEW: &str = "its view of the cluster is not updated";
+
 /// A node, from the point of view of the node that answers the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeJson {
@@ -102,7 +105,8 @@ pub struct NodeJson {
     pub suspect: bool,
     /// The node's role in the registry: `leader`, `voter` or `learner`.
     pub registry: String,
-    /// Why the node cannot follow the registry and refuses API tokens. Absent when there is no problem.
+    /// Why the node cannot follow the registry and refuses API tokens, or [`STALE_VIEW`]. Absent when there is no
+    /// problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
     /// The number of Machines on the node.
@@ -111,6 +115,13 @@ pub struct NodeJson {
     pub rtt_ms: f64,
     /// The address of the node's API. The port is 0 if it is unknown.
     pub api: SocketAddr,
+}
+
+impl NodeJson {
+    /// Whether the node reports that its snapshot is no longer updated.
+    pub fn is_stale(&self) -> bool {
+        self.trouble.as_deref() == Some(STALE_VIEW)
+    }
 }
 
 /// The status of the node that answers the request.

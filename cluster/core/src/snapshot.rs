@@ -38,7 +38,7 @@ pub struct NodeFacts {
     pub confirmed: Arc<Confirmed>,
     /// The node's Machines.
     pub machines: OrdMap<MachineId, Arc<MachineRecord>>,
-    /// The node's own report of why it cannot follow the registry; normally `None`.
+    /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
     pub trouble: Option<String>,
 }
 
@@ -73,7 +73,7 @@ pub struct NodeView {
     /// Start of the drain, in milliseconds on this node's monotonic clock. A planned restart begins with a
     /// drain.
     pub draining_ms: Option<u64>,
-    /// The node's own report of why it cannot follow the registry; normally `None`.
+    /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
     pub trouble: Option<String>,
 }
 

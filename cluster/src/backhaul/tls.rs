@@ -2,16 +2,19 @@
 //! authority.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
+use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::{CertificateDer, UnixTime};
 use skein_core::wire::{ALPN, JOIN_ALPNS};
 
+use crate::clock;
 use crate::identity::Identity;
 
 /// The error if the node's key and certificates cannot be used for TLS.
@@ -27,6 +30,16 @@ pub(crate) fn unusable(error: impl std::fmt::Display) -> TlsError {
 /// process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Gives rustls the time of [`clock`], which includes injected faults.
+#[derive(Debug)]
+struct NodeTime;
+
+impl TimeProvider for NodeTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_millis(clock::node_certificate_time_ms())))
+    }
 }
 
 fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
@@ -48,7 +61,7 @@ pub(super) fn server(identity: &Identity) -> Result<Arc<QuicServerConfig>, TlsEr
         .allow_unauthenticated()
         .build()
         .map_err(unusable)?;
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_details(provider(), Arc::new(NodeTime))
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?
         .with_client_cert_verifier(verifier)
@@ -63,7 +76,7 @@ pub(super) fn server(identity: &Identity) -> Result<Arc<QuicServerConfig>, TlsEr
 /// Makes the client configuration. The requested server name contains the node's number, so another
 /// member cannot impersonate the node.
 pub(super) fn client(identity: &Identity) -> Result<Arc<QuicClientConfig>, TlsError> {
-    let mut config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_details(provider(), Arc::new(NodeTime))
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?
         .with_root_certificates(roots(identity)?)

@@ -5,6 +5,7 @@
 //! peer.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
@@ -74,7 +75,9 @@ impl Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         if let Some(peer) = number(to) {
             count(&self.shared.counters.sent);
-            self.transport.send(peer, message.serialize_to_vec().into());
+            let bytes = message.serialize_to_vec();
+            self.shared.counters.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            self.transport.send(peer, bytes.into());
         }
         Ok(())
     }

@@ -11,21 +11,21 @@ struct Fixture {
     members: watch::Sender<Members>,
     registry: watch::Sender<(u64, Arc<State>)>,
     configs: mpsc::Sender<(ConfigHash, Arc<MachineConfig>)>,
-    counters: Arc<PublishCounters>,
+    status: Arc<PublishStatus>,
     reader: SnapshotReader,
 }
 
 /// Runs the publisher with the given fold function.
-fn fixture(fold: Fold) -> (Fixture, impl Future<Output = ()>) {
+fn fixture(fold: Fold) -> (Fixture, impl Future<Output = ()> + Send) {
     let members = watch::Sender::new(Members::new());
     let registry = watch::Sender::new((0, Arc::new(State::default())));
     let (configs, fetched_configs) = mpsc::channel(16);
     let inputs = inputs(&members, &registry, fetched_configs);
     let (publisher, reader) = published_snapshot::channel(Snapshot::default());
-    let counters = Arc::new(PublishCounters::default());
-    let builder = SnapshotBuilder { fold, ..SnapshotBuilder::new(Arc::clone(&counters)) };
+    let status = Arc::new(PublishStatus::default());
+    let builder = SnapshotBuilder { fold, ..SnapshotBuilder::new(Arc::clone(&status)) };
     let run = builder.run(inputs, publisher, CancellationToken::new());
-    (Fixture { members, registry, configs, counters, reader }, run)
+    (Fixture { members, registry, configs, status, reader }, run)
 }
 
 fn inputs(
@@ -99,6 +99,30 @@ async fn configurations_of_the_last_run_are_kept_for_their_machines() {
     tokio::select! { () = test => {}, () = task => panic!("the publisher ended") }
 }
 
+#[tokio::test]
+async fn snapshot_is_stale_while_a_fold_does_not_end() {
+    let (fixture, run) = fixture(fold);
+    let is_stale_later = || fixture.status.is_stale(clock::monotonic_ms() + STALE_AFTER.as_millis() as u64);
+    assert!(!is_stale_later(), "no fold is running");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let end = CancellationToken::new();
+    let _ends_on_drop = end.clone().drop_guard();
+    std::thread::spawn(move || runtime.block_on(end.run_until_cancelled(run)));
+
+    fixture.status.set_frozen(true);
+    fixture.registry.send_replace((7, registry(&[1])));
+    while !is_stale_later() {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(fixture.reader.load().applied, 0, "the last snapshot stays available");
+
+    fixture.status.set_frozen(false);
+    until(&fixture.reader, |snapshot| snapshot.applied == 7).await;
+    while is_stale_later() {
+        tokio::task::yield_now().await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn changes_from_all_sources_are_published() {
     let (fixture, run) = fixture(fold);
@@ -133,7 +157,7 @@ async fn changes_are_batched_and_the_first_is_published_at_once() {
         }
         until(&fixture.reader, |snapshot| snapshot.nodes.values().any(|node| node.version == 50)).await;
         assert!(start.elapsed() <= FOLD_INTERVAL * 2, "{:?}", start.elapsed());
-        assert_eq!(fixture.counters.folds(), 3);
+        assert_eq!(fixture.status.folds(), 3);
     };
     tokio::select! { () = test => {}, () = run => panic!("the publisher ended") }
 }
@@ -156,7 +180,7 @@ async fn change_that_panics_is_left_out_and_the_others_are_published() {
         fixture.registry.send_replace((1, registry(&[1])));
         fixture.members.send_replace(members_with(13));
         let snapshot = until(&fixture.reader, |snapshot| snapshot.nodes.len() == 2).await;
-        assert_eq!((snapshot.applied, fixture.counters.left_out()), (1, 1));
+        assert_eq!((snapshot.applied, fixture.status.left_out()), (1, 1));
         assert!(!snapshot.nodes.contains_key(&NodeNumber(2)));
         fixture.members.send_replace(members_with(14));
         let snapshot = until(&fixture.reader, |snapshot| snapshot.nodes.len() == 3).await;
@@ -164,7 +188,7 @@ async fn change_that_panics_is_left_out_and_the_others_are_published() {
         fixture.members.send_replace(members_with(13));
         fixture.registry.send_replace((2, registry(&[1, 2])));
         let snapshot = until(&fixture.reader, |snapshot| snapshot.applied == 2).await;
-        assert_eq!((snapshot.nodes[&NodeNumber(2)].version, fixture.counters.left_out()), (14, 2));
+        assert_eq!((snapshot.nodes[&NodeNumber(2)].version, fixture.status.left_out()), (14, 2));
     };
     tokio::select! { () = test => {}, () = run => panic!("the publisher ended") }
 }

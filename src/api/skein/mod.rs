@@ -1,4 +1,4 @@
-//! `/skein/v1`, the calls that Skein adds to the Machines API, `/metrics` and the files of the dashboard.
+//! `/skein/v1`, the calls that Skein adds to the Machines API, `/metrics`, `/ready` and the files of the dashboard.
 
 mod accounts;
 mod dig;
@@ -8,6 +8,7 @@ mod events;
 mod explain;
 mod faults;
 mod logs;
+mod metrics;
 mod nodes;
 mod private;
 mod replay_settings;
@@ -23,14 +24,15 @@ pub(crate) use streams::STREAM_PROTOCOL;
 use super::error::ApiError;
 use super::routes::{Access, Route, delete, get, post, put};
 
-/// The routes below `/skein/v1`, the dashboard and `/metrics`.
+/// The routes below `/skein/v1`, the dashboard, `/metrics` and `/ready`.
 pub(super) fn routes() -> Vec<Route> {
     use Access::{Everyone, Faults, Loopback, Operator, Token};
     vec![
         get("/dashboard", Everyone, skein_dashboard::redirect),
         get(skein_dashboard::PATH, Everyone, skein_dashboard::index),
         get("/dashboard/{file}", Everyone, skein_dashboard::file),
-        get("/metrics", Loopback, view::metrics),
+        get("/metrics", Loopback, metrics::metrics),
+        get("/ready", Everyone, view::ready),
         get("/skein/v1/status", Token, view::status),
         get("/skein/v1/authority", Token, view::authority),
         get("/skein/v1/machines", Token, view::machines),

@@ -1,17 +1,15 @@
-//! This node's view of the cluster: its status, the nodes, all Machines, and metrics.
+//! This node's view of the cluster: its status, the nodes and all Machines.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
+use axum::response::Response;
 use skein_cluster::certificates::root_pem;
-use skein_cluster::gossip::GossipCounters;
-use skein_cluster::metrics::{Durations, Families};
-use skein_cluster::{clock, descriptors};
+use skein_cluster::clock;
 use skein_core::api::certificates::ExpiringJson;
-use skein_core::api::{AuthorityJson, NodeJson, SeenMachineJson, StatusJson};
+use skein_core::api::{AuthorityJson, NodeJson, STALE_VIEW, SeenMachineJson, StatusJson};
 use skein_core::suspicion::Proximity;
 use skein_core::{MachineId, NodeNumber};
 
@@ -20,7 +18,6 @@ use crate::api::auth::Caller;
 use crate::api::body::complete::ok;
 use crate::api::body::{Params, ok_true};
 use crate::api::error::ApiError;
-use crate::node::policies;
 
 /// The timeout of a barrier.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,6 +52,18 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
     })
 }
 
+/// Tells a load balancer whether to send clients to this node.
+pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    let node = state.node();
+    if node.is_draining() {
+        return Err(ApiError::unavailable("this node drains"));
+    }
+    if node.publishing.is_stale(clock::monotonic_ms()) {
+        return Err(ApiError::unavailable("this node's view of the cluster is not updated"));
+    }
+    Ok(ok_true())
+}
+
 /// Returns the certificate of the authority for clients. It is public.
 pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let facts = state.facts();
@@ -78,6 +87,8 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             "learner"
         }
     };
+    // A stale snapshot lacks this node's own report of that.
+    let is_stale = state.node().publishing.is_stale(clock::monotonic_ms());
     let nodes = facts.nodes().map(|node| {
         let (number, view) = (node.number, snapshot.nodes.get(&node.number));
         NodeJson {
@@ -88,7 +99,10 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             draining: view.is_some_and(|view| view.record.draining),
             suspect: state.node().peers.suspect(number),
             registry: role(number).to_owned(),
-            trouble: view.and_then(|view| view.trouble.clone()),
+            trouble: match is_stale && number == state.node().number {
+                true => Some(STALE_VIEW.to_owned()),
+                false => view.and_then(|view| view.trouble.clone()),
+            },
             machines: view.map_or(0, |view| view.machines.len()),
             rtt_ms: state.node().peers.rtt(number).as_secs_f64() * 1e3,
             // Port 0 means an unknown API address.
@@ -136,72 +150,4 @@ pub(super) async fn machines(
 pub(super) async fn barrier(State(state): State<ApiState>) -> Result<Response, ApiError> {
     state.node().barrier(BARRIER_TIMEOUT).await.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
     Ok(ok_true())
-}
-
-/// Gauges of this process. Those of file descriptors have the names that Prometheus' own client libraries use.
-fn process_metrics() -> String {
-    let open_descriptors = descriptors::used().map_or(f64::NAN, |used| used as f64);
-    let mut families = Families::default();
-    families.gauges("process_open_fds", "Number of open file descriptors.", [(vec![], open_descriptors)]);
-    let limit = descriptors::limit() as f64;
-    families.gauges("process_max_fds", "Maximum number of open file descriptors.", [(vec![], limit)]);
-    let seconds = clock::unix_us() as f64 / 1e6;
-    families.gauges(
-        "skein_time_seconds",
-        "This node's wall clock, in seconds since 1970.",
-        [(vec![], seconds)],
-    );
-    families.text()
-}
-
-/// The number of gossip entries that this node has skipped, because they are malformed or of an unknown format.
-fn gossip_metrics(counters: GossipCounters) -> String {
-    let skipped = counters.bad_entries + counters.unknown_keys + counters.unknown_versions;
-    let mut families = Families::default();
-    let help = "Entries of other nodes in gossip that this node could not read.";
-    families.counters("skein_gossip_unreadable_entries", help, [(vec![], skipped)]);
-    families.text()
-}
-
-/// The number of backhaul connections that this node has refused.
-fn backhaul_metrics(refused: u64) -> String {
-    let mut families = Families::default();
-    let help =
-        "Backhaul connections that were refused: from removed nodes, copies of this node, or other clusters.";
-    families.counters("skein_backhaul_refused_connections", help, [(vec![], refused)]);
-    families.text()
-}
-
-/// How long this node's disk takes until it has stored a change of the registry.
-fn disk_metrics(syncs: &Durations) -> String {
-    let mut families = Families::default();
-    let help = "Time until the disk had stored a write of the registry.";
-    families.histograms("skein_registry_sync_seconds", help, [(vec![], syncs)]);
-    families.text()
-}
-
-/// Returns the node's metrics in the Prometheus text format.
-pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
-    let node = state.node();
-    let packets = node.packet_router.metrics();
-    let denied = policies::metrics(node.packet_router.denied(), &state.facts());
-    let gossip = gossip_metrics(node.gossip.counters());
-    let backhaul = backhaul_metrics(node.backhaul.refused_connections());
-    let links = node.links.metrics();
-    let disk = disk_metrics(node.registry.disk_syncs());
-    let metrics = [
-        node.edge.metrics(),
-        node.dns.metrics(),
-        packets,
-        denied,
-        gossip,
-        backhaul,
-        links,
-        disk,
-        process_metrics(),
-    ];
-    let mut response = metrics.concat().into_response();
-    let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, text);
-    response
 }

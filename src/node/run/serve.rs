@@ -3,10 +3,12 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use axum::serve::ListenerExt as _;
 use skein_cluster::configs::{self, ConfigCache};
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_cluster::gossip::Membership as _;
+use skein_cluster::publish::PublishStatus;
 use skein_cluster::registry::Registry as _;
 use skein_cluster::{SnapshotPublisher, SnapshotReader, publish};
 use skein_core::api::RunningNodeJson;
@@ -29,7 +31,7 @@ use crate::node::mappings::Mappings;
 use crate::node::outside_network::NodeServers;
 use crate::node::socks::Socks;
 use crate::node::{
-    autostop, bootstrap, certificates, dns, files, propagate, public, registry_health, supervised_task,
+    autostop, bootstrap, certificates, dns, files, health, propagate, public, supervised_task,
 };
 
 /// The length of the queue of fetched configurations for the snapshot.
@@ -76,7 +78,9 @@ pub(super) async fn serve(
     gossip.set_machines(&machines.records().borrow().clone())?;
     gossip.set_node(&record)?;
     let (record, record_changes) = watch::channel(record);
-    let outputs = publish_snapshots(prepared, cluster, publisher, &reader, tasks).await;
+    let publishing = Arc::clone(&faults.publishing);
+    let outputs =
+        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publishing), tasks).await?;
 
     let mappings = Mappings::restore(edge.clone(), data_dir).await?;
     let (autostop_config, autostop, demand_receiver) = autostop;
@@ -90,6 +94,8 @@ pub(super) async fn serve(
         machines,
         backhaul: backhaul.clone(),
         peers: backhaul.proximity(),
+        thread_delays: cluster.cores.delays(),
+        publishing,
         edge: edge.clone(),
         dns,
         packet_router: private.router.clone(),
@@ -119,9 +125,9 @@ pub(super) async fn serve(
     backhaul.serve(Arc::new(inbound), Arc::new(admission));
 
     background_tasks::start(root, &node, record_changes, outputs, data_dir.join(VOLUMES)).await?;
-    let (registry_handle, gossip_handle, dir) = (registry.clone(), gossip.clone(), data_dir.clone());
-    supervised_task::add(root, "registry health", move |cancel| {
-        Box::pin(registry_health::run(registry_handle.clone(), gossip_handle.clone(), dir.clone(), cancel))
+    let (this, dir) = (node.clone(), data_dir.clone());
+    supervised_task::add(root, "health", move |cancel| {
+        Box::pin(health::run(this.clone(), dir.clone(), cancel))
     })
     .await?;
     let peers = Arc::clone(transport) as Arc<_>;
@@ -173,15 +179,16 @@ pub(super) async fn serve(
     Ok(node)
 }
 
-/// Starts the task that merges gossip and the registry into snapshots. Returns the queues for the configurations that
+/// Starts the thread that merges gossip and the registry into snapshots. Returns the queues for the configurations that
 /// the node fetches from other nodes.
 async fn publish_snapshots(
     prepared: &Prepared,
     cluster: &Cluster,
     publisher: SnapshotPublisher,
     reader: &SnapshotReader,
+    status: Arc<PublishStatus>,
     tasks: &TaskGroup,
-) -> configs::Outputs {
+) -> anyhow::Result<configs::Outputs> {
     let (to_snapshot, fetched) = mpsc::channel(CONFIG_QUEUE);
     let (to_cache, fetched_json) = mpsc::channel(CACHE_QUEUE);
     let cached = match ConfigCache::open(&prepared.data_dir.join("configs.redb")).await {
@@ -201,9 +208,13 @@ async fn publish_snapshots(
         configs: fetched,
     };
     // Started before any socket is served. The task owns the publisher and recovers from panics by itself, so it does
-    // not run as a supervised task.
-    tasks.spawn(publish::run(inputs, publisher, Arc::default(), tasks.shutdown_token().clone()));
-    configs::Outputs { snapshot: to_snapshot, cache: to_cache }
+    // not run as a supervised task. It has a thread of its own, so that a fold that does not end blocks nothing else.
+    let publishing = publish::run(inputs, publisher, status, tasks.shutdown_token().clone());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.context("start a runtime")?;
+    let thread = std::thread::Builder::new().name("snapshots".into());
+    thread.spawn(move || runtime.block_on(publishing)).context("start a thread")?;
+    Ok(configs::Outputs { snapshot: to_snapshot, cache: to_cache })
 }
 
 /// Serves the API until the node shuts down.

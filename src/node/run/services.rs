@@ -19,7 +19,6 @@ use super::cluster::Cluster;
 use super::prepare::Prepared;
 use crate::api;
 use crate::node::autostop::{self, Autostop};
-use crate::node::cores::Stall;
 use crate::node::datagrams::MachineDatagrams;
 use crate::node::dns;
 use crate::node::egress::Egress;
@@ -28,6 +27,7 @@ use crate::node::machine_api::MachineApiSockets;
 use crate::node::outside_network::OutsideConnector;
 use crate::node::private::PrivateNetwork;
 use crate::node::socks::SocksSecrets;
+use crate::node::stall::Stall;
 use crate::node::trusted_roots::TrustedRoots;
 
 /// The services of the node. No client and no other node can reach them yet.
@@ -124,7 +124,8 @@ impl Services {
             dns: dns.clone(),
             machines: machines.clone(),
             certificates: Arc::clone(&certificates),
-            stall: Stall::new(&cluster.cores),
+            stall: Stall::new(cluster.cores.handles()),
+            publishing: Arc::default(),
             current: Mutex::default(),
             were_injected: false.into(),
         };

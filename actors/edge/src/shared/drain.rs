@@ -116,6 +116,11 @@ impl Drain {
         remaining
     }
 
+    /// Makes the next response of each connection its last one, until [`Self::reopen`]. No connection is cut off.
+    pub(crate) fn end_after_next_response(&self) {
+        self.begin(true).iter().for_each(|epoch| epoch.last_response.cancel());
+    }
+
     /// Ends the drain for connections that are opened from now on.
     pub(crate) fn reopen(&self) {
         self.begin(false);

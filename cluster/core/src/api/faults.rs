@@ -32,6 +32,15 @@ pub struct NodeFaults {
     /// Whether the threads that handle requests are blocked, as in a deadlock.
     #[serde(skip_serializing_if = "is_default")]
     pub stalled: bool,
+    /// The share of the time during which these threads are busy with other work, from 0 to below 1.
+    #[serde(skip_serializing_if = "is_default")]
+    pub overloaded: f64,
+    /// Whether the update of the node's snapshot is blocked.
+    #[serde(skip_serializing_if = "is_default")]
+    pub frozen: bool,
+    /// How many days older than they are the certificates of all nodes appear to this node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub certificate_age_days: u32,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -77,6 +86,9 @@ impl NodeFaults {
         if self.disk.delay_ms.max(self.dns.delay_ms) > MAX_DELAY_MS {
             return Some("a delay is at most an hour");
         }
+        if !(0.0..1.0).contains(&self.overloaded) {
+            return Some("the share of the time `overloaded` is from 0 to below 1");
+        }
         let is_valid = |machine: &MachineFaults| (0.0..=1.0).contains(&machine.stopped);
         (!self.machines.values().all(is_valid)).then_some("the share of the time `stopped` is from 0 to 1")
     }
@@ -116,6 +128,7 @@ mod tests {
         let problem = |json: &str| serde_json::from_str::<NodeFaults>(json).unwrap().problem();
         assert!(problem(r#"{"clock_ahead_ms":-9223372036854775808}"#).unwrap().contains("20 years"));
         assert!(problem(r#"{"dns":{"delay_ms":3600001}}"#).unwrap().contains("an hour"));
+        assert!(problem(r#"{"overloaded":1}"#).unwrap().contains("below 1"));
         assert!(problem(r#"{"machines":{"0123456789abcd":{"stopped":1.1}}}"#).unwrap().contains("0 to 1"));
     }
 }
