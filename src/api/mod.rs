@@ -13,6 +13,7 @@ mod forward;
 mod ips;
 mod lease;
 mod machines;
+mod org_queue;
 mod placement;
 mod platform;
 mod policies;
@@ -62,6 +63,8 @@ pub(crate) struct ApiState {
     // Locked only for short accesses to a small map, never across an await.
     leases: Arc<Mutex<Leases>>,
     name_locks: Arc<machines::NameLocks>,
+    /// The calls that create and remove WireGuard peers.
+    peer_changes: Arc<org_queue::OrgQueues>,
     /// Tasks that outlive the call that started them, such as streams to Machines. They end with the node.
     tasks: TaskTracker,
 }
@@ -110,6 +113,7 @@ pub fn router(node: NodeHandle) -> Router {
         node: Arc::new(node),
         leases: Arc::default(),
         name_locks: Arc::default(),
+        peer_changes: Arc::default(),
         tasks: TaskTracker::new(),
     };
     routes::router(&state)

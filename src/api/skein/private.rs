@@ -100,6 +100,7 @@ pub(super) async fn create_peer(
     };
     let network = network.unwrap_or_else(NetworkName::default_network);
     let peer = NewPeer { org, network, name, node, key };
+    let _running = state.peer_changes.enter(org).await?;
     let Outcome::Peer(peer) = state.propose(Command::AddPeer { peer }).await? else {
         return Err(ApiError::internal("the registry did not create the peer and gave no reason"));
     };
@@ -117,6 +118,7 @@ pub(super) async fn remove_peer(
 ) -> Result<Response, ApiError> {
     let org = caller.org(&state.facts(), Some(&org))?.id;
     let name: PeerName = name.parse().map_err(|_| ApiError::not_found("WireGuard peer"))?;
+    let _running = state.peer_changes.enter(org).await?;
     state.propose(Command::RemovePeer { org, name }).await?;
     Ok(no_content())
 }
