@@ -1,7 +1,7 @@
 //! Finds out from the reports of nodes and links whether a fault had an effect. An injection without an error
 //! is no proof of that.
 
-use skein_core::api::SeenMachineJson;
+use skein_core::api::{STALE_VIEW, SeenMachineJson};
 use skein_core::{MachineId, NodeName};
 use skein_testbed::NodeSpec;
 
@@ -122,6 +122,23 @@ fn confirm_node_fault(
             is_skewed.then(|| format!("the clock of {node} changed by {ahead_s:+.1} s"))
         }
         NodeFault::Stall => confirm_silence(node, before, now),
+        NodeFault::Overload { share } => {
+            /// The average wait for a thread that is busy nearly always.
+            const MEAN_WAIT_MS: f64 = 185.0;
+            let wait_ms = (MEAN_WAIT_MS * share * share) as u64;
+            slower(|metrics| metrics.thread_delays, wait_ms, "work waited for a thread")
+        }
+        NodeFault::Freeze => {
+            now.peer(node, node)?.is_stale().then(|| format!("{node} reported that {STALE_VIEW}"))
+        }
+        NodeFault::Age { days } => {
+            const DAY_S: f64 = 86_400.0;
+            let (old, new) = (old?.metrics.certificate_expires_s, new?.metrics.certificate_expires_s);
+            ((old - new) * 2.0 >= f64::from(days) * DAY_S).then(|| match new / DAY_S {
+                left if left < 0.0 => format!("the certificate of {node} expired {:.0} days ago", -left),
+                left => format!("the certificate of {node} expires in {left:.0} days"),
+            })
+        }
         NodeFault::Poison => {
             let unreadable = |observation: &Observation, viewer: &str| {
                 observation.report(viewer).map_or(0, |report| report.metrics.unreadable_gossip)
@@ -249,7 +266,13 @@ mod tests {
         };
         let no_change = || observation(2, |_| {}, |_| {});
         type Change = fn(&mut NodeMetrics);
-        let cases: [(&str, Change, &str); 6] = [
+        let cases: [(&str, Change, &str); 8] = [
+            (
+                "overload lhr-1 90%",
+                |now| now.thread_delays = DurationTotal { count: 2, sum_s: 0.3 },
+                "waited for a thread 150 ms",
+            ),
+            ("age lhr-1 10d", |now| now.certificate_expires_s -= 864_000.0, "expired 10 days ago"),
             ("skew lhr-1 +5s", |now| now.clock_s += 5.0, "+5.0 s"),
             ("skew lhr-1 -1h", |now| now.clock_s -= 3_600.0, "-3600.0 s"),
             (

@@ -174,7 +174,7 @@ impl MachineFault {
 }
 
 /// The effect on a part of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "effect", rename_all = "snake_case")]
 pub enum NodeFault {
     /// The wall clock is wrong.
@@ -201,6 +201,18 @@ pub enum NodeFault {
     /// The threads that handle requests are blocked, as in a deadlock. The API keeps running. Healing starts the
     /// node again if its watchdog has ended it.
     Stall,
+    /// The threads that handle requests are busy with other work for a share of the time.
+    Overload {
+        /// The share, above 0 and below 1.
+        share: f64,
+    },
+    /// The node's view of the cluster is not updated: the thread that applies changes is blocked.
+    Freeze,
+    /// The certificates of all nodes appear older to the node than they are.
+    Age {
+        /// By how many days.
+        days: u32,
+    },
 }
 
 impl NodeFault {
@@ -213,7 +225,12 @@ impl NodeFault {
             Self::DiskSlow { delay_ms } | Self::DnsSlow { delay_ms } => {
                 (!(1..=HOUR_MS).contains(&delay_ms)).then_some("a delay is between 1ms and 1h")
             }
-            Self::DiskFull | Self::DnsDead | Self::Poison | Self::Stall => None,
+            Self::Overload { share } => (!(share > 0.0 && share < 1.0))
+                .then_some("an overloaded node is busy for more than 0% and less than 100% of the time"),
+            Self::Age { days } => {
+                (!(1..=36_500).contains(&days)).then_some("an age is between 1d and 36500d")
+            }
+            Self::DiskFull | Self::DnsDead | Self::Poison | Self::Stall | Self::Freeze => None,
         }
     }
 }

@@ -58,6 +58,9 @@ fn add_effect(faults: &mut NodeFaults, effect: NodeFault) {
         NodeFault::DnsDead => faults.dns.dead = true,
         NodeFault::DnsSlow { delay_ms } => faults.dns.delay_ms = faults.dns.delay_ms.max(delay_ms),
         NodeFault::Stall => faults.stalled = true,
+        NodeFault::Overload { share } => faults.overloaded = faults.overloaded.max(share),
+        NodeFault::Freeze => faults.frozen = true,
+        NodeFault::Age { days } => faults.certificate_age_days = faults.certificate_age_days.max(days),
         NodeFault::Poison => faults.unreadable_gossip = true,
     }
 }

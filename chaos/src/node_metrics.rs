@@ -27,6 +27,10 @@ pub(crate) struct NodeMetrics {
     pub(crate) unreadable_gossip: u64,
     /// The backhaul connections that the node has refused.
     pub(crate) refused_connections: u64,
+    /// How long work has waited for the threads that handle requests.
+    pub(crate) thread_delays: DurationTotal,
+    /// The time until the node's certificate expires, in seconds.
+    pub(crate) certificate_expires_s: f64,
 }
 
 /// The traffic of one Machine since the start of its node.
@@ -82,6 +86,9 @@ impl NodeMetrics {
                 "skein_dns_queries" if label("outcome") == "failed" => metrics.failed_dns = value as u64,
                 "skein_gossip_unreadable_entries" => metrics.unreadable_gossip = value as u64,
                 "skein_backhaul_refused_connections" => metrics.refused_connections = value as u64,
+                "skein_edge_thread_delay_seconds_count" => metrics.thread_delays.count = value as u64,
+                "skein_edge_thread_delay_seconds_sum" => metrics.thread_delays.sum_s = value,
+                "skein_node_certificate_expires_seconds" => metrics.certificate_expires_s = value,
                 // There is a sample for each code.
                 "fly_edge_tls_handshake_errors" => {
                     *metrics.failed_handshakes.entry(label("servername")).or_default() += value as u64;

@@ -5,15 +5,18 @@ use std::str::FromStr;
 
 use crate::fault::{Fault, LinkFault, MachineFault, NodeFault};
 use crate::place::Place;
-use crate::units::{micros, millis, offset_ms, percent, rate};
+use crate::units::{days, micros, millis, offset_ms, percent, rate};
 
 /// The form of each fault, for the help and for error messages.
-pub const FORMS: [&str; 22] = [
+pub const FORMS: [&str; 25] = [
     "kill NODE",
     "pause NODE",
     "restart NODE",
     "drain NODE",
     "stall NODE",
+    "overload NODE 90%",
+    "freeze NODE",
+    "age NODE 3650d",
     "clone NODE",
     "partition PLACE [PLACE] [--one-way]",
     "latency PLACE PLACE 200ms [--jitter 20ms] [--one-way]",
@@ -137,6 +140,9 @@ impl Arguments<'_> {
             ("dns", [node, "dead"]) => inside(node, NodeFault::DnsDead),
             ("dns", [node, "slow", delay]) => inside(node, NodeFault::DnsSlow { delay_ms: millis(delay)? }),
             ("stall", [node]) => inside(node, NodeFault::Stall),
+            ("overload", [node, share]) => inside(node, NodeFault::Overload { share: percent(share)? }),
+            ("freeze", [node]) => inside(node, NodeFault::Freeze),
+            ("age", [node, age]) => inside(node, NodeFault::Age { days: days(age)? }),
             ("clone", [node]) => Ok(Fault::Clone { node: (*node).to_owned() }),
             ("poison", [node]) => inside(node, NodeFault::Poison),
             ("expire", [host]) => Ok(Fault::Expire { host: host.trim_end_matches('.').to_lowercase() }),
@@ -207,6 +213,9 @@ mod tests {
             "expire hello.localhost",
             "poison lhr-1",
             "stall lhr-1",
+            "overload lhr-1 90%",
+            "freeze lhr-1",
+            "age lhr-1 3650d",
             "clone lhr-1",
         ] {
             assert_eq!(parsed(text).to_string(), text);
@@ -249,6 +258,9 @@ mod tests {
             ("skew lhr-1 -+5s", "write +5s"),
             ("skew lhr-1 0s", "1ms"),
             ("skew lhr-1 9000h", "a year"),
+            ("overload lhr-1 100%", "less than 100%"),
+            ("age lhr-1 10y", "write 3650d"),
+            ("age lhr-1 0d", "between 1d"),
             ("disk lhr-1", "disk NODE slow 200ms"),
             ("disk lhr-1 slow 0ms", "1ms"),
             ("dns lhr-1 late", "dns NODE dead"),

@@ -40,6 +40,11 @@ pub(crate) fn offset_ms(text: &str) -> Result<i64, String> {
         .ok_or_else(|| format!("{text:?} is not a valid offset of a clock: write +5s or -200ms"))
 }
 
+pub(crate) fn days(text: &str) -> Result<u32, String> {
+    let days = text.strip_suffix('d').and_then(|number| number.parse().ok());
+    days.ok_or_else(|| format!("{text:?} is not a valid number of days: write 3650d"))
+}
+
 pub(crate) fn percent(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
     let number = number.filter(|number| number.is_finite());

@@ -35,6 +35,11 @@ enum ChaosCommand {
         \x20 pause NODE                        SIGSTOP; healed by SIGCONT\n\
         \x20 restart NODE                      drains, ends and starts it\n\
         \x20 drain NODE                        healed by taking it back into service\n\
+        \x20 stall NODE                        its threads for requests are blocked, as in a deadlock\n\
+        \x20 overload NODE 90%                 they are busy for so much of the time\n\
+        \x20 freeze NODE                       its view of the cluster is not updated\n\
+        \x20 age NODE 3650d                    the certificates of nodes appear so much older to it\n\
+        \x20 clone NODE                        starts a copy of it, which has to be refused\n\
         \x20 skew NODE +5s                     its wall clock is ahead; with -5s it is behind\n\
         \x20 disk NODE full                    its databases cannot be written\n\
         \x20 disk NODE slow 200ms              each write to its databases takes longer\n\
