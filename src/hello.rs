@@ -4,6 +4,7 @@
 //! It uses only what every Machine gets: environment variables and request headers.
 
 mod body;
+mod call;
 mod routes;
 mod websocket;
 mod writes;
@@ -29,6 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use call::Caller;
 use routes::Answer;
 use writes::Writes;
 
@@ -52,6 +54,8 @@ struct Hello {
     failing: AtomicBool,
     /// The requests that changed something.
     writes: Writes,
+    /// `None` unless `/call` is allowed.
+    caller: Option<Caller>,
 }
 
 /// Serves until SIGINT or SIGTERM, then finishes the requests in flight and exits 0.
@@ -80,6 +84,9 @@ pub fn main() -> ExitCode {
         primary_region: env("PRIMARY_REGION"),
         failing: AtomicBool::new(false),
         writes,
+        caller: env("ALLOW_CALLS")
+            .filter(|value| value == "true")
+            .map(|_| Caller { proxy: env("SKEIN_PROXY") }),
     };
     // With `PORT`, the proxy connects to the process over loopback. Without it the Machine has a network of its own,
     // and the app listens on all its addresses, IPv4 included, at the port that the argument gives.

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::Hello;
 use super::body::HelloBody;
-use super::websocket;
+use super::{call, websocket};
 
 const FLY_REPLAY: HeaderName = HeaderName::from_static("fly-replay");
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -70,6 +70,7 @@ pub(super) async fn handle(hello: &Hello, mut request: Request<Incoming>) -> Ans
         ["status", code] => status(code),
         ["bytes", count] => bytes(count),
         ["slow"] => slow(hello, &parts).await,
+        ["call"] => call(hello, &parts).await,
         ["sse"] => sse(&parts),
         ["health"] => health(hello, &parts),
         ["writes"] => writes(hello),
@@ -192,6 +193,23 @@ async fn slow(hello: &Hello, parts: &Parts) -> Response<HelloBody> {
     };
     tokio::time::sleep(Duration::from_millis(ms)).await;
     request_info(hello, &parts.headers)
+}
+
+/// Returns the response of another Machine of the private network.
+async fn call(hello: &Hello, parts: &Parts) -> Response<HelloBody> {
+    let Some(caller) = &hello.caller else {
+        return text(StatusCode::FORBIDDEN, "calls are not allowed; set ALLOW_CALLS=true for the app\n");
+    };
+    let Some(address) = query(parts, "to").and_then(|to| call::private_address(&to)) else {
+        return text(
+            StatusCode::BAD_REQUEST,
+            "give the private address of a Machine, as in /call?to=fdaa:…\n",
+        );
+    };
+    match caller.get(address).await {
+        Ok(body) => respond(StatusCode::OK, JSON, HelloBody::Full(body)),
+        Err(error) => text(StatusCode::BAD_GATEWAY, &format!("{address}: {error:#}\n")),
+    }
 }
 
 /// Server-sent events: `count` of them, or without end, `ms` milliseconds apart (500 by default).

@@ -38,14 +38,19 @@ impl TestResponse {
 
 impl App {
     async fn start(region: &str) -> Self {
-        let hello = Hello {
+        Self::serve(Hello {
             app: Some("hello".into()),
             machine: Some("0123456789abcd".into()),
             region: Some(region.into()),
             primary_region: Some("iad".into()),
             failing: AtomicBool::new(false),
             writes: Writes::default(),
-        };
+            caller: None,
+        })
+        .await
+    }
+
+    async fn serve(hello: Hello) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -341,4 +346,18 @@ async fn shutdown_waits_for_requests_in_flight() {
     let body = response.into_body().collect().await.unwrap().to_bytes();
     assert!(body.ends_with(b"{\"n\":4}\n\n"));
     while app.tasks.join_next().await.is_some() {}
+}
+
+#[tokio::test]
+async fn call_is_refused_unless_it_is_allowed_and_the_address_is_private() {
+    let status = async |hello: Hello, to: &str| {
+        let request = Request::get(format!("/call?to={to}")).header("host", "hello").body(Full::default());
+        App::serve(hello).await.send(request.unwrap()).await.status()
+    };
+    // The proxy's address is invalid, so a call that is allowed fails before it connects.
+    let allowed = || Hello { caller: Some(Caller { proxy: Some(String::new()) }), ..Hello::default() };
+    assert_eq!(status(Hello::default(), "fdaa::2").await, StatusCode::FORBIDDEN);
+    assert_eq!(status(allowed(), "::1").await, StatusCode::BAD_REQUEST);
+    assert_eq!(status(allowed(), "localhost").await, StatusCode::BAD_REQUEST);
+    assert_eq!(status(allowed(), "fdaa::2").await, StatusCode::BAD_GATEWAY);
 }
