@@ -46,8 +46,9 @@ pub use record::{
 pub use rules::rules;
 pub use run::{RunError, RunOptions, RunProgress, Runner, run};
 pub use scenario::{
-    AppSpec, Builtin, ClusterSpec, Command, Expect, Load, MAX_FILE_BYTES, MissingRegions, SAMPLE_APP,
-    Scenario, Step, TimedFault, WritesPlace, builtin, builtins, fits, parse as parse_scenario,
+    AppSpec, Builtin, CalledMachine, ClusterSpec, Command, Counted, Expect, ExpectedCount, Load,
+    MAX_FILE_BYTES, MissingRegions, SAMPLE_APP, Scenario, Step, TimedFault, WritesPlace, builtin, builtins,
+    fits, parse as parse_scenario,
 };
 pub use units::duration;
 pub use verdict::{Finding, Outcome, Verdicts, judge};

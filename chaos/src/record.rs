@@ -41,6 +41,9 @@ pub struct RunRecord {
     pub agreements: Vec<Agreement>,
     /// The writes, if the app lists those that it executed.
     pub writes: Option<Writes>,
+    /// The result of each count in `expect`; `None` for a metric that no node has reported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub counts: Vec<Option<u64>>,
     /// The invariants that did not hold.
     pub violations: Vec<ViolationRecord>,
     /// The verdicts.
@@ -116,6 +119,9 @@ pub struct StepRecord {
     /// Words in the error with which it had to fail; `None` if it had to succeed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fails_with: Option<String>,
+    /// The time after which it had to have ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub within_ms: Option<u64>,
 }
 
 /// A Machine that was started.

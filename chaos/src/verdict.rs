@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use crate::record::{FailureKind, RunRecord, ViolationRecord};
+use crate::scenario::ExpectedCount;
 
 /// The verdicts of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -104,6 +105,9 @@ fn check_expectations(record: &RunRecord) -> Vec<Finding> {
     findings.extend(check_starts(record));
     findings.extend(check_codes(record));
     findings.extend(check_repetitions(record));
+    findings.extend(
+        record.expect.counts.iter().zip(&record.counts).map(|(limits, seen)| check_count(limits, *seen)),
+    );
     findings.extend(check_steps(record));
     findings.extend(check_healings(record));
     findings.extend(check_agreement(record));
@@ -266,16 +270,44 @@ fn check_repetitions(record: &RunRecord) -> Option<Finding> {
     Some(Finding::failed(expected, observed, evidence))
 }
 
+fn check_count(limits: &ExpectedCount, seen: Option<u64>) -> Finding {
+    let (least, most) = (limits.at_least.unwrap_or(0), limits.at_most.unwrap_or(u64::MAX));
+    let range = match (limits.at_least, limits.at_most) {
+        (Some(_), Some(_)) => format!("{least} to {most}"),
+        (None, Some(_)) => format!("at most {most}"),
+        (_, None) => format!("at least {least}"),
+    };
+    let expected = format!("{} is {range}", limits.counted);
+    let Some(seen) = seen else {
+        let how = "`/metrics` of a node lists the names; a metric appears with its first value";
+        return Finding::failed(expected, "no node has this metric".into(), vec![how.into()]);
+    };
+    Finding {
+        expected,
+        held: (least..=most).contains(&seen),
+        observed: seen.to_string(),
+        evidence: Vec::new(),
+    }
+}
+
 fn check_steps(record: &RunRecord) -> Vec<Finding> {
     let findings = record.steps.iter().map(|step| {
+        let within = step.within_ms.map(|limit| format!(" within {}", seconds(limit))).unwrap_or_default();
         let expected = match &step.fails_with {
-            None => format!("`{}` succeeds", step.text),
-            Some(words) => format!("`{}` is refused: {words}", step.text),
+            None => format!("`{}` succeeds{within}", step.text),
+            Some(words) => format!("`{}` is refused{within}: {words}", step.text),
         };
         match (&step.error, step.ended_ms) {
             (Some(error), _) => Finding::failed(expected, error.clone(), Vec::new()),
             (None, Some(ended)) => {
-                Finding::held(expected, format!("after {}", seconds(ended.saturating_sub(step.at_ms))))
+                let took_ms = ended.saturating_sub(step.at_ms);
+                let held = step.within_ms.is_none_or(|limit| took_ms <= limit);
+                Finding {
+                    expected,
+                    held,
+                    observed: format!("after {}", seconds(took_ms)),
+                    evidence: Vec::new(),
+                }
             }
             (None, None) => Finding::failed(expected, "it did not end before the run".into(), Vec::new()),
         }

@@ -29,7 +29,7 @@ pub use error::TestbedError;
 pub use front::{Front, refusal};
 pub use home::{ClusterDir, ClusterName, Home, InvalidName, Lock, LockError};
 pub use launch::{Latency, LaunchOptions, Progress};
-pub use node::{AcmeOptions, NodeView, ProcessState};
+pub use node::{AcmeOptions, NODE_LOG, NodeView, ProcessState};
 pub use otlp::{Collector, CollectorError, Store, StoreLimits};
 pub use process::adopt_orphans;
 pub use spec::{MAX_NODES, NodeSpec, SpecError, by_count, by_regions, default_nodes};

@@ -11,6 +11,9 @@ use skein_core::isolation::Isolation;
 use crate::process::Process;
 use crate::spec::NodeSpec;
 
+/// The name of a node's log in its data directory.
+pub const NODE_LOG: &str = "node.log";
+
 /// The state of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessState {
@@ -164,7 +167,7 @@ impl Node {
     }
 
     pub(crate) fn log(&self) -> PathBuf {
-        self.dir.join("node.log")
+        self.dir.join(NODE_LOG)
     }
 
     pub(crate) fn view(&self) -> NodeView {

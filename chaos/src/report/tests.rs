@@ -48,6 +48,7 @@ fn record() -> RunRecord {
             ..Traffic::default()
         },
         starts: Vec::new(),
+        counts: Vec::new(),
         agreements: Vec::new(),
         writes: None,
         violations: Vec::new(),

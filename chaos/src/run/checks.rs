@@ -56,6 +56,9 @@ pub(super) async fn check_writes(
             executed.values_mut().for_each(|ids| ids.retain(|id| acknowledged.contains(id)));
         }
         let (writes, verdicts) = writes::compare(&acknowledged, &executed);
+        // `repeated_requests` above 0 allows repetitions, and the verdict compares their number with it.
+        let may_repeat = scenario.expect.repeated_requests.is_some_and(|most| most > 0);
+        let verdicts = verdicts.into_iter().filter(|(id, _)| !(may_repeat && writes.repeated.contains(id)));
         for (request_id, verdict) in verdicts {
             let violations_before = state.violations.len();
             state.check(at, verdict);

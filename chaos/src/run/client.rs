@@ -55,8 +55,11 @@ pub(super) struct Client {
     connections: Semaphore,
     request: RequestTemplate,
     answer_contains: String,
+    statuses: Vec<u16>,
     from: RegionCode,
     app: AppName,
+    /// Another app whose answers the app may pass on.
+    callee: Option<AppName>,
     timeout: Duration,
     is_sample: bool,
 }
@@ -125,11 +128,18 @@ impl Client {
             connections: Semaphore::new(load.connections as usize),
             request,
             answer_contains: load.answer_contains.clone(),
+            statuses: load.statuses.clone(),
             from,
             app: load.app.clone(),
+            callee: None,
             timeout: load.timeout,
             is_sample,
         })
+    }
+
+    /// Accepts answers of `callee`, which the app passes on, as its own.
+    pub(super) fn with_callee(self, callee: Option<AppName>) -> Self {
+        Self { callee, ..self }
     }
 
     /// Sends a request that is due now, `due` after the run began, and waits for the end of its answer.
@@ -155,7 +165,7 @@ impl Client {
     pub(super) async fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         let answer = async {
             let response = self.send_once().await?;
-            judge(response.status(), header_text(&response, "skein-error"))?;
+            judge(response.status(), header_text(&response, "skein-error"), &self.statuses)?;
             let body = read(response).await?;
             serde_json::from_slice(&body)
                 .map_err(|error| Problem { text: format!("the answer can't be read: {error}"), code: None })
@@ -225,9 +235,11 @@ impl Client {
             struct Answer {
                 app: String,
             }
-            finished.answering_app = serde_json::from_slice(&body).ok().map(|Answer { app }| app);
+            let answering_app = serde_json::from_slice(&body).ok().map(|Answer { app }| app);
+            let is_callee = |app: &String| self.callee.as_ref().is_some_and(|callee| callee.as_str() == app);
+            finished.answering_app = answering_app.filter(|app| !is_callee(app));
         }
-        Ok(judge(status, code).and_then(|()| check_body(&body, &self.answer_contains)))
+        Ok(judge(status, code, &self.statuses).and_then(|()| check_body(&body, &self.answer_contains)))
     }
 }
 
@@ -251,8 +263,11 @@ async fn read(response: Response<Incoming>) -> Result<Bytes, Broken> {
     })
 }
 
-fn judge(status: StatusCode, code: Option<String>) -> Result<(), Problem> {
-    if status.as_u16() < 400 && code.is_none() {
+/// Fails for an error of the proxy, and for a status that is not `accepted`. An empty list accepts all below 400.
+fn judge(status: StatusCode, code: Option<String>, accepted: &[u16]) -> Result<(), Problem> {
+    let is_accepted =
+        if accepted.is_empty() { status.as_u16() < 400 } else { accepted.contains(&status.as_u16()) };
+    if is_accepted && code.is_none() {
         return Ok(());
     }
     let text = match &code {
@@ -341,9 +356,16 @@ mod tests {
     }
 
     #[test]
+    fn only_listed_statuses_of_the_app_are_a_success() {
+        assert!(judge(StatusCode::BAD_GATEWAY, None, &[502]).is_ok());
+        assert!(judge(StatusCode::OK, None, &[502]).is_err());
+        assert!(judge(StatusCode::BAD_GATEWAY, Some("PU02".into()), &[502]).is_err());
+    }
+
+    #[test]
     fn status_from_400_on_and_any_error_of_the_proxy_is_a_failure() {
         let problem = |status: u16, code: Option<&str>| {
-            judge(StatusCode::from_u16(status).unwrap(), code.map(str::to_owned))
+            judge(StatusCode::from_u16(status).unwrap(), code.map(str::to_owned), &[])
                 .err()
                 .map(|problem| problem.text)
         };

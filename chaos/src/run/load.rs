@@ -33,10 +33,14 @@ pub(super) struct Schedule {
 /// [`RunError::NoService`] if an app can't be reached from a region, or [`RunError::Client`].
 pub(super) fn clients(loads: &[Load], targets: &Targets) -> Result<Vec<Vec<Arc<Client>>>, RunError> {
     let clients_of = |load: &Load| -> Result<Vec<Arc<Client>>, RunError> {
+        let called_address = load.calls.as_ref().and_then(|called| targets.called.get(called));
+        let path = called_address.map_or_else(|| load.path.clone(), |address| format!("/call?to={address}"));
+        let load = &Load { path, ..load.clone() };
         let clients = load.from.iter().map(|region| {
             let endpoint = targets.endpoints.get(&(load.app.clone(), *region));
             let endpoint = endpoint.ok_or_else(|| RunError::NoService { app: load.app.clone() })?;
-            Client::new(load, *region, endpoint.clone()).map(Arc::new).map_err(RunError::Client)
+            let client = Client::new(load, *region, endpoint.clone()).map_err(RunError::Client)?;
+            Ok(Arc::new(client.with_callee(targets.reachable_callee(load).cloned())))
         });
         clients.collect()
     };

@@ -6,6 +6,7 @@
 
 mod checks;
 mod client;
+mod counts;
 mod explain;
 mod inject;
 mod load;
@@ -23,9 +24,10 @@ mod writes;
 mod tests;
 
 use std::io;
+use std::path::PathBuf;
 
 use skein_core::api::ClusterJson;
-use skein_core::{AppName, NodeName};
+use skein_core::{AppName, NodeName, RegionCode};
 use skein_testbed::{CallError, NodeClient, NodeSpec};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -88,6 +90,22 @@ pub enum RunError {
         /// The app.
         app: AppName,
     },
+    /// The app that a load calls has no Machine in the region.
+    #[error("app {app} has no Machine in {region}, which a load of the scenario calls")]
+    NoCalledMachine {
+        /// The app.
+        app: AppName,
+        /// The region.
+        region: RegionCode,
+    },
+    /// The log of a node could not be read.
+    #[error("read {}: {cause}", path.display())]
+    Log {
+        /// The log.
+        path: PathBuf,
+        /// The cause.
+        cause: io::Error,
+    },
     /// A call of the API failed.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -141,6 +159,7 @@ pub async fn run(
     let clients = load::clients(&scenario.loads, &targets)?;
     registry::make_app(&client, &cluster.api.url, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
+    let logs = counts::Logs::before_load(&cluster.nodes)?;
     let mut state = state_before(cluster, scenario, &targets);
     // The first observation, with which later ones are compared.
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
@@ -157,6 +176,7 @@ pub async fn run(
     timeline::play(&context, clients, &mut state, display).await;
 
     let at = context.began.elapsed();
+    let counts = counts::results(&scenario.expect.counts, &state.metric_rises, &logs)?;
     let explain = async |id: String| {
         let apis = explain::record_holders(cluster, Some(&id));
         explain::explanation(&context.client, apis, &id, context.options.time_text).await.lines
@@ -164,7 +184,7 @@ pub async fn run(
     let writes = checks::check_writes(&mut state, at, scenario, &context.targets, explain).await;
     checks::check_registry(&context, &mut state, at, registry_writer).await?;
     checks::check_resources(&context, &mut state, at, &resources_before).await?;
-    Ok(record(context, state, writes))
+    Ok(record(context, state, writes, counts))
 }
 
 /// The state before the first observation.
@@ -177,7 +197,12 @@ fn state_before(cluster: &ClusterJson, scenario: &Scenario, targets: &Targets) -
 }
 
 /// Sums up the observations, and judges them.
-fn record(context: Context<'_>, mut state: RunState, writes: Option<Writes>) -> RunRecord {
+fn record(
+    context: Context<'_>,
+    mut state: RunState,
+    writes: Option<Writes>,
+    counts: Vec<Option<u64>>,
+) -> RunRecord {
     let Context { cluster, scenario, options, .. } = context;
     let traffic = state.end(scenario.duration);
     let mut record = RunRecord {
@@ -196,6 +221,7 @@ fn record(context: Context<'_>, mut state: RunState, writes: Option<Writes>) -> 
         starts: state.starts,
         agreements: state.agreements,
         writes,
+        counts,
         violations: state.violations,
         verdicts: Verdicts::default(),
     };

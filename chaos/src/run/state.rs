@@ -10,6 +10,7 @@ use skein_core::machine::MachineState;
 use skein_core::{AppName, MachineId};
 use skein_testbed::{NodeSpec, TestbedError};
 
+use super::counts::MetricRises;
 use super::traffic::{Explained, FailureRef, Finished, TrafficLog};
 use crate::confirm;
 use crate::fault::Fault;
@@ -18,7 +19,7 @@ use crate::record::{
     Agreement, Confirmation, FaultRecord, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, Traffic,
     ViolationRecord,
 };
-use crate::scenario::Expect;
+use crate::scenario::{Expect, Step};
 use crate::verdict::seconds;
 
 /// The observations of a run so far.
@@ -42,6 +43,7 @@ pub(super) struct RunState {
     /// When the last fault was healed, while no fault is active and the nodes may still disagree.
     healed: Option<Duration>,
     last_difference: Option<String>,
+    pub(super) metric_rises: MetricRises,
     pub(super) traffic: TrafficLog,
     pub(super) timeline: Vec<TimelineEntry>,
     pub(super) faults: Vec<FaultRecord>,
@@ -79,6 +81,7 @@ impl RunState {
             over: BTreeMap::new(),
             healed: None,
             last_difference: None,
+            metric_rises: MetricRises::default(),
             traffic: TrafficLog::default(),
             timeline: Vec::new(),
             faults: Vec::new(),
@@ -93,6 +96,7 @@ impl RunState {
     pub(super) fn on_observation(&mut self, observation: Observation) -> Vec<TimelineEntry> {
         let begin = self.timeline.len();
         let at_ms = millis(observation.at);
+        self.metric_rises.on_observation(&observation);
         let Some(before) = self.last_observation.take() else {
             self.machines_at_start = running_machines(&observation);
             self.last_observation = Some(observation);
@@ -310,15 +314,19 @@ impl RunState {
     }
 
     /// Begins a command. Returns its index.
-    pub(super) fn on_step(
-        &mut self,
-        at: Duration,
-        text: String,
-        fails_with: Option<String>,
-    ) -> (usize, TimelineEntry) {
+    pub(super) fn on_step(&mut self, at: Duration, step: &Step) -> (usize, TimelineEntry) {
+        let (text, fails_with, within_ms) =
+            (step.to_string(), step.fails_with.clone(), step.within.map(millis));
         self.traffic.on_disturbance(at, text.clone());
         let entry = self.note(at, TimelineEntryKind::Fault, text.clone());
-        self.steps.push(StepRecord { text, at_ms: millis(at), ended_ms: None, error: None, fails_with });
+        self.steps.push(StepRecord {
+            text,
+            at_ms: millis(at),
+            ended_ms: None,
+            error: None,
+            fails_with,
+            within_ms,
+        });
         (self.steps.len() - 1, entry)
     }
 

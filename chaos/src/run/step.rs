@@ -93,6 +93,7 @@ async fn run(
                 return Err(no_machines(app, region.map(|region| region.to_string())));
             }
             let mut words = vec!["machines".into(), verb.clone(), "--app".into(), app.to_string()];
+            words.extend((verb == "destroy").then(|| "--force".into()));
             words.extend(ids);
             words
         }
@@ -129,7 +130,13 @@ mod tests {
         let (ran, numbers) = std::sync::mpsc::channel();
         let runner: Runner = Arc::new(move |words, _| ran.send(words[1].clone()).map_err(|e| e.to_string()));
         let words = ["apps", "a{n}"].map(str::to_owned).to_vec();
-        let step = Step { at: Duration::ZERO, command: Command::Other(words), times: 3, fails_with: None };
+        let step = Step {
+            at: Duration::ZERO,
+            command: Command::Other(words),
+            times: 3,
+            fails_with: None,
+            within: None,
+        };
         let client = NodeClient::new(String::new()).unwrap();
         run_all(runner, client, String::new(), step).await.unwrap();
         let mut numbers: Vec<String> = numbers.try_iter().collect();

@@ -1,18 +1,19 @@
 //! Finds out how clients reach the apps of a scenario, and what the Machines' limits are.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use skein_core::api::{AuthorityJson, EndpointJson, EndpointRequest, StatusJson};
 use skein_core::machine::MachineJson;
-use skein_core::{AppName, MachineId, RegionCode};
+use skein_core::{AppName, MachineId, NetworkId, RegionCode, sixpn};
 use skein_testbed::{CallError, NodeClient};
 
 use super::RunError;
 use super::client::{Endpoint, tls};
-use crate::scenario::Load;
+use crate::scenario::{CalledMachine, Load};
 
 /// The timeout of a call.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,13 +26,27 @@ pub(super) struct Targets {
     pub(super) endpoints: BTreeMap<(AppName, RegionCode), Endpoint>,
     pub(super) hard_limits: BTreeMap<MachineId, Option<u32>>,
     pub(super) machines: BTreeMap<AppName, Vec<MachineId>>,
+    /// The private network of each app.
+    pub(super) networks: BTreeMap<AppName, NetworkId>,
+    /// The private addresses of the Machines that loads call.
+    pub(super) called: BTreeMap<CalledMachine, Ipv6Addr>,
+}
+
+impl Targets {
+    /// The app that a load calls, if it is in the same private network as the app of the load.
+    pub(super) fn reachable_callee<'l>(&self, load: &'l Load) -> Option<&'l AppName> {
+        let called = &load.calls.as_ref()?.app;
+        (self.networks.get(called)? == self.networks.get(&load.app)?).then_some(called)
+    }
 }
 
 /// Asks the cluster about the apps.
 pub(super) async fn find(client: &NodeClient, api: &str, loads: &[Load]) -> Result<Targets, RunError> {
     let status: StatusJson = client.get(&format!("{api}/skein/v1/status"), TIMEOUT).await?;
     let mut targets = Targets::default();
-    let apps: BTreeSet<&AppName> = loads.iter().map(|load| &load.app).collect();
+    let calls = || loads.iter().filter_map(|load| load.calls.as_ref());
+    let apps: BTreeSet<&AppName> =
+        loads.iter().map(|load| &load.app).chain(calls().map(|called| &called.app)).collect();
     for app in apps {
         let machines: Vec<MachineJson> = match client
             .get(&format!("{api}/v1/apps/{app}/machines"), TIMEOUT)
@@ -40,6 +55,15 @@ pub(super) async fn find(client: &NodeClient, api: &str, loads: &[Load]) -> Resu
             Err(CallError::Refused { status: 404, .. }) => return Err(RunError::NoApp { app: app.clone() }),
             other => other?,
         };
+        if let Some((network, _, _)) = machines.iter().filter_map(private_address).find_map(sixpn::parts) {
+            targets.networks.insert(app.clone(), network);
+        }
+        for called in calls().filter(|called| called.app == *app) {
+            let address =
+                machines.iter().filter(|machine| machine.region == called.region).find_map(private_address);
+            let missing = || RunError::NoCalledMachine { app: app.clone(), region: called.region };
+            targets.called.insert(called.clone(), address.ok_or_else(missing)?);
+        }
         let services = machines.iter().filter_map(|machine| Some((machine, machine.config.tcp_service(80)?)));
         let services: Vec<_> = services.collect();
         let Some((first, (_, _, port))) = services.first() else {
@@ -75,6 +99,10 @@ pub(super) async fn find(client: &NodeClient, api: &str, loads: &[Load]) -> Resu
         }
     }
     Ok(targets)
+}
+
+fn private_address(machine: &MachineJson) -> Option<Ipv6Addr> {
+    machine.private_ip.parse().ok()
 }
 
 /// A TLS configuration that trusts the cluster's own authority.

@@ -16,7 +16,7 @@ use super::traffic::{Explained, Finished, Problem, TrafficLog};
 use crate::node_metrics::{DurationTotal, MachineTraffic, NodeMetrics};
 use crate::observation::{NodeReport, Observation};
 use crate::record::{RunRecord, Writes};
-use crate::scenario::{Scenario, parse};
+use crate::scenario::{Counted, ExpectedCount, Scenario, parse};
 use crate::verdict::{Outcome, Verdicts, judge};
 
 const NODES: &str = "iad,lhr,nrt";
@@ -131,6 +131,11 @@ impl Observed {
 
     fn end(mut self) -> RunRecord {
         let traffic = self.state.end(self.scenario.duration);
+        let count = |expected: &ExpectedCount| match &expected.counted {
+            Counted::Metric(name) => self.state.metric_rises.of(name),
+            Counted::Log(_) => Some(0),
+        };
+        let counts = self.scenario.expect.counts.iter().map(count).collect();
         let mut record = RunRecord {
             scenario: "test".into(),
             title: self.scenario.title,
@@ -147,6 +152,7 @@ impl Observed {
             starts: self.state.starts,
             agreements: self.state.agreements,
             writes: None,
+            counts,
             violations: self.state.violations,
             verdicts: Verdicts::default(),
         };
@@ -228,6 +234,46 @@ fn run_whose_effects_can_not_be_undone_keeps_its_record_and_fails() {
     observed.request(1_000, None);
     let record = observed.end().with_failed_cleanup("destroy the app shop: no answer".into());
     assert_eq!(broken(&record), ["the effects of the scenario are undone: destroy the app shop: no answer"]);
+}
+
+#[test]
+fn count_outside_its_limits_or_of_an_unknown_metric_fails_the_run() {
+    let counts = [
+        "metric = 'dials'\nat_most = 6",
+        "metric = 'dials'\nat_least = 1\nat_most = 5",
+        "metric = 'dails'\nat_most = 5",
+        "log = 'expires'\nat_least = 1",
+    ];
+    let mut observed = Observed::new(&counts.map(|count| format!("[[expect.count]]\n{count}\n")).concat());
+    observed.request(1_000, None);
+    let mut observation = healthy_cluster(2_000);
+    observation
+        .nodes
+        .values_mut()
+        .flatten()
+        .for_each(|report| report.metrics = NodeMetrics::read("dials 2\n"));
+    observed.state.on_observation(observation);
+    assert_eq!(
+        broken(&observed.end()),
+        [
+            "the rise of dials is 1 to 5: 6",
+            "the rise of dails is at most 5: no node has this metric",
+            "the number of log lines with \"expires\" is at least 1: 0",
+        ]
+    );
+}
+
+#[test]
+fn command_that_takes_longer_than_its_limit_fails_the_run() {
+    let broken_after = |took_ms: u64| {
+        let mut observed = Observed::new("[[step]]\nat = '1s'\nrun = 'deploy hello'\nwithin = '2s'\n");
+        observed.request(500, None);
+        let (index, _) = observed.state.on_step(at(1_000), &observed.scenario.steps[0]);
+        observed.state.on_step_ended(index, at(1_000 + took_ms), Ok(()));
+        broken(&observed.end())
+    };
+    assert_eq!(broken_after(2_000), [""; 0]);
+    assert_eq!(broken_after(2_500), ["`deploy hello` succeeds within 2.0 s: after 2.5 s"]);
 }
 
 #[test]
@@ -416,6 +462,7 @@ async fn checked_writes(
     methods: &[(&str, &str)],
     acknowledged: &[(&str, &str)],
     listed: &'static [&'static str],
+    expect: &str,
 ) -> (Option<Writes>, Vec<String>) {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let endpoint = Endpoint {
@@ -433,7 +480,8 @@ async fn checked_writes(
     let load = |(app, method): &(&str, &str)| {
         format!("[[load]]\napp = \"{app}\"\nrate = \"1/s\"\nfrom = [\"lhr\"]\nmethod = \"{method}\"\n")
     };
-    let Observed { mut state, scenario } = Observed::new(&methods.iter().map(load).collect::<String>());
+    let Observed { mut state, scenario } =
+        Observed::new(&(methods.iter().map(load).collect::<String>() + expect));
     let mut targets = Targets::default();
     for load in &scenario.loads {
         targets.endpoints.insert((load.app.clone(), load.from[0]), endpoint.clone());
@@ -449,7 +497,7 @@ async fn checked_writes(
 #[tokio::test]
 async fn lost_write_is_found_in_each_app() {
     let apps = [("blog", "POST"), ("shop", "POST")];
-    let (writes, seen) = checked_writes(&apps, &[("blog", "a"), ("shop", "b")], &["a"]).await;
+    let (writes, seen) = checked_writes(&apps, &[("blog", "a"), ("shop", "b")], &["a"], "").await;
     assert_eq!(writes, Some(Writes { acknowledged: 2, executed: 2, repeated: Vec::new() }));
     assert_eq!(seen.len(), 1, "{seen:?}");
     assert!(seen[0].contains("request b"), "{seen:?}");
@@ -458,7 +506,17 @@ async fn lost_write_is_found_in_each_app() {
 #[tokio::test]
 async fn lost_write_is_found_beside_writes_that_may_be_repeated() {
     let methods = [("shop", "POST"), ("shop", "PUT")];
-    let (_, seen) = checked_writes(&methods, &[("shop", "a"), ("shop", "b")], &["a", "put", "put"]).await;
+    let (_, seen) = checked_writes(&methods, &[("shop", "a"), ("shop", "b")], &["a", "put", "put"], "").await;
     assert_eq!(seen.len(), 1, "{seen:?}");
     assert!(seen[0].contains("request b"), "{seen:?}");
+}
+
+#[tokio::test]
+async fn repeated_write_breaks_a_promise_unless_the_scenario_allows_repetitions() {
+    for (most, broken_promises) in [(0, 1), (1, 0)] {
+        let expect = format!("[expect]\nrepeated_requests = {most}\n");
+        let (writes, seen) =
+            checked_writes(&[("shop", "POST")], &[("shop", "a")], &["a", "a"], &expect).await;
+        assert_eq!((writes.unwrap().repeated.len(), seen.len()), (1, broken_promises), "{seen:?}");
+    }
 }

@@ -143,7 +143,7 @@ impl<'a> Timeline<'a> {
                 Some(entry)
             }
             Planned::Step(step) => {
-                let (index, entry) = state.on_step(at, step.to_string(), step.fails_with.clone());
+                let (index, entry) = state.on_step(at, step);
                 let runner = self.context.options.runner.clone();
                 let result = step::run_all(runner, client, api, step.clone());
                 self.tasks.spawn(async move { Event::StepEnded(index, result.await) });

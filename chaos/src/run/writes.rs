@@ -44,6 +44,7 @@ pub(super) async fn fetch_executed(
             path: PATH.into(),
             headers,
             body: String::new(),
+            statuses: Vec::new(),
             timeout: ANSWER_TIMEOUT,
             ..load.clone()
         };

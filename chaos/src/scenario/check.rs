@@ -1,13 +1,14 @@
 //! Finds contradictions in a scenario, and checks whether a running cluster has the nodes that it needs.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use skein_core::RegionCode;
+use skein_core::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::parse::Parts;
 use super::reader::Reader;
-use super::{Load, Scenario, TimedFault};
+use super::{AppSpec, Load, Scenario, TimedFault};
 use crate::fault::{Fault, LEADER};
 use crate::rules::rules;
 
@@ -90,6 +91,19 @@ pub(super) fn report_contradictions(reader: &Reader<'_>, parts: &Parts, duration
     for region in parts.expect.served_from.iter().filter(|region| !is_region(region)) {
         let problem = format!("{region} is not a region of this cluster, which has {}", regions());
         reader.error(&parts.expect_span, "expect.served_from", problem);
+    }
+}
+
+/// Reports loads with `calls` whose two apps are not both the sample app.
+pub(super) fn report_impossible_calls(reader: &Reader<'_>, loads: &[(Load, Range<usize>)], apps: &[AppSpec]) {
+    for (load, span) in loads {
+        let Some(called) = &load.calls else { continue };
+        let is_sample = |name: &AppName| apps.iter().any(|app| app.name == *name && app.is_sample);
+        if let Some(other) = [&load.app, &called.app].into_iter().find(|name| !is_sample(name)) {
+            let problem =
+                format!("works only between sample apps: describe {other} in an [[app]] without `config`");
+            reader.error(span, "load.calls", problem);
+        }
     }
 }
 

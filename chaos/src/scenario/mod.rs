@@ -4,6 +4,7 @@
 //! contradictions between them. Nothing here does I/O.
 
 mod check;
+mod count;
 mod library;
 mod parse;
 mod reader;
@@ -17,13 +18,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skein_core::{AppName, RegionCode};
+use skein_core::{AppName, NetworkName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use crate::fault::Fault;
 use crate::millis;
 
 pub use check::{MissingRegions, fits};
+pub use count::{Counted, ExpectedCount};
 pub use library::{Builtin, builtin, builtins};
 pub use parse::{MAX_FILE_BYTES, parse};
 
@@ -73,7 +75,9 @@ pub struct AppSpec {
     pub regions: Vec<RegionCode>,
     /// The number of Machines in each of the regions.
     pub machines: u32,
-    /// The text of its `fly.toml`.
+    /// Its private network; `None` means the default one.
+    pub network: Option<NetworkName>,
+    /// The text of its `fly.toml`. That of the sample app ends with the table `[env]`.
     pub config: String,
     /// Whether it is the sample app, which can keep the ids of the writes that it executes.
     pub is_sample: bool,
@@ -96,7 +100,7 @@ impl AppSpec {
             WritesPlace::Volume => ("/data", "[[mounts]]\nsource = \"data\"\ndestination = \"/data\"\n"),
             WritesPlace::Folder(folder) => (folder.as_str(), ""),
         };
-        self.config.push_str(&format!("[env]\nWRITES_FOLDER = {folder:?}\n{mount}"));
+        self.config.push_str(&format!("WRITES_FOLDER = {folder:?}\n{mount}"));
         self
     }
 }
@@ -120,6 +124,10 @@ pub struct Load {
     pub body: String,
     /// A text that the body of a successful answer has to contain. Empty if any body is accepted.
     pub answer_contains: String,
+    /// The statuses that count as a success. Empty means all below 400.
+    pub statuses: Vec<u16>,
+    /// The Machine to which the sample app passes each request on, over its private network.
+    pub calls: Option<CalledMachine>,
     /// The maximum number of connections that the clients of a region have open.
     pub connections: u32,
     /// How long a client waits for the end of an answer.
@@ -128,6 +136,15 @@ pub struct Load {
     pub start: Duration,
     /// When the load ends; `None` means at the end of the scenario.
     pub end: Option<Duration>,
+}
+
+/// A Machine that is called at the private address that it has when the load begins.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CalledMachine {
+    /// Its app.
+    pub app: AppName,
+    /// Its region.
+    pub region: RegionCode,
 }
 
 impl Load {
@@ -169,6 +186,8 @@ pub struct Step {
     pub times: u32,
     /// Words in the error with which the command must fail; `None` if it must succeed.
     pub fails_with: Option<String>,
+    /// The time after which it must have ended.
+    pub within: Option<Duration>,
 }
 
 /// A command of `skein`.
@@ -176,7 +195,7 @@ pub struct Step {
 pub enum Command {
     /// `machines VERB APP [REGION]`: changes all Machines of an app, or those in a region.
     Machines {
-        /// `start`, `stop`, `suspend`, `restart`, `cordon` or `uncordon`.
+        /// `start`, `stop`, `suspend`, `restart`, `cordon`, `uncordon` or `destroy`.
         verb: String,
         /// The app.
         app: AppName,
@@ -223,6 +242,9 @@ pub struct Expect {
     /// The only error codes of the proxy with which requests may fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error_codes: Option<Vec<String>>,
+    /// How often something happens on the nodes during the run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub counts: Vec<ExpectedCount>,
     /// How long after the last healing the nodes may disagree.
     #[serde(with = "millis")]
     pub agree_within: Duration,

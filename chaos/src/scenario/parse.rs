@@ -12,7 +12,10 @@ use skein_testbed::NodeSpec;
 use toml::de::DeTable;
 
 use super::reader::{Fields, Reader};
-use super::{AppSpec, ClusterSpec, Expect, Load, SAMPLE_APP, Scenario, Step, TimedFault, check, step, value};
+use super::{
+    AppSpec, CalledMachine, ClusterSpec, Expect, Load, SAMPLE_APP, Scenario, Step, TimedFault, check, count,
+    step, value,
+};
 use crate::fault::Fault;
 
 /// The largest scenario file.
@@ -96,6 +99,7 @@ fn read<'t>(reader: &Reader<'t>, fields: &mut Fields<'_, 't>) -> Option<Scenario
     {
         loads.push((default_load(app, DEFAULT_RATE, &regions), 0..0));
     }
+    check::report_impossible_calls(reader, &loads, &apps);
     let faults = fields.tables("fault", fault);
     let steps = fields.tables("step", step::read);
     let duration = fields.optional("duration", value::positive_duration);
@@ -156,6 +160,7 @@ fn app(fields: &mut Fields<'_, '_>, nodes: &[NodeSpec]) -> Option<AppSpec> {
     let soft = fields.optional("soft_limit", limit);
     let hard = fields.optional("hard_limit", limit);
     let autostop = fields.optional("autostop", |value| value::one_of(value, &["off", "stop", "suspend"]));
+    let network = fields.optional("network", value::parsed);
     let config = fields.optional("config", value::text);
     if config.is_some() && (soft.is_some() || hard.is_some() || autostop.is_some()) {
         fields.error("config", "says the limits and autostop itself: write them there");
@@ -163,7 +168,7 @@ fn app(fields: &mut Fields<'_, '_>, nodes: &[NodeSpec]) -> Option<AppSpec> {
     let (name, primary) = (name?, nodes.first()?.region);
     let is_sample = config.is_none();
     let config = config.unwrap_or_else(|| sample_config(soft, hard, autostop.as_deref()));
-    Some(AppSpec { is_sample, ..app_spec(name, primary, regions, machines.unwrap_or(1), &config) })
+    Some(AppSpec { is_sample, network, ..app_spec(name, primary, regions, machines.unwrap_or(1), &config) })
 }
 
 /// Describes an app. Its configuration begins with the name and the primary region, because TOML keys after
@@ -176,7 +181,7 @@ fn app_spec(
     config: &str,
 ) -> AppSpec {
     let config = format!("app = \"{name}\"\nprimary_region = \"{primary}\"\n{config}");
-    AppSpec { name, regions, machines, config, is_sample: true }
+    AppSpec { name, regions, machines, network: None, config, is_sample: true }
 }
 
 impl Scenario {
@@ -197,7 +202,8 @@ fn sample_config(soft: Option<u32>, hard: Option<u32>, autostop: Option<&str>) -
         "[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\nforce_https = false\n\
          auto_stop_machines = \"{autostop}\"\nauto_start_machines = {}\n\
          [http_service.concurrency]\ntype = \"requests\"\n{}{}\
-         [[http_service.checks]]\npath = \"/health\"\ngrace_period = \"1s\"\ninterval = \"2s\"\ntimeout = \"2s\"\n",
+         [[http_service.checks]]\npath = \"/health\"\ngrace_period = \"1s\"\ninterval = \"2s\"\ntimeout = \"2s\"\n\
+         [env]\nALLOW_CALLS = \"true\"\n",
         autostop != "off",
         limit("soft_limit", soft),
         limit("hard_limit", hard),
@@ -214,6 +220,8 @@ fn default_load(app: &AppName, rate: f64, from: &[RegionCode]) -> Load {
         headers: BTreeMap::new(),
         body: String::new(),
         answer_contains: String::new(),
+        statuses: Vec::new(),
+        calls: None,
         connections: CONNECTIONS,
         timeout: TIMEOUT,
         start: Duration::ZERO,
@@ -260,6 +268,13 @@ fn load(fields: &mut Fields<'_, '_>, only_app: Option<&AppName>, regions: &[Regi
     });
     let body = fields.optional("body", value::text);
     let answer_contains = fields.optional("answer_contains", value::text);
+    let statuses = fields.optional("statuses", |value| {
+        value::list(value, |value| value::count_between(value, 200, 599).map(|status| status as u16))
+    });
+    let calls = fields.optional("calls", |value| called_machine(&value::text(value)?));
+    if calls.is_some() && (path.is_some() || method.is_some()) {
+        fields.error("calls", "sets the method and the path itself: leave them out");
+    }
     let connections =
         fields.optional("connections", |value| value::count_between(value, 1, MOST_CONNECTIONS));
     let timeout = fields.optional("timeout", value::positive_duration);
@@ -273,12 +288,23 @@ fn load(fields: &mut Fields<'_, '_>, only_app: Option<&AppName>, regions: &[Regi
         headers: headers.unwrap_or_default(),
         body: body.unwrap_or_default(),
         answer_contains: answer_contains.unwrap_or_default(),
+        statuses: statuses.unwrap_or_default(),
+        calls,
         connections: connections.unwrap_or(default.connections),
         timeout: timeout.unwrap_or(default.timeout),
         start: start.unwrap_or_default(),
         end,
         ..default
     })
+}
+
+fn called_machine(text: &str) -> Result<CalledMachine, String> {
+    let [app, region] = text.split_whitespace().collect::<Vec<_>>()[..] else {
+        return Err("is an app and a region, such as \"shop lhr\"".into());
+    };
+    let app = app.parse::<AppName>().map_err(|error| error.to_string())?;
+    let region = Regions::default().find(region).map_err(|error| error.to_string())?.code;
+    Ok(CalledMachine { app, region })
 }
 
 fn fault(fields: &mut Fields<'_, '_>) -> Option<TimedFault> {
@@ -312,7 +338,9 @@ fn expect(fields: &mut Fields<'_, '_>) -> Expect {
         })
     });
     let agree_within = fields.optional("agree_within", value::positive_duration);
+    let counts = fields.tables("count", count::read).into_iter().map(|(count, _)| count).collect();
     Expect {
+        counts,
         failed_requests,
         failed_percent,
         recovered_within,

@@ -123,7 +123,7 @@ impl<'r, 't> Fields<'r, 't> {
             self.reader.error(
                 &value.span(),
                 &self.path_of(key),
-                format!("is a table of its own: write [[{key}]]"),
+                format!("is a table of its own: write [[{}]]", self.path_of(key)),
             );
             return Vec::new();
         };

@@ -6,7 +6,7 @@ use super::reader::Fields;
 use super::{Command, Step, value};
 
 /// The words of `machines VERB` that a scenario can use.
-const MACHINE_VERBS: [&str; 6] = ["start", "stop", "suspend", "restart", "cordon", "uncordon"];
+const MACHINE_VERBS: [&str; 7] = ["start", "stop", "suspend", "restart", "cordon", "uncordon", "destroy"];
 /// How often a command can be run at the same time.
 const MOST_TIMES: u32 = 500;
 
@@ -19,7 +19,8 @@ pub(super) fn read(fields: &mut Fields<'_, '_>) -> Option<Step> {
         });
     let times = fields.optional("times", |value| value::count_between(value, 1, MOST_TIMES));
     let fails_with = fields.optional("fails_with", value::sentence);
-    Some(Step { at: at?, command: command?, times: times.unwrap_or(1), fails_with })
+    let within = fields.optional("within", value::positive_duration);
+    Some(Step { at: at?, command: command?, times: times.unwrap_or(1), fails_with, within })
 }
 
 fn command(text: &str) -> Result<Command, String> {

@@ -35,6 +35,24 @@ fn example_of_the_documentation_is_read_completely() {
 }
 
 #[test]
+fn count_or_call_that_can_not_be_checked_is_refused() {
+    let shop = "[[app]]\nname = 'shop'\n[[load]]\nrate = '1/s'\n";
+    for (rest, words) in [
+        ("[[expect.count]]\nmetric = 'a'\n", "`at_least` above 0"),
+        ("[[expect.count]]\nat_most = 1\n", "either `metric` or `log`"),
+        ("[[expect.count]]\nlog = 'a'\nat_least = 2\nat_most = 1\n", "is below `at_least`"),
+        ("[expect.count]\nlog = 'a'\n", "write [[expect.count]]"),
+        (&format!("{shop}calls = 'shop'\n"), "an app and a region"),
+        (&format!("{shop}calls = 'db lhr'\n"), "describe db in an [[app]]"),
+        (&format!("{shop}calls = 'shop lhr'\npath = '/a'\n"), "leave them out"),
+        (&format!("{shop}statuses = [99]\n"), "200 to 599"),
+    ] {
+        let mistake = mistake(rest);
+        assert!(mistake.contains(words), "{rest}: {mistake}");
+    }
+}
+
+#[test]
 fn unknown_name_is_reported_with_its_line_and_the_nearest_one() {
     for (rest, position, words) in [
         ("[[load]]\nrat = \"1/s\"\nrate = \"1/s\"\n", "4:1", "did you mean \"rate\""),

@@ -22,10 +22,12 @@ use crate::cli::deploy::{self, Deploy, Placement};
 use crate::cli::machines::MachinesCommand;
 use crate::cli::node::NodeCommand;
 use crate::cli::up::{self, EmbeddedCluster, EmbeddedOptions};
-use crate::cli::{Cli, Verb, call, config, out, single_thread_runtime};
+use crate::cli::{Cli, Verb, apps, call, config, out, single_thread_runtime};
 
 /// The name of the clusters that scenarios run on.
 const CLUSTER_NAME: &str = "chaos";
+/// The organization of the apps of scenarios.
+const ORG: &str = "personal";
 
 /// The settings that all scenarios of a command share.
 pub(super) struct RunContext<'a> {
@@ -217,6 +219,7 @@ impl RunContext<'_> {
             let deploy = deploy_to(config.clone(), Placement::EachNode)?;
             deploys.push(Deploy { command: self.args.command.clone(), ..deploy });
         }
+        create_apps_with_networks(scenario, cluster).await?;
         // The messages of a deploy are of interest only for the user's own app.
         let muted = self.args.config.is_none().then(out::mute);
         match own {
@@ -351,11 +354,23 @@ impl Drop for WritesFolder {
     }
 }
 
+/// Creates the apps that have a private network of their own. A deploy would create them in the default network.
+async fn create_apps_with_networks(scenario: &Scenario, cluster: &ClusterJson) -> anyhow::Result<()> {
+    let client = up::client(cluster)?;
+    for app in &scenario.apps {
+        let Some(network) = &app.network else { continue };
+        let created = apps::create(&client, &app.name, &ORG.parse()?, network).await;
+        created.with_context(|| format!("create the app {}", app.name))?;
+        client.barrier().await?;
+    }
+    Ok(())
+}
+
 fn deploy_to(config: PathBuf, placement: Placement) -> anyhow::Result<Deploy> {
     Ok(Deploy {
         config,
         app: None,
-        org: "personal".parse()?,
+        org: ORG.parse()?,
         placement,
         external: None,
         flycast: false,
