@@ -190,7 +190,29 @@ async fn only_one_of_two_concurrent_writes_gets_a_name() {
     }
 }
 
-/// openraft's leader panics when a follower's log goes backwards.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_an_older_copy_of_its_file_catches_up() {
+    let (cluster, registries) = Cluster::start(3).await;
+    let leader = until(&registries[0], |s| s.leader.is_some()).await.leader.unwrap();
+    let (leaders, followers): (Vec<_>, Vec<_>) = registries.iter().partition(|r| r.0.config.node == leader);
+    let (node, path) = (followers[0].0.config.node.0, &followers[0].0.config.path);
+    cluster.stop(node).await;
+    let copy = std::fs::read(path).unwrap();
+    let follower = cluster.open(node).await;
+    leaders[0].propose(app(10, "missing")).await.unwrap();
+    until_facts(&follower, has_app("missing")).await;
+    cluster.stop(node).await;
+
+    std::fs::write(path, copy).unwrap();
+    let restored = cluster.open(node).await;
+
+    until_facts(&restored, has_app("missing")).await;
+    leaders[0].propose(app(11, "later")).await.unwrap();
+    until_facts(&restored, has_app("later")).await;
+    assert!(leaders[0].status().stopped.is_none());
+}
+
+/// A voter with an empty file has forgotten all its votes and entries, so it must not take part.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_an_empty_file_is_refused_and_the_leader_survives() {
     let (cluster, registries) = Cluster::start(2).await;
