@@ -225,6 +225,9 @@ struct Inner {
     raft: Raft,
     transport: Arc<dyn RaftTransport>,
     published: watch::Receiver<Published>,
+    /// Keeps `published` open after Raft has stopped and dropped its state machine. Otherwise all tasks that follow the
+    /// facts would end, and the node with them.
+    _publisher: watch::Sender<Published>,
     snapshot_receiver: SnapshotReceiver,
     disk: Arc<Disk>,
     /// The id that the registry's file got when it was created.
@@ -269,7 +272,7 @@ impl RaftRegistry {
         let opened = tokio::task::spawn_blocking(move || open_file(path, node)).await;
         let (disk, state_machine) = opened.map_err(|error| RegistryError::Start(error.to_string()))??;
         let file_id = init_file(&disk, &config).await?;
-        let published = state_machine.watch();
+        let (published, publisher) = (state_machine.watch(), state_machine.publisher());
         let network = Network::new(Arc::clone(&transport));
         let log = Log(Arc::clone(&disk));
         let raft = Raft::new(config.node.0, Arc::new(raft_config), network, log, state_machine)
@@ -299,6 +302,7 @@ impl RaftRegistry {
             raft,
             transport,
             published,
+            _publisher: publisher,
             snapshot_receiver: SnapshotReceiver::default(),
             disk,
             file_id,

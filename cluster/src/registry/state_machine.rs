@@ -57,6 +57,11 @@ impl StateMachine {
         self.publisher.subscribe()
     }
 
+    /// Returns another sender of the channel of [`Self::watch`], which keeps it open.
+    pub(super) fn publisher(&self) -> watch::Sender<Published> {
+        self.publisher.clone()
+    }
+
     fn publish(&self) {
         self.publisher.send_replace((index(&self.position), Arc::new(self.state.clone())));
     }

@@ -159,6 +159,8 @@ async fn registry_stops_after_a_disk_failure() {
     );
     assert!(registry.state().app_by_name("web").is_none());
     assert!(registry.state().settings().is_some(), "reads still work");
+    registry.shutdown().await;
+    assert!(registry.watch().has_changed().is_ok(), "tasks that follow the facts keep waiting");
 }
 
 #[tokio::test(flavor = "multi_thread")]
