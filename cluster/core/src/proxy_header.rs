@@ -146,11 +146,10 @@ pub fn read(bytes: &[u8]) -> Result<ParsedHeader, InvalidHeader> {
     }
     match ProxyHeader::parse(head, ParseConfig { include_tlvs: false, ..ParseConfig::default() }) {
         Ok((header, length)) => Ok(ParsedHeader::Complete(proxied_ends(&header, &head[..length])?, length)),
+        Err(_) if head.starts_with(V1_PREFIX) && head.contains(&b'\n') => Err(InvalidHeader::Malformed),
         Err(Error::BufferTooShort) if head.len() < max_length => Ok(ParsedHeader::Incomplete),
         // A line of version 1 must have ended by now.
-        Err(_) if max_length == MAX_V1 && head.len() == max_length && !head.contains(&b'\n') => {
-            Err(InvalidHeader::TooLong)
-        }
+        Err(_) if head.starts_with(V1_PREFIX) && head.len() == max_length => Err(InvalidHeader::TooLong),
         Err(_) => Err(InvalidHeader::Malformed),
     }
 }
@@ -315,7 +314,10 @@ mod tests {
         for bytes in absent {
             assert_eq!(read(bytes), Err(InvalidHeader::Missing), "{bytes:?}");
         }
-        let broken: [&[u8]; 9] = [
+        let broken: [&[u8]; 12] = [
+            b"PROXY TCP4 1.1.1.1\r\n",
+            b"PROXY x y z\r\n",
+            b"PROXY TCP4 1.1.1.1 2.2.2.2 1 2\n",
             b"PROXY TCP5 1.1.1.1 2.2.2.2 1 2\r\n",
             b"PROXY TCP4 ::1 ::1 1 2\r\n",
             b"PROXY TCP4 1.1.1.1 2.2.2.2 1 65536\r\n",
