@@ -55,7 +55,7 @@ pub enum ImportError {
     #[error("the certificate is not for {host}: {}", list_names(.names))]
     Host { host: HostName, names: Vec<String> },
     #[error(
-        "the private key cannot be used: {0}; ECDSA P-256 and P-384, Ed25519 and RSA of 2048 bits or more are supported"
+        "the private key cannot be used: {0}; ECDSA P-256 and P-384, Ed25519 and RSA of 2048 to 4096 bits are supported"
     )]
     Key(String),
 }
