@@ -6,7 +6,9 @@ use anyhow::{Context as _, bail};
 use fly_toml::{AppConfig, split_words};
 use serde_json::Value;
 use skein_core::AppName;
-use skein_core::machine::{Init, MachineConfig, MachineJson, PROCESS_GROUP_KEY, Restart, RestartPolicy};
+use skein_core::machine::{
+    EXTERNAL_KEY, Init, MachineConfig, MachineJson, PROCESS_GROUP_KEY, Restart, RestartPolicy,
+};
 use tokio::time::Instant;
 
 use super::plan;
@@ -101,6 +103,8 @@ fn release_config(config: &MachineConfig, line: &str) -> anyhow::Result<MachineC
     };
     release.env.insert("RELEASE_COMMAND".to_owned(), "1".to_owned());
     release.metadata.insert(PROCESS_GROUP_KEY.to_owned(), RELEASE_GROUP.to_owned());
+    // The command needs a process, also if the app is a server that runs already.
+    release.metadata.remove(EXTERNAL_KEY);
     Ok(release)
 }
 
@@ -137,13 +141,15 @@ mod tests {
     fn release_command_has_the_environment_but_no_services() {
         let config: MachineConfig = serde_json::from_value(serde_json::json!({
             "env": {"A": "b"}, "init": {"exec": ["node"]}, "services": [{"internal_port": 80}],
-            "mounts": [{"volume": "vol_1", "path": "/data"}], "metadata": {"fly_process_group": "app"},
+            "mounts": [{"volume": "vol_1", "path": "/data"}],
+            "metadata": {"fly_process_group": "app", "skein_external": "127.0.0.1:3000"},
         }))
         .unwrap();
         let release = release_config(&config, "bin/rails db:migrate").unwrap();
         assert_eq!(release.init.exec, ["bin/rails", "db:migrate"]);
         assert_eq!((release.env["A"].as_str(), release.env["RELEASE_COMMAND"].as_str()), ("b", "1"));
         assert!(release.services.is_empty() && release.mounts.is_empty());
+        assert!(!release.metadata.contains_key(EXTERNAL_KEY));
         assert_eq!(release.process_group().as_str(), RELEASE_GROUP);
     }
 }
