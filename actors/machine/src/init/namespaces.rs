@@ -132,7 +132,7 @@ pub(super) fn set_up(
     unistd::sethostname(&settings.hostname).at(NamespaceStep::Hostname)?;
     link::make_interface(&device).at(NamespaceStep::Interface)?;
     link::configure(settings.address, sixpn::GLOBAL_SERVICES).at(NamespaceStep::Addresses)?;
-    allow_all_ports_and_ping();
+    allow_all_ports_and_ping(process.and_then(|process| process.run_as).map(|user| user.gid));
     reuse_closed_ports();
     if process.and_then(|process| process.run_as).is_some_and(|user| user.uid == 0) {
         own_folders::protect_kernel_settings().at(NamespaceStep::Proc)?;
@@ -143,12 +143,14 @@ pub(super) fn set_up(
 }
 
 /// Lets programs of any user bind all ports and send echo requests, because the network belongs to the
-/// Machine alone.
-fn allow_all_ports_and_ping() {
+/// Machine alone. `machine_group` is the group of the Machine's programs, if it is not that of the node.
+fn allow_all_ports_and_ping(machine_group: Option<u32>) {
     // Fails on kernels without these settings.
     let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
-    let group = unistd::getegid();
-    let groups = if group.as_raw() == 0 { "0 2147483647".to_owned() } else { format!("{group} {group}") };
+    let own_group = unistd::getegid().as_raw();
+    // In a user namespace, the range can name only groups that are mapped.
+    let group = machine_group.unwrap_or(own_group);
+    let groups = if own_group == 0 { "0 2147483647".to_owned() } else { format!("{group} {group}") };
     let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", groups);
 }
 
