@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skein_core::machine::MachineState;
+use skein_core::machine::{MachineJson, MachineState};
 use skein_core::{AppName, SecretName};
 
 use super::app_arg::AppArg;
@@ -139,23 +139,46 @@ async fn apply(
     restart(client, &app).await
 }
 
-/// Restarts the running Machines one after another, so that the others keep serving.
+/// Gives the Machines the current secrets. Running ones are restarted one after another, so that the others keep serving.
+/// Suspended ones are stopped, because their processes would continue with the old secrets.
 async fn restart(client: &Client, app: &AppName) -> anyhow::Result<()> {
-    let running = machines::list(client, app).await?.into_iter();
-    for machine in running.filter(|machine| machine.state == MachineState::Started) {
-        let path = machines::path(app, &machine.id.to_string());
-        let empty_body = serde_json::json!({});
-        let context = || format!("restart Machine {}", machine.id);
-        let _answer: Value =
-            client.post(&format!("{path}/restart"), &empty_body).await.with_context(context)?;
-        // Only events after the last known one belong to the new process.
-        let last_event = machine.events.first().map(|event| event.id.as_str()).unwrap_or_default();
-        let wait = format!("{path}/wait?state=started&from_event_id={last_event}&timeout=60");
-        let _state: Value = client.get(&wait).await.with_context(context)?;
-        wait_until_serving(client, &path).await?;
-        out::note(&format!("Machine {} in {} was restarted", machine.id, machine.region));
+    let mut unreachable = Vec::new();
+    for machine in machines::list(client, app).await? {
+        let MachineJson { id, region, state, .. } = machine;
+        let path = machines::path(app, &id.to_string());
+        if !matches!(state, MachineState::Started | MachineState::Suspended) {
+            continue;
+        }
+        if machine.host_status == machines::UNREACHABLE {
+            unreachable.push(format!("{id} ({region})"));
+        } else if state == MachineState::Suspended {
+            let stopped = client.post::<Value>(&format!("{path}/stop"), &serde_json::json!({})).await;
+            stopped.with_context(|| format!("stop the suspended Machine {id}"))?;
+            out::note(&format!("Machine {id} in {region} was suspended, and is stopped now"));
+        } else {
+            restart_machine(client, &path, &machine)
+                .await
+                .with_context(|| format!("restart Machine {id}"))?;
+            out::note(&format!("Machine {id} in {region} was restarted"));
+        }
+    }
+    if !unreachable.is_empty() {
+        bail!(
+            "these Machines can't be reached, and may keep the old secrets: {}; run `skein secrets deploy -a {app}` when \
+             their nodes are back",
+            unreachable.join(", ")
+        );
     }
     Ok(())
+}
+
+async fn restart_machine(client: &Client, path: &str, machine: &MachineJson) -> anyhow::Result<()> {
+    let _answer: Value = client.post(&format!("{path}/restart"), &serde_json::json!({})).await?;
+    // Only events after the last known one belong to the new process.
+    let last_event = machine.events.first().map(|event| event.id.as_str()).unwrap_or_default();
+    let _state: Value =
+        client.get(&format!("{path}/wait?state=started&from_event_id={last_event}&timeout=60")).await?;
+    wait_until_serving(client, path).await
 }
 
 /// Reads the text from standard input.
