@@ -108,7 +108,7 @@ pub(super) async fn check_resources(
     let cluster: ClusterJson =
         context.client.get(&format!("{}/skein/v1/testbed", context.api()), TIMEOUT).await?;
     let after = resources::read(&cluster.nodes)?;
-    for verdict in resources::compare(before, &after, state.has_same_machine_count()) {
+    for verdict in resources::compare(before, &after, &state.nodes_with_same_machine_count()) {
         state.check(at, verdict);
     }
     Ok(())

@@ -54,16 +54,16 @@ fn process(pid: u32) -> io::Result<Option<(u32, u64)>> {
     read().or_else(|error| if Path::new(&format!("/proc/{pid}")).exists() { Err(error) } else { Ok(None) })
 }
 
-/// Compares the resources of the nodes that were not restarted. `same_machine_count` says whether as many Machines
-/// run as before.
+/// Compares the resources of the nodes that were not restarted. Processes are compared only on the nodes in
+/// `same_machine_count`, on which as many Machines run as before.
 pub(super) fn compare(
     before: &NodeResources,
     after: &NodeResources,
-    same_machine_count: bool,
+    same_machine_count: &[NodeName],
 ) -> Vec<Verdict> {
     let lasting = before.iter().filter_map(|(name, (pid, before))| {
         let (_, after) = after.get(name).filter(|(now, _)| now == pid)?;
-        let processes = if same_machine_count { after.processes } else { before.processes };
+        let processes = if same_machine_count.contains(name) { after.processes } else { before.processes };
         Some(nothing_leaks(name, *before, Resources { processes, ..*after }, ALLOWED_GROWTH))
     });
     lasting.collect()
@@ -115,7 +115,7 @@ mod tests {
             let resources = Resources { descriptors, ..Resources::default() };
             BTreeMap::from([("iad-1".parse().unwrap(), (pid, resources))])
         };
-        let leaks = |after| compare(&node(7, 10), &after, true).into_iter().filter(Result::is_err).count();
+        let leaks = |after| compare(&node(7, 10), &after, &[]).into_iter().filter(Result::is_err).count();
         assert_eq!((leaks(node(7, 10_000)), leaks(node(8, 10_000)), leaks(node(7, 20))), (1, 0, 0));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skein_core::code::ErrorCode;
 use skein_core::invariants::{self, Verdict, Violation};
 use skein_core::machine::MachineState;
-use skein_core::{AppName, MachineId};
+use skein_core::{AppName, MachineId, NodeName};
 use skein_testbed::{NodeSpec, TestbedError};
 
 use super::counts::MetricRises;
@@ -35,8 +35,8 @@ pub(super) struct RunState {
     /// The answers of their Machines in each second, by region.
     answers: BTreeMap<String, Vec<u64>>,
     last_observation: Option<Observation>,
-    /// The number of Machines that ran at the first observation.
-    machines_at_start: usize,
+    /// The number of Machines that ran on each node at the first observation.
+    machines_at_start: BTreeMap<NodeName, usize>,
     active: BTreeMap<usize, InjectedFault>,
     /// The faults that are over at once, such as a crash. They can still be confirmed.
     over: BTreeMap<usize, InjectedFault>,
@@ -76,7 +76,7 @@ impl RunState {
             apps,
             answers: BTreeMap::new(),
             last_observation: None,
-            machines_at_start: 0,
+            machines_at_start: BTreeMap::new(),
             active: BTreeMap::new(),
             over: BTreeMap::new(),
             healed: None,
@@ -191,9 +191,11 @@ impl RunState {
         });
     }
 
-    /// Whether as many Machines run as at the start.
-    pub(super) fn has_same_machine_count(&self) -> bool {
-        self.last_observation.as_ref().map(running_machines) == Some(self.machines_at_start)
+    /// The nodes on which as many Machines run as at the start.
+    pub(super) fn nodes_with_same_machine_count(&self) -> Vec<NodeName> {
+        let now = self.last_observation.as_ref().map(running_machines).unwrap_or_default();
+        let same = now.into_iter().filter(|(node, count)| self.machines_at_start.get(node) == Some(count));
+        same.map(|(node, _)| node).collect()
     }
 
     /// Whether the nodes still have to agree after the last healing.
@@ -410,8 +412,15 @@ impl RunState {
     }
 }
 
-fn running_machines(observation: &Observation) -> usize {
-    observation.machines().values().filter(|machine| machine.state == MachineState::Started).count()
+/// The number of started Machines on each node that has answered.
+fn running_machines(observation: &Observation) -> BTreeMap<NodeName, usize> {
+    let machines = observation.machines();
+    let counts = observation.nodes.keys().filter_map(|name| {
+        let number = observation.peer(name.as_str(), name.as_str())?.number;
+        let own = machines.values().filter(|machine| machine.node == number);
+        Some((name.clone(), own.filter(|machine| machine.state == MachineState::Started).count()))
+    });
+    counts.collect()
 }
 
 /// The whole milliseconds of a time.

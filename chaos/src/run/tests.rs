@@ -277,6 +277,15 @@ fn command_that_takes_longer_than_its_limit_fails_the_run() {
 }
 
 #[test]
+fn processes_are_not_compared_on_nodes_between_which_a_machine_has_moved() {
+    let mut observed = Observed::new("");
+    let mut moved = healthy_cluster(1_000);
+    moved.nodes.values_mut().flatten().for_each(|report| report.machines[2].node = NodeNumber(1));
+    observed.state.on_observation(moved);
+    assert_eq!(observed.state.nodes_with_same_machine_count(), ["lhr-1".parse().unwrap()]);
+}
+
+#[test]
 fn failed_request_is_explained_in_the_verdict() {
     let mut observed = Observed::new(&format!("{KILL}[expect]\nrecovered_within = \"1s\"\n"));
     observed.request(1_000, None);
