@@ -229,9 +229,15 @@ fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
 #[test]
 fn scenarios_of_the_library_survive() {
     let home = Home::new();
-    for name in
-        ["node-dies", "half-an-answer", "missed-deploy", "neighbours", "lasting-deadlock", "cloned-server"]
-    {
+    for name in [
+        "node-dies",
+        "half-an-answer",
+        "missed-deploy",
+        "two-tenants",
+        "lasting-deadlock",
+        "cloned-server",
+        "stale-edge",
+    ] {
         let result = run(home.skein().args(["chaos", "run", name, "--seed", "1"]), STARTUP_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }

@@ -87,6 +87,12 @@ const BUILTINS: &[Builtin] = builtins! {
         "47-split-and-change"
         "48-clock-behind"
         "49-slow-disk-and-script"
+        "50-stuck-on-a-change"
+        "51-stale-edge"
+        "52-old-certificates"
+        "53-two-tenants"
+        "54-saturated-edge"
+        "55-many-machines-change"
     ;
 };
 
