@@ -168,3 +168,46 @@ groups:
           summary: Machines on node {{ $labels.host }} cannot look up names outside of the cluster.
           description: >-
             No name server answers. Check the table `[dns]` in node.toml and the name servers of the server.
+
+      - alert: SkeinViewStale
+        expr: skein_view_stale == 1 or increase(skein_view_skipped_changes[15m]) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.host }} could not apply a change to its view of the cluster.
+          description: >-
+            It routes requests by what it knew before, and its log names the cause. If the other nodes are not
+            affected, restart it.
+
+      - alert: SkeinNodeOverloaded
+        expr: rate(skein_edge_thread_delay_seconds_sum[5m]) / rate(skein_edge_thread_delay_seconds_count[5m]) > 0.05
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Requests wait {{ $value | humanizeDuration }} for a thread of node {{ $labels.host }}.
+          description: >-
+            Add nodes in {{ $labels.region }}, or send its clients elsewhere with
+            `skein node drain {{ $labels.host }}`.
+
+      # The time of a sample is that of Prometheus' own clock.
+      - alert: SkeinClockWrong
+        expr: abs(skein_time_seconds - timestamp(skein_time_seconds)) > 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The clock of node {{ $labels.host }} is wrong by {{ $value | humanizeDuration }}.
+          description: Check the time service of the server. Certificates and join tokens depend on the time.
+
+      - alert: SkeinNodeCertificateExpires
+        expr: skein_node_certificate_expires_seconds < 60 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The certificate of node {{ $labels.host }} expires within 60 days, or has expired.
+          description: >-
+            After that, other nodes refuse its connections. The log of the node says whether it has to join again, or
+            whether the cluster's authority expires.

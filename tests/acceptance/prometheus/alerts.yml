@@ -39,6 +39,19 @@ tests:
         values: 5000x422
       - series: process_max_fds{job="skein", host="iad-1", region="iad"}
         values: 10000x422
+      # The clock is a second ahead, and work waits a millisecond for a thread.
+      - series: skein_time_seconds{job="skein", host="iad-1", region="iad"}
+        values: 1+30x422
+      - series: skein_edge_thread_delay_seconds_sum{job="skein", host="iad-1", region="iad"}
+        values: 0+0.06x422
+      - series: skein_edge_thread_delay_seconds_count{job="skein", host="iad-1", region="iad"}
+        values: 0+60x422
+      - series: skein_view_stale{job="skein", host="iad-1", region="iad"}
+        values: 0x422
+      - series: skein_view_skipped_changes{job="skein", host="iad-1", region="iad"}
+        values: 0x422
+      - series: skein_node_certificate_expires_seconds{job="skein", host="iad-1", region="iad"}
+        values: 300000000-30x422
     promql_expr_test:
       # Only the alert for the process without memory ever fires, and after two hours it has ended.
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing", alertname!="SkeinMachineOutOfMemory"}[210m]))
@@ -69,6 +82,16 @@ tests:
         values: 0+30x60
       - series: skein_dns_queries{outcome="answered", job="skein", host="iad-1", region="iad"}
         values: 0+30x60
+      - series: skein_time_seconds{job="skein", host="iad-1", region="iad"}
+        values: 5+30x60
+      - series: skein_edge_thread_delay_seconds_sum{job="skein", host="iad-1", region="iad"}
+        values: 0+9x60
+      - series: skein_edge_thread_delay_seconds_count{job="skein", host="iad-1", region="iad"}
+        values: 0+60x60
+      - series: skein_view_stale{job="skein", host="iad-1", region="iad"}
+        values: 1x60
+      - series: skein_node_certificate_expires_seconds{job="skein", host="iad-1", region="iad"}
+        values: 2600000-30x60
     promql_expr_test:
       - expr: count by (alertname, host) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -79,6 +102,10 @@ tests:
           - {labels: '{alertname="SkeinPrivateLinkDown", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinUdpDrops", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinDnsFails", host="iad-1"}', value: 1}
+          - {labels: '{alertname="SkeinViewStale", host="iad-1"}', value: 1}
+          - {labels: '{alertname="SkeinNodeOverloaded", host="iad-1"}', value: 1}
+          - {labels: '{alertname="SkeinClockWrong", host="iad-1"}', value: 1}
+          - {labels: '{alertname="SkeinNodeCertificateExpires", host="iad-1"}', value: 1}
     alert_rule_test:
       - alertname: SkeinFileDescriptors
         eval_time: 20m
