@@ -94,7 +94,7 @@ impl fmt::Display for Survivor {
         let lost: Vec<String> = registry.other_voters().into_iter().map(name_of).collect();
         write!(
             f,
-            "{name} becomes the registry's only voter. These nodes are removed for good with their Machines, even if \
+            "{name} becomes the registry's only voter. These nodes are removed for good with their Machines and volumes, even if \
              they still run: {}. What they agreed on and {name} has not received is lost. {name} knows all up to entry \
              {index} of term {term}: if several nodes are left, recover the one with the highest term, and of these the \
              one with the highest entry.",

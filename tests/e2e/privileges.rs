@@ -117,6 +117,7 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
     let (user, capabilities) = output.split_once('\n').unwrap();
     assert_eq!(user, "65534");
     assert!(capabilities.lines().all(|line| line.ends_with("\t0000000000000000")), "{capabilities}");
+    assert_eq!(run("ping -c 1 127.0.0.1 >/dev/null; echo $?"), "0\n");
     // Only the node's user, games with uid 5, may read this file.
     let secret = cluster.home.path().join("secret");
     fs::write(&secret, "secret").unwrap();

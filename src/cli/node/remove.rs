@@ -19,7 +19,9 @@ pub(super) async fn run(client: &Client, name: &NodeName, confirmed: Confirmed) 
     let mut machines: Vec<SeenMachineJson> = client.get("/skein/v1/machines").await?;
     machines.retain(|machine| machine.node == node.number);
     let lost = describe_lost_machines(&machines);
-    if !confirmed.confirm_irreversible(&format!("{name} leaves the cluster for good{lost}."))? {
+    if !confirmed.confirm_irreversible(&format!(
+        "{name} leaves the cluster for good{lost}. The volumes on it are lost."
+    ))? {
         return Ok(());
     }
     client.delete(&format!("/skein/v1/nodes/{}", segment(name.as_str()))).await?;
