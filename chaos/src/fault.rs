@@ -337,7 +337,7 @@ fn object_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Fault, D
 pub struct ActiveJson {
     /// The id for `chaos heal`: `f1`, `f2`, …
     pub id: String,
-    /// The fault in the words of the command line.
+    /// The fault as it is written on the command line, such as `pause iad-1`.
     pub text: String,
     /// The fault.
     pub fault: Fault,

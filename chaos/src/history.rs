@@ -24,7 +24,7 @@ struct Change {
 pub(crate) struct ChangeJson {
     /// The time since the change, in milliseconds.
     ago_ms: u64,
-    /// The fault in the words of the command line.
+    /// The fault as it is written on the command line, such as `pause iad-1`.
     text: String,
     /// Whether the fault was healed, not injected.
     healed: bool,

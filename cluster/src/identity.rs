@@ -24,8 +24,8 @@ pub use files::IdentityFileError;
 const KEY_FILE: &str = "node.key";
 const IDENTITY_FILE: &str = "identity";
 
-/// The encryption context of the authority's key. It prevents another encrypted secret from
-/// being accepted in its place.
+/// The associated data (AAD) with which the authority's private key is encrypted, so that no other encrypted
+/// secret can be passed off as that key.
 const AUTHORITY_CONTEXT: &str = "skein authority key";
 
 /// Returns the SHA-256 of `bytes`.
@@ -249,8 +249,8 @@ impl Identity {
         &self.stored.data_key
     }
 
-    /// Returns the authority's key, encrypted with the data key, on the node that created the
-    /// cluster. It is stored in the registry as `facts::Settings::authority_key`.
+    /// Returns the authority's private key, encrypted with the data key. Returns `None` except on the node that
+    /// created the cluster. The key is stored in the registry as `facts::Settings::authority_key`.
     pub fn sealed_authority_key(&self) -> Option<&[u8]> {
         self.stored.sealed_authority_key.as_deref()
     }

@@ -73,7 +73,7 @@ pub fn dns(bytes: &[u8]) {
             // The header begins with the id, followed by the QR bit that marks a response (RFC 1035 section 4.1.1).
             assert!(answer.len() <= longest && answer[..2] == bytes[..2] && answer[2] & 0x80 != 0);
             let has_hidden_address = answer.windows(hidden_prefix.len()).any(|part| part == hidden_prefix);
-            // The answer repeats the question, which can contain any bytes.
+            // The answer repeats the question, so a match is no leak if the query itself contains `fdaa`.
             assert!(!has_hidden_address || bytes.windows(2).any(|part| part == [0xfd, 0xaa]), "{answer:?}");
         }
     }

@@ -121,12 +121,13 @@ mod tests {
     fn damaged_file_that_can_be_recreated_is_reported_and_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ports.json");
+        let consequence = "the node listens on other ports";
         let read = || {
             let mut warnings = Vec::new();
-            let ports: Vec<u32> = read_or_default(&path, "other ports", &mut warnings).unwrap();
+            let ports: Vec<u32> = read_or_default(&path, consequence, &mut warnings).unwrap();
             (ports, warnings.pop().unwrap_or_default())
         };
-        assert!(read().1.contains("is missing") && read().1.ends_with("other ports"));
+        assert!(read().1.contains("is missing") && read().1.ends_with(consequence));
         for damaged in ["", "[1,"] {
             std::fs::write(&path, damaged).unwrap();
             assert!(read().1.contains("ports.json is damaged"), "{damaged:?}");

@@ -136,7 +136,7 @@ fn machine_cannot_read_cluster_files_or_gain_privileges(user: User) {
     // The Machine runs as the user of the nodes, who owns the cluster's files.
     let own_user = match user {
         User::Root => "root",
-        User::Games => "5",
+        User::WithSubordinateIds => "5",
         User::Nobody => "65534",
     };
     let run = [

@@ -25,8 +25,8 @@ pub(crate) struct Home {
     pub(crate) name: String,
     /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
     pub(crate) netns_pid: Option<u32>,
-    /// The hard limit of open files for the program, unless `netns_pid` is set. `None` means the limit of the
-    /// test.
+    /// The hard limit of open files for `skein`; `None` means the limit of the test. Ignored if `netns_pid` is
+    /// set.
     pub(crate) open_files: Option<u32>,
 }
 
@@ -81,7 +81,7 @@ impl Home {
     /// The command gets its own mount namespace, so these bind mounts do not affect the host:
     /// - a `/dev/net/tun` that every user may open;
     /// - the program, at a path that `user` can reach;
-    /// - `/etc/subuid` and `/etc/subgid` with subordinate ids for [`User::Games`].
+    /// - `/etc/subuid` and `/etc/subgid` with subordinate ids for [`User::WithSubordinateIds`].
     fn skein_as(&self, user: &str) -> Command {
         let script = "mknod -m 0666 $0/tun c 10 200; mount --bind $0/tun /dev/net/tun; \
                       touch $0/skein; mount --bind $1 $0/skein; \
@@ -102,7 +102,8 @@ impl Home {
         run(self.skein().args(args), STARTUP_TIMEOUT)
     }
 
-    /// Runs `skein up` in a folder with additional arguments, and optionally with a command for the Machines.
+    /// Runs `skein up` with `folder` as its working directory. `args` are further arguments. The Machines run `command`
+    /// if it is not empty.
     #[track_caller]
     pub(crate) fn up(&self, folder: &Path, args: &[&str], command: &[&str]) -> CommandResult {
         let mut up = self.skein();
@@ -141,8 +142,8 @@ pub(crate) fn allow_all_users(path: &Path) {
 pub(crate) enum User {
     Root,
     Nobody,
-    /// An ordinary user with subordinate ids.
-    Games,
+    /// The system account `games`, with a range of ids in `/etc/subuid` and `/etc/subgid`.
+    WithSubordinateIds,
 }
 
 /// Declares each test twice: with a cluster started by root and with one started by an ordinary user.
@@ -184,7 +185,7 @@ impl Cluster {
         let mut up = match user {
             User::Root => home.skein(),
             User::Nobody => home.skein_as("nobody"),
-            User::Games => home.skein_as("games"),
+            User::WithSubordinateIds => home.skein_as("games"),
         };
         up.current_dir("/").args(["up", "--name", &home.name, "--detach", "--json", "--isolation", "netns"]);
         let out = run(up.args(args), STARTUP_TIMEOUT).ok();

@@ -35,9 +35,9 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
     let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
     let settings = format!(
-        "median of {} changes until the last of {} nodes has it, no simulated latency; \
+        "time until all {} nodes have a change, median of {} changes, no simulated latency; \
          p99 {p99} ms, at most {max} ms; goal: p99 at most 500 ms",
-        args.changes, args.nodes
+        args.nodes, args.changes
     );
     Ok(Report::new("propagation", "ms", Better::Lower, settings).with(vec![figure], vec![]))
 }

@@ -7,6 +7,8 @@
 //! failing run, the simulator repeats it with some of the transitions left out.
 //!
 //! A fold is the step in which a node merges changes from gossip and the registry into its snapshot of the cluster.
+//!
+//! The edge of a request is the node that the client connects to. Its worker is the node that runs the Machine.
 
 mod apply;
 mod auto;
@@ -127,11 +129,11 @@ pub struct Counts {
     pub at: Micros,
 }
 
-/// The number of failures by `(kind, cause)`. The kind is one of:
+/// Counts of failures and of wrong clocks, by `(kind, cause)`. The kind is one of:
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
-/// - `"attempt"`, for a failed attempt;
-/// - `"skew"`, which is not a failure: a node raised its gossip generation after its clock was set back.
+/// - `"attempt"`, for a failed attempt to send a request to a Machine;
+/// - `"skew"`, for a node that raised its gossip generation after its clock was set back.
 pub type Causes = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.
@@ -172,7 +174,7 @@ pub struct World {
     arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
     /// How many times a node has been started. Each start takes the next value as its incarnation number.
     incarnations: u64,
-    /// The last id taken from the counter that numbers both autostop rounds and the requests that workers admit.
+    /// The last id that an autostop round or an admitted request got. Both kinds share this counter.
     last_work_id: u64,
     /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
     hints: u64,

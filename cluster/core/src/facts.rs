@@ -424,7 +424,7 @@ impl State {
                 self.allocate_egress(*app, *machine, candidates, now_ms, changed)
             }
             Command::ReleaseEgress { app, v4 } => self.release_egress(*app, *v4, changed),
-            Command::PromoteEgress { app, v4 } => self.promote_egress(*app, *v4, changed),
+            Command::PromoteEgress { app, v4 } => self.share_egress_pair(*app, *v4, changed),
             Command::MoveEgress { v4, node } => self.move_egress(*v4, *node, changed),
             Command::AssignEgress { app, node, machines, random } => {
                 self.assign_egress(*app, *node, machines, *random, changed)

@@ -180,7 +180,7 @@ pub struct Routing<S: Shared> {
     /// Number of attempts that failed without saying anything about the Machine; see [`Failed::is_stale`].
     stale_failures: u32,
     /// The error code for the client if no Machine is left to try.
-    exhausted_code: Option<ErrorCode>,
+    failed_attempts_code: Option<ErrorCode>,
     relay_state: RelayState,
     /// Whether the next attempt consumes a retry from the app's budget.
     must_charge_retry: bool,
@@ -237,7 +237,7 @@ impl<S: Shared> Routing<S> {
             has_tried: false,
             failures: 0,
             stale_failures: 0,
-            exhausted_code: None,
+            failed_attempts_code: None,
             relay_state: RelayState::Allowed,
             must_charge_retry: false,
             start_wait: StartWait::default(),
@@ -362,7 +362,7 @@ impl<S: Shared> Routing<S> {
     /// the new target.
     fn route_to(&mut self, app: AppId, constraint: Constraint) {
         (self.app, self.constraint, self.named) = (app, constraint, None);
-        (self.has_tried, self.failures, self.stale_failures, self.exhausted_code) = (false, 0, 0, None);
+        (self.has_tried, self.failures, self.stale_failures, self.failed_attempts_code) = (false, 0, 0, None);
         (self.relay_state, self.must_charge_retry) = (RelayState::Allowed, false);
         self.refused.clear();
         self.temporary_refusals.clear();

@@ -49,7 +49,9 @@ impl UpdateMachine {
             return Err(lsvd_not_supported());
         }
         if self.lease_ttl.is_some_and(|ttl| ttl > 0) {
-            return Err(ApiError::not_supported("lease_ttl of an update (take the lease before)"));
+            return Err(ApiError::not_supported(
+                "lease_ttl in an update (take the lease first, with a call of its own)",
+            ));
         }
         let mut config = self.config.take().ok_or_else(|| ApiError::bad_request("config is needed"))?;
         check_and_set_defaults(&mut config)?;

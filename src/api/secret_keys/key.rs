@@ -27,7 +27,7 @@ pub(super) enum Key {
     Cipher(DataKey),
 }
 
-/// The value of a new key.
+/// Generates the random bytes of a new key of this kind.
 pub(super) fn generate(kind: KeyKind) -> Result<Vec<u8>, ApiError> {
     Ok(match kind {
         KeyKind::Hs384 => entropy::secret::<48>().to_vec(),

@@ -21,7 +21,7 @@ impl RaftTransport for NoPeers {
     }
 }
 
-/// The commands that create a cluster of one node, without certificate authorities for clients.
+/// The commands that create a cluster of one node, without the authorities that sign the TLS certificates of apps.
 fn bootstrap_commands() -> Vec<Command> {
     let settings = Settings {
         cluster: Ulid(1),
@@ -50,7 +50,8 @@ fn bootstrap_commands() -> Vec<Command> {
     vec![Command::Init { settings, org: OrgId(Ulid(1)), slug, token }, first]
 }
 
-/// A cluster that an older release founded has no certificate authority for clients, so the leader creates one.
+/// A cluster that an older release founded has no authority to sign the TLS certificates of apps, so the leader
+/// creates one. It is called the client authority because clients trust it.
 #[tokio::test]
 async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
     let dir = tempfile::tempdir().unwrap();

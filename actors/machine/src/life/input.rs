@@ -72,8 +72,8 @@ pub enum Input {
     NotSuspended(u64),
     /// The process could not be started, and another try would not help.
     LaunchFailed(u64, String),
-    /// The process has ended, and all its descendants are gone. The text is the reason, from its standard
-    /// error; it may be empty.
+    /// The process has ended, and all its descendants are gone. The `String` is the reason for the exit, taken
+    /// from the process's stderr; it may be empty.
     Ended(u64, Exit, String),
     /// The process is lost, and its exit status is unknown. Either `skein machine-init`, which owns the process, ended
     /// without reporting an exit, or the node restarted and found no process to take over.

@@ -101,7 +101,7 @@ async fn make_namespaces(spawner: &Spawner, settings: NamespaceSettings) -> Resu
 pub async fn choose(choice: IsolationChoice, exe: &Path) -> Result<ChosenIsolation, Unavailable> {
     let portable = |reason| Ok(ChosenIsolation { isolation: Isolation::Portable, reason });
     if choice == IsolationChoice::Portable {
-        return portable("asked for".to_owned());
+        return portable("chosen by the operator".to_owned());
     }
     match probe(exe).await {
         Ok(()) => {

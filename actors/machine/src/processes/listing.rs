@@ -25,7 +25,7 @@ pub struct ProcessStat {
     pub rtime: u64,
     /// Program and arguments.
     pub command: String,
-    /// Working directory; empty if the user of this node may not read it.
+    /// Working directory; empty if the Unix user that the node runs as may not read it.
     pub directory: String,
     /// Average CPU usage since the start, in per cent of one core.
     pub cpu: u64,
@@ -101,7 +101,7 @@ fn read(pid: i32, now: u64) -> ProcResult<ProcessStat> {
 }
 
 fn listening_sockets(process: &Process) -> ProcResult<Vec<SocketAddr>> {
-    // Lists the sockets of all processes in the network namespace.
+    // `tcp()` returns every socket of the network namespace. Those of this process are selected by inode below.
     let mut sockets = process.tcp()?;
     // Absent if the kernel has no IPv6.
     sockets.extend(process.tcp6().unwrap_or_default());

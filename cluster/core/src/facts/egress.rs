@@ -1,5 +1,5 @@
-//! Static egress addresses: the addresses from which Machines connect to other computers. An app has them in pairs of
-//! IPv4 and IPv6, and each pair belongs to the node whose server has these addresses.
+//! Static egress addresses: the addresses from which Machines connect to other hosts. An app has them in pairs of
+//! IPv4 and IPv6. Each pair belongs to the node on whose host the addresses are configured.
 //!
 //! A Machine keeps its pair when the app gets more pairs or more Machines, so the registry stores the pair of each
 //! Machine.
@@ -23,7 +23,7 @@ pub const MAX_EGRESS_MACHINES: usize = 64;
 /// The maximum number of pairs that an app can have.
 pub const MAX_EGRESS_PAIRS: usize = 100;
 
-/// An IPv4 and an IPv6 address of the same server.
+/// An IPv4 and an IPv6 address of the same host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each field is the address of that version")]
 pub struct AddressPair {
@@ -57,7 +57,7 @@ pub struct EgressPair {
     pub app: AppId,
     /// The only Machine that uses them; `None` if all Machines of the app in the region can.
     pub machine: Option<MachineId>,
-    /// The node whose server has the addresses.
+    /// The node on whose host the addresses are configured.
     pub node: NodeNumber,
     /// The region of that node when the pair was allocated.
     pub region: RegionCode,
@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Turns a pair that is reserved for one Machine into a pair that all Machines of the app in the region can share.
-    pub(super) fn promote_egress(
+    pub(super) fn share_egress_pair(
         &mut self,
         app: AppId,
         v4: Ipv4Addr,
@@ -192,8 +192,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Moves a pair to another node of the region, whose server has the addresses now. Only the pair of a removed node
-    /// can move.
+    /// Moves a pair to another node of the region, on whose host the addresses are now configured. Only the pair of a
+    /// removed node can move.
     pub(super) fn move_egress(
         &mut self,
         v4: Ipv4Addr,

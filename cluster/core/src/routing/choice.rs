@@ -42,7 +42,7 @@ pub struct Decision<'a, 's> {
 impl<S: Shared> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
-        // A Machine that the client has forced is retried only after a pause (see `retry_forced_machine`).
+        // If the client requires one Machine (`fly-force-instance-id`), each retry of it follows a pause.
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
         }
@@ -50,16 +50,16 @@ impl<S: Shared> Routing<S> {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
-        // A request that is not in the queue must not overtake the requests that are, so it joins them as a new request.
+        // If other requests are queued, this request queues behind them. An earlier wait for a start no longer counts.
         if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(start_decision, inputs);
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
-        // If no Machine is left to try, the client gets the error of the failed attempts, if there were any.
+        // If no Machine is left to try, the error code recorded from earlier attempts comes first.
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
-            .ok_or_else(|| self.exhausted_code.unwrap_or_else(|| self.no_machine_code(app)));
+            .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.no_machine_code(app)));
         let start_decision = match &picked {
             // Fast path: there is no Machine to start or to wait for.
             Ok(_) if !self.start_wait.waited_for_start && !wake::any_startable(&verdicts) => {

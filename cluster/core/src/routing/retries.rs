@@ -126,7 +126,7 @@ impl<S: Shared> Routing<S> {
             }
         }
         self.full_refusals += u32::from(failure == Failure::Refused(RefuseReason::Full));
-        self.exhausted_code = Some(match (failure, self.exhausted_code) {
+        self.failed_attempts_code = Some(match (failure, self.failed_attempts_code) {
             // A full Machine takes precedence over later reasons, since it may soon have a free slot.
             (Failure::Refused(RefuseReason::Full), _) | (_, Some(ErrorCode::PR04)) => ErrorCode::PR04,
             (Failure::Refused(reason), _) => retry::refusal_code(reason),

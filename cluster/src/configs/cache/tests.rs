@@ -55,7 +55,7 @@ async fn unused_configuration_is_removed_after_ten_minutes() {
     assert_eq!(
         cache.find_unused(&snapshot_using(&[]), start + KEEP_UNUSED),
         [unused_hash],
-        "a Machine used the other configuration in the meantime"
+        "`used_hash` stays: a Machine used it after half of the time, which restarted its timer"
     );
     cache.remove(vec![unused_hash]).await.unwrap();
     drop(cache);
@@ -90,7 +90,7 @@ async fn unreadable_file_is_replaced() {
 }
 
 #[tokio::test]
-async fn file_in_use_is_kept() {
+async fn second_open_fails_and_leaves_the_file_intact() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("configs");
     let (mut running, _) = ConfigCache::open(&path).await.unwrap();

@@ -211,7 +211,7 @@ fn a_port_without_a_number_has_no_effect() {
 }
 
 #[test]
-fn a_range_without_a_start_or_end_goes_to_the_first_or_last_port() {
+fn missing_bounds_of_a_port_range_default_to_0_and_65535() {
     let range = |keys: &str| {
         let text = format!("[[services]]\n[[services.ports]]\n{keys}\n");
         machine(&text, "app").services[0].ports[0].range()
@@ -270,7 +270,7 @@ fn a_section_without_groups_applies_to_the_default_group() {
         assert_eq!(machine(&text(first), first).checks.len(), 1, "{first}");
         assert!(machine(&text(first), "zz").checks.is_empty());
     }
-    // `app` is the default group even if another group precedes it.
+    // `app` is the default group even if the name of another group sorts before it.
     assert!(machine(&text("app").replace("zz", "aa"), "aa").checks.is_empty());
 }
 
