@@ -99,7 +99,7 @@ fn confirm_node_fault(
     };
     match effect {
         NodeFault::DiskFull => {
-            let viewers = now.viewers(node, |peer| peer.trouble.is_some());
+            let viewers = now.viewers(node, |peer| peer.trouble.is_some() && !peer.is_stale());
             let viewer = viewers.first()?;
             let trouble = now.peer(viewer, node)?.trouble.as_ref()?;
             Some(format!("{node} told {}: {trouble}", viewers.join(", ")))

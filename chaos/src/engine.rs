@@ -238,7 +238,7 @@ impl Faults {
     ///
     /// # Errors
     /// [`ChaosError`]. The fault stays listed, and can be healed again, if its node could not be changed or if
-    /// a node may still imitate it.
+    /// a node may still imitate it. A `stall` is over even if the node that it has ended does not start.
     pub async fn heal(&self, id: &str) -> Result<ActiveJson, ChaosError> {
         let unknown = || ChaosError::Unknown(id.chars().take(80).collect());
         let number: u64 = id.strip_prefix('f').and_then(|id| id.parse().ok()).ok_or_else(unknown)?;
@@ -268,12 +268,15 @@ impl Faults {
         Ok(describe(number, &active, false))
     }
 
+    fn has_ended(&self, name: &str) -> bool {
+        find(&self.0.testbed.nodes(), name)
+            .is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)))
+    }
+
     /// Starts a node whose process has ended without the fault `kill`.
     async fn start_if_ended_by_watchdog(&self, name: &str) -> Result<(), TestbedError> {
-        let has_ended = find(&self.0.testbed.nodes(), name)
-            .is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)));
         let kill = Fault::Kill { node: name.to_owned() };
-        if has_ended && self.list().iter().all(|active| active.fault != kill) {
+        if self.has_ended(name) && self.list().iter().all(|active| active.fault != kill) {
             self.0.testbed.restart(name).await?;
         }
         Ok(())
@@ -286,6 +289,8 @@ impl Faults {
     pub async fn heal_all(&self) -> Result<Vec<ActiveJson>, ChaosError> {
         let mut faults = self.list();
         faults.sort_by_key(|fault| match fault.fault {
+            // Its healing may start the node, like that of `kill`.
+            Fault::Inside { effect: NodeFault::Stall, ref node } if self.has_ended(node) => 3,
             Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => 0,
             Fault::Pause { .. } => 1,
             Fault::Drain { .. } | Fault::Restart { .. } | Fault::Clone { .. } => 2,

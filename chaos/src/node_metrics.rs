@@ -31,8 +31,8 @@ pub(crate) struct NodeMetrics {
     pub(crate) thread_delays: DurationTotal,
     /// The time until the node's certificate expires, in seconds.
     pub(crate) certificate_expires_s: f64,
-    /// The sum of the samples of each metric.
-    pub(crate) totals: BTreeMap<String, f64>,
+    /// All samples, by the name of the metric and the values of its labels.
+    pub(crate) series: BTreeMap<(String, Vec<String>), f64>,
 }
 
 /// The traffic of one Machine since the start of its node.
@@ -76,7 +76,7 @@ impl NodeMetrics {
         let mut metrics = Self::default();
         for Sample { name, labels, value } in samples(page) {
             let label = |name: &str| labels.get(name).cloned().unwrap_or_default();
-            *metrics.totals.entry(name.to_owned()).or_default() += value;
+            metrics.series.insert((name.to_owned(), labels.values().cloned().collect()), value);
             match name {
                 "skein_link_packets" => {
                     metrics.packets.insert((label("peer"), label("result")), value as u64);

@@ -119,7 +119,7 @@ pub struct StepRecord {
     /// Words in the error with which it had to fail; `None` if it had to succeed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fails_with: Option<String>,
-    /// The time after which it had to have ended.
+    /// The maximum duration of the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within_ms: Option<u64>,
 }

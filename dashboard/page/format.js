@@ -56,7 +56,7 @@ export function machineState(machine) {
 export function nodeState(node) {
   if (!node.alive) return { text: "dead", kind: "bad" };
   if (node.silent) return { text: "does not answer", kind: "bad" };
-  if (node.trouble) return { text: "behind the registry", kind: "warn" };
+  if (node.trouble) return { text: "out of date", kind: "warn" };
   if (node.draining) return { text: "draining", kind: "warn" };
   return { text: "alive", kind: "ok" };
 }

@@ -177,7 +177,7 @@ groups:
         annotations:
           summary: Node {{ $labels.host }} could not apply a change to its view of the cluster.
           description: >-
-            It routes requests by what it knew before, and its log names the cause. If the other nodes are not
+            It routes requests without that change, and its log names the cause. If the other nodes are not
             affected, restart it.
 
       - alert: SkeinNodeOverloaded

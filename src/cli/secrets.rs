@@ -25,7 +25,7 @@ const MAX_INPUT_BYTES: u64 = 4 << 20;
 /// The subcommands of `skein secrets`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretsCommand {
-    /// Sets secrets and restarts the app's Machines
+    /// Sets secrets, restarts the app's running Machines and stops the suspended ones
     Set {
         #[command(flatten)]
         change: Change,
@@ -33,7 +33,7 @@ pub(crate) enum SecretsCommand {
         #[arg(required = true, value_name = "NAME=VALUE")]
         secrets: Vec<String>,
     },
-    /// Removes secrets and restarts the app's Machines
+    /// Removes secrets, restarts the app's running Machines and stops the suspended ones
     Unset {
         #[command(flatten)]
         change: Change,
@@ -52,7 +52,7 @@ pub(crate) enum SecretsCommand {
         #[command(flatten)]
         change: Change,
     },
-    /// Restarts the app's Machines, which then have the secrets that were set with --stage
+    /// Applies the secrets that were set with --stage: restarts running Machines and stops suspended ones
     Deploy {
         #[command(flatten)]
         app: AppArg,
@@ -113,7 +113,7 @@ pub(crate) async fn run(command: SecretsCommand, ctx: &Ctx) -> anyhow::Result<()
             }
             table.print()
         }
-        SecretsCommand::Deploy { app } => restart(&client, &app.name()?).await,
+        SecretsCommand::Deploy { app } => apply_to_machines(&client, &app.name()?).await,
     }
 }
 
@@ -136,12 +136,12 @@ async fn apply(
         out::note(&format!("Machines get them at their next restart: `skein secrets deploy -a {app}`"));
         return Ok(());
     }
-    restart(client, &app).await
+    apply_to_machines(client, &app).await
 }
 
 /// Gives the Machines the current secrets. Running ones are restarted one after another, so that the others keep serving.
 /// Suspended ones are stopped, because their processes would continue with the old secrets.
-async fn restart(client: &Client, app: &AppName) -> anyhow::Result<()> {
+async fn apply_to_machines(client: &Client, app: &AppName) -> anyhow::Result<()> {
     let mut unreachable = Vec::new();
     for machine in machines::list(client, app).await? {
         let MachineJson { id, region, state, .. } = machine;

@@ -1,6 +1,6 @@
 //! `/call`: the sample app calls another Machine over the private network, as an app calls its database.
 //!
-//! The route exists only with `ALLOW_CALLS=true`, because it lets every client reach the private network.
+//! The route is allowed only with `ALLOW_CALLS=true`, because it lets every client reach the private network.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;

@@ -24,7 +24,7 @@ pub struct InjectedFaults {
     pub(super) machines: Machines,
     pub(super) certificates: Arc<ClusterCertificates>,
     pub(super) stall: Stall,
-    pub(super) publishing: Arc<PublishStatus>,
+    pub(super) publish_status: Arc<PublishStatus>,
     // Locked only for calls of the API.
     pub(super) current: Mutex<NodeFaults>,
     /// Whether there was any fault since the start of the node.
@@ -57,7 +57,7 @@ impl InjectedFaults {
         self.certificates.set_expired(faults.expired_certificates.clone());
         self.gossip.set_unreadable(faults.unreadable_gossip);
         self.stall.set(if faults.stalled { 1.0 } else { faults.overloaded });
-        self.publishing.set_frozen(faults.frozen);
+        self.publish_status.set_frozen(faults.frozen);
         clock::set_node_certificate_age_days(faults.certificate_age_days);
         *current = faults;
     }

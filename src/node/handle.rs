@@ -56,7 +56,7 @@ pub struct NodeHandle {
     /// How long work has waited for the threads that handle requests.
     pub thread_delays: Arc<Durations>,
     /// Whether the snapshots are up to date, and counters of their updates.
-    pub publishing: Arc<PublishStatus>,
+    pub publish_status: Arc<PublishStatus>,
     /// The edge proxy.
     pub edge: Edge,
     /// The DNS server.

@@ -59,7 +59,7 @@ async fn follow_registry(
 async fn follow_snapshots(node: &NodeHandle, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let is_stale = node.publishing.is_stale(clock::monotonic_ms());
+        let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
         if !problems
             .send_if_modified(|problems| std::mem::replace(&mut problems.is_stale, is_stale) != is_stale)
         {
@@ -69,10 +69,10 @@ async fn follow_snapshots(node: &NodeHandle, problems: &watch::Sender<Problems>)
             tracing::error!(
                 "the update of this node's view of the cluster is stuck; requests use the last view; restart the node if this lasts"
             );
-            node.edge.release_clients();
+            node.edge.disable_keep_alive();
         } else {
             tracing::info!("this node's view of the cluster is updated again");
-            node.edge.keep_clients();
+            node.edge.enable_keep_alive();
         }
     }
 }

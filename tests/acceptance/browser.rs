@@ -27,6 +27,23 @@ const OPTIONS: [&str; 9] = [
     "--hide-scrollbars",
 ];
 
+/// How often ChromeDriver is started. It takes a free port of one IP version, and ends if that port is in use for the
+/// other.
+const DRIVER_ATTEMPTS: u32 = 5;
+
+/// Starts ChromeDriver and returns its address, or `None` if it has ended at once.
+fn start_driver(chromedriver: &Path) -> Option<(ChildGuard, SocketAddr)> {
+    let mut command = Command::new(chromedriver);
+    command.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut process = ChildGuard::start(&mut command);
+    let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let port = lines
+        .find_map(|line| line.rsplit_once("successfully on port ")?.1.trim_end_matches('.').parse().ok())?;
+    // The pipe must stay open, or ChromeDriver ends when it prints another line.
+    std::thread::spawn(move || lines.for_each(drop));
+    Some((process, SocketAddr::from((Ipv4Addr::LOCALHOST, port))))
+}
+
 /// A browser with one page. It ends when this value is dropped.
 pub(crate) struct Browser {
     driver: SocketAddr,
@@ -43,15 +60,8 @@ impl Browser {
     pub(crate) fn start() -> Result<Self, String> {
         let chromium = program("chromium").ok_or("chromium is not installed")?;
         let chromedriver = program("chromedriver").ok_or("chromedriver is not installed")?;
-        let mut command = Command::new(chromedriver);
-        command.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut process = ChildGuard::start(&mut command);
-        let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map_while(Result::ok);
-        let port = lines
-            .find_map(|line| line.rsplit_once("successfully on port ")?.1.trim_end_matches('.').parse().ok());
-        let driver = SocketAddr::from((Ipv4Addr::LOCALHOST, port.expect("ChromeDriver prints its port")));
-        // The pipe must stay open, or ChromeDriver ends when it prints another line.
-        std::thread::spawn(move || lines.for_each(drop));
+        let started = (0..DRIVER_ATTEMPTS).find_map(|_| start_driver(&chromedriver));
+        let (process, driver) = started.expect("ChromeDriver prints its port");
         let profile = tempfile::tempdir().unwrap();
         let data_dir = format!("--user-data-dir={}", profile.path().display());
         let args: Vec<&str> = OPTIONS.into_iter().chain([data_dir.as_str()]).collect();

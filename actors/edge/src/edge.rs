@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ractor::ActorRef;
@@ -87,6 +88,8 @@ struct Shared {
     /// Addresses opened by [`Edge::listen`], where a connection's own destination is its public address.
     /// `None` after shutdown.
     open: Mutex<Option<BTreeSet<SocketAddr>>>,
+    /// Set by [`Edge::disable_keep_alive`].
+    is_keep_alive_disabled: AtomicBool,
 }
 
 impl Edge {
@@ -108,6 +111,7 @@ impl Edge {
             mapped: Mutex::default(),
             mapped_with_header: Mutex::default(),
             open: Mutex::new(Some(BTreeSet::new())),
+            is_keep_alive_disabled: AtomicBool::new(false),
         }))
     }
 
@@ -312,21 +316,30 @@ impl Edge {
     /// Accepts requests again after a drain. Connections that are open already still close after their next
     /// response.
     pub fn undrain(&self) {
-        self.0.state.drain.reopen();
+        if !self.0.is_keep_alive_disabled.load(Ordering::Relaxed) {
+            self.0.state.drain.reopen();
+        }
         self.0.state.worker.set_draining(false);
     }
 
-    /// Makes the next response of each connection its last one, so that clients can connect to another node. The
+    /// Makes the next response of each HTTP connection its last one, so that clients can connect to another node. The
     /// Machines of this node still take requests.
-    pub fn release_clients(&self) {
+    pub fn disable_keep_alive(&self) {
+        self.0.is_keep_alive_disabled.store(true, Ordering::Relaxed);
         self.0.state.drain.end_after_next_response();
     }
 
-    /// Keeps new connections open again after [`Self::release_clients`], unless the node drains.
-    pub fn keep_clients(&self) {
+    /// Keeps new connections open again after [`Self::disable_keep_alive`], unless the node drains.
+    pub fn enable_keep_alive(&self) {
+        self.0.is_keep_alive_disabled.store(false, Ordering::Relaxed);
         if !self.0.state.worker.is_draining() {
             self.0.state.drain.reopen();
         }
+    }
+
+    /// Whether the listeners accept clients. A node that starts holds them until it knows the cluster.
+    pub fn accepts_clients(&self) -> bool {
+        *self.0.state.accepting.borrow()
     }
 
     /// Drains, closes the listeners, and serves the connections that were accepted before that.
@@ -384,7 +397,7 @@ impl Edge {
             open: state.drain.open_count(),
             pooled: state.worker.pool().len(),
             replay_budget_left: state.replay_budget.left(),
-            compressions: state.compressions.load(std::sync::atomic::Ordering::Relaxed),
+            compressions: state.compressions.load(Ordering::Relaxed),
         }
     }
 

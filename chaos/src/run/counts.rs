@@ -10,14 +10,15 @@ use skein_core::api::RunningNodeJson;
 use skein_testbed::NODE_LOG;
 
 use super::RunError;
+use crate::node_metrics::NodeMetrics;
 use crate::observation::Observation;
 use crate::scenario::{Counted, ExpectedCount};
 
 /// The rise of all metrics since the first observation, on all nodes together.
 #[derive(Debug, Default)]
 pub(super) struct MetricRises {
-    /// The last values of each node that has answered.
-    last: BTreeMap<NodeName, BTreeMap<String, f64>>,
+    /// The last metrics of each node that has answered.
+    last: BTreeMap<NodeName, NodeMetrics>,
     rises: BTreeMap<String, f64>,
 }
 
@@ -25,11 +26,11 @@ impl MetricRises {
     pub(super) fn on_observation(&mut self, observation: &Observation) {
         for (node, report) in &observation.nodes {
             let Some(report) = report else { continue };
-            let totals = &report.metrics.totals;
-            let last = self.last.insert(node.clone(), totals.clone());
-            for (name, value) in totals {
-                // A metric appears with its first value. One that is lower than before has begun again with its node.
-                let before = last.as_ref().map_or(*value, |last| last.get(name).copied().unwrap_or_default());
+            let last = self.last.insert(node.clone(), report.metrics.clone());
+            for (key @ (name, _), value) in &report.metrics.series {
+                // A series that was missing has begun at 0. A lower value means that the node has restarted.
+                let before =
+                    last.as_ref().map_or(*value, |last| last.series.get(key).copied().unwrap_or_default());
                 *self.rises.entry(name.clone()).or_default() +=
                     if *value < before { *value } else { value - before };
             }
@@ -89,7 +90,6 @@ pub(super) fn results(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_metrics::NodeMetrics;
     use crate::observation::NodeReport;
 
     #[test]
@@ -98,6 +98,8 @@ mod tests {
         let pages = [
             Some("a{x=\"1\"} 10\n"),
             Some("a{x=\"1\"} 12\na{x=\"2\"} 1\nb 5\n"),
+            // A series disappears, as when its Machine is destroyed.
+            Some("a{x=\"1\"} 12\n"),
             None,
             Some("a{x=\"1\"} 4\n"),
         ];

@@ -77,7 +77,8 @@ pub struct AppSpec {
     pub machines: u32,
     /// Its private network; `None` means the default one.
     pub network: Option<NetworkName>,
-    /// The text of its `fly.toml`. That of the sample app ends with the table `[env]`.
+    /// The text of its `fly.toml`. The sample app's text must end with the table `[env]`, because
+    /// [`Self::with_writes`] appends a key.
     pub config: String,
     /// Whether it is the sample app, which can keep the ids of the writes that it executes.
     pub is_sample: bool,
@@ -186,7 +187,7 @@ pub struct Step {
     pub times: u32,
     /// Words in the error with which the command must fail; `None` if it must succeed.
     pub fails_with: Option<String>,
-    /// The time after which it must have ended.
+    /// The maximum duration of the command.
     pub within: Option<Duration>,
 }
 

@@ -17,8 +17,8 @@ use crate::region::RegionCode;
 pub enum GossipKey {
     /// `node`: a [`NodeRecord`].
     Node,
-    /// `trouble`: a text that says why the node cannot follow the registry. Present only while the problem
-    /// lasts.
+    /// `trouble`: a text that says why the node cannot follow the registry or update its snapshot. Present only
+    /// while the problem lasts.
     Trouble,
     /// `m/<Machine id>`: a [`crate::record::MachineRecord`].
     Machine(MachineId),

@@ -43,7 +43,7 @@ pub(super) struct NodeChanges {
     pub(super) entries: Vec<(String, String)>,
     /// The Machines that have an entry, including unchanged entries.
     pub(super) present: BTreeSet<MachineId>,
-    /// Whether the node reports that it cannot follow the registry.
+    /// Whether the node reports that it cannot follow the registry or update its snapshot.
     pub(super) in_trouble: bool,
 }
 

@@ -53,11 +53,11 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_gossip_sent_bytes", help, [(vec![], gossip.sent_bytes)]);
     let help = "Time until the disk had stored a write of the registry.";
     families.histograms("skein_registry_sync_seconds", help, [(vec![], node.registry.disk_syncs())]);
-    let is_stale = node.publishing.is_stale(clock::monotonic_ms());
+    let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
     let help = "1 while the update of this node's view of the cluster is stuck.";
     families.gauges("skein_view_stale", help, [(vec![], f64::from(is_stale))]);
     let help = "Changes that this node could not apply to its view of the cluster.";
-    families.counters("skein_view_skipped_changes", help, [(vec![], node.publishing.left_out())]);
+    families.counters("skein_view_skipped_changes", help, [(vec![], node.publish_status.left_out())]);
 }
 
 fn add_backhaul(families: &mut Families, node: &NodeHandle) {

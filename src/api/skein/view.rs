@@ -55,10 +55,13 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
 /// Tells a load balancer whether to send clients to this node.
 pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let node = state.node();
+    if !node.edge.accepts_clients() {
+        return Err(ApiError::unavailable("this node is starting"));
+    }
     if node.is_draining() {
         return Err(ApiError::unavailable("this node drains"));
     }
-    if node.publishing.is_stale(clock::monotonic_ms()) {
+    if node.publish_status.is_stale(clock::monotonic_ms()) {
         return Err(ApiError::unavailable("this node's view of the cluster is not updated"));
     }
     Ok(ok_true())
@@ -87,8 +90,8 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             "learner"
         }
     };
-    // A stale snapshot lacks this node's own report of that.
-    let is_stale = state.node().publishing.is_stale(clock::monotonic_ms());
+    // This node's own `trouble` can't reach its snapshot while the snapshot is stale.
+    let is_stale = state.node().publish_status.is_stale(clock::monotonic_ms());
     let nodes = facts.nodes().map(|node| {
         let (number, view) = (node.number, snapshot.nodes.get(&node.number));
         NodeJson {

@@ -233,10 +233,15 @@ async fn run_one(
     let result = tokio::select! {
         record = context.run(own.as_ref(), &cluster, &found.scenario, options, display) => record.map(Some),
         () = interruption => Ok(None),
-        () = lease.until_lost() => bail!(
-            "the cluster has ended this run and healed its faults, because the run was silent for several seconds; \
-             run it again"
-        ),
+        () = lease.until_lost() => {
+            if let Some(own) = own {
+                own.down().await?;
+            }
+            bail!(
+                "the cluster has ended this run and healed its faults, because the run was silent for several \
+                 seconds; run it again"
+            )
+        }
     };
     let undone = match own {
         // The faults end with the cluster.

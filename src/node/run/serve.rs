@@ -78,9 +78,9 @@ pub(super) async fn serve(
     gossip.set_machines(&machines.records().borrow().clone())?;
     gossip.set_node(&record)?;
     let (record, record_changes) = watch::channel(record);
-    let publishing = Arc::clone(&faults.publishing);
+    let publish_status = Arc::clone(&faults.publish_status);
     let outputs =
-        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publishing), tasks).await?;
+        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks).await?;
 
     let mappings = Mappings::restore(edge.clone(), data_dir).await?;
     let (autostop_config, autostop, demand_receiver) = autostop;
@@ -95,7 +95,7 @@ pub(super) async fn serve(
         backhaul: backhaul.clone(),
         peers: backhaul.proximity(),
         thread_delays: cluster.cores.delays(),
-        publishing,
+        publish_status,
         edge: edge.clone(),
         dns,
         packet_router: private.router.clone(),

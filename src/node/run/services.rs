@@ -125,7 +125,7 @@ impl Services {
             machines: machines.clone(),
             certificates: Arc::clone(&certificates),
             stall: Stall::new(cluster.cores.handles()),
-            publishing: Arc::default(),
+            publish_status: Arc::default(),
             current: Mutex::default(),
             were_injected: false.into(),
         };

@@ -80,7 +80,7 @@ pub struct EdgeConfig {
     pub max_connections: usize,
     /// Limits of HTTP/2 connections from clients.
     pub http2: Http2Limits,
-    /// The maximum number of responses that are compressed at the same time: 128. Each needs 0.3 to 1.7 MiB of memory.
+    /// The maximum number of responses that are compressed at the same time: 128. Each encoder has buffers of its own.
     /// Further responses are sent uncompressed.
     pub max_compressions: usize,
     /// The number of recent requests whose routing decisions are kept for `skein explain`: 4,096. A quarter

@@ -71,7 +71,7 @@ pub struct NodeRow {
     pub silent: bool,
     /// Whether the node leads the registry.
     pub leader: bool,
-    /// Why the node cannot follow the registry; `null` when there is no problem.
+    /// Why the node cannot follow the registry or update its snapshot; `null` when there is no problem.
     pub trouble: Option<String>,
 }
 
