@@ -28,7 +28,7 @@ fn exit_code(child: &mut Child) -> Option<i32> {
 fn app_listens_on_loopback_and_reports_its_environment() {
     let (_app, address) = start();
     assert!(address.ip().is_loopback());
-    let reply = Request::get(address, "/").ok();
+    let reply = Request::get(address, "/").expect_success();
     assert_eq!((reply.field("app"), reply.field("region")), ("hello".into(), "lhr".into()));
 }
 
@@ -70,5 +70,5 @@ fn listen_queue_holds_500_connections() {
     let waiting: Vec<_> = (0..limit.min(500)).map(|_| connect()).collect();
     signal(app.pid(), "CONT");
     drop(waiting);
-    Request::get(address, "/").ok();
+    Request::get(address, "/").expect_success();
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::apply::AppliedFaults;
 use crate::error::ChaosError;
 use crate::fault::{ActiveJson, Fault, InjectJson, LEADER, MachineFault, NodeFault};
-use crate::history::{ChangeJson, History};
+use crate::history::{FaultEventJson, History};
 use crate::lookup;
 use crate::node_faults::AffectedMachine;
 use crate::rules::rules;
@@ -113,7 +113,7 @@ impl Faults {
     }
 
     /// Returns when faults were injected and healed.
-    pub(crate) fn history(&self) -> Vec<ChangeJson> {
+    pub(crate) fn history(&self) -> Vec<FaultEventJson> {
         self.with(|table| table.history.list(Instant::now()))
     }
 

@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 use serde::Serialize;
 use tokio::time::Instant;
 
-/// The maximum number of changes that are kept.
-const MAX_CHANGES: usize = 200;
+/// The maximum number of events that are kept.
+const MAX_EVENTS: usize = 200;
 
-/// The latest changes.
+/// The latest events. Each is the injection or the healing of a fault.
 #[derive(Debug, Default)]
-pub(crate) struct History(VecDeque<Change>);
+pub(crate) struct History(VecDeque<FaultEvent>);
 
 #[derive(Debug)]
-struct Change {
+struct FaultEvent {
     at: Instant,
     text: String,
     healed: bool,
@@ -21,8 +21,8 @@ struct Change {
 
 /// A fault that was injected or healed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct ChangeJson {
-    /// The time since the change, in milliseconds.
+pub(crate) struct FaultEventJson {
+    /// The time since the event, in milliseconds.
     ago_ms: u64,
     /// The fault as it is written on the command line, such as `pause iad-1`.
     text: String,
@@ -31,20 +31,20 @@ pub(crate) struct ChangeJson {
 }
 
 impl History {
-    /// Adds a change.
+    /// Adds an event.
     pub(crate) fn add(&mut self, at: Instant, text: String, healed: bool) {
-        if self.0.len() == MAX_CHANGES {
+        if self.0.len() == MAX_EVENTS {
             self.0.pop_front();
         }
-        self.0.push_back(Change { at, text, healed });
+        self.0.push_back(FaultEvent { at, text, healed });
     }
 
-    /// Returns the changes, the oldest first.
-    pub(crate) fn list(&self, now: Instant) -> Vec<ChangeJson> {
-        let json = |change: &Change| ChangeJson {
-            ago_ms: now.saturating_duration_since(change.at).as_millis() as u64,
-            text: change.text.clone(),
-            healed: change.healed,
+    /// Returns the events, the oldest first.
+    pub(crate) fn list(&self, now: Instant) -> Vec<FaultEventJson> {
+        let json = |event: &FaultEvent| FaultEventJson {
+            ago_ms: now.saturating_duration_since(event.at).as_millis() as u64,
+            text: event.text.clone(),
+            healed: event.healed,
         };
         self.0.iter().map(json).collect()
     }
@@ -59,14 +59,17 @@ mod tests {
     #[test]
     fn latest_changes_are_kept_with_their_age() {
         let (mut history, start) = (History::default(), Instant::now());
-        for number in 0..=MAX_CHANGES {
+        for number in 0..=MAX_EVENTS {
             history.add(start, format!("pause iad-{number}"), false);
         }
         let end = start + Duration::from_millis(1_500);
         history.add(end, "pause iad-1".to_owned(), true);
-        let changes = history.list(end);
-        assert_eq!((changes.len(), changes[0].text.as_str()), (MAX_CHANGES, "pause iad-2"));
-        assert_eq!((changes[0].ago_ms, changes[0].healed), (1_500, false));
-        assert_eq!(changes.last(), Some(&ChangeJson { ago_ms: 0, text: "pause iad-1".into(), healed: true }));
+        let events = history.list(end);
+        assert_eq!((events.len(), events[0].text.as_str()), (MAX_EVENTS, "pause iad-2"));
+        assert_eq!((events[0].ago_ms, events[0].healed), (1_500, false));
+        assert_eq!(
+            events.last(),
+            Some(&FaultEventJson { ago_ms: 0, text: "pause iad-1".into(), healed: true })
+        );
     }
 }

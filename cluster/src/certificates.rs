@@ -18,7 +18,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use imbl::OrdMap;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
-use skein_core::facts::{ClientAuthority, State};
+use skein_core::facts::{AppAuthority, State};
 use skein_core::tls::is_local;
 
 use crate::backhaul::tls::provider;
@@ -43,7 +43,7 @@ pub struct LocalCertificates {
     data_key: DataKey,
     provider: Arc<CryptoProvider>,
     /// The root certificate that was used last, together with the fact from which it was opened.
-    root: ArcSwapOption<(Arc<ClientAuthority>, Root)>,
+    root: ArcSwapOption<(Arc<AppAuthority>, Root)>,
     cached: ArcSwap<OrdMap<String, Arc<IssuedCertificate>>>,
     self_signed: ArcSwapOption<IssuedCertificate>,
 }
@@ -84,7 +84,7 @@ impl LocalCertificates {
         let is_local = || facts.settings().is_some_and(|settings| is_local(&settings.base_domain));
         let authority = match name.ends_with(FLYCAST_SUFFIX) {
             true => facts.private_authority(),
-            false => facts.client_authority().filter(|_| is_local()),
+            false => facts.app_authority().filter(|_| is_local()),
         };
         let Some(authority) = authority else { return Ok(None) };
         let issued = Arc::new(self.load_key(self.root(authority)?.1.certify(name)?)?);
@@ -102,7 +102,7 @@ impl LocalCertificates {
     fn issue_expired(&self, facts: &State, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
         let authority = match name.ends_with(FLYCAST_SUFFIX) {
             true => facts.private_authority(),
-            false => facts.client_authority(),
+            false => facts.app_authority(),
         };
         let Some(authority) = authority else { return Ok(None) };
         Ok(Some(self.load_key(self.root(authority)?.1.certify_expired(name)?)?.key))
@@ -121,7 +121,7 @@ impl LocalCertificates {
         Ok(Arc::clone(&issued.key))
     }
 
-    fn root(&self, authority: &Arc<ClientAuthority>) -> Result<Arc<(Arc<ClientAuthority>, Root)>, RootError> {
+    fn root(&self, authority: &Arc<AppAuthority>) -> Result<Arc<(Arc<AppAuthority>, Root)>, RootError> {
         if let Some(root) = self.root.load_full().filter(|root| root.0 == *authority) {
             return Ok(root);
         }

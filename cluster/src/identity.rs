@@ -77,7 +77,8 @@ struct Stored {
     number: NodeNumber,
     name: NodeName,
     certificate: Vec<u8>,
-    authority: Vec<u8>,
+    #[serde(rename = "authority")]
+    authority_certificate: Vec<u8>,
     data_key: DataKey,
     /// Present only on the node that created the cluster.
     sealed_authority_key: Option<Vec<u8>>,
@@ -136,7 +137,7 @@ impl Identity {
                 number,
                 name,
                 certificate,
-                authority: authority.certificate().to_vec(),
+                authority_certificate: authority.certificate().to_vec(),
                 sealed_authority_key: Some(authority.seal(&data_key)),
                 data_key,
             },
@@ -158,7 +159,7 @@ impl Identity {
                 number: reply.number,
                 name: reply.name.clone(),
                 certificate: reply.certificate.clone(),
-                authority: reply.authority.clone(),
+                authority_certificate: reply.authority.clone(),
                 data_key: DataKey::from_bytes(data_key),
                 sealed_authority_key: None,
             },
@@ -185,7 +186,7 @@ impl Identity {
             number,
             name,
             certificate,
-            authority: authority.certificate().to_vec(),
+            authority_certificate: authority.certificate().to_vec(),
             data_key: data_key.clone(),
             sealed_authority_key: None,
         };
@@ -202,7 +203,7 @@ impl Identity {
     }
 
     fn check(&self) -> Result<(), String> {
-        let peer = PeerIdentity::verify(&self.stored.certificate, self.authority())
+        let peer = PeerIdentity::verify(&self.stored.certificate, self.authority_certificate())
             .map_err(|error| error.to_string())?;
         if peer.number != self.stored.number {
             return Err(format!("it names node {}, not {}", peer.number, self.stored.number));
@@ -235,13 +236,13 @@ impl Identity {
     }
 
     /// Returns the authority's certificate (DER).
-    pub fn authority(&self) -> &[u8] {
-        &self.stored.authority
+    pub fn authority_certificate(&self) -> &[u8] {
+        &self.stored.authority_certificate
     }
 
     /// Returns the SHA-256 of the authority's certificate. Join tokens contain it.
     pub fn authority_sha256(&self) -> [u8; 32] {
-        sha256(&self.stored.authority)
+        sha256(&self.stored.authority_certificate)
     }
 
     /// Returns the key that encrypts the secrets in the registry.
@@ -249,8 +250,8 @@ impl Identity {
         &self.stored.data_key
     }
 
-    /// Returns the authority's private key, encrypted with the data key. Returns `None` except on the node that
-    /// created the cluster. The key is stored in the registry as `facts::Settings::authority_key`.
+    /// Returns the authority's private key, encrypted with the data key. Only the node that created the cluster has this
+    /// copy, which it writes to the registry as `facts::Settings::authority_key`.
     pub fn sealed_authority_key(&self) -> Option<&[u8]> {
         self.stored.sealed_authority_key.as_deref()
     }

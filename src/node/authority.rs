@@ -19,7 +19,7 @@ const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
 /// The command that creates the authority. Each call generates a new key.
 pub(super) fn create_command(base_domain: &str, data_key: &DataKey) -> Result<Command, RootError> {
     let authority = Root::generate(base_domain)?.seal(data_key);
-    Ok(Command::CreateClientAuthority { authority })
+    Ok(Command::CreateAppAuthority { authority })
 }
 
 /// The command that creates the authority for `<app>.flycast`. Each call generates a new key.
@@ -39,13 +39,13 @@ pub(super) async fn run(
         let mut states = registry.watch();
         loop {
             let (_, state) = states.borrow_and_update().clone();
-            if state.client_authority().is_some() && state.private_authority().is_some() {
+            if state.app_authority().is_some() && state.private_authority().is_some() {
                 return;
             }
             if let Some(settings) = state.settings()
                 && registry.status().leader == Some(own)
             {
-                if state.client_authority().is_none() {
+                if state.app_authority().is_none() {
                     create_authority(&registry, create_command(&settings.base_domain, &data_key)).await;
                 }
                 if state.private_authority().is_none() && state.level() >= PRIVATE_AUTHORITY_LEVEL {
@@ -70,12 +70,12 @@ pub(super) async fn run(
 async fn create_authority(registry: &RaftRegistry, command: Result<Command, RootError>) {
     let command = match command {
         Ok(command) => command,
-        Err(error) => return tracing::error!(%error, "an authority for clients could not be created"),
+        Err(error) => return tracing::error!(%error, "an authority for apps could not be created"),
     };
     match registry.propose(command).await {
-        Ok(_) => tracing::info!("an authority for clients was created"),
+        Ok(_) => tracing::info!("an authority for apps was created"),
         Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
-        Err(error) => tracing::warn!(%error, "an authority for clients was not created; trying again"),
+        Err(error) => tracing::warn!(%error, "an authority for apps was not created; trying again"),
     }
 }
 

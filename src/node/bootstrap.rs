@@ -115,7 +115,7 @@ pub(super) async fn write_first_entries(
             shared_v4: config.addresses.shared_v4,
             v4_pool: V4_POOL,
             v6_pool: V6_POOL,
-            authority: identity.authority().to_vec(),
+            authority: identity.authority_certificate().to_vec(),
             authority_key: identity
                 .sealed_authority_key()
                 .context("the founding node has lost the authority's key")?

@@ -132,7 +132,7 @@ impl Egress {
     /// connection would fail.
     pub(super) async fn check_stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
         let facts = self.registry.state();
-        let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_stand_in()) else {
+        let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_simulated()) else {
             return Ok(None);
         };
         reachability::check(self, &facts, pair).await?;
@@ -161,10 +161,10 @@ impl Egress {
     /// The address that a connection from this node is bound to; `None` to let the kernel choose.
     fn source(&self, pair: Option<AddressPair>, to: IpAddr) -> io::Result<Option<IpAddr>> {
         // Stand-ins are loopback addresses, which no other computer could answer.
-        if let Some(pair) = pair.filter(|pair| !pair.is_stand_in()) {
+        if let Some(pair) = pair.filter(|pair| !pair.is_simulated()) {
             return Ok(Some(pair.source_to(to)));
         }
-        if self.pool.iter().all(AddressPair::is_stand_in) {
+        if self.pool.iter().all(AddressPair::is_simulated) {
             return Ok(None);
         }
         node_address::source_to(to, |ip| self.is_reserved(ip)).map(Some)
@@ -219,7 +219,7 @@ pub(crate) const PORTABLE_HAS_NO_EGRESS: &str = "this node's Machines can't use 
 
 /// The addresses of the pair that no interface of this server has.
 fn missing_addresses(pair: &AddressPair) -> Vec<IpAddr> {
-    if pair.is_stand_in() {
+    if pair.is_simulated() {
         return Vec::new();
     }
     let addresses = [IpAddr::V4(pair.v4), IpAddr::V6(pair.v6)];

@@ -67,7 +67,7 @@ fn days_if_expiring(expires_at_ms: u64, now_ms: u64) -> Option<u64> {
 /// Logs warnings about this node's certificate and about the authority that signed the certificates of all nodes.
 fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
     let ends = |certificate: &[u8]| days_if_expiring(expires_at_ms(certificate)?, now_ms);
-    if let Some(ends_in_days) = ends(identity.authority()) {
+    if let Some(ends_in_days) = ends(identity.authority_certificate()) {
         tracing::error!(
             ends_in_days,
             "the cluster's certificate authority expires: after that, nodes cannot connect to each other; create a new cluster"
@@ -190,7 +190,7 @@ mod tests {
         let years =
             |certificate: &[u8]| (expires_at_ms(certificate).unwrap() - clock::unix_ms()) / (365 * DAY);
         assert_eq!(
-            (years(&identity.certificate()), years(identity.authority())),
+            (years(&identity.certificate()), years(identity.authority_certificate())),
             (9, 29),
             "whole years that remain"
         );

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_file_that_can_be_recreated_is_reported_and_replaced() {
+    fn missing_or_damaged_file_gives_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ports.json");
         let consequence = "the node listens on other ports";

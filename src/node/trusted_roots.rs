@@ -42,7 +42,7 @@ impl TrustedRoots {
     /// # Errors
     /// When a file can't be written.
     pub(super) fn link(&self, facts: &State, machine: &Path) -> io::Result<BTreeMap<String, String>> {
-        let authorities = [facts.client_authority(), facts.private_authority()];
+        let authorities = [facts.app_authority(), facts.private_authority()];
         let own: String = authorities.into_iter().flatten().map(|authority| root_pem(authority)).collect();
         let all = [self.system.as_slice(), own.as_bytes()].concat();
         let mut variables = BTreeMap::new();

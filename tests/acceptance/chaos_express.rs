@@ -31,11 +31,11 @@ impl Express {
     fn plant_bug(&self) {
         let mut patch = Command::new("git");
         patch.args(["apply", "notes-anywhere.patch"]).current_dir(&self.folder);
-        run(&mut patch, STARTUP_TIMEOUT).ok();
+        run(&mut patch, STARTUP_TIMEOUT).expect_success();
     }
 
     fn run_scenario(&self, args: &[&str]) -> CommandResult {
-        let mut skein = self.home.skein();
+        let mut skein = self.home.command();
         skein.current_dir(&self.folder).args(["chaos", "run", "virginia-away.toml", "--config", "fly.toml"]);
         run(skein.args(args).args(["--", "node", "server.js"]), STARTUP_TIMEOUT)
     }

@@ -15,8 +15,8 @@ const WRITE_OUT: &str = "\n%{http_version} %{http_code} %{redirect_url}";
 /// Runs curl and returns the response body and the values of [`WRITE_OUT`].
 fn curl(args: &[&str], url: &str) -> (String, String) {
     let mut command = Command::new(program("curl").expect("curl was found before"));
-    let out =
-        run(command.args(["--silent", "--show-error", "-w", WRITE_OUT]).args(args).arg(url), TIMEOUT).ok();
+    let out = run(command.args(["--silent", "--show-error", "-w", WRITE_OUT]).args(args).arg(url), TIMEOUT)
+        .expect_success();
     let (body, write_out) = out.rsplit_once('\n').expect("the values of -w are on the last line");
     (body.to_owned(), write_out.to_owned())
 }
@@ -27,7 +27,7 @@ fn https_only(cluster: &Cluster) -> SocketAddr {
     let toml = "app = \"secure\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n\
                 [http_service]\ninternal_port = 8080\nforce_https = true\n";
     fs::write(&config, toml).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).expect_success();
     cluster.shared_endpoint("secure", "iad-1")
 }
 

@@ -134,7 +134,7 @@ fn page_follows_the_cluster_after_its_node_has_restarted_and_shows_markup_as_tex
 
     cluster.kill("iad-1");
     browser.wait_for("#connection", "Connecting");
-    cluster.skein(&["node", "restart", "iad-1"]).ok();
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
     browser.wait_for("#connection", "Live");
 
     // As HTML, this path would be shown as `/<b>`.
@@ -179,7 +179,7 @@ fn pictures_for_the_documentation_can_be_taken() {
     let config = cluster.home.path().join("fly.toml");
     let shop = "app = \"shop\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
     std::fs::write(&config, shop).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).expect_success();
     let edges: Vec<_> = ["hello", "shop"]
         .into_iter()
         .flat_map(|app| cluster.nodes().into_iter().map(move |node| (app, node)))

@@ -28,23 +28,23 @@ fn copy(name: &str, to: &Path) -> PathBuf {
 /// Deploys an example from its folder. `programs` comes first in `PATH`.
 #[track_caller]
 fn deploy(cluster: &Cluster, folder: &Path, programs: Option<&Path>, args: &[&str]) {
-    let mut skein = cluster.home.skein();
+    let mut skein = cluster.home.command();
     skein.current_dir(folder).args(["--cluster", cluster.name(), "deploy"]).args(args);
     if let Some(programs) = programs {
         skein.env("PATH", format!("{}:/usr/local/bin:/usr/bin:/bin", programs.display()));
     }
-    run(&mut skein, TIMEOUT * 6).ok();
+    run(&mut skein, TIMEOUT * 6).expect_success();
 }
 
 /// Sends a request to an app over HTTPS, at the URL that `skein open` prints. Trusts the cluster's
 /// certificate authority.
 fn curl(cluster: &Cluster, app: &str, path: &str, args: &[&str]) -> String {
-    let output = cluster.skein(&["open", "-a", app]).ok();
+    let output = cluster.skein(&["open", "-a", app]).expect_success();
     let url = format!("{}{path}", output.trim());
     assert!(url.starts_with(&format!("https://{app}.localhost:")), "{url}");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--max-time", "30", "--cacert"]).arg(text(&cluster.json["ca"])).args(args).arg(url);
-    run(&mut curl, TIMEOUT * 2).ok()
+    run(&mut curl, TIMEOUT * 2).expect_success()
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn express_shop_keeps_its_orders_after_a_deploy() {
     }
     let cluster = Cluster::up_as(User::Root, &["--regions", "fra", "--no-demo"]);
     deploy(&cluster, &folder, None, &[]);
-    cluster.skein(&["secrets", "set", "-a", "shop", "API_KEY=k"]).ok();
+    cluster.skein(&["secrets", "set", "-a", "shop", "API_KEY=k"]).expect_success();
     let order = ["-d", r#"{"item":"tea"}"#, "-H", "content-type: application/json", "-H", "x-api-key: k"];
     assert_eq!(curl(&cluster, "shop", "orders", &order), r#"{"item":"tea"}"#);
     deploy(&cluster, &folder, None, &[]);
@@ -104,10 +104,10 @@ fn flask_guestbook_reaches_a_local_postgresql_as_db_internal() {
         "app = \"db\"\nprimary_region = \"iad\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n";
     fs::write(&config, service).unwrap();
     let external = format!("127.0.0.1:{port}");
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--external", &external]).ok();
-    cluster.skein(&["apps", "create", "guestbook"]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--external", &external]).expect_success();
+    cluster.skein(&["apps", "create", "guestbook"]).expect_success();
     let url = "DATABASE_URL=postgres://app@db.internal:5432/postgres";
-    cluster.skein(&["secrets", "set", "-a", "guestbook", url]).ok();
+    cluster.skein(&["secrets", "set", "-a", "guestbook", url]).expect_success();
     deploy(&cluster, &folder, Some(&folder.join("venv/bin")), &[]);
     let entry = ["-d", r#"{"name":"Ada","text":"hello"}"#, "-H", "content-type: application/json"];
     curl(&cluster, "guestbook", "", &entry);
@@ -129,7 +129,7 @@ fn go_service_runs_the_command_of_its_dockerfile() {
         .env("GOCACHE", home.path().join("cache"))
         .env("GOPATH", home.path().join("gopath"))
         .env("GOFLAGS", "-modcacherw");
-    run(&mut build, TIMEOUT * 10).ok();
+    run(&mut build, TIMEOUT * 10).expect_success();
     let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
     deploy(&cluster, &folder, None, &[]);
     assert_eq!(curl(&cluster, "quotes", "Ada", &[]).trim(), r#"{"quote":"Hello, Ada","region":"iad"}"#);

@@ -23,7 +23,7 @@ fn fly_admin_manages_apps_and_machines() {
         command.args(["check.mjs", step]).current_dir(&folder);
         command.env("API_URL", text(&cluster.json["api"]["url"]));
         command.env("API_TOKEN", text(&cluster.json["api"]["token"]));
-        let out = run(&mut command, Duration::from_secs(120)).ok();
+        let out = run(&mut command, Duration::from_secs(120)).expect_success();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{step}: {error}: {out}"))
     };
 
@@ -36,9 +36,9 @@ fn fly_admin_manages_apps_and_machines() {
         "{created}"
     );
 
-    cluster.skein(&["ips", "allocate-v6", "-a", "crew"]).ok();
+    cluster.skein(&["ips", "allocate-v6", "-a", "crew"]).expect_success();
     let edge = cluster.endpoint("crew", "iad-1");
-    let machine = || Request::get(edge, "/").ok().field("machine");
+    let machine = || Request::get(edge, "/").expect_success().field("machine");
     eventually("the first Machine is nearest", TIMEOUT, || {
         if machine() == first { Ok(()) } else { Err(machine()) }
     });

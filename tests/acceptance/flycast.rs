@@ -45,13 +45,15 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
     let toml = "app = \"db\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
                 auto_start_machines = true\nauto_stop_machines = \"stop\"\n[[services.ports]]\nport = 5432\n";
     fs::write(&config, toml).unwrap();
-    let mut deploy = cluster.home.skein();
+    let mut deploy = cluster.home.command();
     deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "--flycast", "-c"]).arg(&config);
-    run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).ok();
+    run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).expect_success();
     let database = cluster.machines_in("db", "lhr").remove(0);
 
     let file = cluster.home.path().join("laptop.conf");
-    cluster.skein(&["wireguard", "create", "personal", "iad", "laptop", file.to_str().unwrap()]).ok();
+    cluster
+        .skein(&["wireguard", "create", "personal", "iad", "laptop", file.to_str().unwrap()])
+        .expect_success();
     let laptop = WireGuardClient::with(&file, &format!("wf{:x}", std::process::id()));
     let settings = fs::read_to_string(&file).unwrap();
     let dns = settings.lines().find_map(|line| line.strip_prefix("DNS = ")).unwrap();
@@ -69,7 +71,7 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
         if output == "42" { Ok(()) } else { Err(output) }
     });
     for connect in [&from_machine as &dyn Fn() -> String, &from_laptop] {
-        cluster.skein(&["machines", "stop", &database]).ok();
+        cluster.skein(&["machines", "stop", &database]).expect_success();
         assert_eq!(connect(), "42", "the connection starts the Machine");
     }
     let stranger = run(Command::new("sh").args(["-c", &format!("{psql} -h db.flycast")]), TIMEOUT).refused();

@@ -33,12 +33,12 @@ fn grpc_calls_and_streams_work_through_two_nodes() {
     let config = cluster.home.path().join("fly.toml");
     fs::write(&config, SERVICE).unwrap();
     let [config, program, server] = [&config, &python, &server].map(|path| path.to_str().unwrap());
-    cluster.skein(&["deploy", "-c", config, "--", program, server]).ok();
-    cluster.skein(&["ips", "allocate-v6", "-a", "calls"]).ok();
+    cluster.skein(&["deploy", "-c", config, "--", program, server]).expect_success();
+    cluster.skein(&["ips", "allocate-v6", "-a", "calls"]).expect_success();
     let client = install::python_program("grpc_client.py", cluster.home.path());
     for edge in ["lhr-1", "iad-1"] {
         let to = cluster.endpoint("calls", edge).to_string();
-        let out = run(Command::new(&python).arg(&client).args([&to, "lhr"]), TIMEOUT * 4).ok();
+        let out = run(Command::new(&python).arg(&client).args([&to, "lhr"]), TIMEOUT * 4).expect_success();
         assert!(out.starts_with("grpc ok"), "{edge}: {out}");
     }
 }

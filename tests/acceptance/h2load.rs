@@ -19,7 +19,7 @@ fn all_h2load_requests_over_ten_connections_succeed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--trace-sample", "0"]);
     let url = format!("http://{}/", cluster.endpoint("hello", "lhr-1"));
 
-    let out = run(Command::new(nghttp).args(["--no-dep", "--stat", &url]), TIMEOUT).ok();
+    let out = run(Command::new(nghttp).args(["--no-dep", "--stat", &url]), TIMEOUT).expect_success();
     assert!(out.contains("\"region\":\"lhr\"") && out.contains(" 200 "), "{out}");
 
     let requests = (REQUESTS as f64 * scale()) as u64;
@@ -27,7 +27,7 @@ fn all_h2load_requests_over_ten_connections_succeed() {
     // For an IPv6 address, h2load sends an invalid authority without brackets.
     let authority = ":authority: hello.localhost";
     load.args(["-n", &requests.to_string(), "-c", "10", "-m", "10", "-H", authority, &url]);
-    let out = run(&mut load, RUN_TIMEOUT.mul_f64(scale().max(1.0))).ok();
+    let out = run(&mut load, RUN_TIMEOUT.mul_f64(scale().max(1.0))).expect_success();
     eprintln!("{}", out.lines().filter(|line| line.contains("req")).collect::<Vec<_>>().join("\n"));
     let summary = format!(
         "requests: {requests} total, {requests} started, {requests} done, {requests} succeeded, 0 failed, 0 errored, 0 timeout"

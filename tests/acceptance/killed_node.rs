@@ -36,7 +36,7 @@ fn requests_fail_for_at_most_one_second_after_a_node_is_killed() {
     let edges = ["iad-1", "nrt-1"].map(|node| cluster.endpoint("hello", node));
     for edge in edges {
         eventually("the node in lhr serves", TIMEOUT, || {
-            let reply = Request::get(edge, "/").header("fly-prefer-region", "lhr").ok();
+            let reply = Request::get(edge, "/").header("fly-prefer-region", "lhr").expect_success();
             if reply.field("region") == "lhr" { Ok(()) } else { Err(reply.field("region")) }
         });
     }

@@ -51,14 +51,14 @@ fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
 
     // The replica has the data that the primary wrote. The client's cookie makes the replica wait for it.
     let cookie = reply.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
-    let read = Request::get(edge, "/").header("cookie", &cookie).ok();
+    let read = Request::get(edge, "/").header("cookie", &cookie).expect_success();
     assert_no_replay_headers(&read);
     assert_eq!(read.json()["notes"][0]["text"], note["text"]);
     assert_eq!(read.field("machine"), replica);
 
     // At the primary's own edge, nothing is replayed.
     let local = Request::post(cluster.endpoint("notebook", "iad-1"), "/notes", note.to_string());
-    let local = local.header("content-type", "application/json").ok();
+    let local = local.header("content-type", "application/json").expect_success();
     assert_eq!(local.field("machine"), primary);
     assert_eq!(local.json()["headers"].get("fly-replay-src"), None::<&Value>);
 

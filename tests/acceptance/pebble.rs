@@ -86,7 +86,7 @@ fn certify(folder: &Path) {
     let mut make = Command::new("openssl");
     make.current_dir(folder).args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]);
     make.args(["-nodes", "-days", "2", "-config", "openssl.cnf", "-keyout", "key.pem", "-out", "cert.pem"]);
-    run(&mut make, TIMEOUT).ok();
+    run(&mut make, TIMEOUT).expect_success();
 }
 
 /// Returns the configuration of unbound: the name servers of the customer's zone and of the cluster's zone,

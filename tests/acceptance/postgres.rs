@@ -41,9 +41,9 @@ fn deploy_postgres(cluster: &Cluster, initdb: &Path, postgres: &Path) {
     if nix::unistd::geteuid().is_root() {
         std::os::unix::fs::chown(&folder, Some(65_534), Some(65_534)).unwrap();
     }
-    let mut deploy = cluster.home.skein();
+    let mut deploy = cluster.home.command();
     deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "-c"]).arg(&config);
-    run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).ok();
+    run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).expect_success();
 }
 
 /// Runs `psql` against an edge, with `host` as the name of the server.
@@ -64,9 +64,9 @@ fn psql_connects_with_verified_tls_but_not_without_tls() {
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     deploy_postgres(&cluster, &initdb, &postgres);
-    cluster.skein(&["ips", "allocate-v4", "-a", "pg"]).ok();
+    cluster.skein(&["ips", "allocate-v4", "-a", "pg"]).expect_success();
     let root = cluster.home.path().join("ca.pem");
-    fs::write(&root, cluster.skein(&["certs", "ca"]).ok()).unwrap();
+    fs::write(&root, cluster.skein(&["certs", "ca"]).expect_success()).unwrap();
     let verify = format!("sslmode=verify-full sslrootcert={}", root.display());
 
     let list = cluster.json_of(&["endpoint", "pg", "--port", "5432", "--json"]);
@@ -81,19 +81,20 @@ fn psql_connects_with_verified_tls_but_not_without_tls() {
     for edge in edges {
         for options in ["sslmode=require", "sslmode=prefer", &verify] {
             let result = psql(edge, "pg.localhost", options, "select 1");
-            assert_eq!(result.ok().trim(), "1", "{edge} {options}");
+            assert_eq!(result.expect_success().trim(), "1", "{edge} {options}");
         }
-        let connection_info = psql(edge, "pg.localhost", &verify, "\\conninfo").ok();
+        let connection_info = psql(edge, "pg.localhost", &verify, "\\conninfo").expect_success();
         assert!(connection_info.contains("SSL connection (protocol: TLSv1.3"), "{connection_info}");
         // The edge terminates TLS, so PostgreSQL itself sees an unencrypted connection.
-        let server_ssl = psql(edge, "pg.localhost", "sslmode=require", "show ssl").ok();
+        let server_ssl = psql(edge, "pg.localhost", "sslmode=require", "show ssl").expect_success();
         assert_eq!(server_ssl.trim(), "off");
-        let rows = psql(edge, "pg.localhost", "sslmode=require", "select generate_series(1, 100000)").ok();
+        let rows = psql(edge, "pg.localhost", "sslmode=require", "select generate_series(1, 100000)")
+            .expect_success();
         assert_eq!(rows.lines().count(), 100_000);
 
         let other = psql(edge, "other.localhost", &verify, "select 1").refused();
         assert!(other.contains("does not match host name"), "{other}");
-        let by_address = psql(edge, &edge.ip().to_string(), "sslmode=require", "select 1").ok();
+        let by_address = psql(edge, &edge.ip().to_string(), "sslmode=require", "select 1").expect_success();
         assert_eq!(by_address.trim(), "1", "a client that sends no server name");
         let plain = psql(edge, "pg.localhost", "sslmode=disable", "select 1").refused();
         assert!(plain.contains("FATAL:") && plain.contains("sslmode=require"), "{plain}");

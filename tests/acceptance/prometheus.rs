@@ -58,5 +58,5 @@ fn alerts_fire_for_faults_and_not_in_normal_operation() {
         return skipped("alert rules", "Prometheus is not installed");
     };
     let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/acceptance/prometheus/alerts.yml");
-    run(Command::new(promtool).args(["test", "rules"]).arg(cases), TIMEOUT).ok();
+    run(Command::new(promtool).args(["test", "rules"]).arg(cases), TIMEOUT).expect_success();
 }

@@ -26,8 +26,10 @@ fn deploy(cluster: &Cluster, app: &str, port: &str, options: &str, script: &str)
     );
     fs::write(&config, toml).unwrap();
     let script = format!("cd {} && {script}", folder.display());
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--", "/bin/sh", "-c", &script]).ok();
-    cluster.skein(&["ips", "allocate-v4", "--shared", "-a", app]).ok();
+    cluster
+        .skein(&["deploy", "-c", config.to_str().unwrap(), "--", "/bin/sh", "-c", &script])
+        .expect_success();
+    cluster.skein(&["ips", "allocate-v4", "--shared", "-a", app]).expect_success();
     ["iad-1", "lhr-1"].map(|node| edge(cluster, app, port, node))
 }
 
@@ -60,9 +62,9 @@ fn redis_cli_connects_with_tls_but_not_without_it() {
         if result.status.success() && result.stdout.trim() == "PONG" { Ok(()) } else { Err(result) }
     });
     let value = "0123456789".repeat(10_000);
-    redis_cli(edges[0], &verified, &["set", "key", &value]).ok();
+    redis_cli(edges[0], &verified, &["set", "key", &value]).expect_success();
     assert_eq!(
-        redis_cli(edges[1], &verified, &["get", "key"]).ok().trim(),
+        redis_cli(edges[1], &verified, &["get", "key"]).expect_success().trim(),
         value,
         "the other edge reaches the same server"
     );

@@ -95,8 +95,8 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
         fs::write(&config, toml).unwrap();
         let words: Vec<&str> = command.iter().map(String::as_str).collect();
         let deploy = ["deploy", "-c", config.to_str().unwrap(), "--regions", "lhr", "--"];
-        cluster.skein(&[&deploy[..], &words].concat()).ok();
-        cluster.skein(&["ips", "allocate-v4", "-a", name]).ok();
+        cluster.skein(&[&deploy[..], &words].concat()).expect_success();
+        cluster.skein(&["ips", "allocate-v4", "-a", name]).expect_success();
         for node in ["iad-1", "lhr-1"] {
             for port in ["5001", "5007"] {
                 let list = cluster.json_of(&["endpoint", name, "--port", port, "--node", node, "--json"]);

@@ -35,7 +35,7 @@ fn slow_clients_do_not_block_other_requests() {
         TIMEOUT * 2 + std::time::Duration::from_secs(15).mul_f64(scale()),
         || {
             let began = crate::support::now();
-            Request::get(edge, "/").ok();
+            Request::get(edge, "/").expect_success();
             slowest = slowest.max(began.elapsed());
             served += 1;
             let ended = running.iter_mut().all(|(_, process, _)| process.0.try_wait().unwrap().is_some());

@@ -23,7 +23,7 @@ fn deploy_app_that_logs_markup(cluster: &Cluster) {
     fs::write(&config, "app = \"notes\"\nprimary_region = \"iad\"\n[http_service]\ninternal_port = 8080\n")
         .unwrap();
     fs::write(&script, format!("echo '{MARKUP}'\nexec {SKEIN} hello\n")).unwrap();
-    cluster.skein(&["deploy", "-c", &config, "--", "sh", &script]).ok();
+    cluster.skein(&["deploy", "-c", &config, "--", "sh", &script]).expect_success();
 }
 
 /// Clicks the button of the dashboard, and returns the file that the browser has saved.
@@ -60,13 +60,13 @@ fn colleague_opens_a_snapshot_after_the_cluster_has_ended() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
     let edge = cluster.endpoint("hello", "nrt-1");
     let id = |reply: crate::support::Reply| reply.header("fly-request-id").unwrap().to_owned();
-    let replayed = id(Request::post(edge, "/", "a write").ok());
+    let replayed = id(Request::post(edge, "/", "a write").expect_success());
     let failed = id(Request::get(edge, "/status/503").reply());
     let quoted = id(Request::get(edge, "/\"{x}'&lt;").reply());
     deploy_app_that_logs_markup(&cluster);
-    cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).ok();
-    cluster.skein(&["chaos", "inject", "latency", "iad", "nrt", "50ms"]).ok();
-    cluster.skein(&["chaos", "heal", "f2"]).ok();
+    cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).expect_success();
+    cluster.skein(&["chaos", "inject", "latency", "iad", "nrt", "50ms"]).expect_success();
+    cluster.skein(&["chaos", "heal", "f2"]).expect_success();
     let output = cluster.json_of(&["snapshot", file.to_str().unwrap(), "--json"]);
     assert!(output["requests"].as_u64() >= Some(3), "{output}");
     let saved = save_with_the_button(&browser, &cluster);
@@ -155,28 +155,32 @@ fn snapshot_contains_no_secrets() {
     let path = |name: &str| cluster.home.path().join(name).to_str().unwrap().to_owned();
 
     let secret = planted("secret");
-    cluster.skein(&["secrets", "set", &format!("CODE={secret}"), "-a", "vault"]).ok();
+    cluster.skein(&["secrets", "set", &format!("CODE={secret}"), "-a", "vault"]).expect_success();
     let key = KeyPair::generate().unwrap();
     let certificate =
         CertificateParams::new(["www.example.org".to_owned()]).unwrap().self_signed(&key).unwrap();
     fs::write(path("chain.pem"), certificate.pem()).unwrap();
     fs::write(path("key.pem"), key.serialize_pem()).unwrap();
     let files = ["--fullchain", &path("chain.pem"), "--private-key", &path("key.pem")];
-    cluster.skein(&[&["certs", "import", "www.example.org", "-a", "vault"][..], &files].concat()).ok();
-    cluster.skein(&["wireguard", "create", "personal", "iad", "laptop", &path("laptop.conf")]).ok();
+    cluster
+        .skein(&[&["certs", "import", "www.example.org", "-a", "vault"][..], &files].concat())
+        .expect_success();
+    cluster
+        .skein(&["wireguard", "create", "personal", "iad", "laptop", &path("laptop.conf")])
+        .expect_success();
     let wireguard = fs::read_to_string(path("laptop.conf")).unwrap();
     let wireguard = wireguard.lines().find_map(|line| line.strip_prefix("PrivateKey = ")).unwrap();
     let reader = cluster.json_of(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
     let request = Request::get(cluster.endpoint("vault", "iad-1"), &format!("/?code={}", planted("query")));
     let request = request.header("authorization", &format!("Bearer {}", planted("header")));
-    request.header("cookie", &format!("sid={}", planted("cookie"))).ok();
+    request.header("cookie", &format!("sid={}", planted("cookie"))).expect_success();
     eventually("the app prints its secrets", TIMEOUT, || {
-        let log = cluster.skein(&["logs", "-a", "vault"]).ok();
+        let log = cluster.skein(&["logs", "-a", "vault"]).expect_success();
         let names = ["secret", "variable", "header", "query", "cookie"];
         if names.iter().all(|name| log.contains(&planted(name))) { Ok(()) } else { Err(log) }
     });
 
-    let page = cluster.skein(&["snapshot", "-"]).ok();
+    let page = cluster.skein(&["snapshot", "-"]).expect_success();
     assert!(page.contains("[removed]") && page.contains("vault") && page.contains("laptop"));
     let key = key.serialize_pem();
     for hidden in [
@@ -194,7 +198,7 @@ fn snapshot_contains_no_secrets() {
     }
     // The paths of the dashboard's button in a cluster of `skein up` and on a server.
     for path in ["/skein/v1/testbed/snapshot", "/skein/v1/snapshot?html"] {
-        let page = cluster.api("GET", path).ok().text();
+        let page = cluster.api("GET", path).expect_success().text();
         assert!(page.contains("vault") && !page.contains("planted-"), "{path}");
     }
 }
@@ -208,15 +212,15 @@ fn snapshot_that_cannot_be_written_names_the_reason() {
     assert!(without_cluster.contains("skein up"), "{without_cluster}");
 
     let cluster = Cluster::up_in_folder(home, Path::new("/"), &["--regions", "iad", "--no-demo"], &[]);
-    assert!(cluster.skein(&["snapshot", &file]).ok().contains("page.html: "));
+    assert!(cluster.skein(&["snapshot", &file]).expect_success().contains("page.html: "));
     let exists = cluster.skein(&["snapshot", &file]).refused();
     assert!(exists.contains("--force"), "{exists}");
-    cluster.skein(&["snapshot", &file, "--force"]).ok();
+    cluster.skein(&["snapshot", &file, "--force"]).expect_success();
     let missing = cluster.home.path().join("missing/page.html");
     let no_folder = cluster.skein(&["snapshot", missing.to_str().unwrap()]).refused();
     assert!(no_folder.contains("no folder"), "{no_folder}");
 
-    let mut wrong_token = cluster.home.skein();
+    let mut wrong_token = cluster.home.command();
     wrong_token.env("SKEIN_API_URL", text(&cluster.json["api"]["url"])).env("SKEIN_API_TOKEN", "skt_wrong");
     let refused = crate::support::process::run(wrong_token.args(["snapshot", "-"]), TIMEOUT).refused();
     assert!(refused.contains("the token is wrong"), "{refused}");

@@ -32,7 +32,7 @@ struct Span {
 /// Sends a write to `edge`, with a trace context of the client, that is replayed to the primary region.
 fn send_replayed_request(edge: SocketAddr) -> Reply {
     let caller = format!("00-{TRACE}-{CALLER}-01");
-    let reply = Request::post(edge, "/", "traced").header("traceparent", &caller).ok();
+    let reply = Request::post(edge, "/", "traced").header("traceparent", &caller).expect_success();
     assert_eq!(reply.field("region"), "iad");
     reply
 }
@@ -100,7 +100,7 @@ fn builtin_collector_has_one_trace_for_a_replayed_request() {
     });
     assert_single_trace(&spans, &reply, "nrt-1", "iad-1", &replica);
 
-    let output = cluster.skein(&["trace", TRACE]).ok();
+    let output = cluster.skein(&["trace", TRACE]).expect_success();
     for word in ["nrt-1", "iad-1", "ms", " 409 "] {
         assert!(output.contains(word), "{output}");
     }
@@ -240,9 +240,9 @@ impl<'a> Nodes<'a> {
 
     #[track_caller]
     fn skein(&self, args: &[&str]) -> String {
-        let mut command = self.home.skein();
+        let mut command = self.home.command();
         command.args(args).env("SKEIN_API_URL", &self.url).env("SKEIN_API_TOKEN", &self.token);
-        run(&mut command, crate::support::cluster::STARTUP_TIMEOUT).ok()
+        run(&mut command, crate::support::cluster::STARTUP_TIMEOUT).expect_success()
     }
 
     fn machine_in(&self, region: &str) -> String {
@@ -266,7 +266,7 @@ fn node(home: &Home, folder: &Path, name: &str, region: &str, settings: &str) ->
         format!("name = \"{name}\"\nregion = \"{region}\"\ndata_dir = \"{}\"\n{settings}", folder.display());
     fs::write(&file, toml).unwrap();
     let log = File::create(folder.join("log.txt")).unwrap();
-    let mut command = home.skein();
+    let mut command = home.command();
     command.args(["node", "run", "--config"]).arg(file).current_dir("/");
     ChildGuard::start(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
 }

@@ -46,11 +46,11 @@ fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
     };
     let server = install::python_program("ws_machine.py", folder);
     let client = install::python_program("ws_client.py", folder);
-    cluster.skein(&["apps", "create", "talk"]).ok();
+    cluster.skein(&["apps", "create", "talk"]).expect_success();
     let run_args = ["machine", "run", "-a", "talk", "--region", "lhr", "--port", "80:8080/tcp:http", "--"];
     let command = [python.to_str().unwrap(), server.to_str().unwrap()];
-    cluster.skein(&[&run_args[..], &command].concat()).ok();
-    cluster.skein(&["ips", "allocate-v6", "-a", "talk"]).ok();
+    cluster.skein(&[&run_args[..], &command].concat()).expect_success();
+    cluster.skein(&["ips", "allocate-v6", "-a", "talk"]).expect_success();
     let edges = ["iad-1", "lhr-1"].map(|node| cluster.endpoint("talk", node).to_string());
     eventually("the Machine listens", TIMEOUT, || {
         let result = run(Command::new(&python).arg(&client).arg(&edges[0]), TIMEOUT * 4);
@@ -66,18 +66,18 @@ fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
         )
     });
     clients.iter_mut().for_each(|client| client.wait_for_output("talked"));
-    cluster.skein(&["node", "drain", "iad-1"]).ok();
+    cluster.skein(&["node", "drain", "iad-1"]).expect_success();
     clients[0].wait_for_output("closed 1012");
     assert!(
         !fs::read_to_string(&clients[1].output).unwrap().contains("closed"),
         "clients of the other edge stay connected"
     );
-    cluster.skein(&["node", "undrain", "iad-1"]).ok();
+    cluster.skein(&["node", "undrain", "iad-1"]).expect_success();
 
     let mut new_client = WebSocketClient::start(&python, &client, &edges[0], folder.join("said-again"));
     new_client.wait_for_output("talked");
     let id = cluster.machines_in("talk", "lhr")[0].clone();
-    cluster.skein(&["machines", "stop", &id]).ok();
+    cluster.skein(&["machines", "stop", &id]).expect_success();
     new_client.wait_for_output("closed 1012");
     clients[1].wait_for_output("closed 1012");
 }

@@ -39,12 +39,12 @@ impl WireGuardClient {
         let is_wg_setting = |line: &&str| !["Address", "DNS", "MTU"].iter().any(|key| line.starts_with(key));
         let stripped = configuration.with_extension("stripped");
         fs::write(&stripped, text.lines().filter(is_wg_setting).collect::<Vec<_>>().join("\n")).unwrap();
-        run(Command::new("wg").args(["setconf", interface]).arg(&stripped), TIMEOUT).ok();
+        run(Command::new("wg").args(["setconf", interface]).arg(&stripped), TIMEOUT).expect_success();
         run(
             Command::new("ip").args(["link", "set", interface, "netns", &network.pid().to_string()]),
             TIMEOUT,
         )
-        .ok();
+        .expect_success();
         let client_host = Self { network, gateway: setting("PublicKey"), _client: client };
         client_host.run(&format!(
             "ip link set lo up; ip link set {interface} mtu 1420 up; ip -6 addr add {} dev {interface} nodad; \
@@ -78,7 +78,7 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
     let file = cluster.home.path().join("laptop.conf");
     let name = file.to_str().unwrap();
     let create = ["wireguard", "create", "personal", "lhr", "laptop", name];
-    cluster.skein(&create).ok();
+    cluster.skein(&create).expect_success();
     let refused = cluster.skein(&["wireguard", "create", "personal", "lhr", "other", name]).refused();
     assert!(refused.contains("laptop.conf"), "an existing file is not overwritten: {refused}");
 
@@ -133,7 +133,7 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
         "endpoint",
         endpoint,
     ]);
-    run(change.args(["persistent-keepalive", "1", "allowed-ips", "fdaa::/16"]), TIMEOUT).ok();
+    run(change.args(["persistent-keepalive", "1", "allowed-ips", "fdaa::/16"]), TIMEOUT).expect_success();
     eventually("names resolve through the other gateway", TIMEOUT, || {
         let found = dig("hello.internal", "AAAA");
         if found.lines().count() == 3 { Ok(()) } else { Err(found) }
@@ -143,13 +143,13 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
         assert!(text(&output["stderr"]).contains("Connection refused"), "{output}");
     }
 
-    cluster.skein(&["machines", "stop", &ids[0]]).ok();
+    cluster.skein(&["machines", "stop", &ids[0]]).expect_success();
     eventually("a Machine that stopped is out of DNS", TIMEOUT, || {
         let found = dig("hello.internal", "AAAA");
         if found.lines().count() == 2 { Ok(()) } else { Err(found) }
     });
 
-    cluster.skein(&["wireguard", "remove", "personal", "laptop"]).ok();
+    cluster.skein(&["wireguard", "remove", "personal", "laptop"]).expect_success();
     let (machine_address, script) = (&addresses[1], "curl -sg -m 2 -o /dev/null -w '%{http_code}'");
     for address in [machine_address.as_str(), &server] {
         assert_eq!(

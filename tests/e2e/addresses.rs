@@ -66,7 +66,7 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
     let deployed =
         deploy(&cluster, "bytes", "[[services.ports]]\nstart_port = 7000\nend_port = 7009\n").unwrap();
     assert_eq!(address_types(&deployed["ips"]), ["v6"], "an app with raw TCP ports gets no shared address");
-    cluster.skein(&["ips", "allocate-v4", "-a", "bytes"]).ok();
+    cluster.skein(&["ips", "allocate-v4", "-a", "bytes"]).expect_success();
     let endpoints = |port: &str| {
         let list = cluster.json_of(&["endpoint", "bytes", "--port", port, "--json"]);
         list.as_array().unwrap().clone()
@@ -79,7 +79,7 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
 
     let v4 = text(&all[0]["public"]);
     assert!(!v4.contains(':'), "IPv4 comes first: {all:?}");
-    cluster.skein(&["ips", "release", "-a", "bytes", &v4]).ok();
+    cluster.skein(&["ips", "release", "-a", "bytes", &v4]).expect_success();
     for endpoint in &all {
         let released = text(&endpoint["public"]) == v4;
         assert_eq!(
@@ -104,8 +104,8 @@ fn shared_address_is_refused_for_raw_tcp_ports() {
     let output = cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "bytes"]).refused();
     assert!(output.contains("port 7000 name no app") && output.contains("skein ips"), "{output}");
 
-    cluster.skein(&["apps", "create", "shared"]).ok();
-    cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "shared"]).ok();
+    cluster.skein(&["apps", "create", "shared"]).expect_success();
+    cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "shared"]).expect_success();
     let output = deploy(&cluster, "shared", raw).unwrap_err();
     assert!(output.contains("port 7000 name no app"), "{output}");
     let ports = serde_json::json!([{ "port": 7000 }]);
@@ -149,10 +149,10 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
     wait_for_region("lhr");
     let tokyo = cluster.json_of(&["endpoint", "hello", "--from", "nrt", "--json"]);
     let tokyo: SocketAddr = text(&tokyo[0]["connect"]).parse().unwrap();
-    let shared = Request::get(tokyo, "/").header("host", "hello.localhost").ok();
+    let shared = Request::get(tokyo, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(shared.field("edge_region"), "nrt");
     // `fly-client-ip` holds the address of the client, not that of the anycast front.
-    let request = Request::get(from_paris, "/").ok().json();
+    let request = Request::get(from_paris, "/").expect_success().json();
     assert_eq!(text(&request["headers"]["fly-client-ip"]), "127.0.0.1");
 
     cluster.kill("lhr-1");
@@ -161,19 +161,19 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
     wait_for_region("iad");
     eprintln!("withdrawn {:?} after its process was gone", killed.elapsed());
     assert_eq!(front(), ("iad-1".to_owned(), from_paris), "the same port");
-    cluster.skein(&["node", "drain", "iad-1"]).ok();
+    cluster.skein(&["node", "drain", "iad-1"]).expect_success();
     wait_for_region("nrt");
-    cluster.skein(&["node", "undrain", "iad-1"]).ok();
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
+    cluster.skein(&["node", "undrain", "iad-1"]).expect_success();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     wait_for_region("lhr");
 }
 
 #[test]
 fn public_node_serves_apps_on_their_configured_ports() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none", "--no-demo"]);
-    let token = cluster.skein(&["node", "token"]).ok().trim().to_owned();
+    let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
     let folder = cluster.home.path().join("lhr-1");
-    let mut node = cluster.home.skein();
+    let mut node = cluster.home.command();
     node.args(["node", "run", "--region", "lhr", "--public", "127.0.0.1", "--join", &token, "--data-dir"]);
     let log = fs::File::create(cluster.home.path().join("lhr-1.log")).unwrap();
     let _node = ChildGuard::start(
@@ -183,10 +183,12 @@ fn public_node_serves_apps_on_their_configured_ports() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     assert!(TcpStream::connect(address).is_err(), "the port is free");
-    cluster.skein(&["apps", "create", "web"]).ok();
+    cluster.skein(&["apps", "create", "web"]).expect_success();
     let port_mapping = format!("{port}:8080/tcp:http");
-    cluster.skein(&["machines", "run", "-a", "web", "--image", "skein/hello", "-p", &port_mapping]).ok();
-    cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "web"]).ok();
+    cluster
+        .skein(&["machines", "run", "-a", "web", "--image", "skein/hello", "-p", &port_mapping])
+        .expect_success();
+    cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "web"]).expect_success();
     eventually("the other node accepts clients", TIMEOUT, || {
         TcpStream::connect(address).map_err(|error| error.to_string())?;
         let reply = Request::new("GET", address, "/").header("host", "web.localhost").reply();

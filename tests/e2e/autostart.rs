@@ -17,7 +17,7 @@ fn deploy(cluster: &Cluster, name: &str, settings: &str, regions: &str) -> Strin
         ),
     )
     .unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", regions]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", regions]).expect_success();
     cluster.machines(name)[0]["id"].as_str().unwrap().to_owned()
 }
 
@@ -31,7 +31,7 @@ fn idle_machine_stops_and_the_next_request_starts_it() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     let id = deploy(&cluster, "sleepy", "auto_stop_machines = \"stop\"\n", "iad");
     let (near, far) = (cluster.endpoint("sleepy", "iad-1"), cluster.endpoint("sleepy", "lhr-1"));
-    assert_eq!(Request::get(near, "/").ok().field("machine"), id);
+    assert_eq!(Request::get(near, "/").expect_success().field("machine"), id);
     let wait_until_stopped = || {
         eventually("the idle Machine stops", TIMEOUT * 2, || match state(&cluster, "sleepy", &id) {
             state if state == "stopped" => Ok(()),
@@ -39,10 +39,14 @@ fn idle_machine_stops_and_the_next_request_starts_it() {
         });
     };
     wait_until_stopped();
-    assert_eq!(Request::get(near, "/").ok().field("machine"), id, "the request starts the Machine");
+    assert_eq!(
+        Request::get(near, "/").expect_success().field("machine"),
+        id,
+        "the request starts the Machine"
+    );
     assert_eq!(state(&cluster, "sleepy", &id), "started");
     wait_until_stopped();
-    let answer = Request::get(far, "/").ok();
+    let answer = Request::get(far, "/").expect_success();
     assert_eq!((answer.field("machine"), answer.field("edge_region")), (id, "lhr".to_owned()));
 }
 
@@ -51,7 +55,7 @@ fn request_to_a_stopped_machine_is_refused_without_autostart() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let id = deploy(&cluster, "manual", "auto_start_machines = false\n", "iad");
     let edge = cluster.endpoint("manual", "iad-1");
-    cluster.skein(&["machines", "stop", &id]).ok();
+    cluster.skein(&["machines", "stop", &id]).expect_success();
     eventually("the request is refused", TIMEOUT, || match Request::get(edge, "/").send() {
         Ok(reply) if reply.status == 503 => {
             let code = reply.header("skein-error").map(str::to_owned);
@@ -62,7 +66,7 @@ fn request_to_a_stopped_machine_is_refused_without_autostart() {
     });
     assert_eq!(state(&cluster, "manual", &id), "stopped");
     // The Machine can still be started by command.
-    cluster.skein(&["machines", "start", &id]).ok();
+    cluster.skein(&["machines", "start", &id]).expect_success();
     eventually("the Machine serves", TIMEOUT, || match Request::get(edge, "/").send() {
         Ok(reply) if reply.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
@@ -82,14 +86,14 @@ fn no_request_fails_while_the_only_machine_restarts_or_is_updated() {
         let clients = edges.map(|edge| scope.spawn(move || send_requests_until(stopped, edge)));
         let stop_clients = SetOnDrop(stopped);
         let wait_until_served =
-            || edges.iter().for_each(|edge| drop(Request::get(*edge, "/").timeout(TIMEOUT).ok()));
+            || edges.iter().for_each(|edge| drop(Request::get(*edge, "/").timeout(TIMEOUT).expect_success()));
         for _ in 0..5 {
-            cluster.skein(&["machines", "restart", &id]).ok();
+            cluster.skein(&["machines", "restart", &id]).expect_success();
             wait_until_served();
         }
         for version in 0..3 {
             std::fs::write(&path, format!("{toml}[env]\nVERSION = \"{version}\"\n")).unwrap();
-            cluster.skein(&["deploy", "-c", path.to_str().unwrap(), "--regions", "iad"]).ok();
+            cluster.skein(&["deploy", "-c", path.to_str().unwrap(), "--regions", "iad"]).expect_success();
             wait_until_served();
         }
         drop(stop_clients);
@@ -106,14 +110,14 @@ fn requests_wait_while_the_node_of_the_only_machine_restarts() {
     let cluster = Cluster::up(&["--regions", "iad,nrt", "--no-demo"]);
     deploy(&cluster, "alone", "", "iad");
     let edge = cluster.endpoint("alone", "nrt-1");
-    Request::get(edge, "/").timeout(TIMEOUT).ok();
+    Request::get(edge, "/").timeout(TIMEOUT).expect_success();
     let stopped = &AtomicBool::new(false);
     let (requests, failed) = std::thread::scope(|scope| {
         let client = scope.spawn(move || send_requests_until(stopped, edge));
         let stop_client = SetOnDrop(stopped);
         for _ in 0..2 {
-            cluster.skein(&["node", "restart", "iad-1"]).ok();
-            Request::get(edge, "/").timeout(TIMEOUT).ok();
+            cluster.skein(&["node", "restart", "iad-1"]).expect_success();
+            Request::get(edge, "/").timeout(TIMEOUT).expect_success();
         }
         drop(stop_client);
         client.join().unwrap()
@@ -144,11 +148,11 @@ fn requests_at_every_edge_wait_for_a_slow_machine_start() {
     let script = "sleep 4; exec \"$0\" hello";
     std::fs::write(&config, "app = \"slow\"\nprimary_region = \"iad\"\n[http_service]\n").unwrap();
     let config = config.to_str().unwrap();
-    cluster.skein(&["deploy", "-c", config, "--", "sh", "-c", script, SKEIN]).ok();
+    cluster.skein(&["deploy", "-c", config, "--", "sh", "-c", script, SKEIN]).expect_success();
     let id = text(&cluster.machines("slow")[0]["id"]);
     for round in ["deployed", "restarted"] {
         if round == "restarted" {
-            cluster.skein(&["machines", "restart", &id]).ok();
+            cluster.skein(&["machines", "restart", &id]).expect_success();
         }
         let clients: Vec<_> = ["iad-1", "iad-2"]
             .map(|node| cluster.endpoint("slow", node))

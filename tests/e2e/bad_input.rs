@@ -52,7 +52,7 @@ fn invalid_config_file_is_refused_with_line_number() {
 #[test]
 fn missing_or_failing_machine_command_is_reported() {
     let cluster = Cluster::up(&["--regions", "iad"]);
-    cluster.skein(&["apps", "create", "broken"]).ok();
+    cluster.skein(&["apps", "create", "broken"]).expect_success();
     for command in ["/no/such/program", "false"] {
         let output =
             cluster.skein(&["machine", "run", "-a", "broken", "--region", "iad", "--", command]).refused();
@@ -101,7 +101,7 @@ fn refused_deploy_changes_nothing() {
     assert_eq!(cluster.json_of(&["apps", "list", "--json"]), serde_json::json!([]), "no app was created");
 
     fs::write(&file, good).unwrap();
-    cluster.skein(&["deploy", "-c", path]).ok();
+    cluster.skein(&["deploy", "-c", path]).expect_success();
     let versions = || -> Vec<String> {
         cluster.machines("shop").iter().map(|machine| text(&machine["instance_id"])).collect()
     };
@@ -131,7 +131,7 @@ fn unknown_names_and_ids_are_named_in_the_error() {
         let output = cluster.skein(&args).refused();
         assert!(output.contains(word), "{args:?}: {output}");
     }
-    let output = run(cluster.home.skein().args(["--cluster", "nobody", "apps", "list"]), TIMEOUT).refused();
+    let output = run(cluster.home.command().args(["--cluster", "nobody", "apps", "list"]), TIMEOUT).refused();
     assert!(output.contains("nobody"), "{output}");
 }
 
@@ -152,10 +152,10 @@ fn write_joining_config(folder: &Path, name: &str, api: &str, token: &str) -> st
 #[test]
 fn join_token_is_refused_when_used_up_malformed_or_expired() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none"]);
-    let token = cluster.skein(&["node", "token", "--uses", "1"]).ok().trim().to_owned();
+    let token = cluster.skein(&["node", "token", "--uses", "1"]).expect_success().trim().to_owned();
     let folder = cluster.home.path();
     let start = |name: &str, token: &str| {
-        let mut command = cluster.home.skein();
+        let mut command = cluster.home.command();
         command.args(["node", "run", "--config"]).arg(write_joining_config(
             folder,
             name,
@@ -183,7 +183,7 @@ fn join_token_is_refused_when_used_up_malformed_or_expired() {
         let output = run(&mut start(name, wrong), TIMEOUT).refused();
         assert!(output.contains("token"), "{wrong:?}: {output}");
     }
-    let expired = cluster.skein(&["node", "token", "--ttl", "1s"]).ok().trim().to_owned();
+    let expired = cluster.skein(&["node", "token", "--ttl", "1s"]).expect_success().trim().to_owned();
     eventually("the token expires", TIMEOUT, || {
         // The node name is already taken, so the node cannot join while the token is still valid.
         let output = run(&mut command_to_join(&cluster, "iad-1", &expired), TIMEOUT).refused();
@@ -195,7 +195,7 @@ fn join_token_is_refused_when_used_up_malformed_or_expired() {
 /// Returns the command that starts a node with this name in a new folder, so that every attempt starts fresh.
 fn command_to_join(cluster: &Cluster, name: &str, token: &str) -> std::process::Command {
     let folder = tempfile::tempdir_in(cluster.home.path()).unwrap().keep();
-    let mut command = cluster.home.skein();
+    let mut command = cluster.home.command();
     command.args(["node", "run", "--config"]).arg(write_joining_config(&folder, name, "127.0.0.1:0", token));
     command
 }
@@ -205,8 +205,8 @@ fn error_names_the_api_address_that_is_in_use() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let token = cluster.skein(&["node", "token"]).ok().trim().to_owned();
-    let mut command = cluster.home.skein();
+    let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
+    let mut command = cluster.home.command();
     command.args(["node", "run", "--config"]).arg(write_joining_config(
         cluster.home.path(),
         "lhr-1",
@@ -275,7 +275,7 @@ fn nodes_keep_serving_after_random_bytes_on_every_socket() {
     for node in cluster.nodes() {
         assert_eq!(cluster.get("hello", &node, "/").field("region"), node[..3]);
         let to = address_of(&cluster.node(&node)["metrics"]);
-        Request::get(to, "/metrics").ok();
+        Request::get(to, "/metrics").expect_success();
     }
     assert_eq!(cluster.machines("hello").len(), 2);
 }

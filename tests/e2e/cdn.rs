@@ -51,7 +51,7 @@ fn app_behind_cdn_receives_the_addresses_of_cdn_and_client() {
     let [chain, key] = ["rsa.pem", "rsa.key"].map(|name| folder.join(name).to_str().unwrap().to_owned());
     let origin_certificate = client_trusting(Path::new(&chain));
     let import = ["certs", "import", HOST, "-a", "hello", "--fullchain", &chain, "--private-key", &key];
-    cluster.skein(&import).ok();
+    cluster.skein(&import).expect_success();
     for node in ["iad-1", "lhr-1"] {
         let origin = shared_endpoint(&cluster, "hello", "443", node);
         let (answer, _) = send_over_tls(origin, HOST, &head("/", HOST), &origin_certificate).unwrap();
@@ -88,7 +88,7 @@ fn force_https_redirects_a_cdn_that_connects_by_http() {
     let toml = "app = \"secure\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n\
                 [http_service]\ninternal_port = 8080\nforce_https = true\n";
     fs::write(&config, toml).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).expect_success();
     let host = "secure.localhost";
     // Cloudflare calls a plain connection to the origin "Flexible", and one by HTTPS "Full".
     let flexible = Request::get(shared_endpoint(&cluster, "secure", "80", "iad-1"), "/x")

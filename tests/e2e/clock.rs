@@ -17,12 +17,12 @@ fn library() -> Option<PathBuf> {
 
 /// Starts a cluster whose nodes offset their wall clocks by the value in `file`.
 fn up(library: &Path, file: &Path, home: Home) -> Cluster {
-    let mut up = home.skein();
+    let mut up = home.command();
     up.args(["up", "--name", &home.name, "--detach", "--json", "--regions", "iad:2", "--no-demo"]);
     up.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
     // The monotonic clock must stay real: no administrator can change it.
     up.envs([("FAKETIME_DONT_FAKE_MONOTONIC", "1"), ("FAKETIME_NO_CACHE", "1"), ("NO_FAKE_STAT", "1")]);
-    let json = serde_json::from_str(&run(&mut up, STARTUP_TIMEOUT).ok()).unwrap();
+    let json = serde_json::from_str(&run(&mut up, STARTUP_TIMEOUT).expect_success()).unwrap();
     Cluster { home, json }
 }
 
@@ -46,11 +46,13 @@ fn requests_waiting_for_a_start_survive_wall_clock_changes() {
     let config = cluster.home.path().join("slow.toml");
     std::fs::write(&config, "app = \"slow\"\nprimary_region = \"iad\"\n[http_service]\n").unwrap();
     let script = "sleep 3; exec \"$0\" hello";
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--", "sh", "-c", script, SKEIN]).ok();
+    cluster
+        .skein(&["deploy", "-c", config.to_str().unwrap(), "--", "sh", "-c", script, SKEIN])
+        .expect_success();
     let id = text(&cluster.machines("slow")[0]["id"]);
     let edges = ["iad-1", "iad-2"].map(|node| cluster.endpoint("slow", node));
     for seconds in [86_400, -3_600] {
-        cluster.skein(&["machines", "restart", &id]).ok();
+        cluster.skein(&["machines", "restart", &id]).expect_success();
         set_offset(seconds);
         for edge in edges {
             let reply = Request::get(edge, "/").timeout(TIMEOUT).reply();

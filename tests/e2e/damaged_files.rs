@@ -102,7 +102,7 @@ fn recover_discards_the_machines_of_a_damaged_store() {
     let folder = stopped_node(&home);
     let data = folder.join("data");
     let recover = |more: &[&str]| {
-        let mut command = home.skein();
+        let mut command = home.command();
         command.args(["node", "recover", "--machines", "--data-dir"]).arg(&data).args(more);
         crate::support::process::run(&mut command, crate::support::TIMEOUT)
     };
@@ -111,7 +111,7 @@ fn recover_discards_the_machines_of_a_damaged_store() {
     Damage::CutOff.apply(&data.join("machines.redb"));
     let output = recover(&[]).refused();
     assert!(output.contains("given up for good") && output.contains("--yes"), "{output}");
-    recover(&["--yes"]).ok();
+    recover(&["--yes"]).expect_success();
     assert!(data.join("machines.redb.damaged").exists());
     let node = Node::start(&home, &folder, BOOTSTRAP_LINE);
     assert_eq!(

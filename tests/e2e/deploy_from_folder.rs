@@ -51,7 +51,7 @@ fn write_config(folder: &Path, release: &str) {
 
 /// Runs `skein` in a folder.
 fn skein_in(cluster: &Cluster, folder: &Path, args: &[&str]) -> CommandResult {
-    let mut skein = cluster.home.skein();
+    let mut skein = cluster.home.command();
     run(skein.current_dir(folder).args(["--cluster", cluster.name()]).args(args), TIMEOUT * 3)
 }
 
@@ -61,7 +61,7 @@ fn app_runs_from_its_folder_with_secrets_and_a_volume() {
     let folder = project(&home, "sh -c 'echo $RELEASE_COMMAND migrated'");
     let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
     let run_skein = |args: &[&str]| skein_in(&cluster, &folder, args);
-    let app_state = || Request::get(cluster.endpoint("own", "iad-1"), "/").ok().json();
+    let app_state = || Request::get(cluster.endpoint("own", "iad-1"), "/").expect_success().json();
 
     let deployed = run_skein(&["deploy"]);
     assert!(deployed.status.success(), "{}", deployed.stderr);
@@ -75,13 +75,13 @@ fn app_runs_from_its_folder_with_secrets_and_a_volume() {
     assert_eq!(first["user"], fs::metadata(&folder).unwrap().uid());
     assert_eq!((&first["starts"], &first["key"]), (&json!(1), &Value::Null));
 
-    let volumes = cluster.api("GET", "/v1/apps/own/volumes").ok().json();
+    let volumes = cluster.api("GET", "/v1/apps/own/volumes").expect_success().json();
     assert_eq!(volumes[0]["snapshot_retention"], 14, "{volumes}");
 
-    run_skein(&["secrets", "set", "API_KEY=hunter2"]).ok();
+    run_skein(&["secrets", "set", "API_KEY=hunter2"]).expect_success();
     let second = app_state();
     assert_eq!((&second["starts"], &second["key"]), (&json!(2), &json!("hunter2")));
-    let listed = run_skein(&["secrets", "list"]).ok();
+    let listed = run_skein(&["secrets", "list"]).expect_success();
     assert!(listed.contains("API_KEY") && !listed.contains("hunter2"), "{listed}");
     // A section without effect is also named if it was added after the first deploy.
     let config = folder.join("fly.toml");
@@ -102,11 +102,14 @@ fn app_runs_from_its_folder_with_secrets_and_a_volume() {
     assert_eq!(app_state()["starts"], 3);
     assert_eq!(cluster.machines("own").len(), 1, "the Machine of the release command is removed");
 
-    let log = run_skein(&["logs"]).ok();
+    let log = run_skein(&["logs"]).expect_success();
     assert_eq!(log.matches("started").count(), 3, "{log}");
     assert!(log.contains("no database"), "the log of the removed Machine is kept: {log}");
-    let lines: Vec<Value> =
-        run_skein(&["logs", "--json"]).ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let lines: Vec<Value> = run_skein(&["logs", "--json"])
+        .expect_success()
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     assert!(lines.iter().all(|line| line["region"] == "iad" && line["app"] == "own"), "{lines:?}");
 
     // No file of the cluster contains the secret in plain text.
@@ -122,7 +125,7 @@ fn ssh_console_works_and_streams_to_outside_addresses_are_refused() {
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let run_in_console = |command: &str| {
-        let mut skein = cluster.home.skein();
+        let mut skein = cluster.home.command();
         skein.args([
             "--cluster",
             cluster.name(),
@@ -173,7 +176,7 @@ fn terminal_in_a_machine_of_another_node_needs_only_one_api() {
     let path = format!("/v1/apps/remote/machines/{id}");
     first.call_as_operator("GET", &format!("{path}/wait?state=started&timeout=30"), Value::Null);
 
-    let mut skein = home.skein();
+    let mut skein = home.command();
     skein.env("SKEIN_API_URL", format!("http://{}", first.api)).env("SKEIN_API_TOKEN", &first.operator);
     skein.args(["ssh", "console", "-a", "remote", "-C", "sh -c 'echo region $FLY_REGION; exit 7'"]);
     let result = run(skein.stdin(std::process::Stdio::null()), TIMEOUT);

@@ -12,7 +12,7 @@ use crate::support::{Request, TIMEOUT, eventually};
 
 /// Returns the value of a metric without labels.
 fn metric(node: &Node, name: &str) -> u64 {
-    let metrics = Request::new("GET", node.api, "/metrics").ok().text();
+    let metrics = Request::new("GET", node.api, "/metrics").expect_success().text();
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.unwrap_or_else(|| panic!("{name} is not in {metrics}"))
 }
@@ -105,7 +105,8 @@ fn machine_uses_few_node_descriptors_and_has_the_default_limit() {
     );
 
     // `skein doctor` reports the node's open files.
-    let doctor = crate::support::process::run(home.skein().args(["doctor", "--json"]), TIMEOUT).ok();
+    let doctor =
+        crate::support::process::run(home.command().args(["doctor", "--json"]), TIMEOUT).expect_success();
     let doctor: serde_json::Value = serde_json::from_str(&doctor).unwrap();
     let report = doctor["nodes"].as_array().unwrap().iter().find(|report| report["pid"] == node.pid());
     assert!(report.is_some_and(|report| report["open_files"].as_u64() > Some(before)), "{doctor}");

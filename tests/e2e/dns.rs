@@ -23,7 +23,7 @@ fn dig(server: SocketAddr, args: &[&str]) -> String {
         "+comments",
         "+answer",
     ]);
-    run(dig.args(["+authority", "+tries=3"]).args(args), TIMEOUT).ok()
+    run(dig.args(["+authority", "+tries=3"]).args(args), TIMEOUT).expect_success()
 }
 
 /// Returns only the record data of the answers, sorted.
@@ -31,7 +31,8 @@ fn dig(server: SocketAddr, args: &[&str]) -> String {
 fn short(server: SocketAddr, args: &[&str]) -> Vec<String> {
     let mut dig = Command::new("dig");
     dig.arg(format!("@{}", server.ip())).args(["-p", &server.port().to_string(), "+short"]);
-    let mut lines: Vec<_> = run(dig.args(args), TIMEOUT).ok().lines().map(str::to_owned).collect();
+    let mut lines: Vec<_> =
+        run(dig.args(args), TIMEOUT).expect_success().lines().map(str::to_owned).collect();
     lines.sort();
     lines
 }
@@ -49,8 +50,10 @@ fn dns_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 #[test]
 fn internal_names_resolve_only_within_their_network() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
-    cluster.skein(&["apps", "create", "tenant", "--network", "tenants"]).ok();
-    cluster.skein(&["machine", "run", "-a", "tenant", "--region", "iad", "--", "sleep", "600"]).ok();
+    cluster.skein(&["apps", "create", "tenant", "--network", "tenants"]).expect_success();
+    cluster
+        .skein(&["machine", "run", "-a", "tenant", "--region", "iad", "--", "sleep", "600"])
+        .expect_success();
     let ids: Vec<String> = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)).concat();
     for server in dns_addresses(&cluster) {
         let found = dig(server, &["AAAA", "hello.internal"]);
@@ -85,7 +88,7 @@ fn internal_names_resolve_only_within_their_network() {
         skein_dig(&["hello.internal", "--network", "tenants"]),
         json!({ "rcode": "NXDOMAIN", "answers": [] })
     );
-    assert_eq!(cluster.skein(&["dig", "regions.hello.internal", "TXT"]).ok(), "iad,lhr\n");
+    assert_eq!(cluster.skein(&["dig", "regions.hello.internal", "TXT"]).expect_success(), "iad,lhr\n");
     let refused = cluster.skein(&["dig", "hello.internal", "--network", "nowhere"]).refused();
     assert!(refused.contains("network not found"), "{refused}");
 }
@@ -93,7 +96,7 @@ fn internal_names_resolve_only_within_their_network() {
 #[test]
 fn stopping_machine_is_removed_from_dns_before_it_exits() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--no-demo"]);
-    cluster.skein(&["apps", "create", "slow"]).ok();
+    cluster.skein(&["apps", "create", "slow"]).expect_success();
     // This command ignores SIGINT, like an app that finishes its work before it exits.
     let stubborn = ["--", "sh", "-c", "trap '' INT; while :; do sleep 1; done"];
     let run = [&["machine", "run", "-a", "slow", "--region", "lhr", "--json"][..], &stubborn].concat();
@@ -110,7 +113,7 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
     let process = pids_with_env("FLY_MACHINE_ID", &id)[0];
 
     let stop = format!("/v1/apps/slow/machines/{id}/stop");
-    cluster.api("POST", &stop).body(br#"{"signal":"SIGINT","timeout":"300s"}"#).ok();
+    cluster.api("POST", &stop).body(br#"{"signal":"SIGINT","timeout":"300s"}"#).expect_success();
     wait_for_address_count("no node lists the stopping Machine", 0);
     assert!(alive(process), "the process has not exited yet");
     let server = dns_address(&cluster, "nrt-1");
@@ -122,7 +125,7 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
 #[test]
 fn public_dns_serves_the_base_domain_and_refuses_private_names() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none"]);
-    let token = cluster.skein(&["node", "token"]).ok().trim().to_owned();
+    let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
     let folder = cluster.home.path().join("lhr-1");
     std::fs::create_dir(&folder).unwrap();
     let toml = format!(
@@ -133,7 +136,7 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
     let (file, log) = (folder.join("node.toml"), folder.join("log"));
     std::fs::write(&file, toml).unwrap();
     let out = std::fs::File::create(&log).unwrap();
-    let mut node = cluster.home.skein();
+    let mut node = cluster.home.command();
     node.args(["node", "run", "--config"]).arg(&file).stdin(Stdio::null());
     let _node = ChildGuard::start(node.stdout(out.try_clone().unwrap()).stderr(out));
     let server: SocketAddr = eventually("the public DNS server listens", TIMEOUT, || {
@@ -170,8 +173,10 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
     let mut config =
         OpenOptions::new().append(true).open(cluster.data_dir("iad-1").join("node.toml")).unwrap();
     writeln!(config, "[dns]\nupstreams = [\"{}\"]", silent.local_addr().unwrap()).unwrap();
-    cluster.skein(&["node", "restart", "iad-1"]).ok();
-    cluster.skein(&["machine", "run", "-a", "hello", "--region", "iad", "--image", "skein/hello"]).ok();
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
+    cluster
+        .skein(&["machine", "run", "-a", "hello", "--region", "iad", "--image", "skein/hello"])
+        .expect_success();
     let [flooding, other] = [0, 1].map(|index| cluster.machines_in("hello", "iad")[index].clone());
     // This sends more external queries than a Machine may have in flight, and does not read the answers.
     let flood = "import socket, struct\n\
@@ -179,10 +184,11 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
                for i in range(1500):\n\
                \x20 name = b''.join(bytes([len(l)]) + l for l in (b'n%d' % i, b'example', b'test', b''))\n\
                \x20 s.send(struct.pack('>6H', i, 0x100, 1, 0, 0, 0) + name + struct.pack('>2H', 1, 1))";
-    cluster.skein(&["machines", "exec", &flooding, "--", "python3", "-c", flood]).ok();
+    cluster.skein(&["machines", "exec", &flooding, "--", "python3", "-c", flood]).expect_success();
     for machine in [&other, &flooding] {
         let dig = ["dig", "+time=1", "+tries=1", "+short", "AAAA", "_api.internal"];
-        let found = cluster.skein(&[&["machines", "exec", machine, "--"][..], &dig].concat()).ok();
+        let found =
+            cluster.skein(&[&["machines", "exec", machine, "--"][..], &dig].concat()).expect_success();
         assert!(found.starts_with("fdaa:"), "{found}");
     }
     assert!(

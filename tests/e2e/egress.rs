@@ -61,7 +61,7 @@ fn cluster_with_pool(host: &ChildGuard, regions: &str, pairs: u32) -> Cluster {
     let add = numbers().map(|number| {
         format!("ip addr add 10.77.9.{number}/24 dev near; ip addr add fd77:9::{number}/64 dev near nodad")
     });
-    run(command_in(host, "sh").args(["-ec", &add.collect::<Vec<_>>().join("; ")]), TIMEOUT).ok();
+    run(command_in(host, "sh").args(["-ec", &add.collect::<Vec<_>>().join("; ")]), TIMEOUT).expect_success();
     let mut home = Home::new();
     home.netns_pid = Some(host.pid());
     let pool = [v4, v6].concat().join(",");
@@ -79,7 +79,7 @@ fn pairs(host: &ChildGuard, cluster: &Cluster, app: &str) -> Vec<Value> {
     let [url, token] = ["url", "token"].map(|member| text(&cluster.json["api"][member]));
     let (header, url) =
         (format!("authorization: Bearer {token}"), format!("{url}/skein/v1/apps/{app}/egress_ips"));
-    let pairs = run(command_in(host, "curl").args(["-sSf", "-H", &header, &url]), TIMEOUT).ok();
+    let pairs = run(command_in(host, "curl").args(["-sSf", "-H", &header, &url]), TIMEOUT).expect_success();
     serde_json::from_str(&pairs).unwrap()
 }
 
@@ -100,9 +100,9 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
     let _recorder =
         ChildGuard::start(recorder.args(["-c", RECORDER, log.to_str().unwrap()]).stderr(Stdio::null()));
     let cluster = cluster_with_pool(&cluster_host, "iad:3", 6);
-    cluster.skein(&["apps", "create", "out"]).ok();
+    cluster.skein(&["apps", "create", "out"]).expect_success();
     for _ in 0..3 {
-        cluster.skein(&["ips", "allocate-egress", "-a", "out", "-r", "iad", "-y"]).ok();
+        cluster.skein(&["ips", "allocate-egress", "-a", "out", "-r", "iad", "-y"]).expect_success();
     }
     let allocated = pairs(&cluster_host, &cluster, "out");
     let nodes_with_pairs: BTreeSet<String> = allocated.iter().map(|pair| text(&pair["node"])).collect();
@@ -123,11 +123,11 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
 
     // Machines are replaced and restarted, one node is drained, and another one is killed.
     for machine in machines.drain(..4) {
-        cluster.skein(&["machines", "destroy", "--force", &machine]).ok();
+        cluster.skein(&["machines", "destroy", "--force", &machine]).expect_success();
     }
     machines.extend((0..4).map(|_| start_caller(&cluster, "out")));
-    cluster.skein(&["machines", "restart", &machines[0], &machines[1]]).ok();
-    cluster.skein(&["node", "drain", "iad-2"]).ok();
+    cluster.skein(&["machines", "restart", &machines[0], &machines[1]]).expect_success();
+    cluster.skein(&["node", "drain", "iad-2"]).expect_success();
     cluster.kill("iad-3");
     let pairs = pairs(&cluster_host, &cluster, "out");
     let lost = pairs.iter().find(|pair| pair["node"] == "iad-3").unwrap();
@@ -140,9 +140,9 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
         let events = events(&cluster, &cut_off);
         if events.iter().any(|kind| kind == "egress_unreachable") { Ok(()) } else { Err(events) }
     });
-    let status = cluster.skein(&["machines", "status", &cut_off]).ok();
+    let status = cluster.skein(&["machines", "status", &cut_off]).expect_success();
     assert!(status.contains("iad-3 does not answer"), "{status}");
-    cluster.skein(&["node", "restart", "iad-3"]).ok();
+    cluster.skein(&["node", "restart", "iad-3"]).expect_success();
     eventually("the Machine learns that the address is back", TIMEOUT, || {
         let events = events(&cluster, &cut_off);
         if events.iter().any(|kind| kind == "egress_restored") { Ok(()) } else { Err(events) }
@@ -172,8 +172,10 @@ fn last_pair_serves_one_app_until_it_is_released() {
     let _server = ChildGuard::start(command_in(&other_host, "python3").args(serve).stderr(Stdio::null()));
     let cluster = cluster_with_pool(&cluster_host, "iad", 1);
     for app in ["one", "two"] {
-        cluster.skein(&["apps", "create", app]).ok();
-        cluster.skein(&["machines", "run", "-a", app, "--region", "iad", "--", "sleep", "3600"]).ok();
+        cluster.skein(&["apps", "create", app]).expect_success();
+        cluster
+            .skein(&["machines", "run", "-a", app, "--region", "iad", "--", "sleep", "3600"])
+            .expect_success();
     }
     let allocate = |app| cluster.skein(&["ips", "allocate-egress", "-a", app, "-r", "iad", "-y"]);
     let source = |app: &str| {
@@ -189,10 +191,11 @@ fn last_pair_serves_one_app_until_it_is_released() {
     let v6 = cluster.json_of(&["egress", "check", "-a", "one", "[fd77:9::2]:7779", "--json"]);
     assert_eq!(text(&v6[0]["source"]), "fd77:9::1");
     let without_pair = cluster.machines_in("two", "iad")[0].clone();
-    let public_ip =
-        cluster.skein(&["machines", "exec", &without_pair, "--", "printenv", "FLY_PUBLIC_IP"]).ok();
+    let public_ip = cluster
+        .skein(&["machines", "exec", &without_pair, "--", "printenv", "FLY_PUBLIC_IP"])
+        .expect_success();
     assert_eq!(public_ip.trim(), "fd77:9::1");
-    allocate("one").ok();
+    allocate("one").expect_success();
     assert_eq!([source("one"), source("two")], ["10.77.9.11", "10.77.9.1"]);
     let refused = allocate("two").refused();
     assert!(refused.contains("no static egress address is left"), "{refused}");
@@ -201,20 +204,20 @@ fn last_pair_serves_one_app_until_it_is_released() {
     assert!(kinds.contains("egress_v4") && kinds.contains("egress_v6"), "{kinds:?}");
 
     cluster.skein(&["ips", "release-egress", "-a", "two", "10.77.9.11"]).refused();
-    cluster.skein(&["ips", "release-egress", "-a", "one", "fd77:9::11"]).ok();
+    cluster.skein(&["ips", "release-egress", "-a", "one", "fd77:9::11"]).expect_success();
     assert_eq!(source("one"), "10.77.9.1");
 
     // The pair of a single Machine, then of the whole app.
     let machine = cluster.machines_in("two", "iad")[0].clone();
-    cluster.skein(&["machines", "egress-ip", "allocate", &machine, "-y"]).ok();
+    cluster.skein(&["machines", "egress-ip", "allocate", &machine, "-y"]).expect_success();
     assert_eq!(source("two"), "10.77.9.11");
-    cluster.skein(&["machines", "egress-ip", "promote", &machine]).ok();
+    cluster.skein(&["machines", "egress-ip", "promote", &machine]).expect_success();
     assert_eq!(pairs(&cluster_host, &cluster, "two")[0]["machine"], Value::Null);
-    cluster.skein(&["machines", "destroy", "--force", &machine]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &machine]).expect_success();
     assert_eq!(pairs(&cluster_host, &cluster, "two").len(), 1, "a promoted pair outlives its Machine");
 
     let remove = ["addr", "del", "10.77.9.11/24", "dev", "near"];
-    run(command_in(&cluster_host, "ip").args(remove), TIMEOUT).ok();
+    run(command_in(&cluster_host, "ip").args(remove), TIMEOUT).expect_success();
     let refused = allocate("one").refused();
     assert!(refused.contains("10.77.9.11 (iad-1)"), "{refused}");
 }
@@ -234,7 +237,7 @@ fn deploy_external_server(cluster: &Cluster) {
     let toml = folder.path().join("db.toml");
     std::fs::write(&toml, "app = \"db\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n").unwrap();
     let (toml, address) = (toml.to_str().unwrap(), address.to_string());
-    cluster.skein(&["deploy", "-c", toml, "--regions", "lhr", "--external", &address]).ok();
+    cluster.skein(&["deploy", "-c", toml, "--regions", "lhr", "--external", &address]).expect_success();
 }
 
 /// Connects a Machine to the app `db`. The output is the address that the server saw.
@@ -251,10 +254,12 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
     }
     let cluster = Cluster::up_as(User::Root, &["--regions", "lhr", "--no-demo"]);
     deploy_external_server(&cluster);
-    cluster.skein(&["apps", "create", "web"]).ok();
-    cluster.skein(&["machines", "run", "-a", "web", "--region", "lhr", "--", "sleep", "3600"]).ok();
+    cluster.skein(&["apps", "create", "web"]).expect_success();
+    cluster
+        .skein(&["machines", "run", "-a", "web", "--region", "lhr", "--", "sleep", "3600"])
+        .expect_success();
     let machine = cluster.machines_in("web", "lhr")[0].clone();
-    let seen = || connect_to_external_server(&cluster, &machine).ok();
+    let seen = || connect_to_external_server(&cluster, &machine).expect_success();
     assert_eq!(seen(), "127.0.0.1");
     let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "lhr", "--json"]);
     assert_eq!(text(&pair["machines"][0]), machine);
@@ -271,11 +276,13 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
     }
     let cluster = Cluster::up_as(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
     deploy_external_server(&cluster);
-    cluster.skein(&["apps", "create", "web"]).ok();
+    cluster.skein(&["apps", "create", "web"]).expect_success();
     let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
     let (address, home_node) = (text(&pair["v4"]), text(&pair["node"]));
     for _ in 0..2 {
-        cluster.skein(&["machines", "run", "-a", "web", "--region", "iad", "--", "sleep", "3600"]).ok();
+        cluster
+            .skein(&["machines", "run", "-a", "web", "--region", "iad", "--", "sleep", "3600"])
+            .expect_success();
     }
     let machines = cluster.machines("web");
     let elsewhere = machines.iter().find(|machine| machine["node"] != *home_node);
@@ -292,6 +299,6 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
 
     let failed = connect_to_external_server(&cluster, &machine).refused();
     assert!(failed.contains("Network is unreachable"), "{failed}");
-    cluster.skein(&["node", "restart", &home_node]).ok();
+    cluster.skein(&["node", "restart", &home_node]).expect_success();
     wait_for_connection();
 }

@@ -41,7 +41,7 @@ fn record(reply: &Reply) -> Value {
 fn every_node_explains_a_replayed_request() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
     let (near, primary) = (cluster.machines_in("hello", "nrt"), cluster.machines_in("hello", "iad"));
-    let reply = Request::post(cluster.endpoint("hello", "nrt-1"), "/", "what I wrote").ok();
+    let reply = Request::post(cluster.endpoint("hello", "nrt-1"), "/", "what I wrote").expect_success();
     let id = id(&reply);
     let explanation = cluster.json_of(&["explain", &id, "--json"]);
     assert_eq!(
@@ -67,20 +67,20 @@ fn every_node_explains_a_replayed_request() {
     for node in cluster.nodes() {
         assert_eq!(record(&request_explanation(&cluster, &node, &id, Some(&token))), explanation, "{node}");
     }
-    cluster.skein(&["chaos", "inject", "partition", "iad", "nrt"]).ok();
+    cluster.skein(&["chaos", "inject", "partition", "iad", "nrt"]).expect_success();
     let output = eventually("the explanation arrives around the cut link", TIMEOUT, || {
         let reply = request_explanation(&cluster, "iad-1", &id, Some(&token));
         if reply.status == 200 { Ok(record(&reply)) } else { Err(reply) }
     });
     assert_eq!(output, explanation);
-    cluster.skein(&["chaos", "heal", "all"]).ok();
+    cluster.skein(&["chaos", "heal", "all"]).expect_success();
     let trace = text(&explanation["trace_id"]);
     assert_eq!(
         cluster.json_of(&["explain", &trace, "--json"]),
         explanation,
         "the trace id selects the same request"
     );
-    let output = cluster.skein(&["explain", &id]).ok();
+    let output = cluster.skein(&["explain", &id]).expect_success();
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines[0], format!("request {id}: POST / for the app hello"), "{output}");
     assert!(lines[1].starts_with("at the edge nrt-1 (nrt), 20") && lines[1].ends_with(&trace), "{output}");
@@ -108,18 +108,18 @@ fn server_without_response() -> SocketAddr {
 #[test]
 fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    cluster.skein(&["apps", "create", "half"]).ok();
+    cluster.skein(&["apps", "create", "half"]).expect_success();
     let services =
         json!([{"protocol": "tcp", "internal_port": 8080, "ports": [{"port": 80, "handlers": ["http"]}]}]);
     let create = |region: &str, config: Value| {
         let body = json!({"region": region, "config": config}).to_string();
         let call = cluster.api("POST", "/v1/apps/half/machines").header("content-type", "application/json");
-        text(&call.body(body).ok().json()["id"])
+        text(&call.body(body).expect_success().json()["id"])
     };
     let outside = json!({"skein_external": server_without_response().to_string()});
     let broken = create("lhr", json!({"image": "skein/external", "metadata": outside, "services": services}));
     let working = create("iad", json!({"image": "skein/hello", "services": services}));
-    cluster.skein(&["ips", "allocate-v6", "-a", "half"]).ok();
+    cluster.skein(&["ips", "allocate-v6", "-a", "half"]).expect_success();
     let edge = cluster.endpoint("half", "lhr-1");
     let (reply, explanation) = eventually("both Machines are known", TIMEOUT, || {
         let reply = Request::get(edge, "/?y=z").reply();
@@ -149,7 +149,7 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
     let hint = format!("skein explain {}", id(&refused));
     assert!(refused.text().contains(&hint), "{}", refused.text());
     let args: Vec<&str> = hint.split(' ').skip(1).collect();
-    let output = cluster.skein(&args).ok();
+    let output = cluster.skein(&args).expect_success();
     for words in [
         format!("{broken} (lhr) failed: "),
         "the app may have seen".into(),
@@ -162,7 +162,7 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
 #[test]
 fn explanation_requires_access_to_the_app() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    cluster.skein(&["orgs", "create", "acme"]).ok();
+    cluster.skein(&["orgs", "create", "acme"]).expect_success();
     let other_token = text(&cluster.json_of(&["tokens", "create", "-o", "acme", "--json"])["token"]);
     let own_token =
         text(&cluster.json_of(&["tokens", "create", "-o", "personal", "--read-only", "--json"])["token"]);
@@ -171,7 +171,7 @@ fn explanation_requires_access_to_the_app() {
         Request::get(cluster.shared_endpoint("hello", "lhr-1"), "/").header("host", "no.localhost");
     let unrouted = id(&unrouted.reply());
     for request in [&request, &unrouted] {
-        cluster.skein(&["explain", request, "--json"]).ok();
+        cluster.skein(&["explain", request, "--json"]).expect_success();
     }
     for node in cluster.nodes() {
         let status = |id: &str, token: Option<&str>| request_explanation(&cluster, &node, id, token).status;
@@ -189,7 +189,7 @@ fn explanation_requires_access_to_the_app() {
             "{node}: the request reached no app of the organization"
         );
     }
-    let mut command = cluster.home.skein();
+    let mut command = cluster.home.command();
     command.env("SKEIN_API_URL", text(&cluster.json["api"]["url"])).env("SKEIN_API_TOKEN", &other_token);
     let output = run(command.args(["explain", &request]), TIMEOUT).refused();
     assert!(output.contains("no edge has a record of request"), "{output}");
@@ -225,11 +225,11 @@ fn error_says_why_a_request_cannot_be_explained() {
     );
 
     let request = id(&cluster.get("hello", "lhr-1", "/"));
-    cluster.skein(&["explain", &request]).ok();
+    cluster.skein(&["explain", &request]).expect_success();
     cluster.kill("lhr-1");
     let unreachable = explain_error(&request);
     assert!(unreachable.contains("lhr-1") && unreachable.contains("skein status"), "{unreachable}");
     let empty_home = Home::new();
-    let output = run(empty_home.skein().args(["explain", &request]), TIMEOUT).refused();
+    let output = run(empty_home.command().args(["explain", &request]), TIMEOUT).refused();
     assert!(output.contains("skein up"), "{output}");
 }

@@ -32,14 +32,14 @@ pub(crate) fn two_hosts() -> (ChildGuard, ChildGuard) {
     let (cluster_host, other_host) = (network(), network());
     let script =
         format!("ip link set lo up; ip link add near type veth peer name far netns {}", other_host.pid());
-    run(command_in(&cluster_host, "sh").args(["-ec", &script]), TIMEOUT).ok();
+    run(command_in(&cluster_host, "sh").args(["-ec", &script]), TIMEOUT).expect_success();
     for (host, device, own, other) in [(&cluster_host, "near", 1, 2), (&other_host, "far", 2, 1)] {
         let script = format!(
             "ip link set lo up; ip link set {device} up; \
              ip addr add 10.77.9.{own}/24 dev {device}; ip addr add fd77:9::{own}/64 dev {device} nodad; \
              ip route add default via 10.77.9.{other}; ip -6 route add default via fd77:9::{other}"
         );
-        run(command_in(host, "sh").args(["-ec", &script]), TIMEOUT).ok();
+        run(command_in(host, "sh").args(["-ec", &script]), TIMEOUT).expect_success();
     }
     (cluster_host, other_host)
 }
@@ -86,9 +86,10 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
     // as for failover addresses.
     let setup = "ip -6 route add local 2001:db8:5ce1::/64 dev lo; \
                  sysctl -qw net.ipv6.conf.all.forwarding=1 net.ipv4.ip_nonlocal_bind=1 net.ipv6.ip_nonlocal_bind=1";
-    run(command_in(&cluster_host, "sh").args(["-ec", setup]), TIMEOUT).ok();
+    run(command_in(&cluster_host, "sh").args(["-ec", setup]), TIMEOUT).expect_success();
     let _services = [service(&cluster_host, "this computer"), service(&other_host, "another computer")];
-    run(command_in(&other_host, "ip").args(["addr", "add", "fd99::2/128", "dev", "lo"]), TIMEOUT).ok();
+    run(command_in(&other_host, "ip").args(["addr", "add", "fd99::2/128", "dev", "lo"]), TIMEOUT)
+        .expect_success();
     let (cluster, machine) = testbed(&cluster_host);
     let call = |addresses: &[&str]| {
         let command = ["machines", "exec", &machine, "--json", "--", "python3", "-c", CALL];

@@ -55,7 +55,7 @@ fn killed_node_gets_no_requests_and_restarts_with_its_machines() {
         .expect("the unreachable Machine is still listed");
     assert_eq!(lost["host_status"], "unreachable", "{lost}");
 
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     eventually("the Machine of the restarted node answers", TIMEOUT, || match answering_region(edges[0]) {
         Ok(region) if region == "lhr" => Ok(()),
         other => Err(other),
@@ -109,7 +109,7 @@ fn machine_gets_requests_only_while_its_health_check_passes() {
     )
     .unwrap();
     let config = config.to_str().unwrap();
-    cluster.skein(&["deploy", "-c", config, "--regions", "iad,lhr"]).ok();
+    cluster.skein(&["deploy", "-c", config, "--regions", "iad,lhr"]).expect_success();
     let edge = cluster.endpoint("checked", "lhr-1");
     let region = || {
         let reply = Request::get(edge, "/").send().map_err(|error| error.to_string())?;
@@ -122,14 +122,14 @@ fn machine_gets_requests_only_while_its_health_check_passes() {
         });
     };
     wait_for_region("lhr");
-    Request::post(edge, "/health?fail=true", "").ok();
+    Request::post(edge, "/health?fail=true", "").expect_success();
     wait_for_region("iad");
     // The proxy sends no requests to the unhealthy Machine, so the test connects to the Machine's own port.
     let lhr = cluster.machines_in("checked", "lhr")[0].clone();
     let process = pids_with_env("FLY_MACHINE_ID", &lhr);
     let port = process.iter().find_map(|pid| environment(*pid, "PORT")).expect("portable mode sets PORT");
     let machine_address = format!("127.0.0.1:{port}").parse().unwrap();
-    Request::post(machine_address, "/health?fail=false", "").ok();
+    Request::post(machine_address, "/health?fail=false", "").expect_success();
     wait_for_region("lhr");
 }
 
@@ -146,14 +146,14 @@ fn environment(pid: u32, name: &str) -> Option<String> {
 fn injected_partition_is_listed_and_can_be_healed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     let edge = cluster.endpoint("hello", "iad-1");
-    cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).ok();
+    cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).expect_success();
     eventually("the edge uses only the Machines that it reaches", TIMEOUT, || match answering_region(edge) {
         Ok(region) if region != "lhr" => Ok(()),
         other => Err(other),
     });
     let list = cluster.json_of(&["chaos", "list", "--json"]);
     assert!(list.to_string().contains("partition"), "{list}");
-    cluster.skein(&["chaos", "heal"]).ok();
+    cluster.skein(&["chaos", "heal"]).expect_success();
     eventually("the Machine in lhr gets requests again", TIMEOUT, || match answering_region(edge) {
         Ok(region) if region == "lhr" => Ok(()),
         other => Err(other),
@@ -164,7 +164,7 @@ fn injected_partition_is_listed_and_can_be_healed() {
 #[test]
 fn apps_and_machines_survive_a_kill_of_all_nodes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    cluster.skein(&["apps", "create", "kept"]).ok();
+    cluster.skein(&["apps", "create", "kept"]).expect_success();
     let ids = cluster.machines_in("hello", "lhr");
     for node in cluster.nodes() {
         cluster.kill(&node);
@@ -172,7 +172,7 @@ fn apps_and_machines_survive_a_kill_of_all_nodes() {
         std::fs::remove_file(cluster.data_dir(&node).join("generation.json")).unwrap();
     }
     for node in cluster.nodes() {
-        cluster.skein(&["node", "restart", &node]).ok();
+        cluster.skein(&["node", "restart", &node]).expect_success();
     }
     let apps = eventually("the API answers", TIMEOUT, || {
         let result = cluster.skein(&["apps", "list", "--json"]);
@@ -193,7 +193,9 @@ fn apps_and_machines_survive_a_kill_of_all_nodes() {
 fn inject_and_heal(cluster: &Cluster, fault: &str, has_effect: impl Fn() -> (bool, Value)) {
     let (before, state) = has_effect();
     assert!(!before, "before {fault}: {state}");
-    cluster.skein(&[&["chaos", "inject"][..], &fault.split(' ').collect::<Vec<_>>()].concat()).ok();
+    cluster
+        .skein(&[&["chaos", "inject"][..], &fault.split(' ').collect::<Vec<_>>()].concat())
+        .expect_success();
     let wait_for = |expected: bool, description: &str| {
         eventually(&format!("{fault}: {description}"), TIMEOUT, || match has_effect() {
             (actual, _) if actual == expected => Ok(()),
@@ -201,7 +203,7 @@ fn inject_and_heal(cluster: &Cluster, fault: &str, has_effect: impl Fn() -> (boo
         });
     };
     wait_for(true, "an effect");
-    cluster.skein(&["chaos", "heal"]).ok();
+    cluster.skein(&["chaos", "heal"]).expect_success();
     wait_for(false, "no effect after it was healed");
 }
 
@@ -219,14 +221,14 @@ fn use_own_upstream(cluster: &Cluster, node: &str) {
             upstream.send_to(&message[..length], from).unwrap();
         }
     });
-    cluster.skein(&["node", "restart", node]).ok();
+    cluster.skein(&["node", "restart", node]).expect_success();
 }
 
 #[test]
 fn each_injected_fault_has_an_effect_until_it_is_healed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "none"]);
     use_own_upstream(&cluster, "lhr-1");
-    let json = |path: &str| cluster.api("GET", path).ok().json();
+    let json = |path: &str| cluster.api("GET", path).expect_success().json();
     let node = |is_wanted: &dyn Fn(&Value) -> bool| {
         let nodes = json("/skein/v1/nodes");
         nodes.as_array().unwrap().iter().find(|node| is_wanted(node)).cloned().ok_or(nodes)
@@ -242,7 +244,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
 
     let before = pids_with_env("FLY_MACHINE_ID", &lhr);
     let crashed_ms = unix_ms();
-    cluster.skein(&["chaos", "inject", "crash", "hello", "lhr"]).ok();
+    cluster.skein(&["chaos", "inject", "crash", "hello", "lhr"]).expect_success();
     eventually("the crashed Machine has a new process", TIMEOUT, || {
         let after = pids_with_env("FLY_MACHINE_ID", &lhr);
         if after.iter().any(|pid| !before.contains(pid)) { Ok(()) } else { Err(after) }
@@ -266,12 +268,13 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         other => Err(other),
     });
     inject_and_heal(&cluster, "slow hello lhr 90%", || {
-        let slowest = (0..50).map(|_| took(&|| drop(Request::get(edge, "/").ok()))).max().unwrap();
+        let slowest =
+            (0..50).map(|_| took(&|| drop(Request::get(edge, "/").expect_success()))).max().unwrap();
         (slowest > Duration::from_millis(100), format!("{slowest:?}").into())
     });
 
     inject_and_heal(&cluster, "skew lhr-1 -1h", || {
-        let headers = Request::get(edge, "/").ok().json()["headers"].clone();
+        let headers = Request::get(edge, "/").expect_success().json()["headers"].clone();
         let at_us: u64 = text(&headers["x-request-start"]).trim_start_matches("t=").parse().unwrap();
         (unix_ms() - at_us / 1_000 > 3_000_000, headers)
     });
@@ -292,7 +295,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         name_count.set(name_count.get() + 1);
         let path = format!("/skein/v1/dig?name=n{}.example.org", name_count.get());
         let api = text(&lhr_node()["api"]).parse().unwrap();
-        Request::get(api, &path).with_token(&text(&cluster.json["api"]["token"])).ok().json()
+        Request::get(api, &path).with_token(&text(&cluster.json["api"]["token"])).expect_success().json()
     };
     inject_and_heal(&cluster, "dns lhr-1 dead", || {
         let answer = dig();
@@ -316,7 +319,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
 
     // The entry is counted when it arrives, and again when it is published again after healing.
     for count in [1.0, 2.0] {
-        cluster.skein(&["chaos", "inject", "poison", "lhr-1"]).ok();
+        cluster.skein(&["chaos", "inject", "poison", "lhr-1"]).expect_success();
         for node in cluster.nodes() {
             eventually("each node counts the unreadable entry", TIMEOUT, || {
                 match cluster.metric(&node, "skein_gossip_unreadable_entries") {
@@ -325,7 +328,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
                 }
             });
         }
-        cluster.skein(&["chaos", "heal"]).ok();
+        cluster.skein(&["chaos", "heal"]).expect_success();
     }
 
     let leader = || node(&|node| node["registry"] == "leader").map(|node| text(&node["name"]));
@@ -336,6 +339,6 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         Ok(name) if name != before => Ok(()),
         other => Err(other),
     });
-    cluster.skein(&["chaos", "heal"]).ok();
+    cluster.skein(&["chaos", "heal"]).expect_success();
     assert_eq!(cluster.json_of(&["chaos", "list", "--json"])["faults"], serde_json::json!([]));
 }

@@ -13,11 +13,13 @@ const NETWORKS: [(&str, &str); 4] =
 
 /// Creates an app without services in each network, and returns its Machine.
 fn clients(cluster: &Cluster) -> [String; 4] {
-    cluster.skein(&["orgs", "create", "other"]).ok();
+    cluster.skein(&["orgs", "create", "other"]).expect_success();
     NETWORKS.map(|(org, network)| {
         let app = format!("client-{org}-{network}");
-        cluster.skein(&["apps", "create", &app, "--org", org, "--network", network]).ok();
-        cluster.skein(&["machine", "run", "-a", &app, "--region", "iad", "--", "sleep", "1000"]).ok();
+        cluster.skein(&["apps", "create", &app, "--org", org, "--network", network]).expect_success();
+        cluster
+            .skein(&["machine", "run", "-a", &app, "--region", "iad", "--", "sleep", "1000"])
+            .expect_success();
         cluster.machines_in(&app, "iad").remove(0)
     })
 }
@@ -64,7 +66,7 @@ fn flycast_address_is_reached_only_from_its_network() {
         "X-Forwarded-For ends with the address: {output}"
     );
 
-    cluster.skein(&["ips", "release", "-a", "hello", &addresses[0]]).ok();
+    cluster.skein(&["ips", "release", "-a", "hello", &addresses[0]]).expect_success();
     let output = run_in_machine(&cluster, &clients[1], "curl -sS -m 5 http://hello.flycast/; true");
     assert!(output.contains("Could not resolve"), "{output}");
 }
@@ -90,7 +92,7 @@ fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
     assert_eq!(outside.status, 404, "the shared address does not lead to it");
 
     let machine = text(&deployed["machines"][0]["id"]);
-    cluster.skein(&["machines", "stop", &machine]).ok();
+    cluster.skein(&["machines", "stop", &machine]).expect_success();
     let client = cluster.machines_in("hello", "iad").remove(0);
     let output = run_in_machine(&cluster, &client, "curl -s -m 30 -x $SKEIN_PROXY http://panel.flycast/");
     assert!(output.contains("\"region\":\"lhr\""), "the request starts the Machine: {output}");
@@ -142,17 +144,17 @@ fn network_policy_applies_at_once_and_spares_the_proxy() {
         assert_eq!(output["stdout"], "ConnectionResetError\n", "the open connection ends: {output}");
     });
     // Requests through the proxy, and DNS, are not affected.
-    cluster.skein(&["ips", "allocate-v6", "-a", "hello", "--private"]).ok();
+    cluster.skein(&["ips", "allocate-v6", "-a", "hello", "--private"]).expect_success();
     assert!(call("curl -s -m 5 http://hello.flycast:80/").contains("\"region\""));
     let to = format!("[{}]:8080", call(&format!("dig +short AAAA {lhr}.vm.hello.internal")).trim());
-    let explained = cluster.skein(&["policies", "explain", "-a", "hello", &iad, "tcp", &to]).ok();
+    let explained = cluster.skein(&["policies", "explain", "-a", "hello", &iad, "tcp", &to]).expect_success();
     assert!(explained.contains("specific-egress") && explained.ends_with("denied\n"), "{explained}");
     assert!(
         cluster.metric("iad-1", "skein_policy_denied_packets{app=\"hello\",policy=\"specific-egress\"")
             >= 1.0
     );
 
-    cluster.skein(&["policies", "remove", "-a", "hello", "specific-egress"]).ok();
+    cluster.skein(&["policies", "remove", "-a", "hello", "specific-egress"]).expect_success();
     eventually("the Machine is reached again", TIMEOUT, || {
         let output = call(&direct);
         if output == "reached\n" { Ok(()) } else { Err(output) }

@@ -62,12 +62,12 @@ fn deploy(cluster: &Cluster, app: &str, server: &CountingServer) {
     let file = cluster.home.path().join(format!("{app}.toml"));
     fs::write(&file, format!("app = \"{app}\"\nprimary_region = \"iad\"\n[http_service]\n")).unwrap();
     let (file, address) = (file.to_str().unwrap(), server.address.to_string());
-    cluster.skein(&["deploy", "-c", file, "--external", &address]).ok();
+    cluster.skein(&["deploy", "-c", file, "--external", &address]).expect_success();
 }
 
 /// Runs `skein` with another API token.
 fn with_token(cluster: &Cluster, token: &str, args: &[&str]) -> CommandResult {
-    let mut command = cluster.home.skein();
+    let mut command = cluster.home.command();
     command.env("SKEIN_API_URL", text(&cluster.json["api"]["url"])).env("SKEIN_API_TOKEN", token);
     run(command.args(args), TIMEOUT)
 }
@@ -75,9 +75,9 @@ fn with_token(cluster: &Cluster, token: &str, args: &[&str]) -> CommandResult {
 #[test]
 fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    cluster.skein(&["orgs", "create", "acme"]).ok();
-    cluster.skein(&["apps", "create", "apart", "--network", "blue"]).ok();
-    cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).ok();
+    cluster.skein(&["orgs", "create", "acme"]).expect_success();
+    cluster.skein(&["apps", "create", "apart", "--network", "blue"]).expect_success();
+    cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).expect_success();
     let (apart, theirs) = (CountingServer::new(), CountingServer::new());
     deploy(&cluster, "apart", &apart);
     deploy(&cluster, "theirs", &theirs);
@@ -99,7 +99,9 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     assert_eq!(status(), json!({"allowAllCrossNetworkReplays": false}));
     for enabled in [true, false, true, false] {
         let verb = if enabled { "enable" } else { "disable" };
-        cluster.skein(&["orgs", "cross-network-replays", verb, "--org", "personal", "--yes"]).ok();
+        cluster
+            .skein(&["orgs", "cross-network-replays", verb, "--org", "personal", "--yes"])
+            .expect_success();
         let before = apart.requests();
         for edge in edges {
             assert_eq!(
@@ -135,8 +137,8 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
 
     // The operator sees the Machine of the other organization; the organization that sent the request does
     // not.
-    cluster.skein(&["orgs", "replay-sources", "add", "personal", "--org", "acme"]).ok();
-    let reply = Request::get(edges[0], "/replay?to=app%3Dtheirs").ok();
+    cluster.skein(&["orgs", "replay-sources", "add", "personal", "--org", "acme"]).expect_success();
+    let reply = Request::get(edges[0], "/replay?to=app%3Dtheirs").expect_success();
     let request = reply.header("fly-request-id").unwrap();
     let listed = |explanation: &Value| {
         let steps = explanation["steps"].as_array().unwrap().iter();
@@ -145,7 +147,8 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     };
     assert_eq!(listed(&cluster.json_of(&["explain", request, "--json"])), [2, 1]);
     let token = cluster.json_of(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
-    let output = with_token(&cluster, &text(&token["token"]), &["explain", request, "--json"]).ok();
+    let output =
+        with_token(&cluster, &text(&token["token"]), &["explain", request, "--json"]).expect_success();
     assert_eq!(listed(&serde_json::from_str(&output).unwrap()), [2, 0], "{output}");
 }
 
@@ -153,7 +156,7 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
 fn changing_replay_grants_requires_write_access() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     for org in ["acme", "zoo"] {
-        cluster.skein(&["orgs", "create", org]).ok();
+        cluster.skein(&["orgs", "create", org]).expect_success();
     }
     let token = |more: &[&str]| {
         let args = [&["tokens", "create", "-o", "acme", "--json"], more].concat();
@@ -163,13 +166,13 @@ fn changing_replay_grants_requires_write_access() {
     let cross = |verb| ["orgs", "cross-network-replays", verb, "--org", "acme"];
     let sources = ["orgs", "replay-sources", "list", "--org", "acme", "--json"];
 
-    with_token(&cluster, &acme, &cross("enable")).ok();
+    with_token(&cluster, &acme, &cross("enable")).expect_success();
     let output = with_token(&cluster, &reader, &cross("disable")).refused();
     assert!(output.contains("may only read"), "{output}");
-    let status = with_token(&cluster, &reader, &cross("status")).ok();
+    let status = with_token(&cluster, &reader, &cross("status")).expect_success();
     assert_eq!(status.trim(), "cross-network replays are enabled for acme");
-    with_token(&cluster, &acme, &cross("disable")).ok();
-    let status = with_token(&cluster, &acme, &cross("status")).ok();
+    with_token(&cluster, &acme, &cross("disable")).expect_success();
+    let status = with_token(&cluster, &acme, &cross("status")).expect_success();
     assert!(status.contains("are disabled for acme"), "{status}");
     for org in ["zoo", "nobody", "personal"] {
         let args = ["orgs", "cross-network-replays", "enable", "--org", org];
@@ -184,15 +187,15 @@ fn changing_replay_grants_requires_write_access() {
     };
     let output = change(&acme, "add", &["zoo"]).refused();
     assert!(output.contains("cannot read the organization zoo"), "{output}");
-    cluster.skein(&["orgs", "replay-sources", "add", "zoo", "personal", "--org", "acme"]).ok();
+    cluster.skein(&["orgs", "replay-sources", "add", "zoo", "personal", "--org", "acme"]).expect_success();
     let output = change(&reader, "remove", &["zoo"]).refused();
     assert!(output.contains("may only read"), "{output}");
     assert_eq!(
-        with_token(&cluster, &reader, &sources).ok().matches('"').count(),
+        with_token(&cluster, &reader, &sources).expect_success().matches('"').count(),
         4,
         "a read-only token may list the sources"
     );
-    change(&acme, "remove", &["zoo"]).ok();
+    change(&acme, "remove", &["zoo"]).expect_success();
     let remaining = cluster.json_of(&sources);
     assert_eq!(remaining, json!(["personal"]));
 
@@ -216,11 +219,11 @@ fn changing_replay_grants_requires_write_access() {
 #[test]
 fn replay_grants_survive_a_node_restart() {
     let cluster = Cluster::up(&["--regions", "iad"]);
-    cluster.skein(&["orgs", "create", "acme"]).ok();
-    cluster.skein(&["orgs", "cross-network-replays", "enable"]).ok();
-    cluster.skein(&["orgs", "replay-sources", "add", "acme"]).ok();
+    cluster.skein(&["orgs", "create", "acme"]).expect_success();
+    cluster.skein(&["orgs", "cross-network-replays", "enable"]).expect_success();
+    cluster.skein(&["orgs", "replay-sources", "add", "acme"]).expect_success();
     cluster.kill("iad-1");
-    cluster.skein(&["node", "restart", "iad-1"]).ok();
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
     let list = ["orgs", "replay-sources", "list", "--json"];
     let listed = eventually("the registry answers again", TIMEOUT, || {
         let result = cluster.skein(&list);
@@ -238,7 +241,7 @@ fn machine_without_token_can_change_metadata_but_not_certificates() {
     }
     // The ACME resolver address has no server, so host names cannot be looked up.
     let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--acme-resolver", "127.0.0.1:9"]);
-    cluster.skein(&["certs", "add", "www.example.org", "-a", "hello"]).ok();
+    cluster.skein(&["certs", "add", "www.example.org", "-a", "hello"]).expect_success();
     let machine = &cluster.machines_in("hello", "iad")[0];
     let call = |method: &str, path: &str, body: &str| {
         let url = format!("http://flaps/v1/apps/hello/{path}");

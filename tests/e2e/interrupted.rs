@@ -34,7 +34,7 @@ fn hanging_or_interrupted_release_command_changes_nothing() {
     assert!(output.contains("ended after 2 s") && output.contains("release_command_timeout"), "{output}");
     assert_eq!(versions(), before);
 
-    let mut skein = cluster.home.skein();
+    let mut skein = cluster.home.command();
     skein.args(["--cluster", cluster.name()]).args(deploy).stdout(Stdio::null()).stderr(Stdio::null());
     let interrupted = ChildGuard::start(&mut skein);
     let release_machine = eventually("the release command runs", TIMEOUT, || {
@@ -57,18 +57,20 @@ fn flood_of_log_lines_is_bounded_on_disk_and_in_the_answer() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     let script = r"yes 0123456789012345678901234567890123456789 | head -c 40000000; printf '\377\000 odd\r\nlast\n'; exec sleep 1000";
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}}}).to_string();
-    let machine = cluster.api("POST", "/v1/apps/hello/machines").body(body).ok().json();
+    let machine = cluster.api("POST", "/v1/apps/hello/machines").body(body).expect_success().json();
     let logs = ["logs", "-a", "hello", "-m", &text(&machine["id"])];
-    let log = eventually("the whole log is read", TIMEOUT * 3, || match cluster.skein(&logs).ok() {
-        log if log.trim_end().ends_with(" last") => Ok(log),
-        log => Err(log.lines().last().map(ToOwned::to_owned)),
-    });
+    let log =
+        eventually("the whole log is read", TIMEOUT * 3, || match cluster.skein(&logs).expect_success() {
+            log if log.trim_end().ends_with(" last") => Ok(log),
+            log => Err(log.lines().last().map(ToOwned::to_owned)),
+        });
     let lines: Vec<&str> = log.lines().collect();
     assert_eq!(lines.len(), 1_000);
     assert!(lines[998].ends_with("\u{fffd}\u{fffd} odd"), "{:?}", lines[998]);
     cluster.get("hello", "iad-1", "/");
     let folder = cluster.data_dir("iad-1");
-    let size = run(std::process::Command::new("du").arg("-sk").arg(folder.parent().unwrap()), TIMEOUT).ok();
+    let size = run(std::process::Command::new("du").arg("-sk").arg(folder.parent().unwrap()), TIMEOUT)
+        .expect_success();
     let kilobytes: u64 = size.split_whitespace().next().unwrap().parse().unwrap();
     assert!(kilobytes < 20_000, "40 MB of lines are {kilobytes} kB on disk");
 }
@@ -78,7 +80,7 @@ fn secret_may_have_several_lines_and_64_kib() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     let set =
         |value: &str| cluster.skein(&["secrets", "set", "-a", "hello", "--stage", &format!("KEY={value}")]);
-    set("-----BEGIN-----\nabc\n-----END-----\n").ok();
+    set("-----BEGIN-----\nabc\n-----END-----\n").expect_success();
     let output = set(&"x".repeat(100_000)).refused();
     assert!(output.contains("100000 bytes") && output.contains("volume"), "{output}");
 }

@@ -124,7 +124,7 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
         });
     }
     let id = cluster.machines_in("hello", "iad")[0].clone();
-    cluster.skein(&["machines", "stop", &id]).ok();
+    cluster.skein(&["machines", "stop", &id]).expect_success();
     assert!(cluster.skein(&["machines", "exec", &id, "--", "true"]).refused().contains("not started"));
 }
 

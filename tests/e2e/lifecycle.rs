@@ -45,12 +45,12 @@ fn assert_apis_closed(cluster: &Cluster) {
 fn down_stops_all_processes_and_can_be_repeated() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let pids = processes(&cluster);
-    cluster.home.run(&["down", "--name", cluster.name()]).ok();
+    cluster.home.run(&["down", "--name", cluster.name()]).expect_success();
     let left: Vec<u32> = pids.into_iter().filter(|pid| alive(*pid)).collect();
     assert!(left.is_empty(), "no process runs after `skein down`: {left:?}");
     assert_apis_closed(&cluster);
-    cluster.home.run(&["down", "--name", cluster.name()]).ok();
-    cluster.home.run(&["down", "--name", "never-heard-of"]).ok();
+    cluster.home.run(&["down", "--name", cluster.name()]).expect_success();
+    cluster.home.run(&["down", "--name", "never-heard-of"]).expect_success();
 }
 
 #[test]
@@ -65,14 +65,14 @@ fn killing_the_launcher_stops_all_nodes_and_machines() {
 #[test]
 fn ctrl_c_stops_a_foreground_cluster_and_its_machines() {
     let home = Home::new();
-    let mut command = home.skein();
+    let mut command = home.command();
     command.args(["up", "--name", &home.name, "--regions", "iad"]).current_dir("/");
     command.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
     command.stderr(std::process::Stdio::null());
     let mut up = crate::support::process::ChildGuard::start(&mut command);
     let ids = eventually("the cluster serves", crate::support::cluster::STARTUP_TIMEOUT, || {
         let list = run(
-            home.skein().args(["--cluster", &home.name, "machines", "list", "-a", "hello", "--json"]),
+            home.command().args(["--cluster", &home.name, "machines", "list", "-a", "hello", "--json"]),
             TIMEOUT,
         );
         let machines: Vec<serde_json::Value> = serde_json::from_str(&list.stdout).map_err(|_| list.stderr)?;
@@ -93,7 +93,7 @@ fn ctrl_c_stops_a_foreground_cluster_and_its_machines() {
 fn node_stops_without_warnings_about_its_listeners() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     assert_eq!(cluster.get("hello", "iad-1", "/").field("region"), "iad", "the app has a listener");
-    cluster.skein(&["node", "restart", "iad-1"]).ok();
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
     let log = fs::read_to_string(cluster.data_dir("iad-1").join("node.log")).unwrap();
     for warning in ["could not be accepted", "connections that were just accepted may be reset"] {
         assert!(!log.contains(warning), "{log}");
@@ -150,7 +150,7 @@ fn copy_of_lhr(cluster: &Cluster) -> Command {
     let text = fs::read_to_string(&config).unwrap();
     let text = text.replace(original.to_str().unwrap(), copy.to_str().unwrap());
     fs::write(&config, text.replace("exit_with_stdin = true", "")).unwrap();
-    let mut second = cluster.home.skein();
+    let mut second = cluster.home.command();
     second.args(["node", "run", "--config"]).arg(&config);
     second
 }
@@ -178,7 +178,7 @@ fn up_reports_addresses_and_runs_nodes_and_machines_as_processes() {
     let dashboard = format!("{}/dashboard/#token={}", text(&json["api"]["url"]), text(&json["api"]["token"]));
     assert_eq!(json["dashboard"], dashboard);
     let authority = std::fs::read_to_string(text(&json["ca"])).unwrap();
-    assert_eq!(cluster.skein(&["certs", "ca"]).ok().trim(), authority.trim());
+    assert_eq!(cluster.skein(&["certs", "ca"]).expect_success().trim(), authority.trim());
     for key in ["grpc", "http"] {
         assert!(text(&json["otlp"][key]).starts_with("http://127.0.0.1:"), "{json}");
     }

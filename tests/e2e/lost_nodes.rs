@@ -12,7 +12,7 @@ use crate::support::{Cluster, TIMEOUT, eventually};
 fn wait_until_app_is_removed(cluster: &Cluster, app: &str) {
     eventually("the app's Machines are gone", TIMEOUT, || {
         let processes = pids_with_env("FLY_APP_NAME", app);
-        let machines = cluster.api("GET", "/skein/v1/machines").ok().json();
+        let machines = cluster.api("GET", "/skein/v1/machines").expect_success().json();
         let orphans: Vec<_> = machines.as_array().unwrap().iter().filter(|m| m["app"].is_null()).collect();
         if processes.is_empty() && orphans.is_empty() {
             Ok(())
@@ -27,7 +27,7 @@ fn machines_are_removed_when_their_app_is_destroyed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
 
     // Given: clients that create Machines on both nodes continuously while the app is deleted.
-    cluster.skein(&["apps", "create", "short-lived"]).ok();
+    cluster.skein(&["apps", "create", "short-lived"]).expect_success();
     let created = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for region in ["iad", "lhr", "iad", "lhr"] {
@@ -47,17 +47,19 @@ fn machines_are_removed_when_their_app_is_destroyed() {
             count @ 0..8 => Err(count),
             _ => Ok(()),
         });
-        cluster.skein(&["apps", "destroy", "short-lived"]).ok();
+        cluster.skein(&["apps", "destroy", "short-lived"]).expect_success();
     });
     wait_until_app_is_removed(&cluster, "short-lived");
 
     // Given: a node that is down while an app with a Machine on that node is deleted. No other cluster on this computer
     // has an app of that name.
-    cluster.skein(&["apps", "create", "left-behind"]).ok();
-    cluster.skein(&["machines", "run", "-a", "left-behind", "--region", "lhr", "--", "sleep", "3600"]).ok();
+    cluster.skein(&["apps", "create", "left-behind"]).expect_success();
+    cluster
+        .skein(&["machines", "run", "-a", "left-behind", "--region", "lhr", "--", "sleep", "3600"])
+        .expect_success();
     cluster.kill("lhr-1");
-    cluster.skein(&["apps", "destroy", "left-behind"]).ok();
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
+    cluster.skein(&["apps", "destroy", "left-behind"]).expect_success();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     wait_until_app_is_removed(&cluster, "left-behind");
 }
 
@@ -83,8 +85,8 @@ fn lost_node_can_be_removed_and_cannot_return() {
         if result.status.success() { Ok(()) } else { Err(result.stderr) }
     });
     assert_eq!(cluster.machines("hello").len(), 2);
-    assert!(!cluster.skein(&["node", "list"]).ok().contains("nrt-1"));
-    cluster.skein(&["apps", "create", "later"]).ok();
+    assert!(!cluster.skein(&["node", "list"]).expect_success().contains("nrt-1"));
+    cluster.skein(&["apps", "create", "later"]).expect_success();
 
     // The removed node starts again with all its files.
     let refused = cluster.skein(&["node", "restart", "nrt-1"]).refused();
@@ -103,8 +105,8 @@ fn drained_leader_can_be_removed() {
     let old_leader = eventually("the registry has a leader", TIMEOUT, leader);
     let remaining_node = if old_leader == "iad-1" { "lhr-1" } else { "iad-1" };
 
-    cluster.skein(&["node", "drain", &old_leader]).ok();
-    cluster.skein(&["node", "remove", &old_leader, "--yes"]).ok();
+    cluster.skein(&["node", "drain", &old_leader]).expect_success();
+    cluster.skein(&["node", "remove", &old_leader, "--yes"]).expect_success();
     eventually("the remaining node accepts writes", TIMEOUT, || {
         let result = cluster.skein(&["apps", "create", "after-removal"]);
         if result.status.success() { Ok(()) } else { Err(result.stderr) }
@@ -136,10 +138,10 @@ fn two_node_cluster_recovers_from_the_loss_of_its_only_voter() {
             && unconfirmed.contains("iad-1"),
         "{unconfirmed}"
     );
-    recover(&["--yes"]).ok();
+    recover(&["--yes"]).expect_success();
 
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
-    cluster.skein(&["apps", "create", "after"]).ok();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
+    cluster.skein(&["apps", "create", "after"]).expect_success();
     assert_eq!(
         cluster.get("hello", "lhr-1", "/").field("region"),
         "lhr",
@@ -166,7 +168,7 @@ fn deploy_to_an_unreachable_node_completes_when_the_node_returns() {
     let [updated, destroyed] = cluster.machines_in("shop", "lhr").try_into().unwrap();
     cluster.kill("lhr-1");
 
-    cluster.skein(&["machines", "destroy", "--force", &destroyed]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &destroyed]).expect_success();
     assert_eq!(
         cluster.machines_in("shop", "lhr"),
         std::slice::from_ref(&updated),
@@ -175,7 +177,7 @@ fn deploy_to_an_unreachable_node_completes_when_the_node_returns() {
     let skipped = deploy("2", "iad,lhr")["skipped"].clone();
     assert_eq!(skipped, serde_json::json!([{ "machine": updated, "node": "lhr-1", "deferred": true }]));
 
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     let deployed_in_lhr = || {
         let machines = cluster.machines("shop");
         let id_version_and_state = |machine: &serde_json::Value| {

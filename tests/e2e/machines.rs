@@ -13,13 +13,13 @@ use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, eventually, skipped};
 fn machine_runs_a_command_and_can_be_stopped_started_and_destroyed() {
     let Some(node) = program("node") else { return skipped("machine run", "node is not installed") };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    cluster.skein(&["apps", "create", "files"]).ok();
+    cluster.skein(&["apps", "create", "files"]).expect_success();
     let serve =
         "require('http').createServer((_, res) => res.end('hi')).listen(process.env.PORT, '127.0.0.1')";
     let node = node.to_str().unwrap();
     let run = ["machine", "run", "-a", "files", "--region", "lhr", "--port", "80:8080/tcp:http", "--"];
-    cluster.skein(&[&run[..], &[node, "-e", serve]].concat()).ok();
-    cluster.skein(&["ips", "allocate-v6", "-a", "files"]).ok();
+    cluster.skein(&[&run[..], &[node, "-e", serve]].concat()).expect_success();
+    cluster.skein(&["ips", "allocate-v6", "-a", "files"]).expect_success();
     let machines = cluster.machines("files");
     assert_eq!(machines.len(), 1);
     let machine = &machines[0];
@@ -36,14 +36,14 @@ fn machine_runs_a_command_and_can_be_stopped_started_and_destroyed() {
         }
     });
     for (verb, state) in [("stop", "stopped"), ("start", "started")] {
-        cluster.skein(&["machines", verb, &id]).ok();
+        cluster.skein(&["machines", verb, &id]).expect_success();
         assert_eq!(cluster.machines("files")[0]["state"], state, "{verb} returns when the state is reached");
     }
-    cluster.skein(&["machines", "stop", &id]).ok();
+    cluster.skein(&["machines", "stop", &id]).expect_success();
     assert!(pids_with_env("FLY_MACHINE_ID", &id).is_empty(), "a stopped Machine has no process");
-    cluster.skein(&["machines", "destroy", &id]).ok();
+    cluster.skein(&["machines", "destroy", &id]).expect_success();
     assert_eq!(cluster.machines("files").len(), 0);
-    cluster.skein(&["apps", "destroy", "files"]).ok();
+    cluster.skein(&["apps", "destroy", "files"]).expect_success();
     cluster.skein(&["machines", "list", "-a", "files", "--json"]).refused();
 }
 
@@ -62,7 +62,7 @@ fn created_app_is_returned_with_its_network_and_organization() {
 #[test]
 fn machine_name_is_unique_within_an_app() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    cluster.skein(&["apps", "create", "named"]).ok();
+    cluster.skein(&["apps", "create", "named"]).expect_success();
     let create = |region: &str, name: &str| {
         let body = json!({"name": name, "region": region, "config": {"image": "skein/hello"}}).to_string();
         let call = cluster.api("POST", "/v1/apps/named/machines");
@@ -75,7 +75,7 @@ fn machine_name_is_unique_within_an_app() {
     assert!(duplicate.text().contains("unique machine name violation"), "{}", duplicate.text());
     assert_eq!(create("iad", "two").status, 200);
     let id = cluster.machines_in("named", "lhr")[0].clone();
-    cluster.skein(&["machines", "destroy", "--force", &id]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &id]).expect_success();
     assert_eq!(create("iad", "one").status, 200, "a destroyed Machine's name is free");
 }
 
@@ -84,13 +84,13 @@ fn cordoned_machine_gets_no_requests_until_uncordoned() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let id = cluster.machines_in("hello", "lhr")[0].clone();
     let edge = cluster.endpoint("hello", "lhr-1");
-    let region = || Request::get(edge, "/").ok().field("region");
+    let region = || Request::get(edge, "/").expect_success().field("region");
     assert_eq!(region(), "lhr");
-    cluster.skein(&["machines", "cordon", &id]).ok();
+    cluster.skein(&["machines", "cordon", &id]).expect_success();
     eventually("the cordoned Machine gets no requests", TIMEOUT, || {
         if region() == "iad" { Ok(()) } else { Err("the cordoned Machine answered") }
     });
-    cluster.skein(&["machines", "uncordon", &id]).ok();
+    cluster.skein(&["machines", "uncordon", &id]).expect_success();
     eventually("the Machine gets requests again", TIMEOUT, || {
         if region() == "lhr" { Ok(()) } else { Err("not yet") }
     });
@@ -110,7 +110,7 @@ fn deploy_creates_one_machine_per_group_and_later_updates_it() {
     };
     let path = config.to_str().unwrap();
     write("hi");
-    cluster.skein(&["deploy", "-c", path]).ok();
+    cluster.skein(&["deploy", "-c", path]).expect_success();
     let mut first = cluster.machines("groups");
     first.sort_by_key(|machine| machine["config"]["metadata"]["fly_process_group"].to_string());
     let groups: Vec<String> =
@@ -122,7 +122,7 @@ fn deploy_creates_one_machine_per_group_and_later_updates_it() {
     assert_eq!(cluster.get("groups", "iad-1", "/").field("region"), "lhr");
 
     write("hello again");
-    cluster.skein(&["deploy", "-c", path]).ok();
+    cluster.skein(&["deploy", "-c", path]).expect_success();
     let mut second = cluster.machines("groups");
     second.sort_by_key(|machine| machine["config"]["metadata"]["fly_process_group"].to_string());
     for (old, new) in first.iter().zip(&second) {
@@ -178,7 +178,7 @@ port = 9000
 processes = ["api"]
 "#;
     fs::write(&config, toml).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).expect_success();
     let machines = cluster.machines("three");
     let group = |name: &str| {
         let is_in_group = |m: &&Value| m["config"]["metadata"]["fly_process_group"] == name;
@@ -237,7 +237,7 @@ fn proxy_forwards_to_an_external_server() {
     let config = cluster.home.path().join("fly.toml");
     fs::write(&config, "app = \"outside\"\nprimary_region = \"iad\"\n[http_service]\n").unwrap();
     let address = format!("127.0.0.1:{port}");
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--external", &address]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--external", &address]).expect_success();
     let machine = &cluster.machines("outside")[0];
     assert_eq!(machine["config"]["image"], "skein/external");
     assert_eq!(machine["config"]["metadata"]["skein_external"], address);
@@ -247,8 +247,8 @@ fn proxy_forwards_to_an_external_server() {
 #[test]
 fn token_gives_no_access_to_apps_of_another_organization() {
     let cluster = Cluster::up(&["--regions", "iad"]);
-    cluster.skein(&["orgs", "create", "acme"]).ok();
-    cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).ok();
+    cluster.skein(&["orgs", "create", "acme"]).expect_success();
+    cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).expect_success();
     let created = cluster.json_of(&["tokens", "create", "-o", "acme", "--read-only", "--json"]);
     let token = text(&created["token"]);
     let to = text(&cluster.json["api"]["url"]).trim_start_matches("http://").parse().unwrap();
@@ -272,24 +272,26 @@ fn token_gives_no_access_to_apps_of_another_organization() {
 fn drained_node_gets_no_requests_until_restarted() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let edge = cluster.endpoint("hello", "iad-1");
-    let region = || Request::get(edge, "/").header("fly-prefer-region", "lhr").ok().field("region");
+    let region =
+        || Request::get(edge, "/").header("fly-prefer-region", "lhr").expect_success().field("region");
     assert_eq!(region(), "lhr");
-    cluster.api("POST", "/skein/v1/nodes/lhr-1/drain").ok();
+    cluster.api("POST", "/skein/v1/nodes/lhr-1/drain").expect_success();
     // The drain returns when every node has learned of it, so the next request is already routed elsewhere.
     assert_eq!(region(), "iad");
     let url = text(&cluster.node("iad-1")["api"]);
     let to = url.trim_start_matches("http://").parse().unwrap();
     let bearer = format!("Bearer {}", text(&cluster.json["api"]["token"]));
-    let nodes = Request::new("GET", to, "/skein/v1/nodes").header("authorization", &bearer).ok().json();
+    let nodes =
+        Request::new("GET", to, "/skein/v1/nodes").header("authorization", &bearer).expect_success().json();
     let draining = |name: &str| {
         let nodes = nodes.as_array().unwrap();
         nodes.iter().find(|node| node["name"] == name).unwrap()["draining"].clone()
     };
     assert_eq!((draining("lhr-1"), draining("iad-1")), (json!(true), json!(false)));
-    cluster.skein(&["node", "drain", "lhr-1"]).ok();
+    cluster.skein(&["node", "drain", "lhr-1"]).expect_success();
     assert_eq!(region(), "iad", "a drain may be repeated");
     assert!(crate::support::process::alive(cluster.pid("lhr-1")), "drain leaves the process running");
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     eventually("the Machine gets requests again", TIMEOUT, || {
         if region() == "lhr" { Ok(()) } else { Err("not yet") }
     });
@@ -313,10 +315,10 @@ fn no_request_fails_while_a_node_is_drained_and_undrained() {
             statuses
         };
         let clients: Vec<_> = (0..4).map(|_| scope.spawn(load)).collect();
-        cluster.api("POST", "/skein/v1/nodes/lhr-1/drain").ok();
+        cluster.api("POST", "/skein/v1/nodes/lhr-1/drain").expect_success();
         let drained = get();
         assert_eq!((drained.status, drained.field("region").as_str()), (200, "iad"));
-        cluster.api("POST", "/skein/v1/nodes/lhr-1/undrain").ok();
+        cluster.api("POST", "/skein/v1/nodes/lhr-1/undrain").expect_success();
         eventually("its Machines are used again", TIMEOUT, || match get().field("region").as_str() {
             "lhr" => Ok(()),
             other => Err(other.to_owned()),
@@ -360,7 +362,7 @@ fn secret_keys_sign_and_encrypt_without_being_shown() {
     assert_eq!((verified.status, &*verified.text()), (204, ""));
     assert_eq!(verify("SGkgVGhlcmY=").status, 400);
 
-    let listed = cluster.api("GET", "/v1/apps/hello/secretkeys").ok().json();
+    let listed = cluster.api("GET", "/v1/apps/hello/secretkeys").expect_success().json();
     let names: Vec<&Value> =
         listed["secret_keys"].as_array().unwrap().iter().map(|key| &key["name"]).collect();
     assert_eq!(names, ["SEAL", "SIGN"]);
@@ -381,9 +383,12 @@ fn secret_set_by_a_client_of_the_older_api_is_an_environment_variable() {
     assert_eq!(set.status, 201, "{}", set.text());
     assert_eq!(set.json(), json!({ "label": "OLD", "type": "secret", "publickey": [] }));
     let same = post("NEW", json!({ "value": "wien" })).json();
-    assert_eq!(cluster.api("GET", "/v1/apps/hello/secrets/OLD").ok().json()["digest"], same["digest"]);
+    assert_eq!(
+        cluster.api("GET", "/v1/apps/hello/secrets/OLD").expect_success().json()["digest"],
+        same["digest"]
+    );
     assert_eq!(post("RANDOM/type/secret/generate", json!({})).status, 201);
-    let listed = cluster.api("GET", "/2024/v1/apps/hello/secrets").ok().json();
+    let listed = cluster.api("GET", "/2024/v1/apps/hello/secrets").expect_success().json();
     let labels: Vec<&Value> = listed.as_array().unwrap().iter().map(|secret| &secret["label"]).collect();
     assert_eq!(labels, ["NEW", "OLD", "RANDOM"]);
     assert_eq!(cluster.api("DELETE", "/v1/apps/hello/secrets/RANDOM").reply().status, 200);

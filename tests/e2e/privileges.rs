@@ -78,8 +78,8 @@ struct OrganizationClient<'c> {
 
 impl<'c> OrganizationClient<'c> {
     fn new(cluster: &'c Cluster) -> Self {
-        cluster.skein(&["orgs", "create", "acme"]).ok();
-        cluster.skein(&["apps", "create", "web", "-o", "acme"]).ok();
+        cluster.skein(&["orgs", "create", "acme"]).expect_success();
+        cluster.skein(&["apps", "create", "web", "-o", "acme"]).expect_success();
         let created = cluster.json_of(&["tokens", "create", "-o", "acme", "--json"]);
         Self { cluster, token: text(&created["token"]) }
     }
@@ -127,7 +127,7 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
 
     // The operator's Machines run as the node's user, which can access the files of all volumes.
     let sleep = json!({"config": {"init": {"exec": ["sleep", "1000"]}}}).to_string();
-    let operator_machine = cluster.api("POST", "/v1/apps/web/machines").body(sleep).ok().json();
+    let operator_machine = cluster.api("POST", "/v1/apps/web/machines").body(sleep).expect_success().json();
     let operator_machine = text(&operator_machine["id"]);
     let output = eventually("the Machine runs", TIMEOUT, || {
         let result = cluster.skein(&["machines", "exec", "-a", "web", &operator_machine, "--", "id", "-u"]);
@@ -140,8 +140,8 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
         fs::read_to_string(data.join("snapshots").join(text(&snapshot["id"])).join("own/file")).unwrap(),
         "x\n"
     );
-    cluster.skein(&["machines", "destroy", "--force", &machine]).ok();
-    cluster.skein(&["volumes", "destroy", &volume, "-a", "web", "--yes"]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &machine]).expect_success();
+    cluster.skein(&["volumes", "destroy", &volume, "-a", "web", "--yes"]).expect_success();
     let files = data.join("volumes").join(&volume);
     eventually("the files are removed", TIMEOUT, || if files.exists() { Err(&files) } else { Ok(()) });
 }
@@ -153,7 +153,8 @@ fn organization_machines_are_refused_without_a_separate_user() {
     let sleep = json!({"config": {"init": {"exec": ["sleep", "1000"]}}});
     let refused = tenant.post("machines", &sleep);
     assert!(refused.status == 412 && refused.text().contains("newuidmap"), "{refused:?}");
-    let created = cluster.api("POST", "/v1/apps/web/machines").body(sleep.to_string()).ok().json();
+    let created =
+        cluster.api("POST", "/v1/apps/web/machines").body(sleep.to_string()).expect_success().json();
     let id = text(&created["id"]);
     eventually("the Machine runs", TIMEOUT, || {
         let result = cluster.skein(&["machines", "exec", "-a", "web", &id, "--", "true"]);

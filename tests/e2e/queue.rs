@@ -29,15 +29,15 @@ struct LimitedApp {
 impl LimitedApp {
     fn up(hard_limit: usize) -> Self {
         let cluster = Cluster::up(&["--regions", "iad", "--no-demo", "--trace-sample", "0"]);
-        cluster.skein(&["apps", "create", "narrow"]).ok();
+        cluster.skein(&["apps", "create", "narrow"]).expect_success();
         let services = json!([{
             "protocol": "tcp", "internal_port": 8080, "ports": [{"port": 80, "handlers": ["http"]}],
             "concurrency": {"type": "requests", "soft_limit": hard_limit, "hard_limit": hard_limit},
         }]);
         let body = json!({"region": "iad", "config": {"image": "skein/hello", "services": services}});
         let call = cluster.api("POST", "/v1/apps/narrow/machines").header("content-type", "application/json");
-        call.body(body.to_string()).ok();
-        cluster.skein(&["ips", "allocate-v6", "-a", "narrow"]).ok();
+        call.body(body.to_string()).expect_success();
+        cluster.skein(&["ips", "allocate-v6", "-a", "narrow"]).expect_success();
         let edge = cluster.endpoint("narrow", "iad-1");
         eventually("the Machine answers", TIMEOUT, || match Request::get(edge, "/").send() {
             Ok(reply) if reply.status == 200 => Ok(()),

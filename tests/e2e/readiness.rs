@@ -15,16 +15,17 @@ fn node_is_not_ready_while_it_drains_or_its_view_is_stale() {
     };
     until_answer(200, "true");
 
-    cluster.skein(&["node", "drain", "iad-1"]).ok();
+    cluster.skein(&["node", "drain", "iad-1"]).expect_success();
     until_answer(503, "drains");
-    cluster.skein(&["node", "undrain", "iad-1"]).ok();
+    cluster.skein(&["node", "undrain", "iad-1"]).expect_success();
     until_answer(200, "true");
 
-    cluster.skein(&["chaos", "inject", "freeze", "iad-1"]).ok();
-    cluster.api("POST", "/v1/apps").body(r#"{"name":"shop","org_slug":"personal"}"#).ok();
+    cluster.skein(&["chaos", "inject", "freeze", "iad-1"]).expect_success();
+    let created = cluster.api("POST", "/v1/apps").body(r#"{"name":"shop","org_slug":"personal"}"#).reply();
+    assert_eq!(created.status, 201);
     until_answer(503, "not updated");
     assert_eq!(cluster.metric("iad-1", "skein_view_stale"), 1.0);
     assert_eq!(cluster.get("hello", "iad-1", "/").status, 200, "the last view is still used");
-    cluster.skein(&["chaos", "heal", "all"]).ok();
+    cluster.skein(&["chaos", "heal", "all"]).expect_success();
     until_answer(200, "true");
 }

@@ -22,7 +22,7 @@ const VOLATILE: [&str; 6] = ["endpoint", "events", "resume_ms", "start_ms", "sta
 fn facts_of(node: &Node) -> Value {
     let mut facts = BTreeMap::new();
     let mut fetch = |path: String| {
-        let answer = node.call(&node.operator, "GET", &path).ok().json();
+        let answer = node.call(&node.operator, "GET", &path).expect_success().json();
         facts.insert(path, answer.clone());
         answer
     };
@@ -104,7 +104,8 @@ fn data_directories_of_earlier_releases_load_completely() {
         let folder = home.path().join("released");
         fs::create_dir(&folder).unwrap();
         allow_all_users(&folder);
-        run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&folder), STARTUP_TIMEOUT).ok();
+        run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&folder), STARTUP_TIMEOUT)
+            .expect_success();
         let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
         let node = Node::start(&home, &folder, "");
         wait_for_all_data(&node, &serde_json::from_str(&read("facts.json")).unwrap());
@@ -144,7 +145,8 @@ fn restarted_node_has_all_stored_data() {
     if let Some(release) = env("SKEIN_RELEASE") {
         let archive = format!("{}/tests/released/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let files = ["data", "facts.json", "acme.token", "acme-ro.token"];
-        run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&folder).args(files), STARTUP_TIMEOUT).ok();
+        run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&folder).args(files), STARTUP_TIMEOUT)
+            .expect_success();
     }
     let restarted = Node::start(&home, &folder, "");
     wait_for_all_data(&restarted, &facts);

@@ -25,11 +25,11 @@ fn requests_go_to_the_nearest_region_with_a_started_machine() {
     // Virginia.
     for (stopped, nearest) in [("lhr", "iad"), ("nrt", "lhr")] {
         let id = &cluster.machines_in("hello", stopped)[0];
-        cluster.skein(&["machines", "stop", id]).ok();
+        cluster.skein(&["machines", "stop", id]).expect_success();
         let endpoint = cluster.endpoint("hello", &format!("{stopped}-1"));
-        let answer = || Request::get(endpoint, "/").ok().field("region");
+        let answer = || Request::get(endpoint, "/").expect_success().field("region");
         eventually("the edge knows that the Machine has stopped", TIMEOUT, || expect(answer(), nearest));
-        cluster.skein(&["machines", "start", id]).ok();
+        cluster.skein(&["machines", "start", id]).expect_success();
         eventually("the Machine in the edge's region answers again", TIMEOUT, || expect(answer(), stopped));
     }
 }
@@ -40,7 +40,7 @@ fn write_outside_the_primary_region_is_replayed_there() {
     let replica = cluster.machines_in("hello", "nrt")[0].clone();
     let primary = cluster.machines_in("hello", "iad")[0].clone();
     let endpoint = cluster.endpoint("hello", "nrt-1");
-    let reply = Request::post(endpoint, "/", "what I wrote").ok();
+    let reply = Request::post(endpoint, "/", "what I wrote").expect_success();
     assert_eq!(reply.field("machine"), primary);
     assert_eq!(reply.field("region"), "iad");
     assert_eq!(reply.field("edge_region"), "nrt", "the client stays connected to its edge");
@@ -49,7 +49,7 @@ fn write_outside_the_primary_region_is_replayed_there() {
     assert!(source.contains("region=nrt"), "{source}");
     assert_no_replay_headers(&reply);
 
-    let local = Request::post(cluster.endpoint("hello", "iad-1"), "/", "here").ok();
+    let local = Request::post(cluster.endpoint("hello", "iad-1"), "/", "here").expect_success();
     assert_eq!(
         local.json()["headers"].get("fly-replay-src"),
         None,
@@ -63,7 +63,7 @@ fn replay_instruction_selects_region_instance_or_elsewhere() {
     let endpoint = cluster.endpoint("hello", "iad-1");
     let far = cluster.machines_in("hello", "nrt")[0].clone();
     let replay = |to: &str| {
-        let reply = Request::get(endpoint, &format!("/replay?to={to}")).ok();
+        let reply = Request::get(endpoint, &format!("/replay?to={to}")).expect_success();
         assert_no_replay_headers(&reply);
         reply.json()
     };
@@ -86,13 +86,14 @@ fn client_can_prefer_a_region_and_large_bodies_arrive_complete() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let endpoint = cluster.endpoint("hello", "iad-1");
     for region in &REGIONS[..2] {
-        let reply = Request::get(endpoint, "/").header("fly-prefer-region", region).ok();
+        let reply = Request::get(endpoint, "/").header("fly-prefer-region", region).expect_success();
         assert_eq!(reply.field("region"), *region);
     }
     let large: Vec<u8> = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
-    let far = Request::post(endpoint, "/echo", large.clone()).header("fly-prefer-region", "lhr").ok();
+    let far =
+        Request::post(endpoint, "/echo", large.clone()).header("fly-prefer-region", "lhr").expect_success();
     assert!(far.body == large, "{} bytes of {} came back", far.body.len(), large.len());
-    let down = Request::get(endpoint, "/bytes/5000000").header("fly-prefer-region", "lhr").ok();
+    let down = Request::get(endpoint, "/bytes/5000000").header("fly-prefer-region", "lhr").expect_success();
     assert_eq!(down.body.len(), 5_000_000);
     let head = Request::new("HEAD", endpoint, "/").reply();
     assert_eq!((head.status, head.body.len()), (200, 0));
@@ -103,7 +104,7 @@ fn replay_of_a_body_above_the_limit_is_refused() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let limits = cluster.json_of(&["node", "limits", "lhr-1", "--json"]);
     let limit = limits["replay_buffer_bytes"].as_u64().unwrap() as usize;
-    let printed = cluster.skein(&["node", "limits", "lhr-1"]).ok();
+    let printed = cluster.skein(&["node", "limits", "lhr-1"]).expect_success();
     assert!(printed.starts_with("[edge]\n"), "{printed}");
     assert!(printed.contains(&format!("\nreplay_buffer_bytes = {limit}\n")), "{printed}");
 
@@ -119,7 +120,7 @@ fn replay_of_a_body_above_the_limit_is_refused() {
 fn shared_address_routes_by_host_and_dedicated_address_by_ip() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     let shared = cluster.shared_endpoint("hello", "iad-1");
-    let by_name = Request::get(shared, "/").header("host", "hello.localhost").ok();
+    let by_name = Request::get(shared, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(by_name.field("app"), "hello");
     assert_eq!(text(&by_name.json()["headers"]["host"]), "hello.localhost", "the app sees the client's host");
     for host in ["nobody.localhost", "hello.example.com", "localhost"] {
@@ -128,7 +129,10 @@ fn shared_address_routes_by_host_and_dedicated_address_by_ip() {
         assert!(refused.header("skein-error").is_some(), "{host}: {refused:?}");
     }
     let own = cluster.endpoint("hello", "iad-1");
-    assert_eq!(Request::get(own, "/").header("host", "anything.example.com").ok().field("app"), "hello");
+    assert_eq!(
+        Request::get(own, "/").header("host", "anything.example.com").expect_success().field("app"),
+        "hello"
+    );
 }
 
 fn expect(response: String, expected: &str) -> Result<(), String> {

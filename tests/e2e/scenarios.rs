@@ -27,7 +27,7 @@ fn write(folder: &Path, name: &str, text: &str) -> String {
 /// Runs `skein chaos run` with a scenario file, on a cluster of its own.
 fn run_scenario(home: &Home, text: &str, args: &[&str]) -> CommandResult {
     let file = write(home.path(), "scenario.toml", text);
-    run(home.skein().args(["chaos", "run", &file]).args(args), STARTUP_TIMEOUT)
+    run(home.command().args(["chaos", "run", &file]).args(args), STARTUP_TIMEOUT)
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
                 [[step]]\nat = \"0s\"\nrun = \"machines cordon hello iad\"\n";
     let long = write(folder, "long.toml", long);
     for end in ["INT", "KILL"] {
-        let mut command = cluster.home.skein();
+        let mut command = cluster.home.command();
         command.args(["--cluster", cluster.name(), "chaos", "run", &long]);
         let mut running = ChildGuard::start(command.stdout(Stdio::null()).stderr(Stdio::null()));
         eventually("all is broken", TIMEOUT, || {
@@ -148,7 +148,7 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
 #[test]
 fn scenario_does_not_replace_an_app_of_a_running_cluster() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    cluster.skein(&["apps", "create", "shop"]).ok();
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
     let text =
         "title = \"a\"\ncluster = { regions = [\"iad\"] }\nduration = \"1s\"\n[[app]]\nname = \"shop\"\n";
     let file = write(cluster.home.path(), "shop.toml", text);
@@ -157,7 +157,7 @@ fn scenario_does_not_replace_an_app_of_a_running_cluster() {
 
     assert_eq!(result.status.code(), Some(3), "{result:#?}");
     assert!(result.stderr.contains("this cluster has an app of that name"), "{result:#?}");
-    assert!(cluster.skein(&["apps", "list"]).ok().contains("shop"));
+    assert!(cluster.skein(&["apps", "list"]).expect_success().contains("shop"));
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn scenarios_of_the_library_survive() {
         "cloned-server",
         "stale-edge",
     ] {
-        let result = run(home.skein().args(["chaos", "run", name, "--seed", "1"]), STARTUP_TIMEOUT);
+        let result = run(home.command().args(["chaos", "run", name, "--seed", "1"]), STARTUP_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }
 }

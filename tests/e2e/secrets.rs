@@ -15,10 +15,10 @@ fn suspended_machine_gets_a_new_secret_and_an_unreachable_one_holds_up_no_other(
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
     let (near, far) =
         (cluster.machines_in("hello", "iad").remove(0), cluster.machines_in("hello", "lhr").remove(0));
-    cluster.skein(&["machines", "suspend", "-a", "hello", &near]).ok();
+    cluster.skein(&["machines", "suspend", "-a", "hello", &near]).expect_success();
 
-    cluster.skein(&["secrets", "set", "-a", "hello", "KEY=first"]).ok();
-    cluster.skein(&["machines", "start", "-a", "hello", &near]).ok();
+    cluster.skein(&["secrets", "set", "-a", "hello", "KEY=first"]).expect_success();
+    cluster.skein(&["machines", "start", "-a", "hello", &near]).expect_success();
     until_key_is(&cluster, &near, "first");
 
     cluster.kill("lhr-1");

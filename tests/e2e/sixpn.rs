@@ -27,9 +27,9 @@ fn machines_reach_only_their_own_network_by_name(user: User) {
         return;
     }
     let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
-    cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).ok();
+    cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).expect_success();
     let run = ["machine", "run", "-a", "stranger", "--region", "iad", "--", "sleep", "1000"];
-    cluster.skein(&run).ok();
+    cluster.skein(&run).expect_success();
     let [iad, lhr] = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)[0].clone());
     let stranger = cluster.machines_in("stranger", "iad")[0].clone();
 
@@ -77,7 +77,7 @@ fn start_external_host(own: &str, other: &str) -> ChildGuard {
          ip link add {name} type veth peer name out netns {pid}; ip addr add {own}/30 dev {name}; ip link set {name} up; \
          nsenter --net -t {pid} sh -c 'ip addr add {other}/30 dev out; ip link set out up'"
     );
-    run(Command::new("sh").args(["-ec", &host]), TIMEOUT).ok();
+    run(Command::new("sh").args(["-ec", &host]), TIMEOUT).expect_success();
     external_host
 }
 
@@ -148,18 +148,18 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
     eventually("a Machine answers another one", TIMEOUT, call);
     let metrics = text(&cluster.node("iad-1")["metrics"]);
     let has_metric = |gauge: &str| {
-        let output = run(Command::new("curl").args(["-s", &metrics]), TIMEOUT).ok();
+        let output = run(Command::new("curl").args(["-s", &metrics]), TIMEOUT).expect_success();
         output.lines().any(|line| line.starts_with(gauge))
     };
     let is_one_way = || has_metric("skein_wireguard_one_way{");
     assert!(!is_one_way());
-    cluster.skein(&["chaos", "inject", "partition", "iad", "lhr", "--one-way"]).ok();
+    cluster.skein(&["chaos", "inject", "partition", "iad", "lhr", "--one-way"]).expect_success();
     eventually("the one-way failure is detected", TIMEOUT, || {
         if is_one_way() { Ok(()) } else { Err("not yet") }
     });
     eventually("a third node relays the packets", TIMEOUT, call);
     assert!(is_one_way() && has_metric("skein_wireguard_around{"), "the link is still cut");
-    cluster.skein(&["chaos", "heal"]).ok();
+    cluster.skein(&["chaos", "heal"]).expect_success();
     eventually("the link works in both directions again", TIMEOUT * 2, || {
         call().and_then(|()| if is_one_way() { Err(String::new()) } else { Ok(()) })
     });
@@ -169,9 +169,9 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
 #[test]
 fn portable_machines_reach_only_their_own_network_by_proxy() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
-    cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).ok();
+    cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).expect_success();
     let run = ["machine", "run", "-a", "stranger", "--region", "iad", "--", "sleep", "1000"];
-    cluster.skein(&run).ok();
+    cluster.skein(&run).expect_success();
     let [iad, lhr] = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)[0].clone());
     let stranger = cluster.machines_in("stranger", "iad")[0].clone();
     for (to, region) in [(&lhr, "lhr"), (&iad, "iad")] {
@@ -197,7 +197,7 @@ fn flooding_machine_does_not_disturb_other_machines(user: User) {
     }
     let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
     let run = ["machine", "run", "-a", "hello", "--region", "iad", "--image", "skein/hello"];
-    cluster.skein(&run).ok();
+    cluster.skein(&run).expect_success();
     let [one, two] = [0, 1].map(|index| cluster.machines_in("hello", "iad")[index].clone());
     let lhr = cluster.machines_in("hello", "lhr")[0].clone();
     // Sends to a local Machine, another node, the DNS server, the internet and an unused address, as fast as
@@ -231,7 +231,7 @@ fn datagrams_arrive_or_are_refused_as_too_long(user: User) {
                 while True: b, a = s.recvfrom(4096); s.sendto(b, a)";
     let command = ["machine", "run", "-a", "hello", "--region", "lhr", "--", "python3", "-c", echo];
     let before = cluster.machines_in("hello", "lhr");
-    cluster.skein(&command).ok();
+    cluster.skein(&command).expect_success();
     let receiver = cluster.machines_in("hello", "lhr").into_iter().find(|id| !before.contains(id)).unwrap();
     let sender = cluster.machines_in("hello", "iad")[0].clone();
     // 41 is IPPROTO_IPV6, 62 is IPV6_DONTFRAG and 90 is EMSGSIZE. The headers take 48 bytes.

@@ -23,7 +23,7 @@ fn suspended_machine_gets_no_requests_and_resumes_with_its_memory() {
     let toml = "app = \"kept\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n\
                 auto_start_machines = false\n";
     fs::write(&config, toml).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr"]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr"]).expect_success();
     let id = cluster.machines_in("kept", "iad")[0].clone();
     let edge = cluster.endpoint("kept", "iad-1");
     let state = || -> String {
@@ -38,11 +38,11 @@ fn suspended_machine_gets_no_requests_and_resumes_with_its_memory() {
     let processes = pids_with_env("FLY_MACHINE_ID", &id);
     assert!(!processes.is_empty());
 
-    cluster.skein(&["machines", "suspend", &id]).ok();
+    cluster.skein(&["machines", "suspend", &id]).expect_success();
     assert_eq!(state(), "suspended", "the command returns when the state is reached");
     assert!(processes.iter().all(|pid| is_stopped(*pid)), "{processes:?}");
     let wait = cluster.api("GET", &format!("/v1/apps/kept/machines/{id}/wait?state=suspended&timeout=5"));
-    assert_eq!(wait.ok().field("state"), "suspended");
+    assert_eq!(wait.expect_success().field("state"), "suspended");
     // The kernel still accepts connections for the suspended process, and the edge must not take them for an
     // answer.
     eventually("requests go elsewhere", TIMEOUT, || match Request::get(edge, "/").send() {
@@ -50,23 +50,23 @@ fn suspended_machine_gets_no_requests_and_resumes_with_its_memory() {
         other => Err(format!("{other:?}")),
     });
 
-    cluster.skein(&["machines", "start", &id]).ok();
+    cluster.skein(&["machines", "start", &id]).expect_success();
     assert_eq!(state(), "started");
     assert_eq!(pids_with_env("FLY_MACHINE_ID", &id), processes, "the same processes");
     eventually("the resumed Machine still has its memory", TIMEOUT, || match health().status {
         500 => Ok(()),
         other => Err(other),
     });
-    let machine = cluster.api("GET", &format!("/v1/apps/kept/machines/{id}")).ok().json();
+    let machine = cluster.api("GET", &format!("/v1/apps/kept/machines/{id}")).expect_success().json();
     assert!(machine["start_ms"].as_u64() > Some(0) && machine["resume_ms"].as_u64() > Some(0), "{machine}");
 
     // A stop discards the suspended state.
-    cluster.skein(&["machines", "suspend", &id]).ok();
-    cluster.skein(&["machines", "stop", &id]).ok();
+    cluster.skein(&["machines", "suspend", &id]).expect_success();
+    cluster.skein(&["machines", "stop", &id]).expect_success();
     assert!(pids_with_env("FLY_MACHINE_ID", &id).is_empty());
     let output = cluster.skein(&["machines", "suspend", &id]).refused();
     assert!(output.contains("unable to suspend machine from current state: 'stopped'"), "{output}");
-    cluster.skein(&["machines", "start", &id]).ok();
+    cluster.skein(&["machines", "start", &id]).expect_success();
     eventually("the restarted Machine has lost its memory", TIMEOUT, || match health() {
         reply if reply.status == 200 => Ok(()),
         reply => Err(reply.status),
@@ -94,14 +94,14 @@ interval = "2s"
 "#;
     fs::write(&config, toml).unwrap();
     // The app is not deployed with `skein deploy`, which would wait for the check that never passes.
-    cluster.skein(&["apps", "create", "checked"]).ok();
-    cluster.skein(&["ips", "allocate-v6", "-a", "checked"]).ok();
+    cluster.skein(&["apps", "create", "checked"]).expect_success();
+    cluster.skein(&["ips", "allocate-v6", "-a", "checked"]).expect_success();
     let show_config = ["config", "show", "-c", config.to_str().unwrap(), "--machine", "app", "--json"];
     let machine = cluster.json_of(&show_config);
     for region in ["iad", "lhr"] {
         let body = json!({ "region": region, "config": machine }).to_string();
         let create = cluster.api("POST", "/v1/apps/checked/machines");
-        create.header("content-type", "application/json").body(body).ok();
+        create.header("content-type", "application/json").body(body).expect_success();
     }
     let listed = || cluster.json_of(&["checks", "list", "-a", "checked", "--json"]);
     let statuses = || -> Vec<[String; 3]> {
@@ -142,7 +142,7 @@ interval = "2s"
     let list = listed();
     let failing = list.as_array().unwrap().iter().find(|check| check["status"] == "critical").unwrap();
     assert!(!text(&failing["output"]).is_empty() && text(&failing["updated_at"]).ends_with('Z'), "{failing}");
-    let output = cluster.skein(&["checks", "list"]).ok();
+    let output = cluster.skein(&["checks", "list"]).expect_success();
     assert!(output.contains("STATUS") && output.contains("servicecheck-00-http-8080"), "{output}");
     let machines = cluster.machines("checked");
     assert!(machines.iter().all(|machine| machine["state"] == "started"), "never restarted: {machines:?}");

@@ -128,7 +128,7 @@ fn imported_certificate_is_served_at_every_edge_until_removed() {
         let (answer, _) = get(edge(&cluster, node), "rsa.example.org", &config).unwrap();
         assert!(answer.starts_with("HTTP/1.1 200 OK"), "{node}: {answer}");
     }
-    cluster.skein(&["certs", "remove", "rsa.example.org", "-a", "hello"]).ok();
+    cluster.skein(&["certs", "remove", "rsa.example.org", "-a", "hello"]).expect_success();
     for node in ["iad-1", "lhr-1"] {
         assert!(
             get(edge(&cluster, node), "rsa.example.org", &config).is_err(),

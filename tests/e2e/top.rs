@@ -108,7 +108,7 @@ fn size(rows: u16, columns: u16) -> Winsize {
 }
 
 fn top(cluster: &Cluster) -> Command {
-    let mut command = cluster.home.skein();
+    let mut command = cluster.home.command();
     command.args(["--cluster", cluster.name(), "top"]);
     command
 }
@@ -126,7 +126,7 @@ fn top_shows_a_live_cluster_and_restores_the_terminal() {
 
     let endpoint = cluster.endpoint("hello", "lhr-1");
     eventually("the requests are counted", TIMEOUT, || {
-        Request::get(endpoint, "/").ok();
+        Request::get(endpoint, "/").expect_success();
         let contents = terminal.screen.lock().unwrap().screen().contents();
         let rate =
             contents.lines().nth(1).and_then(|line| line.split_once(" requests/s")?.0.parse::<f64>().ok());
@@ -153,7 +153,7 @@ fn top_shows_a_live_cluster_and_restores_the_terminal() {
     cluster.kill("lhr-1");
     terminal.press(":nodes\r");
     terminal.shows(&["dead"]);
-    cluster.skein(&["node", "restart", "lhr-1"]).ok();
+    cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     eventually("the node is alive again", TIMEOUT, || {
         let contents = terminal.shows(&["lhr-1"]);
         if contents.contains("dead") { Err(contents) } else { Ok(()) }
@@ -171,13 +171,13 @@ fn top_shows_a_live_cluster_and_restores_the_terminal() {
 #[test]
 fn top_prints_tables_without_a_terminal() {
     let cluster = up("iad");
-    let output = run(&mut top(&cluster), TIMEOUT).ok();
+    let output = run(&mut top(&cluster), TIMEOUT).expect_success();
     assert!(output.starts_with("Nodes (1)\nNODE   REGION"), "{output}");
     assert!(output.contains("\nMachines (1)\n") && output.contains("\nApps (1)\n"), "{output}");
     assert!(!output.contains('\u{1b}'), "{output}");
     assert_eq!(cluster.json_of(&["top", "--json"])["nodes"]["1"]["name"], "iad-1");
 
-    let mut command = cluster.home.skein();
+    let mut command = cluster.home.command();
     command
         .env("SKEIN_API_URL", text(&cluster.json["api"]["url"]))
         .env("SKEIN_API_TOKEN", "wrong")

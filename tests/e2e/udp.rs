@@ -37,7 +37,9 @@ fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr
                 [[services.ports]]\nport = 5000\n";
     fs::write(&config, format!("{toml}{limits}")).unwrap();
     let config = config.to_str().unwrap();
-    cluster.skein(&["deploy", "-c", config, "--regions", regions, "--", "python3", "-c", ECHO]).ok();
+    cluster
+        .skein(&["deploy", "-c", config, "--regions", regions, "--", "python3", "-c", ECHO])
+        .expect_success();
     endpoints(cluster, &[])
 }
 
@@ -146,7 +148,7 @@ fn machine_with_its_own_network_sees_the_port_of_each_client() {
         // Loopback addresses can't be the source of packets in the Machine's network.
         let stand_in = format!("198.51.100.1:{}", client_address.port());
         assert_eq!(visible_address, stand_in.parse().unwrap(), "{endpoint}");
-        let explained = cluster.skein(&["explain", &client_address.to_string()]).ok();
+        let explained = cluster.skein(&["explain", &client_address.to_string()]).expect_success();
         assert!(explained.contains(&format!("{client_address} to ")), "{explained}");
     }
     // Another app's Machine sends to the public address.
@@ -164,7 +166,8 @@ fn machine_with_its_own_network_sees_the_port_of_each_client() {
     assert!(response_from_port(5_001).contains("Connection refused"), "no service has this port");
     for (port, decision) in [(5_000, "allowed"), (5_001, "denied")] {
         let to = format!("{public}:{port}");
-        let explained = cluster.skein(&["policies", "explain", "-a", "hello", &machine, "udp", &to]).ok();
+        let explained =
+            cluster.skein(&["policies", "explain", "-a", "hello", &machine, "udp", &to]).expect_success();
         assert!(explained.trim_end().ends_with(decision), "{explained}");
     }
 }
@@ -174,7 +177,7 @@ fn flows_are_balanced_and_move_when_their_machine_stops() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     deploy_echo(&cluster, "iad", "");
     let second_machine = ["machine", "run", "-a", "echo", "--region", "iad", "--port", "5000:5000/udp"];
-    cluster.skein(&[&second_machine[..], &["--", "python3", "-c", ECHO]].concat()).ok();
+    cluster.skein(&[&second_machine[..], &["--", "python3", "-c", ECHO]].concat()).expect_success();
     let machines = cluster.machines_in("echo", "iad");
     assert_eq!(machines.len(), 2);
     let endpoints = endpoints(&cluster, &[]);
@@ -199,7 +202,7 @@ fn flows_are_balanced_and_move_when_their_machine_stops() {
     let (most, least) = (balanced.values().max().unwrap(), balanced.values().min().unwrap());
     assert!(balanced.len() == 2 && most - least <= 2, "{balanced:?}");
     assert_eq!(clients_by_machine(&clients), balanced, "each client stays at its Machine");
-    cluster.skein(&["machines", "stop", &machines[0]]).ok();
+    cluster.skein(&["machines", "stop", &machines[0]]).expect_success();
     assert_eq!(clients_by_machine(&clients), BTreeMap::from([(machines[1].clone(), clients.len())]));
     let refused = cluster.skein(&["endpoint", "echo", "--port", "5001", "--protocol", "udp"]).refused();
     assert!(refused.contains("has the UDP port 5001"), "{refused}");
@@ -214,7 +217,7 @@ fn client_beyond_the_hard_limit_gets_no_response() {
     assert_eq!(responder(&first).0, responder(&second).0);
     third.send(b"hello").unwrap();
     assert!(third.recv(&mut [0; 9]).is_err());
-    let explained = cluster.skein(&["explain", &third.local_addr().unwrap().to_string()]).ok();
+    let explained = cluster.skein(&["explain", &third.local_addr().unwrap().to_string()]).expect_success();
     assert!(explained.contains("no Machine can serve the client (PR04)"), "{explained}");
     responder(&first);
 }
@@ -229,7 +232,7 @@ fn udp_service_that_cannot_work_is_refused_with_the_remedy() {
     let error = cluster.skein(&deploy).refused();
     assert!(error.contains("UDP ports are not rewritten") && error.contains("internal_port = 53"), "{error}");
     fs::write(&config, toml.replace("5353", "53")).unwrap();
-    cluster.skein(&deploy).ok();
+    cluster.skein(&deploy).expect_success();
     let error = cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "names"]).refused();
     assert!(error.contains("udp 53") && error.contains("skein ips allocate-v4"), "{error}");
 }

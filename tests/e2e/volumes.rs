@@ -11,7 +11,7 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually};
 #[test]
 fn attached_volume_cannot_be_shared_or_destroyed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    cluster.skein(&["apps", "create", "shop"]).ok();
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
     let id = text(&volume["id"]);
     let machine = |region: &str| {
@@ -24,7 +24,7 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
     assert!(wrong_region.status == 422 && wrong_region.text().contains("lhr"), "{}", wrong_region.text());
     let created = machine("").json();
     assert_eq!(created["region"], "lhr", "a Machine is created on the node of its volume");
-    let attached = cluster.api("GET", &format!("/v1/apps/shop/volumes/{id}")).ok().json();
+    let attached = cluster.api("GET", &format!("/v1/apps/shop/volumes/{id}")).expect_success().json();
     assert_eq!(attached["attached_machine_id"], created["id"]);
     let conflict = machine("lhr");
     assert!(conflict.status >= 400 && conflict.text().contains(&text(&created["id"])), "{}", conflict.text());
@@ -33,8 +33,8 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
 
     let files = cluster.data_dir("lhr-1").join("volumes").join(&id);
     eventually("the volume's folder exists", TIMEOUT, || if files.exists() { Ok(()) } else { Err(&files) });
-    cluster.skein(&["machines", "destroy", "--force", &text(&created["id"])]).ok();
-    cluster.skein(&["volumes", "destroy", &id, "-a", "shop", "--yes"]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &text(&created["id"])]).expect_success();
+    cluster.skein(&["volumes", "destroy", &id, "-a", "shop", "--yes"]).expect_success();
     eventually("the files are removed", TIMEOUT, || if files.exists() { Err(&files) } else { Ok(()) });
     assert_eq!(cluster.json_of(&["volumes", "list", "-a", "shop", "--json"]), json!([]));
 }
@@ -42,13 +42,13 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
 #[test]
 fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let cluster = Cluster::up_as(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
-    cluster.skein(&["apps", "create", "shop"]).ok();
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
     // The Machine writes two files one after the other, so at any time their numbers differ by 1 at most.
     let script = "cd /data; i=0; while :; do i=$((i+1)); echo $i > a; echo $i > b; done";
     let mounts = json!([{"volume": volume["id"], "path": "/data"}]);
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}, "mounts": mounts}}).to_string();
-    let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).ok().json();
+    let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).expect_success().json();
     let folder = cluster.data_dir("lhr-1").join("volumes");
     let number = |volume: &str, file: &str| -> Result<u64, String> {
         let text = fs::read_to_string(folder.join(volume).join(file)).map_err(|error| error.to_string())?;
@@ -88,8 +88,8 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let unknown = json!({"name": "data", "snapshot_id": "vs_00000000000000000000000000"}).to_string();
     assert_eq!(cluster.api("POST", "/v1/apps/shop/volumes").body(unknown).reply().status, 404);
 
-    cluster.skein(&["machines", "destroy", "--force", &text(&machine["id"])]).ok();
-    cluster.skein(&["apps", "destroy", "shop"]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &text(&machine["id"])]).expect_success();
+    cluster.skein(&["apps", "destroy", "shop"]).expect_success();
     let files = cluster.data_dir("lhr-1").join("snapshots").join(&snapshot);
     eventually("snapshots are removed with their app", TIMEOUT, || {
         if files.exists() { Err(&files) } else { Ok(()) }
@@ -100,12 +100,12 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
 #[test]
 fn snapshot_of_another_organization_is_not_found() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    cluster.skein(&["apps", "create", "shop"]).ok();
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "--json"]);
     let id = text(&volume["id"]);
     let snapshot = cluster.json_of(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
-    cluster.skein(&["orgs", "create", "rivals"]).ok();
-    cluster.skein(&["apps", "create", "copycat", "-o", "rivals"]).ok();
+    cluster.skein(&["orgs", "create", "rivals"]).expect_success();
+    cluster.skein(&["apps", "create", "copycat", "-o", "rivals"]).expect_success();
     let token = text(&cluster.json_of(&["tokens", "create", "-o", "rivals", "--json"])["token"]);
     let create_as_other_org = |body: Value| {
         let api = cluster.json["api"]["url"].as_str().unwrap().trim_start_matches("http://");
@@ -121,19 +121,19 @@ fn snapshot_of_another_organization_is_not_found() {
 #[test]
 fn volume_can_be_mounted_where_the_host_has_no_directory() {
     let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
-    cluster.skein(&["apps", "create", "shop"]).ok();
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "--json"]);
     let script = "echo kept > /var/lib/skein-test/deep/file; ls /var/lib | wc -l; exec sleep 1000";
     let mounts = json!([{"volume": volume["id"], "path": "/var/lib/skein-test/deep"}]);
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}, "mounts": mounts}}).to_string();
-    let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).ok().json();
+    let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).expect_success().json();
     let file = cluster.data_dir("iad-1").join("volumes").join(text(&volume["id"])).join("file");
     let content = eventually("the file is on the volume", TIMEOUT, || fs::read_to_string(&file));
     assert_eq!(content, "kept\n");
     assert!(!Path::new("/var/lib/skein-test").exists());
     let entries = fs::read_dir("/var/lib").unwrap().count() + 1;
     let log = eventually("the Machine has written to its log", TIMEOUT, || {
-        match cluster.skein(&["logs", "-a", "shop"]).ok() {
+        match cluster.skein(&["logs", "-a", "shop"]).expect_success() {
             log if log.is_empty() => Err(log),
             log => Ok(log),
         }
@@ -143,5 +143,5 @@ fn volume_can_be_mounted_where_the_host_has_no_directory() {
         visible_entries + 3 >= entries,
         "the Machine sees the entries of the host's directory: {visible_entries} of {entries}"
     );
-    cluster.skein(&["machines", "destroy", "--force", &text(&machine["id"])]).ok();
+    cluster.skein(&["machines", "destroy", "--force", &text(&machine["id"])]).expect_success();
 }

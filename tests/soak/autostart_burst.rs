@@ -35,7 +35,9 @@ fn request_burst_starts_no_more_machines_than_needed() {
     let (regions, command) =
         (["iad"; MACHINES].join(","), format!("sleep {BOOT_SECONDS}; exec {SKEIN} hello"));
     let config = config.to_str().unwrap();
-    cluster.skein(&["deploy", "-c", config, "--regions", &regions, "--", "sh", "-c", &command]).ok();
+    cluster
+        .skein(&["deploy", "-c", config, "--regions", &regions, "--", "sh", "-c", &command])
+        .expect_success();
     let ids: Vec<String> = cluster.machines("herd").iter().map(|machine| text(&machine["id"])).collect();
     assert_eq!(ids.len(), MACHINES);
     let edges: Vec<SocketAddr> = cluster.nodes().iter().map(|node| cluster.endpoint("herd", node)).collect();
@@ -51,7 +53,7 @@ fn request_burst_starts_no_more_machines_than_needed() {
         let mut stop = vec!["machines", "stop"];
         stop.extend(ids[running..].iter().map(String::as_str));
         if running < MACHINES {
-            cluster.skein(&stop).ok();
+            cluster.skein(&stop).expect_success();
         }
         let before = start_count(&cluster);
         let waits_ms = send_burst(&cluster, &edges, requests);

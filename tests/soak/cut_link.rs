@@ -36,13 +36,13 @@ fn requests_are_relayed_around_a_cut_link_until_it_is_restored() {
     let toml = "app = \"far\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n\
                 auto_stop_machines = \"off\"\nauto_start_machines = false\n";
     std::fs::write(&config, toml).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).expect_success();
     let edge = cluster.endpoint("far", "iad-1");
     eventually("the Machine answers", TIMEOUT, || send_request(edge));
     assert!(!is_relayed(&cluster, &send_request(edge).unwrap()), "the direct link is used before the cut");
     for round in 0..rounds {
         let cut = now();
-        cluster.skein(&["chaos", "inject", "partition", "iad-1", "lhr-1"]).ok();
+        cluster.skein(&["chaos", "inject", "partition", "iad-1", "lhr-1"]).expect_success();
         let took = now().saturating_duration_since(cut);
         let outage_deadline = cut + took + MAX_OUTAGE;
         let answers = load(edge, outage_deadline);
@@ -70,7 +70,7 @@ fn requests_are_relayed_around_a_cut_link_until_it_is_restored() {
         assert!(is_relayed(&cluster, newest), "only a relay reaches the Machine");
         assert_eq!(newest.field("region"), "lhr");
 
-        cluster.skein(&["chaos", "heal"]).ok();
+        cluster.skein(&["chaos", "heal"]).expect_success();
         eventually("the direct link is used again", TIMEOUT, || match send_request(edge) {
             Ok(reply) if is_relayed(&cluster, &reply) => Err(format!("{reply:?}")),
             other => other.map(drop),

@@ -57,7 +57,7 @@ fn replays_to_a_dead_region_stay_within_the_retry_budget() {
     let other_app = cluster.endpoint("hello", "iad-1");
     // The rate is measured without latency between regions. A replayed request costs as much as two requests.
     let rate = rate(&[other_app], 2.0 * RATE) / 2.0;
-    cluster.skein(&["chaos", "inject", "kill", "lhr-1"]).ok();
+    cluster.skein(&["chaos", "inject", "kill", "lhr-1"]).expect_success();
     // With a fallback, the app receives each request twice.
     for (path, each) in [("/", 1), ("/fallback", 2)] {
         let rate = rate / each as f64;

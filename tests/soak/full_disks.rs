@@ -73,7 +73,7 @@ fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
     );
     let config = cluster.home.path().join("fly.toml");
     std::fs::write(&config, FLY_TOML).unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr"]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr"]).expect_success();
     let edges = cluster.nodes().iter().map(|node| cluster.endpoint("hello", node)).collect::<Vec<_>>();
     // Other tests also have an app with this name, so the processes are found by Machine id.
     let ids = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)).concat();
@@ -125,6 +125,6 @@ fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
         let healthy = entries.clone().all(|node| node["alive"] == true && node["trouble"].is_null());
         if healthy { Ok(()) } else { Err(nodes) }
     });
-    cluster.api("POST", "/skein/v1/barrier").ok();
+    cluster.api("POST", "/skein/v1/barrier").expect_success();
     drop(cluster);
 }

@@ -403,7 +403,9 @@ pub(crate) fn rate(edges: &[SocketAddr], target: f64) -> f64 {
     let clients = || edges.iter().chain(edges);
     std::thread::scope(|scope| {
         for edge in clients() {
-            scope.spawn(move || (0..REQUESTS_PER_CLIENT).for_each(|_| drop(Request::get(*edge, "/").ok())));
+            scope.spawn(move || {
+                (0..REQUESTS_PER_CLIENT).for_each(|_| drop(Request::get(*edge, "/").expect_success()))
+            });
         }
     });
     let capacity = (clients().count() * REQUESTS_PER_CLIENT) as f64

@@ -27,7 +27,7 @@ fn no_request_fails_while_machines_restart_or_are_cordoned_or_killed() {
     let load = Load::start(&edges, rate, Traffic::Repeatable);
     let run_command = |round: usize, verb: &str, machine: &str| {
         load.phase(format!("round {round}, {verb} {machine}"));
-        cluster.skein(&["machines", verb, machine]).ok();
+        cluster.skein(&["machines", verb, machine]).expect_success();
     };
     for round in 0..rounds {
         let before = load.failed();

@@ -60,15 +60,15 @@ fn networks_stay_isolated_while_nodes_and_machines_change(user: User) {
     }
     let cluster = Cluster::up_as(user, &["--regions", "iad,lhr,nrt", "--latency", "none", "--no-demo"]);
     for org in ["red", "blue"] {
-        cluster.skein(&["orgs", "create", org]).ok();
+        cluster.skein(&["orgs", "create", org]).expect_success();
     }
     let run = |app: &str, region: &str| {
         let run =
             ["machine", "run", "-a", app, "--region", region, "--image", "skein/hello", "--port", "80:8080"];
-        cluster.skein(&run).ok();
+        cluster.skein(&run).expect_success();
     };
     for (app, org, network) in APPS {
-        cluster.skein(&["apps", "create", app, "-o", org, "--network", network]).ok();
+        cluster.skein(&["apps", "create", app, "-o", org, "--network", network]).expect_success();
         ["iad", "lhr", "nrt"].iter().for_each(|region| run(app, region));
     }
     let callers: Vec<(&str, String)> = APPS
@@ -95,10 +95,10 @@ fn networks_stay_isolated_while_nodes_and_machines_change(user: User) {
                 .collect();
             // Meanwhile, a node restarts or its Machines are replaced.
             match rounds % 2 {
-                0 => drop(cluster.skein(&["node", "restart", "lhr-1"]).ok()),
+                0 => drop(cluster.skein(&["node", "restart", "lhr-1"]).expect_success()),
                 _ => {
                     let old = cluster.machines_in(APPS[rounds % 4].0, "lhr")[0].clone();
-                    cluster.skein(&["machines", "destroy", &old, "--force"]).ok();
+                    cluster.skein(&["machines", "destroy", &old, "--force"]).expect_success();
                     run(APPS[(rounds + 1) % 4].0, "lhr");
                     run(APPS[rounds % 4].0, "lhr");
                 }
@@ -139,12 +139,12 @@ fn dns_answers_list_all_thirty_machines() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--isolation", "netns"]);
     let config = cluster.home.path().join("fly.toml");
     fs::write(&config, "app = \"many\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n").unwrap();
-    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).ok();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).expect_success();
     thread::scope(|scope| {
         for region in ["iad", "lhr", "nrt"] {
             let run = ["machine", "run", "-a", "many", "--region", region, "--image", "skein/hello"];
             let cluster = &cluster;
-            scope.spawn(move || (0..9).for_each(|_| drop(cluster.skein(&run).ok())));
+            scope.spawn(move || (0..9).for_each(|_| drop(cluster.skein(&run).expect_success())));
         }
     });
     let machines = cluster.json_of(&["machines", "list", "-a", "many", "--json"]);
@@ -211,6 +211,6 @@ fn dns_answers_list_all_thirty_machines() {
         });
     };
     wait_for_region("lhr");
-    cluster.skein(&["chaos", "inject", "latency", "iad", "lhr", "300ms"]).ok();
+    cluster.skein(&["chaos", "inject", "latency", "iad", "lhr", "300ms"]).expect_success();
     wait_for_region("nrt");
 }

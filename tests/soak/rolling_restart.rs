@@ -26,13 +26,13 @@ fn no_request_fails_while_nodes_and_machines_restart_one_after_the_other() {
         let (index, node) = (round % nodes.len(), &nodes[round % nodes.len()]);
         load.phase(format!("round {round}, {node} drains"));
         load.withdraw(index);
-        cluster.skein(&["node", "drain", node]).ok();
+        cluster.skein(&["node", "drain", node]).expect_success();
         load.phase(format!("round {round}, {node} restarts"));
-        cluster.skein(&["node", "restart", node]).ok();
+        cluster.skein(&["node", "restart", node]).expect_success();
         load.announce(index);
         let machine = &machines[(round + 1) % machines.len()];
         load.phase(format!("round {round}, Machine {machine} restarts"));
-        cluster.skein(&["machines", "restart", machine]).ok();
+        cluster.skein(&["machines", "restart", machine]).expect_success();
         let elapsed_s = now().saturating_duration_since(began).as_secs_f64();
         eprintln!(
             "rolling restart: round {} of {rounds} at {elapsed_s:.1} s, {} failed",

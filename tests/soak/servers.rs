@@ -115,7 +115,7 @@ impl Servers {
     /// Creates an app with one Machine per server, in a region, with these service settings. Returns the
     /// Machines' ids in the order of the servers when all are started.
     pub(crate) fn deploy(&self, cluster: &Cluster, app: &str, region: &str, settings: &Value) -> Vec<String> {
-        cluster.skein(&["apps", "create", app]).ok();
+        cluster.skein(&["apps", "create", app]).expect_success();
         let mut service = json!({
             "protocol": "tcp", "internal_port": 8080, "ports": [{"port": 80, "handlers": ["http"]}],
         });
@@ -124,10 +124,10 @@ impl Servers {
             let config = json!({"metadata": {"skein_external": address.to_string()}, "services": [service]});
             let body = json!({"region": region, "config": config}).to_string();
             let call = cluster.api("POST", &format!("/v1/apps/{app}/machines"));
-            call.header("content-type", "application/json").body(body).ok().field("id")
+            call.header("content-type", "application/json").body(body).expect_success().field("id")
         });
         let ids = ids.collect();
-        cluster.skein(&["ips", "allocate-v6", "-a", app]).ok();
+        cluster.skein(&["ips", "allocate-v6", "-a", app]).expect_success();
         eventually("the Machines are started", TIMEOUT, || {
             let machines = cluster.machines(app);
             let started = machines.iter().filter(|machine| machine["state"] == "started").count();

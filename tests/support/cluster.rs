@@ -19,7 +19,8 @@ pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The path of the built program.
 pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
 
-/// A temporary folder and a cluster name that no other test uses.
+/// The `SKEIN_HOME` of one test: a temporary folder for the state of clusters, and a cluster name that no other test
+/// uses. Dropping it stops the cluster.
 pub(crate) struct Home {
     pub(crate) folder: tempfile::TempDir,
     pub(crate) name: String,
@@ -50,7 +51,7 @@ impl Home {
 
     /// Returns a `skein` command with this state folder and without the caller's environment variables that
     /// affect it.
-    pub(crate) fn skein(&self) -> Command {
+    pub(crate) fn command(&self) -> Command {
         let mut command = match (self.netns_pid, self.open_files) {
             (None, None) => Command::new(SKEIN),
             (None, Some(limit)) => {
@@ -82,13 +83,13 @@ impl Home {
     /// - a `/dev/net/tun` that every user may open;
     /// - the program, at a path that `user` can reach;
     /// - `/etc/subuid` and `/etc/subgid` with subordinate ids for [`User::WithSubordinateIds`].
-    fn skein_as(&self, user: &str) -> Command {
-        let script = "mknod -m 0666 $0/tun c 10 200; mount --bind $0/tun /dev/net/tun; \
-                      touch $0/skein; mount --bind $1 $0/skein; \
-                      echo games:200000:65536 >$0/ids; \
-                      for file in /etc/subuid /etc/subgid; do mount --bind $0/ids $file; done; \
-                      user=$2; shift 2; \
-                      exec setpriv --reuid $user --regid $(id -g $user) --clear-groups $0/skein \"$@\"";
+    fn command_as(&self, user: &str) -> Command {
+        let script = "dir=$0 program=$1 user=$2; shift 2; \
+                      mknod -m 0666 $dir/tun c 10 200; mount --bind $dir/tun /dev/net/tun; \
+                      touch $dir/skein; mount --bind $program $dir/skein; \
+                      echo games:200000:65536 >$dir/ids; \
+                      for file in /etc/subuid /etc/subgid; do mount --bind $dir/ids $file; done; \
+                      exec setpriv --reuid $user --regid $(id -g $user) --clear-groups $dir/skein \"$@\"";
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-ec", script]).arg(self.path()).args([SKEIN, user]);
         self.set_environment(&mut command);
@@ -99,14 +100,14 @@ impl Home {
     /// Runs `skein` with these arguments until it exits.
     #[track_caller]
     pub(crate) fn run(&self, args: &[&str]) -> CommandResult {
-        run(self.skein().args(args), STARTUP_TIMEOUT)
+        run(self.command().args(args), STARTUP_TIMEOUT)
     }
 
     /// Runs `skein up` with `folder` as its working directory. `args` are further arguments. The Machines run `command`
     /// if it is not empty.
     #[track_caller]
     pub(crate) fn up(&self, folder: &Path, args: &[&str], command: &[&str]) -> CommandResult {
-        let mut up = self.skein();
+        let mut up = self.command();
         up.current_dir(folder).args(["up", "--name", &self.name, "--detach", "--json"]).args(args);
         if !args.contains(&"--isolation") {
             // The apps of these tests listen on loopback, on the port from `PORT`.
@@ -183,12 +184,12 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn up_as_in_home(home: Home, user: User, args: &[&str]) -> Self {
         let mut up = match user {
-            User::Root => home.skein(),
-            User::Nobody => home.skein_as("nobody"),
-            User::WithSubordinateIds => home.skein_as("games"),
+            User::Root => home.command(),
+            User::Nobody => home.command_as("nobody"),
+            User::WithSubordinateIds => home.command_as("games"),
         };
         up.current_dir("/").args(["up", "--name", &home.name, "--detach", "--json", "--isolation", "netns"]);
-        let out = run(up.args(args), STARTUP_TIMEOUT).ok();
+        let out = run(up.args(args), STARTUP_TIMEOUT).expect_success();
         let json: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
         assert_eq!(json["isolation"], "netns");
         Self { home, json }
@@ -197,7 +198,7 @@ impl Cluster {
     /// Starts a cluster in a folder, with a command for its Machines.
     #[track_caller]
     pub(crate) fn up_in_folder(home: Home, folder: &Path, args: &[&str], command: &[&str]) -> Self {
-        let out = home.up(folder, args, command).ok();
+        let out = home.up(folder, args, command).expect_success();
         let json = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
         Self { home, json }
     }
@@ -209,14 +210,14 @@ impl Cluster {
     /// Runs `skein --cluster NAME` with these arguments until it exits.
     #[track_caller]
     pub(crate) fn skein(&self, args: &[&str]) -> CommandResult {
-        let mut command = self.home.skein();
+        let mut command = self.home.command();
         run(command.args(["--cluster", self.name()]).args(args), STARTUP_TIMEOUT)
     }
 
     /// Runs `skein` with these arguments and parses its output as JSON.
     #[track_caller]
     pub(crate) fn json_of(&self, args: &[&str]) -> Value {
-        let out = self.skein(args).ok();
+        let out = self.skein(args).expect_success();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
     }
 
@@ -271,7 +272,7 @@ impl Cluster {
     /// Sends `GET path` to an app through a node. Panics unless the status is 200.
     #[track_caller]
     pub(crate) fn get(&self, app: &str, node: &str, path: &str) -> Reply {
-        Request::get(self.endpoint(app, node), path).ok()
+        Request::get(self.endpoint(app, node), path).expect_success()
     }
 
     /// Returns the Machines of an app, as the API shows them.
@@ -302,7 +303,7 @@ impl Cluster {
         let url = text(&self.node(node)["metrics"]);
         let address =
             url.trim_start_matches("http://").trim_end_matches("/metrics").parse().expect("http://ip:port");
-        Request::get(address, "/metrics").ok().text()
+        Request::get(address, "/metrics").expect_success().text()
     }
 
     /// Returns the sum of a node's metrics whose name and labels start with `prefix`.
@@ -332,7 +333,7 @@ pub(crate) fn dedicated_ipv6(list: &Value) -> SocketAddr {
     text(&ipv6.unwrap_or_else(|| panic!("no IPv6: {list}"))["connect"]).parse().expect("an address and port")
 }
 
-/// Returns a JSON string. Panics if the value is not a string.
+/// Returns the string inside a JSON value. Panics if the value is not a string.
 #[track_caller]
 pub(crate) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("not a string: {value}")).to_owned()

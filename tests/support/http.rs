@@ -119,7 +119,7 @@ impl Request {
 
     /// Sends the request. Panics unless the status is 200.
     #[track_caller]
-    pub(crate) fn ok(&self) -> Reply {
+    pub(crate) fn expect_success(&self) -> Reply {
         let reply = self.reply();
         assert_eq!(reply.status, 200, "{self:?}: {reply:?}: {}", reply.text());
         reply

@@ -27,7 +27,7 @@ fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
 #[track_caller]
 pub(crate) fn refused(home: &Home, folder: &Path, extra_config: &str) -> String {
     let config = write_config(folder, "iad", extra_config);
-    run(home.skein().args(["node", "run", "--config"]).arg(config), TIMEOUT).refused()
+    run(home.command().args(["node", "run", "--config"]).arg(config), TIMEOUT).refused()
 }
 
 /// A running node with its own data directory.
@@ -55,7 +55,7 @@ impl Node {
         // This file holds the addresses of the node's previous run. It does not exist before the first run.
         let _removed = fs::remove_file(&bound);
         let log = fs::File::create(folder.join("node.log")).expect("make the log");
-        let mut node = home.skein();
+        let mut node = home.command();
         node.args(["node", "run", "--config"]).arg(&config);
         let process = ChildGuard::start(
             node.stdin(Stdio::null()).stdout(log.try_clone().expect("a second descriptor")).stderr(log),

@@ -17,7 +17,7 @@ pub(crate) struct CommandResult {
 impl CommandResult {
     /// Returns the command's stdout. Panics unless the command succeeded.
     #[track_caller]
-    pub(crate) fn ok(self) -> String {
+    pub(crate) fn expect_success(self) -> String {
         assert!(self.status.success(), "{self:#?}");
         self.stdout
     }

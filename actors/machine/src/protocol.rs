@@ -128,7 +128,7 @@ pub enum ToInit {
     Signal(i32),
     /// Kills all processes.
     Kill,
-    /// Stops all processes. The answer is [`FromInit::Suspended`] or [`FromInit::NotSuspended`].
+    /// Stops all processes. The answer is [`FromInit::Suspended`] or [`FromInit::SuspendFailed`].
     Suspend,
     /// Continues all processes. The answer is [`FromInit::Resumed`].
     Resume,
@@ -176,7 +176,7 @@ pub enum FromInit {
     /// All processes are stopped.
     Suspended,
     /// Some process did not stop, so all of them run.
-    NotSuspended,
+    SuspendFailed,
     /// All processes run again.
     Resumed,
     /// The namespaces were created. Brings the descriptor of the TUN interface, except after

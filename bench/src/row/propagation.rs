@@ -34,12 +34,12 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
     }
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
     let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
-    let settings = format!(
+    let description = format!(
         "time until all {} nodes have a change, median of {} changes, no simulated latency; \
-         p99 {p99} ms, at most {max} ms; goal: p99 at most 500 ms",
+         p99 {p99} ms, maximum {max} ms; goal: p99 at most 500 ms",
         args.nodes, args.changes
     );
-    Ok(Report::new("propagation", "ms", Better::Lower, settings).with(vec![figure], vec![]))
+    Ok(Report::new("propagation", "ms", Better::Lower, description).with(vec![figure], vec![]))
 }
 
 /// Returns the milliseconds from the change until the last node learned of it.

@@ -205,7 +205,7 @@ pub struct RoutingDecision {
     /// it arrived.
     pub full: u32,
     /// Whether the request goes to the chosen Machine now. Otherwise it waits in the queue.
-    pub is_sent: bool,
+    pub should_send: bool,
 }
 
 /// Requests at one edge that can use the same Machines are tried in the order of their arrival. A later
@@ -367,7 +367,7 @@ pub fn decision_follows_rules(decision: &RoutingDecision, regions: &Regions) -> 
         return ensure(false, NAME, || format!("request {}: {machine} could not take it", decision.request));
     };
     ensure(
-        !decision.is_sent || decision.full < MAX_FULL_REFUSALS || pick.has_room(),
+        !decision.should_send || decision.full < MAX_FULL_REFUSALS || pick.has_room(),
         "stale views cost at most two hops",
         || format!("request {} goes to {pick:?} after {} full ones", decision.request, decision.full),
     )?;

@@ -24,7 +24,7 @@ use skein_core::replay::cache::cache_fields::CacheFields;
 use skein_core::replay::client_selection::ClientSelection;
 use skein_core::retry::Failure;
 use skein_core::routing::{
-    self, AttemptTarget, Cause, Client, Decision, Instruction, Repeatable, Routing, RoutingError,
+    self, AttemptTarget, Cause, Client, DecisionReport, Instruction, Repeatable, Routing, RoutingError,
     RoutingInputs, Shared, Step, Timeouts, Wait, Woken,
 };
 use skein_core::snapshot::{MachineView, Snapshot};
@@ -252,7 +252,7 @@ impl Shared for EdgeRecorder {
         Some(self.edge.demands.wait((app, target)))
     }
 
-    fn on_decision(&self, decision: &Decision<'_, '_>) {
+    fn on_decision(&self, decision: &DecisionReport<'_, '_>) {
         let mut progress = self.progress.borrow_mut();
         progress.constraint = decision.constraint.clone();
         let known: Vec<KnownMachine> = decision
@@ -268,7 +268,7 @@ impl Shared for EdgeRecorder {
             known,
             pick: decision.picked.ok().map(|pick| pick.candidate.machine.record.id),
             full: progress.full,
-            is_sent: decision.is_sent,
+            should_send: decision.should_send,
         })));
     }
 }

@@ -34,7 +34,7 @@ impl Plan {
     /// `SHARED`.
     fn setup(&self) -> Setup {
         let shares_regions = self.seed % 4 == 2 && usize::from(self.nodes) == SHARED.len();
-        if shares_regions { Setup::at(SHARED) } else { Setup::new(self.nodes) }
+        if shares_regions { Setup::in_regions(SHARED) } else { Setup::new(self.nodes) }
     }
 
     /// Returns the command line that repeats this run.

@@ -3,8 +3,9 @@
 //! Every random choice derives from one seed and all iteration is ordered, so a seed always produces the
 //! same run. After each event the [`invariants`](crate::invariants) are checked.
 //!
-//! A trace is the list of timed [`Transition`]s that drives a run. The seed generates the full trace. To shrink a
-//! failing run, the simulator repeats it with some of the transitions left out.
+//! A [`Transition`] is one input to the simulation, such as a request or a fault. A trace is the list of transitions,
+//! with their times, that drives a run. The seed generates the full trace. To shrink a failing run, the simulator
+//! repeats it with some of the transitions left out.
 //!
 //! A fold is the step in which a node merges changes from gossip and the registry into its snapshot of the cluster.
 //!
@@ -73,7 +74,7 @@ pub struct Setup {
     /// The maximum number of Machines of an app that stop at once in a region.
     pub autostop_batch: usize,
     /// The limits of each edge's queue.
-    pub bounds: Bounds,
+    pub queue_limits: Bounds,
 }
 
 impl Setup {
@@ -86,12 +87,12 @@ impl Setup {
             regions: &[],
             autostop_interval: 5 * SECOND,
             autostop_batch: 1,
-            bounds: BOUNDS,
+            queue_limits: BOUNDS,
         }
     }
 
     /// Returns a setup with one node for each element of `regions`. A region can occur more than once.
-    pub fn at(regions: &'static [&'static str]) -> Self {
+    pub fn in_regions(regions: &'static [&'static str]) -> Self {
         Self { regions, ..Self::new(regions.len() as u8) }
     }
 
@@ -121,15 +122,15 @@ pub struct Counts {
     pub waited: u64,
     /// Routing decisions checked.
     pub decisions: u64,
-    /// Snapshots folded.
+    /// Folds performed, on all nodes.
     pub folds: u64,
     /// The index, in the full trace, of the last transition that was applied.
-    pub step: usize,
+    pub last_transition_index: usize,
     /// The time at which the run ended.
-    pub at: Micros,
+    pub ended_at: Micros,
 }
 
-/// Counts of failures and of wrong clocks, by `(kind, cause)`. The kind is one of:
+/// How often each kind of incident occurred, by `(kind, cause)`. The kind is one of:
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
 /// - `"attempt"`, for a failed attempt to send a request to a Machine;
@@ -168,14 +169,14 @@ pub struct World {
     /// For each pair of nodes `(viewer, subject)`: when the viewer's copy of the subject's gossip state was last
     /// confirmed to be current. An invariant checks that this time never moves backwards.
     confirmed: BTreeMap<(NodeNumber, NodeNumber), Micros>,
-    /// The node and id of each Machine, by the number (`slot`) with which transitions refer to the Machine.
-    trace_machines: BTreeMap<u8, (NodeNumber, MachineId)>,
+    /// Transitions name a Machine by a small number, its slot. This maps each slot to the Machine's node and id.
+    machines_by_slot: BTreeMap<u8, (NodeNumber, MachineId)>,
     /// The configurations that a node has received and not folded yet.
     arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
     /// How many times a node has been started. Each start takes the next value as its incarnation number.
     incarnations: u64,
-    /// The last id that an autostop round or an admitted request got. Both kinds share this counter.
-    last_work_id: u64,
+    /// The last id given out. Autostop rounds and admitted requests take their ids from this one counter.
+    last_round_or_admission_id: u64,
     /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
     hints: u64,
     /// The number of client requests so far, which is also the id of the last one.
@@ -210,7 +211,7 @@ impl World {
         let registry = Registries::new(numbers, VOTERS, initial_commands, raft, seed.child("registry"));
         let node = |(number, region): &(NodeNumber, RegionCode)| {
             let peers = Arc::new(Peers::new(*number, &node_regions, &regions, &clock));
-            (*number, Node::new(*number, *region, setup.bounds, peers))
+            (*number, Node::new(*number, *region, setup.queue_limits, peers))
         };
         let nodes = node_regions.iter().map(node).collect();
         let mut world = Self {
@@ -225,12 +226,12 @@ impl World {
             nodes,
             node_regions,
             waiting: BTreeMap::new(),
-            reference: Reference::new(setup.bounds),
+            reference: Reference::new(setup.queue_limits),
             confirmed: BTreeMap::new(),
-            trace_machines: BTreeMap::new(),
+            machines_by_slot: BTreeMap::new(),
             arrived: BTreeMap::new(),
             incarnations: 0,
-            last_work_id: 0,
+            last_round_or_admission_id: 0,
             hints: 0,
             requests: 0,
             healed: None,
@@ -291,7 +292,7 @@ impl World {
             self.causes
                 .insert(("skew", "gossip generation raised after the clock was set back"), generation_raises);
         }
-        self.counts.at = self.now();
+        self.counts.ended_at = self.now();
         let Counts { requests, answered, failed, orphaned, decisions, folds, .. } = self.counts;
         self.note(format_args!(
             "end: {requests} requests, {answered} answered, {failed} failed, {orphaned} orphaned, {decisions} decisions, {folds} folds"

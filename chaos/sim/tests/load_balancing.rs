@@ -61,7 +61,7 @@ fn requests_fill_regions_by_distance_and_the_251st_waits() {
     steps.push((8 * SECOND, one(6_000)));
     steps.push((8 * SECOND + 20 * MS, load(1, 249, 20, 30_000)));
     steps.push((13_500 * MS, one(30)));
-    let log = run(Setup::at(&["ams", "bom", "sjc", "sin"]), steps).log;
+    let log = run(Setup::in_regions(&["ams", "bom", "sjc", "sin"]), steps).log;
 
     let mut by_request = taken(&log);
     by_request.sort_unstable();
@@ -105,7 +105,7 @@ fn requests_fill_regions_by_distance_and_the_251st_waits() {
 fn hard_limit_holds_for_five_edges_with_stale_views() {
     let mut steps = app(&[(0, 3, 1)], Auto::Off);
     steps.push((8 * SECOND, load(5, 240, 10, 30)));
-    let result = run(Setup::at(&["fra", "lhr", "iad", "nrt", "gru"]), steps);
+    let result = run(Setup::in_regions(&["fra", "lhr", "iad", "nrt", "gru"]), steps);
     assert_eq!((result.counts.requests, result.counts.answered), (240, 240), "{}", result.log);
     assert!(result.counts.waited > 20, "the Machine must be near its limit: {:?}", result.counts);
     let most = result.log.lines().filter(|line| line.contains(" takes it, "));
@@ -137,7 +137,7 @@ fn burst_starts_as_many_machines_as_needed_and_none_fails() {
         steps.push((14 * SECOND + u64::from(edge) * 20 * MS, load));
     }
     let bounds = Bounds { service: 1_000, all: 10_000 };
-    let result = run(Setup { bounds, ..Setup::at(&["fra"; 5]) }, steps);
+    let result = run(Setup { queue_limits: bounds, ..Setup::in_regions(&["fra"; 5]) }, steps);
     assert_eq!((result.counts.requests, result.counts.answered), (1_000, 1_000), "{}", result.log);
     // ⌈1,000 ÷ 250⌉ Machines are needed, and one runs already.
     assert!((1..=3).contains(&result.counts.started), "{} were started", result.counts.started);
@@ -148,7 +148,7 @@ fn burst_starts_as_many_machines_as_needed_and_none_fails() {
 fn request_is_served_after_a_start_when_all_machines_are_stopped() {
     let mut steps = app(&[(0, 2, 2), (1, 2, 2)], Auto::Both(0));
     steps.push((40 * SECOND, load(3, 3, 1, 30)));
-    let result = run(Setup::at(&["fra", "fra", "nrt"]), steps);
+    let result = run(Setup::in_regions(&["fra", "fra", "nrt"]), steps);
     let rests = result.log.lines().filter(|line| line.ends_with("comes to rest")).count();
     assert!(rests >= 2, "both were idle\n{}", result.log);
     assert_eq!(result.counts.answered, 3, "{}", result.log);
@@ -165,7 +165,8 @@ fn idle_machines_stop_within_a_minute_down_to_the_minimum() {
     let machines: Vec<(u8, u8, u8)> = (0..250).map(|slot| (slot % 2, 2, 2)).collect();
     let mut steps = app(&machines, Auto::Both(3));
     steps.push((70 * SECOND, load(1, 1, 1, 30)));
-    let setup = Setup { autostop_batch: 125, autostop_interval: 5 * SECOND, ..Setup::at(&["fra", "nrt"]) };
+    let setup =
+        Setup { autostop_batch: 125, autostop_interval: 5 * SECOND, ..Setup::in_regions(&["fra", "nrt"]) };
     let result = run(setup, steps);
     let rests: Vec<&str> = result.log.lines().filter(|line| line.ends_with("comes to rest")).collect();
     assert_eq!(rests.len(), 250 - 2 * 3, "all Machines but the minimum of each region stop");

@@ -231,7 +231,7 @@ fn port_80() -> u16 {
     80
 }
 
-/// The certificate authority for clients.
+/// The certificate authority for apps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityJson {
     /// The authority's certificate in PEM format, which clients have to trust.

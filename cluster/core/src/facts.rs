@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-pub use authority::ClientAuthority;
+pub use authority::AppAuthority;
 pub use certificates::{Certificate, EXPIRY_WARNING_MS, HostnameEntry, MAX_HOSTNAMES, Source};
 pub use challenges::{Challenge, ChallengeKind};
 pub use command::{Command, Outcome, Proposal, Refusal};
@@ -67,8 +67,8 @@ pub struct State {
     normalized_settings: Option<Arc<Settings>>,
     /// The format level; 0 until it is raised for the first time.
     level: u32,
-    client_authority: Option<Arc<ClientAuthority>>,
-    private_authority: Option<Arc<ClientAuthority>>,
+    app_authority: Option<Arc<AppAuthority>>,
+    private_authority: Option<Arc<AppAuthority>>,
     /// `None` while the pools of the settings apply.
     pools: Option<Arc<Pools>>,
     counters: Counters,
@@ -399,7 +399,7 @@ impl State {
             Command::StopAcme { app, name } => self.stop_acme(*app, name, changed),
             Command::TakeLease { lease } => self.take_lease(*lease, now_ms, changed),
             Command::PutAcmeAccount { account } => Ok(self.put_acme_account(account, changed)),
-            Command::CreateClientAuthority { authority } => self.create_client_authority(authority, changed),
+            Command::CreateAppAuthority { authority } => self.create_app_authority(authority, changed),
             Command::PutPolicy { policy } => self.put_policy(policy, changed),
             Command::RemovePolicy { app, id } => self.remove_policy(*app, *id, changed),
             Command::CreatePrivateAuthority { authority } => {
@@ -556,7 +556,7 @@ impl State {
             FactKey::AcmeAccount(directory) => {
                 Fact::AcmeAccount(self.acme_accounts.get(directory)?.as_ref().clone())
             }
-            FactKey::ClientAuthority => Fact::ClientAuthority(self.client_authority.as_deref()?.clone()),
+            FactKey::AppAuthority => Fact::AppAuthority(self.app_authority.as_deref()?.clone()),
             FactKey::Pools => Fact::Pools(self.pools.as_deref()?.clone()),
             FactKey::Peer(org, name) => Fact::Peer(self.peers.get(&(*org, name.clone()))?.as_ref().clone()),
             FactKey::LastPeer => Fact::LastPeer(Some(self.last_peer).filter(|last| *last > 0)?),
@@ -587,7 +587,7 @@ impl State {
             .settings
             .iter()
             .map(|_| FactKey::Settings)
-            .chain(self.client_authority.iter().map(|_| FactKey::ClientAuthority))
+            .chain(self.app_authority.iter().map(|_| FactKey::AppAuthority))
             .chain([FactKey::Counters])
             .chain(self.pools.iter().map(|_| FactKey::Pools))
             .chain(self.orgs.keys().map(|id| FactKey::Org(*id)))
@@ -626,7 +626,7 @@ impl State {
         for fact in facts {
             match fact {
                 Fact::Settings(settings) => state.set_settings(settings),
-                Fact::ClientAuthority(authority) => state.client_authority = Some(Arc::new(authority)),
+                Fact::AppAuthority(authority) => state.app_authority = Some(Arc::new(authority)),
                 Fact::Counters(counters) => state.counters = counters,
                 Fact::Pools(pools) => state.pools = Some(Arc::new(pools)),
                 Fact::Org(org) => drop(state.orgs.insert(org.id, Arc::new(org))),

@@ -54,7 +54,7 @@ use crate::service::PublicPort;
 use crate::snapshot::AppView;
 
 pub use attempt::AttemptTarget;
-pub use choice::{Choice, Decision};
+pub use choice::{Choice, DecisionReport};
 pub use preferred::{FORCED_PAUSES, PREFERRED_START};
 pub use queueing::{Wait, Woken};
 pub use replay_cache::ReplayCacheState;

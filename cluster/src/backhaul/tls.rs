@@ -44,14 +44,14 @@ impl TimeProvider for NodeTime {
 
 fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from(identity.authority().to_vec())).map_err(unusable)?;
+    roots.add(CertificateDer::from(identity.authority_certificate().to_vec())).map_err(unusable)?;
     Ok(Arc::new(roots))
 }
 
 /// Returns the node's certificate and the authority's. A joining node knows only the hash of the
 /// authority's certificate, so it needs the certificate itself.
 fn chain(identity: &Identity) -> Vec<CertificateDer<'static>> {
-    vec![identity.certificate(), CertificateDer::from(identity.authority().to_vec())]
+    vec![identity.certificate(), CertificateDer::from(identity.authority_certificate().to_vec())]
 }
 
 /// Makes the server configuration. Joining nodes have no certificate yet, so clients without a

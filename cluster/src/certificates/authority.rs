@@ -1,15 +1,15 @@
 //! Client authorities: root certificates for apps' host names, and the certificates that they sign.
 //!
-//! A cluster has one client authority for names below its base domain and one for names below `.flycast`. Both
+//! A cluster has one app authority for names below its base domain and one for names below `.flycast`. Both
 //! are separate from the authority of nodes, so a client that trusts them does not trust any node. The name
-//! constraints of a client authority limit it to names below its domain, even if its key is stolen.
+//! constraints of an app authority limit it to names below its domain, even if its key is stolen.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use skein_core::facts::ClientAuthority;
+use skein_core::facts::AppAuthority;
 use time::{Duration, OffsetDateTime};
 
 use crate::clock;
@@ -28,10 +28,10 @@ const CONTEXT: &str = "skein client authority key";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
     /// The root's key in the registry cannot be decrypted with this node's data key.
-    #[error("the client authority's key cannot be decrypted with this node's data key")]
+    #[error("the app authority's key cannot be decrypted with this node's data key")]
     Sealed(#[from] OpenError),
     /// The root's key or certificate in the registry cannot be used.
-    #[error("the client authority cannot be used: {0}")]
+    #[error("the app authority cannot be used: {0}")]
     Unusable(String),
     /// A key, certificate or certificate request cannot be made.
     #[error("a certificate cannot be made: {0}")]
@@ -85,7 +85,7 @@ impl Root {
     ///
     /// # Errors
     /// [`RootError`] if the key cannot be decrypted or does not belong to the certificate.
-    pub fn open(authority: &ClientAuthority, data_key: &DataKey) -> Result<Self, RootError> {
+    pub fn open(authority: &AppAuthority, data_key: &DataKey) -> Result<Self, RootError> {
         let key = KeyPair::try_from(data_key.open(CONTEXT, &authority.key)?).map_err(unusable)?;
         let certificate = CertificateDer::from(authority.certificate.clone());
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).map_err(unusable)?;
@@ -97,8 +97,8 @@ impl Root {
     }
 
     /// Returns the certificate and the encrypted key, as the registry stores them.
-    pub fn seal(&self, data_key: &DataKey) -> ClientAuthority {
-        ClientAuthority {
+    pub fn seal(&self, data_key: &DataKey) -> AppAuthority {
+        AppAuthority {
             certificate: self.certificate.to_vec(),
             key: data_key.seal(CONTEXT, self.issuer.key().serialized_der()),
         }
@@ -144,7 +144,7 @@ impl Root {
 }
 
 /// Returns the root certificate as PEM (RFC 7468), for use as a trust anchor by clients.
-pub fn root_pem(authority: &ClientAuthority) -> String {
+pub fn root_pem(authority: &AppAuthority) -> String {
     certificate_pem(&authority.certificate)
 }
 

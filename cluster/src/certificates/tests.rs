@@ -7,7 +7,7 @@ use skein_core::facts::{Command, Proposal, Scope, Settings, State, Token};
 use skein_core::{OrgId, TokenId};
 use ulid::Ulid;
 
-pub(super) fn registry(base: &str, authority: Option<ClientAuthority>) -> State {
+pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> State {
     let settings = Settings {
         cluster: Ulid(1),
         base_domain: base.into(),
@@ -26,7 +26,7 @@ pub(super) fn registry(base: &str, authority: Option<ClientAuthority>) -> State 
         created_ms: 0,
     };
     let init = Command::Init { settings, org: OrgId(Ulid(1)), slug: "personal".parse().unwrap(), token };
-    let add_authority = authority.map(|authority| Command::CreateClientAuthority { authority });
+    let add_authority = authority.map(|authority| Command::CreateAppAuthority { authority });
     let mut state = State::default();
     for (request, command) in (1..).zip(std::iter::once(init).chain(add_authority)) {
         state.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
@@ -115,7 +115,7 @@ fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
     assert!(matches!(wrong_key.certificate("hello.localhost"), Err(RootError::Sealed(_))));
     // The key of another root, encrypted with the same data key.
     let other = Root::generate("localhost").unwrap().seal(&key);
-    let swapped = ClientAuthority { key: other.key, ..sealed };
+    let swapped = AppAuthority { key: other.key, ..sealed };
     let mixed = edge(registry("localhost", Some(swapped)), &key);
     assert!(matches!(mixed.certificate("hello.localhost"), Err(RootError::Unusable(_))));
 }

@@ -75,12 +75,13 @@ impl JoinPolicy for TestPolicy {
             *uses = uses.checked_sub(1).ok_or("the join token has been used up")?;
             let founder = &self.founder;
             let sealed = founder.sealed_authority_key().unwrap();
-            let authority = Authority::open(founder.authority(), sealed, founder.data_key()).unwrap();
+            let authority =
+                Authority::open(founder.authority_certificate(), sealed, founder.data_key()).unwrap();
             Ok(JoinReply {
                 number: NodeNumber(2),
                 name: request.name.clone().unwrap_or_else(|| "iad-2".parse().unwrap()),
                 certificate: authority.sign(&request.csr, NodeNumber(2)).map_err(|e| e.to_string())?,
-                authority: founder.authority().to_vec(),
+                authority: founder.authority_certificate().to_vec(),
                 data_key: founder.data_key().expose().to_vec(),
                 peers: vec![(NodeNumber(1), "127.0.0.1:1".parse().unwrap())],
             })

@@ -109,14 +109,14 @@ pub(super) async fn destroy(
     check_lease(&state, target.id, &headers)?;
     // Clients use either name.
     let force = params.flag("force") || params.flag("kill");
-    state.node().machines.destroy(target.id, force).await.map_err(conflict)?;
+    state.node().machines.destroy(target.id, force).await.map_err(precondition_as_conflict)?;
     state.leases(|leases| leases.forget(target.id));
     Ok(ok_true())
 }
 
 /// Converts an error of `start` or `destroy`. For these two calls, the Machines API reports a failed precondition (such
 /// as the wrong Machine state) as 409 instead of the usual 412.
-fn conflict(error: MachineError) -> ApiError {
+fn precondition_as_conflict(error: MachineError) -> ApiError {
     if matches!(error, MachineError::Precondition(_)) {
         return ApiError::conflict(error.to_string());
     }
@@ -136,7 +136,8 @@ pub(super) async fn start(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
-    let previous_state = state.node().machines.start_machine(target.id).await.map_err(conflict)?;
+    let previous_state =
+        state.node().machines.start_machine(target.id).await.map_err(precondition_as_conflict)?;
     let status = target.machine(&state)?.state;
     Ok(ok(&Started { message: "", status, previous_state }))
 }
@@ -282,8 +283,8 @@ pub(super) async fn events(
 
 /// Responds with 501, naming the part of the path after `/v1/apps/{app}/machines/{machine}/`.
 pub(super) async fn not_supported(_target: TargetMachine, uri: Uri) -> ApiError {
-    let verb = uri.path().splitn(7, '/').nth(6).unwrap_or_default().to_owned();
-    ApiError::not_supported(&format!("{verb} of Machines"))
+    let operation = uri.path().splitn(7, '/').nth(6).unwrap_or_default();
+    ApiError::not_supported(&format!("the Machine operation `{operation}`"))
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use skein_core::facts::KeyKind;
 
 use crate::api::error::ApiError;
 
-/// The longest value of an HMAC key, in bytes.
-const MAX_HMAC: usize = 1_024;
+/// The maximum length of an HMAC key.
+const MAX_HMAC_KEY_BYTES: usize = 1_024;
 
 /// A decrypted key.
 pub(super) enum Key {
@@ -51,7 +51,7 @@ impl Key {
     /// If the value has the wrong length or form.
     pub(super) fn new(kind: KeyKind, value: &[u8]) -> Result<Self, ApiError> {
         let hmac = |algorithm, length| match value.len() {
-            16..=MAX_HMAC => Ok(Self::Hmac { key: hmac::Key::new(algorithm, value), length }),
+            16..=MAX_HMAC_KEY_BYTES => Ok(Self::Hmac { key: hmac::Key::new(algorithm, value), length }),
             _ => Err(invalid_value(value, "16 to 1024 bytes")),
         };
         match kind {
@@ -108,7 +108,8 @@ impl Key {
         };
         match self {
             Self::Hmac { .. } => {
-                // Compares HMACs of the two signatures, so that the time does not reveal where they differ.
+                // Compares HMACs of the given and the expected signature, so that the duration of the comparison does not
+                // reveal where the signatures differ.
                 let comparison_key = hmac::Key::new(hmac::HMAC_SHA256, &entropy::secret::<32>());
                 Ok(hmac::verify(
                     &comparison_key,
@@ -191,7 +192,7 @@ mod tests {
     fn key_of_the_wrong_length_is_refused() {
         for (kind, length) in [
             (KeyKind::Hs256, 15),
-            (KeyKind::Hs256, MAX_HMAC + 1),
+            (KeyKind::Hs256, MAX_HMAC_KEY_BYTES + 1),
             (KeyKind::NaclAuth, 31),
             (KeyKind::NaclSign, 31),
             (KeyKind::NaclSign, 33),

@@ -157,7 +157,7 @@ fn pair_of(
 ) -> Result<(skein_core::AppId, Ipv4Addr), ApiError> {
     let app = caller.accessible_app(facts, app)?.id;
     let ip: IpAddr = ip.parse().map_err(|_| ApiError::not_found("egress address"))?;
-    let pair = facts.egress_at(app, ip).ok_or_else(|| ApiError::not_found("egress address"))?;
+    let pair = facts.egress_by_address(app, ip).ok_or_else(|| ApiError::not_found("egress address"))?;
     Ok((app, pair.addresses.v4))
 }
 
@@ -181,7 +181,8 @@ pub(super) async fn promote(
     let (app, v4) = pair_of(&state.facts(), &caller, &app, &ip)?;
     state.propose(Command::PromoteEgress { app, v4 }).await?;
     let facts = state.facts();
-    let pair = facts.egress_at(app, v4.into()).ok_or_else(|| ApiError::not_found("egress address"))?;
+    let pair =
+        facts.egress_by_address(app, v4.into()).ok_or_else(|| ApiError::not_found("egress address"))?;
     Ok(ok(&egress_json(&facts, pair)))
 }
 
@@ -256,7 +257,7 @@ fn is_inside(facts: &Facts, ip: IpAddr) -> bool {
 /// Why a connection that stays inside the cluster can't be checked.
 fn describe_inside(facts: &Facts, machine: MachineId, to: &str) -> String {
     let text = format!("a connection to {to} stays inside the cluster and has no egress address");
-    match facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_stand_in()) {
+    match facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_simulated()) {
         Some(pair) => {
             format!("{text}; a server that runs as an app (`--external`) sees {}", pair.addresses.v4)
         }

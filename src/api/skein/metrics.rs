@@ -67,7 +67,7 @@ fn add_backhaul(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_backhaul_refused_connections", help, [(vec![], counts.refused_connections)]);
     let help = "Attempts to connect to another node that failed.";
     families.counters("skein_backhaul_failed_dials", help, [(vec![], counts.failed_dials)]);
-    let ends_ms = [node.identity.authority(), &node.identity.certificate()].map(expires_at_ms);
+    let ends_ms = [node.identity.authority_certificate(), &node.identity.certificate()].map(expires_at_ms);
     let remaining = ends_ms
         .into_iter()
         .flatten()

@@ -67,14 +67,14 @@ pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, Api
     Ok(ok_true())
 }
 
-/// Returns the certificate of the authority for clients. It is public.
+/// Returns the certificate of the authority for apps. It is public.
 pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let facts = state.facts();
     let unavailable = || {
-        let error = "the cluster has no authority for clients yet: its registry has no leader, or this node is behind";
+        let error = "the cluster has no certificate authority for apps yet: its registry has no leader, or this node is behind";
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error)
     };
-    Ok(ok(&AuthorityJson { pem: root_pem(facts.client_authority().ok_or_else(unavailable)?) }))
+    Ok(ok(&AuthorityJson { pem: root_pem(facts.app_authority().ok_or_else(unavailable)?) }))
 }
 
 /// Lists all nodes of the cluster, by number. A lost node that gossip no longer knows is listed as dead.

@@ -21,7 +21,7 @@ impl RaftTransport for NoPeers {
     }
 }
 
-/// The commands that create a cluster of one node, without the authorities that sign the TLS certificates of apps.
+/// The commands that create a cluster of one node, without the certificate authorities that sign the TLS certificates of apps.
 fn bootstrap_commands() -> Vec<Command> {
     let settings = Settings {
         cluster: Ulid(1),
@@ -50,8 +50,8 @@ fn bootstrap_commands() -> Vec<Command> {
     vec![Command::Init { settings, org: OrgId(Ulid(1)), slug, token }, first]
 }
 
-/// A cluster that an older release founded has no authority to sign the TLS certificates of apps, so the leader
-/// creates one. It is called the client authority because clients trust it.
+/// A cluster that an older release founded lacks the certificate authority (CA) that signs the TLS certificates of apps,
+/// so the leader creates one.
 #[tokio::test]
 async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -59,14 +59,14 @@ async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
     let config = RegistryConfig::new(number, dir.path().join("registry"));
     let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
     registry.bootstrap(bootstrap_commands()).await.unwrap();
-    assert!(registry.state().client_authority().is_none());
+    assert!(registry.state().app_authority().is_none());
     let cancel = CancellationToken::new();
     let stop = cancel.clone().drop_guard();
     let authority_task = run(registry.clone(), number, key.clone(), cancel);
-    let creation = async {
+    let checks = async {
         let mut states = registry.watch();
-        let changed = states.wait_for(|(_, state)| state.client_authority().is_some()).await;
-        let authority = changed.unwrap().1.client_authority().cloned().unwrap();
+        let changed = states.wait_for(|(_, state)| state.app_authority().is_some()).await;
+        let authority = changed.unwrap().1.app_authority().cloned().unwrap();
         // The authority exists: a second attempt changes nothing.
         create_authority(&registry, create_command("localhost", &key)).await;
         // A second authority signs the private names (`<app>.flycast`). Older releases cannot read it, so it is created
@@ -78,10 +78,10 @@ async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
         drop(stop);
         authority
     };
-    let both = async { tokio::join!(authority_task, creation) };
+    let both = async { tokio::join!(authority_task, checks) };
     let ((), authority) =
         tokio::time::timeout(Duration::from_secs(60), both).await.expect("the authority is created");
-    assert_eq!(registry.state().client_authority(), Some(&authority));
+    assert_eq!(registry.state().app_authority(), Some(&authority));
     assert!(Root::open(&authority, &key).is_ok());
     registry.shutdown().await;
 }

@@ -129,7 +129,7 @@ impl Founder {
             shared_v4: [203, 0, 113, 1].into(),
             v4_pool: [203, 0, 113],
             v6_pool: "2001:db8::".parse().unwrap(),
-            authority: self.identity.authority().to_vec(),
+            authority: self.identity.authority_certificate().to_vec(),
             authority_key: self.identity.sealed_authority_key().unwrap().to_vec(),
         };
         let operator = Token {

@@ -31,7 +31,7 @@ pub(super) async fn start(
     })
     .await?;
     let this = node.clone();
-    supervised_task::add(root, "client authority", move |cancel| {
+    supervised_task::add(root, "app authority", move |cancel| {
         let data_key = this.identity.data_key().clone();
         Box::pin(authority::run(this.registry.clone(), this.number, data_key, cancel))
     })

@@ -44,7 +44,7 @@ impl ImportSetup {
             config.certificates = Some(Arc::new(ClusterCertificates::new(DataKey::from_bytes(KEY))));
         });
         let authority = Root::generate("localhost").unwrap().seal(&DataKey::from_bytes(KEY));
-        cluster.apply(Command::CreateClientAuthority { authority });
+        cluster.apply(Command::CreateAppAuthority { authority });
         let apps = ["hello", "other"].map(|name| {
             let app = cluster.app(name);
             cluster.machine(0, app, server.address, SERVICE);

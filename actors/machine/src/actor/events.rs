@@ -13,7 +13,7 @@ use crate::state::message::Message;
 impl State {
     pub(super) fn on_process_event(&mut self, myself: &ActorRef<Message>, number: u64, event: ProcessEvent) {
         let input = match event {
-            ProcessEvent::Suspended | ProcessEvent::NotSuspended if self.pauses.is_pending() => {
+            ProcessEvent::Suspended | ProcessEvent::SuspendFailed if self.pauses.is_pending() => {
                 let is_paused = event == ProcessEvent::Suspended;
                 return self.pauses.answer(is_paused, self.run.as_ref(), myself);
             }
@@ -24,7 +24,7 @@ impl State {
                 Input::ProcessStarted(number)
             }
             ProcessEvent::Suspended => Input::Suspended(number),
-            ProcessEvent::NotSuspended => Input::NotSuspended(number),
+            ProcessEvent::SuspendFailed => Input::SuspendFailed(number),
             ProcessEvent::LaunchFailed(error) => Input::LaunchFailed(number, error),
             ProcessEvent::Ended(exit, reason) => {
                 let run = self.run(number);

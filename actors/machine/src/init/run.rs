@@ -268,7 +268,7 @@ impl Supervisor {
         self.is_suspended = true;
         self.stop_or_continue();
         self.is_suspended = self.frozen.is_some();
-        self.send(&if self.is_suspended { FromInit::Suspended } else { FromInit::NotSuspended });
+        self.send(&if self.is_suspended { FromInit::Suspended } else { FromInit::SuspendFailed });
     }
 
     fn resume(&mut self) {

@@ -22,11 +22,11 @@ pub enum Desired {
 /// How a Machine is stopped. Settings that are `None` come from its configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StopOptions {
-    /// The number of the first signal.
+    /// The number of the stop signal, which the process gets first, such as that of SIGINT.
     pub signal: Option<i32>,
-    /// How long the process has to exit after the first signal, before it gets SIGTERM and then SIGKILL.
+    /// If the process still runs this long after the stop signal, it gets SIGTERM and then SIGKILL.
     pub timeout: Option<Duration>,
-    /// How long to wait for requests in flight to finish before the first signal is sent. Defaults to `timeout`.
+    /// How long to wait for requests in flight to finish before the stop signal is sent. Defaults to `timeout`.
     pub drain: Option<Duration>,
     /// Sends SIGKILL at once.
     pub force: bool,
@@ -68,8 +68,8 @@ pub enum Input {
     ListenResult(u64, Result<(), String>),
     /// All processes are suspended.
     Suspended(u64),
-    /// Some process could not be suspended, so all of them run.
-    NotSuspended(u64),
+    /// Suspending failed for at least one process, so the others were resumed.
+    SuspendFailed(u64),
     /// The process could not be started, and another try would not help.
     LaunchFailed(u64, String),
     /// The process has ended, and all its descendants are gone. The `String` is the reason for the exit, taken

@@ -144,14 +144,14 @@ impl Lifecycle {
             Input::Idle(run) if self.run == Some(run) => self.on_idle(now, out),
             Input::ProcessStarted(run) if self.run == Some(run) => self.on_up(out),
             Input::Suspended(run) if self.run == Some(run) => self.on_suspended(out),
-            Input::NotSuspended(run) if self.run == Some(run) => self.on_not_suspended(now, out),
+            Input::SuspendFailed(run) if self.run == Some(run) => self.on_not_suspended(now, out),
             Input::ListenResult(run, outcome) if self.run == Some(run) => self.on_listens(outcome, out),
             // Late messages of a run that has ended.
             Input::Idle(_)
             | Input::ProcessStarted(_)
             | Input::ListenResult(..)
             | Input::Suspended(_)
-            | Input::NotSuspended(_) => {}
+            | Input::SuspendFailed(_) => {}
             // machine-init can't refuse a process that runs already, so this run counts as lost.
             Input::LaunchFailed(run, _)
                 if matches!(self.state, S::Started | S::Suspending | S::Suspended) =>

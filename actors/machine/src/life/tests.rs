@@ -326,7 +326,7 @@ fn machine_is_stopped_if_suspension_fails() {
     sim.feed(Input::Idle(1)).unwrap();
     // machine-init has resumed the process.
     sim.frozen = false;
-    sim.feed(Input::NotSuspended(1)).unwrap();
+    sim.feed(Input::SuspendFailed(1)).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.lifecycle.desired()), (S::Stopping, Desired::Stopped));
     assert!(sim.lifecycle.error().unwrap().contains("could not be suspended"));
 }
@@ -425,7 +425,7 @@ fn apply(sim: &mut Simulation, step: Step) {
         Step::Suspended(true) => Input::Suspended(run),
         Step::Suspended(false) => {
             sim.frozen = false;
-            Input::NotSuspended(run)
+            Input::SuspendFailed(run)
         }
         Step::Deadline => {
             if let Some(at) = sim.lifecycle.deadline() {

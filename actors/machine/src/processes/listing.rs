@@ -11,8 +11,8 @@ use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use serde::Serialize;
 use skein_core::MachineId;
 
-/// A variable in the environment of every process of a Machine.
-const KEY: &[u8] = b"FLY_MACHINE_ID=";
+/// The beginning of the environment variable with the Machine's id, which every process of a Machine has.
+const MACHINE_ID_PREFIX: &[u8] = b"FLY_MACHINE_ID=";
 
 /// A process, with the fields that clients of the Machines API read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -60,7 +60,8 @@ pub(crate) fn listen_addresses(machine: MachineId) -> Vec<SocketAddr> {
     sockets.flatten().collect()
 }
 
-/// The ids of the processes that were started for these Machines, without zombies, which have no environment.
+/// The ids of the processes that were started for these Machines. Zombies are not found, because their environment
+/// is empty.
 pub(crate) fn processes_of(machines: &BTreeSet<MachineId>) -> Vec<i32> {
     let own = Pid::this().as_raw();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -74,7 +75,7 @@ pub(crate) fn processes_of(machines: &BTreeSet<MachineId>) -> Vec<i32> {
 }
 
 fn machine_in(environ: &[u8]) -> Option<MachineId> {
-    let value = environ.split(|byte| *byte == 0).find_map(|pair| pair.strip_prefix(KEY))?;
+    let value = environ.split(|byte| *byte == 0).find_map(|pair| pair.strip_prefix(MACHINE_ID_PREFIX))?;
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
@@ -83,9 +84,10 @@ fn read(pid: i32, now: u64) -> ProcResult<ProcessStat> {
     let stat = process.stat()?;
     let stime = boot_time_secs()? + stat.starttime / ticks_per_second();
     let rtime = now.saturating_sub(stime);
-    let pids = process.status()?.nspid.unwrap_or_default();
+    // The last of these ids is that in the innermost PID namespace, which the Machine's programs see.
+    let pid_per_namespace = process.status()?.nspid.unwrap_or_default();
     Ok(ProcessStat {
-        pid: pids.last().copied().unwrap_or(pid),
+        pid: pid_per_namespace.last().copied().unwrap_or(pid),
         stime,
         rtime,
         command: process.cmdline()?.join(" "),

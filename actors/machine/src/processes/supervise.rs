@@ -37,7 +37,7 @@ pub(crate) enum ProcessEvent {
     /// All processes are stopped and keep their memory.
     Suspended,
     /// Some process could not be stopped, so all of them run.
-    NotSuspended,
+    SuspendFailed,
     /// The process was lost, with the reason. For example, machine-init ended without reporting an exit, or
     /// the process to adopt is gone.
     Lost(String),
@@ -174,7 +174,7 @@ async fn receive(
             match received.next() {
                 Ok(Some(FromInit::Started { .. } | FromInit::Resumed)) => report(ProcessEvent::Running),
                 Ok(Some(FromInit::Suspended)) => report(ProcessEvent::Suspended),
-                Ok(Some(FromInit::NotSuspended)) => report(ProcessEvent::NotSuspended),
+                Ok(Some(FromInit::SuspendFailed)) => report(ProcessEvent::SuspendFailed),
                 Ok(Some(FromInit::Output(output, bytes))) => writer.write(output, &bytes),
                 Ok(Some(FromInit::Refused { text, .. })) => return ProcessEvent::LaunchFailed(text),
                 Ok(Some(FromInit::Exited(ended))) => return ProcessEvent::Ended(ended.into(), writer.end()),

@@ -27,7 +27,7 @@ fn picks(known: &[KnownMachine], pick: u64) -> bool {
         known: known.to_vec(),
         pick,
         full: 0,
-        is_sent: true,
+        should_send: true,
     };
     decision_follows_rules(&decided, &Regions::default()).is_ok()
 }
@@ -61,7 +61,7 @@ fn only_a_routable_machine_or_no_candidate_is_accepted() {
         known: cordoned.to_vec(),
         pick: None,
         full: 0,
-        is_sent: false,
+        should_send: false,
     };
     assert!(decision_follows_rules(&none, &Regions::default()).is_ok());
     none.known[0].routable = true;

@@ -131,7 +131,7 @@ impl World {
         else {
             return;
         };
-        if self.trace_machines.contains_key(&slot) || !node.snapshot.apps.contains_key(&app) {
+        if self.machines_by_slot.contains_key(&slot) || !node.snapshot.apps.contains_key(&app) {
             return;
         }
         let id = MachineId::from_bits((u64::from(slot) << 32) | (0x10_000 + index as u64));
@@ -163,7 +163,7 @@ impl World {
         };
         let region = node.region;
         node.machines.insert(id, machine);
-        self.trace_machines.insert(slot, (on, id));
+        self.machines_by_slot.insert(slot, (on, id));
         self.reference.add_machine(id, app, on, region, Some(hard));
         self.reference.set_limits(id, soft, auto != Auto::Off);
         self.boot(on, id);
@@ -215,7 +215,7 @@ impl World {
 
     fn change(&mut self, slot: u8, change: Change) {
         let now = self.now();
-        let Some((number, id)) = self.trace_machines.get(&slot).copied() else { return };
+        let Some((number, id)) = self.machines_by_slot.get(&slot).copied() else { return };
         let Some(node) =
             self.nodes.get_mut(&number).filter(|node| node.incarnation.is_some() && !node.paused)
         else {
@@ -251,7 +251,7 @@ impl World {
             Change::Crash => {}
             Change::Destroy => {
                 node.machines.remove(&id);
-                self.trace_machines.remove(&slot);
+                self.machines_by_slot.remove(&slot);
                 self.publish_state(number, id);
                 self.fail_requests(number, id);
                 return;
@@ -298,7 +298,7 @@ impl World {
             Reply::Plain => None,
             Reply::Region(node) => region(node).map(|region| format!("region={region}")),
             Reply::Instance(slot) => {
-                let id = self.trace_machines.get(&slot).map(|(_, id)| *id);
+                let id = self.machines_by_slot.get(&slot).map(|(_, id)| *id);
                 Some(format!("instance={}", id.unwrap_or(MachineId::from_bits(0xdead))))
             }
             Reply::App(app) => Some(format!("app=app-{}", app % APPS)),

@@ -17,7 +17,7 @@ impl World {
             Event::Transition(position) => {
                 if let Some((index, (_, transition))) = self.trace.get(position).copied() {
                     self.note(format_args!("[{index}] {transition}"));
-                    self.counts.step = index;
+                    self.counts.last_transition_index = index;
                     self.apply(index, transition);
                 }
             }

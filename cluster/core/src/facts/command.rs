@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use super::authority::ClientAuthority;
+use super::authority::AppAuthority;
 use super::certificates::{Certificate, MAX_HOSTNAMES, Source};
 use super::challenges::Challenge;
 use super::deferred::Deferred;
@@ -136,10 +136,10 @@ pub enum Command {
         org: OrgId,
         sources: BTreeSet<OrgId>,
     },
-    /// Stores the certificate authority for clients. Returns [`Refusal::AlreadyInitialized`] if there already
+    /// Stores the certificate authority for apps. Returns [`Refusal::AlreadyInitialized`] if there already
     /// is one.
-    CreateClientAuthority {
-        authority: ClientAuthority,
+    CreateAppAuthority {
+        authority: AppAuthority,
     },
     /// Replaces the pools of dedicated addresses. Apps keep the addresses that they have.
     SetPools {
@@ -257,7 +257,7 @@ pub enum Command {
     /// Stores the certificate authority for private names. Returns [`Refusal::AlreadyInitialized`] if there
     /// already is one.
     CreatePrivateAuthority {
-        authority: ClientAuthority,
+        authority: AppAuthority,
     },
     /// Creates or replaces a network policy.
     PutPolicy {

@@ -1,8 +1,8 @@
 //! Static egress addresses: the addresses from which Machines connect to other hosts. An app has them in pairs of
 //! IPv4 and IPv6. Each pair belongs to the node on whose host the addresses are configured.
 //!
-//! A Machine keeps its pair when the app gets more pairs or more Machines, so the registry stores the pair of each
-//! Machine.
+//! The registry stores the pair of each Machine instead of computing it, so that a Machine's pair does not change when
+//! the app gets more pairs or more Machines.
 //!
 //! Source: `networking/egress-ips` of `superfly/docs`.
 
@@ -34,7 +34,7 @@ pub struct AddressPair {
 impl AddressPair {
     /// Whether the pair only simulates public addresses, as in a testbed. Such a pair has a loopback IPv4 address, so
     /// it can be the source only of connections to the same host.
-    pub fn is_stand_in(&self) -> bool {
+    pub fn is_simulated(&self) -> bool {
         self.v4.is_loopback()
     }
 
@@ -88,7 +88,7 @@ impl State {
     }
 
     /// The pair of an app whose IPv4 or IPv6 address is `ip`.
-    pub fn egress_at(&self, app: AppId, ip: IpAddr) -> Option<&Arc<EgressPair>> {
+    pub fn egress_by_address(&self, app: AppId, ip: IpAddr) -> Option<&Arc<EgressPair>> {
         self.egress_of(app).find(|pair| ip == pair.addresses.v4 || ip == pair.addresses.v6)
     }
 
@@ -131,11 +131,11 @@ impl State {
     }
 
     /// Allocates to the app the first address pair in `candidates` that is not in use and whose node exists. If
-    /// `machine` is set, the pair is reserved for that Machine and assigned to it.
+    /// `reserve_for` is set, the pair is reserved for that Machine and assigned to it.
     pub(super) fn allocate_egress(
         &mut self,
         app: AppId,
-        machine: Option<(MachineId, NodeNumber)>,
+        reserve_for: Option<(MachineId, NodeNumber)>,
         candidates: &[(NodeNumber, AddressPair)],
         created_ms: u64,
         changed: &mut BTreeSet<FactKey>,
@@ -146,9 +146,9 @@ impl State {
         if self.egress_of(app).count() >= MAX_EGRESS_PAIRS {
             return Err(Refusal::TooManyEgress);
         }
-        let owner = machine.map(|(machine, _)| machine);
-        if let Some(machine) = owner
-            && let Some(pair) = self.egress_of(app).find(|pair| pair.machine == owner)
+        let reserved_machine = reserve_for.map(|(machine, _)| machine);
+        if let Some(machine) = reserved_machine
+            && let Some(pair) = self.egress_of(app).find(|pair| pair.machine == reserved_machine)
         {
             return Err(Refusal::MachineHasEgress { machine, addresses: pair.addresses });
         }
@@ -159,10 +159,10 @@ impl State {
         });
         let (node, region, addresses) =
             free.ok_or_else(|| Refusal::PoolEmpty("static egress address".into()))?;
-        let pair = EgressPair { addresses, app, machine: owner, node, region, created_ms };
+        let pair = EgressPair { addresses, app, machine: reserved_machine, node, region, created_ms };
         self.egress.insert(addresses.v4, Arc::new(pair.clone()));
         changed.insert(FactKey::Egress(addresses.v4));
-        if let Some((machine, node)) = machine {
+        if let Some((machine, node)) = reserve_for {
             self.put_egress_assignment(EgressAssignment { machine, node, v4: addresses.v4 }, changed);
         }
         Ok(Outcome::Egress(pair))

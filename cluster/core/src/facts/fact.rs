@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use super::authority::ClientAuthority;
+use super::authority::AppAuthority;
 use super::certificates::{Certificate, HostnameEntry, Source};
 use super::challenges::Challenge;
 use super::command::{Outcome, Refusal};
@@ -197,7 +197,7 @@ pub enum FactKey {
     JoinToken(TokenId),
     Answered(Ulid),
     ReplaySettings(OrgId),
-    ClientAuthority,
+    AppAuthority,
     Pools,
     Hostname(HostName),
     Certificate(HostName, Source),
@@ -239,7 +239,7 @@ pub enum Fact {
     /// The request id of a proposal, its position in the order of all proposals, and its outcome.
     Answered(Ulid, u64, Result<Outcome, Refusal>),
     ReplaySettings(ReplaySettings),
-    ClientAuthority(ClientAuthority),
+    AppAuthority(AppAuthority),
     Pools(Pools),
     Hostname(HostnameEntry),
     Certificate(Certificate),
@@ -259,7 +259,7 @@ pub enum Fact {
     Flycast(FlycastAddress),
     /// The last number that was assigned to a Flycast address.
     LastFlycast(u32),
-    PrivateAuthority(ClientAuthority),
+    PrivateAuthority(AppAuthority),
     Policy(NetworkPolicy),
     Egress(EgressPair),
     EgressAssignment(EgressAssignment),
@@ -286,7 +286,7 @@ impl Fact {
             Self::JoinToken(token) => FactKey::JoinToken(token.id),
             Self::Answered(request, ..) => FactKey::Answered(*request),
             Self::ReplaySettings(settings) => FactKey::ReplaySettings(settings.org),
-            Self::ClientAuthority(_) => FactKey::ClientAuthority,
+            Self::AppAuthority(_) => FactKey::AppAuthority,
             Self::Pools(_) => FactKey::Pools,
             Self::Hostname(hostname) => FactKey::Hostname(hostname.name.clone()),
             Self::Certificate(certificate) => {

@@ -37,7 +37,7 @@ impl Command {
             | Self::SetCrossNetworkReplays { .. }
             | Self::AddReplaySources { .. }
             | Self::RemoveReplaySources { .. }
-            | Self::CreateClientAuthority { .. }
+            | Self::CreateAppAuthority { .. }
             | Self::SetPools { .. }
             | Self::PutCertificate { .. }
             | Self::RemoveHostname { .. }

@@ -266,18 +266,18 @@ fn restarted_node_drops_the_same_stored_outcomes() {
 }
 
 fn create_authority(key: u8) -> Command {
-    Command::CreateClientAuthority { authority: ClientAuthority { certificate: vec![1], key: vec![key] } }
+    Command::CreateAppAuthority { authority: AppAuthority { certificate: vec![1], key: vec![key] } }
 }
 
 /// With two root certificates, clients that trust one of them would reject the certificates of the other.
 #[test]
-fn client_authority_is_created_once_and_never_replaced() {
+fn app_authority_is_created_once_and_never_replaced() {
     let early = Proposal { request: Ulid(1), now_ms: 0, command: create_authority(1) };
     assert_eq!(State::default().apply(&early).0, Err(Refusal::NotInitialized));
     let mut f = Fixture::new();
     f.apply(create_authority(1)).unwrap();
     assert_eq!(f.apply(create_authority(2)), Err(Refusal::AlreadyInitialized));
-    assert_eq!(f.state.client_authority().unwrap().key, [1]);
+    assert_eq!(f.state.app_authority().unwrap().key, [1]);
 }
 
 fn host_name() -> impl Strategy<Value = HostName> {

@@ -12,7 +12,7 @@ use crate::queue;
 use crate::random::Random;
 use crate::snapshot::AppView;
 
-/// The result of a decision.
+/// What the request does next.
 #[derive(Debug)]
 pub enum Choice {
     /// Try this Machine.
@@ -26,9 +26,9 @@ pub enum Choice {
     Fail(RoutingError),
 }
 
-/// A routing decision, reported to observers.
+/// The inputs and the result of a routing decision, for observers such as the simulator's checks.
 #[derive(Debug)]
-pub struct Decision<'a, 's> {
+pub struct DecisionReport<'a, 's> {
     /// The request's constraint on Machines.
     pub constraint: &'a Constraint,
     /// The verdict on each Machine of the app.
@@ -36,13 +36,13 @@ pub struct Decision<'a, 's> {
     /// The selected Machine, or the error code if there is none.
     pub picked: Result<&'a Pick<'s>, ErrorCode>,
     /// Whether the request is sent to the selected Machine instead of waiting.
-    pub is_sent: bool,
+    pub should_send: bool,
 }
 
 impl<S: Shared> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
-        // If the client requires one Machine (`fly-force-instance-id`), each retry of it follows a pause.
+        // If the client demands a specific Machine (`fly-force-instance-id`), the request pauses before each retry.
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
         }
@@ -50,14 +50,14 @@ impl<S: Shared> Routing<S> {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
-        // If other requests are queued, this request queues behind them. An earlier wait for a start no longer counts.
+        // If other requests are queued, this request queues behind them, even if a Machine has room.
         if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
             return self.wait(start_decision, inputs);
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
-        // If no Machine is left to try, the error code recorded from earlier attempts comes first.
+        // If no Machine is left to try, report the error of the earlier attempts, or else that no Machine exists.
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.no_machine_code(app)));
         let start_decision = match &picked {
@@ -68,14 +68,19 @@ impl<S: Shared> Routing<S> {
             Ok(pick) => self.decide_start(&verdicts, Some(pick), self.start_wait, inputs),
             Err(_) => self.decide_start(&verdicts, None, self.start_wait, inputs),
         };
-        let is_sent = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
+        let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
         let (constraint, outcome) = (&self.constraint, picked.as_ref().map_err(|code| *code));
         let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
         log.decided(&verdicts, outcome, constraint, inputs.regions);
-        inputs.shared.on_decision(&Decision { constraint, verdicts: &verdicts, picked: outcome, is_sent });
+        inputs.shared.on_decision(&DecisionReport {
+            constraint,
+            verdicts: &verdicts,
+            picked: outcome,
+            should_send,
+        });
         match picked {
-            Ok(pick) if is_sent => {
+            Ok(pick) if should_send => {
                 if let StartDecision::StartAndProceed(target) = start_decision {
                     inputs.shared.count(Event::StartWanted);
                     inputs.shared.request_start(self.app, self.port.number(), target);
@@ -101,11 +106,12 @@ impl<S: Shared> Routing<S> {
         start_decision: StartDecision,
         inputs: &RoutingInputs<'_, S>,
     ) -> Choice {
-        // A full Machine that refused an earlier attempt may soon have a free slot.
+        // PR04: a full Machine refused an earlier attempt. It may soon have a free slot.
         let was_refused_by_full_machine = code == ErrorCode::PR04;
         if was_refused_by_full_machine || start_decision != StartDecision::Nothing {
             return self.wait(start_decision, inputs);
         }
+        // No Machine is available (PR01) although the request waited for a start, so the start has failed (PM03).
         let has_start_failed = code == ErrorCode::PR01 && self.start_wait.waited_for_start;
         let can_try_more = self.drop_preferred_machine(inputs)
             || self.retry_forced_machine(inputs.now)

@@ -15,7 +15,7 @@ use crate::replay::cache::table::{Entry, InsertResult};
 use crate::snapshot::Snapshot;
 use crate::suspicion::Proximity;
 
-use super::choice::Decision;
+use super::choice::DecisionReport;
 
 /// The edge's knowledge at the time of a decision.
 pub struct RoutingInputs<'a, S> {
@@ -82,7 +82,7 @@ pub trait Shared {
     fn count(&self, _event: Event) {}
 
     /// Reports a routing decision to an observer.
-    fn on_decision(&self, _decision: &Decision<'_, '_>) {}
+    fn on_decision(&self, _decision: &DecisionReport<'_, '_>) {}
 
     /// Returns the cached replay for a request.
     fn find_cached_replay(&self, _origin: AppId, _key: &CacheKey, _now_ms: u64) -> Option<Arc<Entry>> {

@@ -6,7 +6,8 @@ use super::*;
 use crate::configs::hash_of;
 use crate::published_snapshot;
 
-fn json(image: &str) -> (ConfigHash, Bytes) {
+/// A configuration with this image, as its hash and its JSON.
+fn config_entry(image: &str) -> (ConfigHash, Bytes) {
     let config = MachineConfig { image: image.to_owned(), ..MachineConfig::default() };
     let json: Bytes = serde_json::to_vec(&config).unwrap().into();
     (hash_of(&json), json)
@@ -30,11 +31,11 @@ async fn configurations_survive_a_restart() {
     let path = dir.path().join("configs");
     let (cache, cached) = ConfigCache::open(&path).await.unwrap();
     assert!(cached.is_empty());
-    let (hash, json) = json("skein/hello");
-    let (arrivals, arrived) = mpsc::channel(4);
-    arrivals.send((hash, json)).await.unwrap();
-    drop(arrivals);
-    cache.run(arrived, published_snapshot::channel(snapshot_using(&[])).1, CancellationToken::new()).await;
+    let (hash, json) = config_entry("skein/hello");
+    let (sender, receiver) = mpsc::channel(4);
+    sender.send((hash, json)).await.unwrap();
+    drop(sender);
+    cache.run(receiver, published_snapshot::channel(snapshot_using(&[])).1, CancellationToken::new()).await;
 
     let (_, configs) = ConfigCache::open(&path).await.unwrap();
     assert_eq!((configs[0].0, configs[0].1.image.as_str(), configs.len()), (hash, "skein/hello", 1));
@@ -45,7 +46,7 @@ async fn unused_configuration_is_removed_after_ten_minutes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("configs");
     let (mut cache, _) = ConfigCache::open(&path).await.unwrap();
-    let (used, unused) = (json("skein/used"), json("skein/unused"));
+    let (used, unused) = (config_entry("skein/used"), config_entry("skein/unused"));
     let (used_hash, unused_hash) = (used.0, unused.0);
     cache.write(vec![used, unused]).await.unwrap();
 
@@ -67,9 +68,9 @@ async fn damaged_configuration_is_dropped_and_the_others_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("configs");
     let (mut cache, _) = ConfigCache::open(&path).await.unwrap();
-    let (good, other) = (json("skein/good"), json("skein/other"));
+    let (good, other) = (config_entry("skein/good"), config_entry("skein/other"));
     // A damaged entry: the hash of one configuration with the JSON of another.
-    let hash_mismatch = (json("skein/wrong").0, other.1);
+    let hash_mismatch = (config_entry("skein/wrong").0, other.1);
     let good_hash = good.0;
     cache.write(vec![good, hash_mismatch]).await.unwrap();
     drop(cache);
@@ -83,7 +84,7 @@ async fn unreadable_file_is_replaced() {
     std::fs::write(&path, [7; 10_000]).unwrap();
     let (mut cache, cached) = ConfigCache::open(&path).await.unwrap();
     assert!(cached.is_empty());
-    let (hash, json) = json("skein/hello");
+    let (hash, json) = config_entry("skein/hello");
     cache.write(vec![(hash, json)]).await.unwrap();
     drop(cache);
     assert_eq!(hashes(&path).await, [hash]);
@@ -94,7 +95,7 @@ async fn second_open_fails_and_leaves_the_file_intact() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("configs");
     let (mut running, _) = ConfigCache::open(&path).await.unwrap();
-    let (hash, json) = json("skein/hello");
+    let (hash, json) = config_entry("skein/hello");
     running.write(vec![(hash, json)]).await.unwrap();
     let error = ConfigCache::open(&path).await.unwrap_err();
     assert!(matches!(error, StoreError::InUse(_)), "{error}");

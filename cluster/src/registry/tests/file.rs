@@ -198,13 +198,13 @@ async fn synced_write_includes_earlier_unsynced_writes_in_order() {
 
 /// The key must not appear in plain text, neither in the log nor in the facts.
 #[tokio::test(flavor = "multi_thread")]
-async fn registry_file_has_no_plain_text_key_of_the_client_authority() {
+async fn registry_file_has_no_plain_text_key_of_the_app_authority() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open_single_node(dir.path()).await;
     registry.bootstrap(bootstrap_commands()).await.unwrap();
     let root = Root::generate("localhost").unwrap();
     let authority = root.seal(&DataKey::generate());
-    registry.propose(Command::CreateClientAuthority { authority: authority.clone() }).await.unwrap();
+    registry.propose(Command::CreateAppAuthority { authority: authority.clone() }).await.unwrap();
     registry.shutdown().await;
     let bytes = std::fs::read(&registry.0.config.path).unwrap();
     let contains = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);

@@ -147,7 +147,7 @@ fn process_groups_get_their_own_services_checks_and_commands() {
 }
 
 #[test]
-fn a_file_without_processes_has_the_group_app() {
+fn without_a_processes_section_the_only_group_is_named_app() {
     let config = machine("[http_service]\n[experimental]\ncmd = [\"run\", \"it\"]\n", "app");
     assert_eq!(config.services[0].internal_port, 8080);
     assert_eq!(config.init.cmd, ["run", "it"]);
@@ -174,6 +174,7 @@ fn auto_stop_is_read_in_its_old_and_new_form() {
 #[test]
 fn invalid_concurrency_is_reported() {
     assert!(!read("[http_service]\nconcurrency = 20\n").is_valid());
+    // Each warning names the value that is used instead.
     assert!(
         messages("[http_service.concurrency]\nsoft_limit = 30\nhard_limit = 20\n")[0].contains("20 is used")
     );
@@ -184,12 +185,17 @@ fn invalid_concurrency_is_reported() {
 
 #[test]
 fn a_concurrency_string_is_the_soft_and_the_hard_limit() {
-    let with = |value: &str| format!("app = \"a\"\n[[services]]\nconcurrency = {value}\n");
-    let limits = machine(&with("\"12,23\""), "app").services[0].concurrency.clone().unwrap();
+    let file_with_concurrency = |value: &str| format!("app = \"a\"\n[[services]]\nconcurrency = {value}\n");
+    let limits = machine(&file_with_concurrency("\"12,23\""), "app").services[0].concurrency.clone().unwrap();
     let json = json!({"type": "requests", "soft_limit": 12, "hard_limit": 23});
     assert_eq!(serde_json::to_value(limits).unwrap(), json);
-    let donuts = machine(&with("{ type = \"donuts\", soft_limit = 4 }"), "app").services[0].clone();
-    assert_eq!(donuts.concurrency.unwrap().kind, "connections", "the API would refuse another type");
+    let donuts =
+        machine(&file_with_concurrency("{ type = \"donuts\", soft_limit = 4 }"), "app").services[0].clone();
+    assert_eq!(
+        donuts.concurrency.unwrap().kind,
+        "connections",
+        "an unknown type is replaced, because the API would refuse it"
+    );
 }
 
 #[test]
@@ -203,10 +209,10 @@ fn a_protocol_has_no_default_and_ports_may_be_strings() {
 
 #[test]
 fn a_port_without_a_number_has_no_effect() {
-    let none = "[[services]]\n[[services.ports]]\nhandlers = []\n";
+    let port_without_number = "[[services]]\n[[services.ports]]\nhandlers = []\n";
     assert!(
-        messages(none)[0].contains("has no effect")
-            && machine(none, "app").services[0].ports[0].range().is_empty()
+        messages(port_without_number)[0].contains("has no effect")
+            && machine(port_without_number, "app").services[0].ports[0].range().is_empty()
     );
 }
 
@@ -255,10 +261,14 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
 fn a_top_level_check_takes_its_port_from_the_http_service_of_its_group() {
     let check = "[checks.a]\ntype = \"tcp\"\n";
     assert!(messages(check)[0].contains("needs a `port`"));
-    let with = machine(&format!("{check}[http_service]\ninternal_port = 3000\n"), "app");
-    assert_eq!(with.checks["a"].port, Some(3000));
-    let other = "[processes]\napp = \"\"\nweb = \"\"\n[http_service]\nprocesses = [\"web\"]\n";
-    assert!(!read(&format!("{other}{check}")).is_valid(), "the group `app` has no http_service");
+    let with_http_service = machine(&format!("{check}[http_service]\ninternal_port = 3000\n"), "app");
+    assert_eq!(with_http_service.checks["a"].port, Some(3000));
+    let service_in_other_group =
+        "[processes]\napp = \"\"\nweb = \"\"\n[http_service]\nprocesses = [\"web\"]\n";
+    assert!(
+        !read(&format!("{service_in_other_group}{check}")).is_valid(),
+        "the group `app` has no http_service"
+    );
 }
 
 #[test]
@@ -281,9 +291,9 @@ fn headers_of_checks_may_be_a_table_or_a_list() {
         let headers = machine(&text, "app").services[0].checks[0].headers.clone();
         serde_json::to_value(headers).unwrap()
     };
-    let two = json!([{"name": "A", "values": ["1"]}, {"name": "B", "values": ["true"]}]);
-    assert_eq!(headers("{ A = 1, B = true }"), two);
-    assert_eq!(headers("[{ name = \"A\", value = 1 }, { name = \"B\", value = true }]"), two);
+    let both_headers = json!([{"name": "A", "values": ["1"]}, {"name": "B", "values": ["true"]}]);
+    assert_eq!(headers("{ A = 1, B = true }"), both_headers);
+    assert_eq!(headers("[{ name = \"A\", value = 1 }, { name = \"B\", value = true }]"), both_headers);
     assert_eq!(headers("[{ name = \"A\" }]"), json!([{"name": "A", "values": [""]}]));
     assert_eq!(headers("[]"), json!([]));
 }
@@ -377,10 +387,7 @@ fn empty_strings_and_zeros_count_as_absent() {
     );
     assert_eq!(config.deploy.strategy, None);
     let machine = machine_config(&config, "app").unwrap();
-    assert_eq!(
-        machine.restart.max_retries, None,
-        "0 retries must not mean that the Machine is never restarted"
-    );
+    assert_eq!(machine.restart.max_retries, None, "`retries = 0` counts as unset, so the default applies");
     let limits = machine.services[0].limits();
     assert_eq!((limits.soft, limits.hard), (20, None));
 }
@@ -388,10 +395,10 @@ fn empty_strings_and_zeros_count_as_absent() {
 proptest! {
     #[test]
     fn a_mutated_file_gives_machines_or_errors(
-        groups in any::<bool>(),
+        use_groups_file in any::<bool>(),
         edits in prop::collection::vec((0usize..2000, 0usize..40, "[\\[\\]{}=.,\"'#a-z0-9 \n_-]{0,12}"), 1..6),
     ) {
-        let mut text: Vec<char> = if groups { GROUPS } else { EXPRESS }.chars().collect();
+        let mut text: Vec<char> = if use_groups_file { GROUPS } else { EXPRESS }.chars().collect();
         for (at, length, new) in edits {
             let at = at.min(text.len());
             let end = (at + length).min(text.len());
