@@ -224,7 +224,7 @@ impl Identity {
         &self.stored.name
     }
 
-    /// Returns the SHA-256 of the node's public key (`SubjectPublicKeyInfo`, DER), stored as
+    /// Returns the SHA-256 of the node's public key (`SubjectPublicKeyInfo`, DER). The registry stores this hash as
     /// `facts::Node::key`.
     pub fn key_hash(&self) -> [u8; 32] {
         self.key.hash()

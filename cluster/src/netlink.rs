@@ -106,7 +106,7 @@ impl Netlink {
     ///
     /// # Errors
     /// As [`Self::route_to`].
-    pub fn source_to(&self, ip: IpAddr) -> io::Result<IpAddr> {
+    pub fn source_for(&self, ip: IpAddr) -> io::Result<IpAddr> {
         let answer = self.ask(route_request(ip, 0))?;
         let source = attribute(answer.get(ROUTE_LENGTH..).unwrap_or_default(), libc::RTA_PREFSRC);
         let source = source.and_then(|octets| match ip {
@@ -206,11 +206,11 @@ mod tests {
     fn source_of_connections_is_the_address_of_the_route() {
         for (to, expected) in [("3fff::1", "fd77:9::1"), ("192.0.2.1", "10.77.9.1")] {
             let [to, expected]: [IpAddr; 2] = [to, expected].map(|ip| ip.parse().unwrap());
-            let Some(found) = in_namespace(ONE_INTERFACE, move |netlink| netlink.source_to(to)) else {
+            let Some(found) = in_namespace(ONE_INTERFACE, move |netlink| netlink.source_for(to)) else {
                 return skipped();
             };
             assert_eq!(found.unwrap(), expected);
-            let found = in_namespace("ip link set lo up", move |netlink| netlink.source_to(to)).unwrap();
+            let found = in_namespace("ip link set lo up", move |netlink| netlink.source_for(to)).unwrap();
             assert!(found.is_err(), "there is no route");
         }
     }

@@ -162,19 +162,19 @@ impl Egress {
     fn source(&self, pair: Option<AddressPair>, to: IpAddr) -> io::Result<Option<IpAddr>> {
         // Stand-ins are loopback addresses, which no other computer could answer.
         if let Some(pair) = pair.filter(|pair| !pair.is_simulated()) {
-            return Ok(Some(pair.source_to(to)));
+            return Ok(Some(pair.source_for(to)));
         }
         if self.pool.iter().all(AddressPair::is_simulated) {
             return Ok(None);
         }
-        node_address::source_to(to, |ip| self.is_reserved(ip)).map(Some)
+        node_address::source_for(to, |ip| self.is_reserved(ip)).map(Some)
     }
 
     /// Whether an app has the address, or can get it from this node.
     fn is_reserved(&self, ip: IpAddr) -> bool {
         let facts = self.registry.state();
         let allocated = facts.egress().map(|pair| &pair.addresses);
-        self.pool.iter().chain(allocated).any(|pair| pair.source_to(ip) == ip)
+        self.pool.iter().chain(allocated).any(|pair| pair.source_for(ip) == ip)
     }
 }
 
@@ -206,7 +206,7 @@ impl EgressAddresses for Egress {
 
     fn public_ip(&self, machine: MachineId) -> Option<Ipv6Addr> {
         let pair = self.registry.state().egress_of_machine(machine).map(|pair| pair.addresses.v6);
-        pair.or_else(|| match node_address::source_to(ELSEWHERE.into(), |ip| self.is_reserved(ip)) {
+        pair.or_else(|| match node_address::source_for(ELSEWHERE.into(), |ip| self.is_reserved(ip)) {
             Ok(IpAddr::V6(source)) if !source.is_loopback() => Some(source),
             Ok(_) | Err(_) => None,
         })

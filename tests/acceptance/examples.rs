@@ -54,7 +54,7 @@ fn express_shop_keeps_its_orders_after_a_deploy() {
     if let Err(reason) = node_project("examples/shop", &folder) {
         return skipped("Express", &reason);
     }
-    let cluster = Cluster::up_as(User::Root, &["--regions", "fra", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "fra", "--no-demo"]);
     deploy(&cluster, &folder, None, &[]);
     cluster.skein(&["secrets", "set", "-a", "shop", "API_KEY=k"]).expect_success();
     let order = ["-d", r#"{"item":"tea"}"#, "-H", "content-type: application/json", "-H", "x-api-key: k"];
@@ -98,7 +98,7 @@ fn flask_guestbook_reaches_a_local_postgresql_as_db_internal() {
         ChildGuard::start(command.args(["--reuid", "65534", "--clear-groups", "/bin/sh", "-c", &script]));
     eventually("the database listens", TIMEOUT * 2, || std::net::TcpStream::connect(("127.0.0.1", port)));
 
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
     let config = home.path().join("db.toml");
     let service =
         "app = \"db\"\nprimary_region = \"iad\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n";
@@ -130,7 +130,7 @@ fn go_service_runs_the_command_of_its_dockerfile() {
         .env("GOPATH", home.path().join("gopath"))
         .env("GOFLAGS", "-modcacherw");
     run(&mut build, TIMEOUT * 10).expect_success();
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     deploy(&cluster, &folder, None, &[]);
     assert_eq!(curl(&cluster, "quotes", "Ada", &[]).trim(), r#"{"quote":"Hello, Ada","region":"iad"}"#);
 }

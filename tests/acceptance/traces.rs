@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::install::python_package;
-use crate::support::cluster::{Home, dedicated_ipv6, text};
+use crate::support::cluster::{Home, local_address_for_dedicated_ipv6, text};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually, skipped};
 
@@ -254,7 +254,7 @@ impl<'a> Nodes<'a> {
 
     fn endpoint(&self, node: &str) -> SocketAddr {
         let out = self.skein(&["endpoint", "hello", "--node", node, "--json"]);
-        dedicated_ipv6(&serde_json::from_str(&out).unwrap())
+        local_address_for_dedicated_ipv6(&serde_json::from_str(&out).unwrap())
     }
 }
 

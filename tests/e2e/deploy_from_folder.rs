@@ -59,7 +59,7 @@ fn skein_in(cluster: &Cluster, folder: &Path, args: &[&str]) -> CommandResult {
 fn app_runs_from_its_folder_with_secrets_and_a_volume() {
     let home = Home::new();
     let folder = project(&home, "sh -c 'echo $RELEASE_COMMAND migrated'");
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     let run_skein = |args: &[&str]| skein_in(&cluster, &folder, args);
     let app_state = || Request::get(cluster.endpoint("own", "iad-1"), "/").expect_success().json();
 

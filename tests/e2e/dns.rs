@@ -169,7 +169,7 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
         return;
     }
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
     let mut config =
         OpenOptions::new().append(true).open(cluster.data_dir("iad-1").join("node.toml")).unwrap();
     writeln!(config, "[dns]\nupstreams = [\"{}\"]", silent.local_addr().unwrap()).unwrap();

@@ -66,7 +66,7 @@ fn cluster_with_pool(host: &ChildGuard, regions: &str, pairs: u32) -> Cluster {
     home.netns_pid = Some(host.pid());
     let pool = [v4, v6].concat().join(",");
     let args = ["--regions", regions, "--no-demo", "--latency", "none", "--egress-addresses", &pool];
-    Cluster::up_as_in_home(home, User::Root, &args)
+    Cluster::up_as_user_in_home(home, User::Root, &args)
 }
 
 fn start_caller(cluster: &Cluster, app: &str) -> String {
@@ -252,7 +252,7 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
     if !runs_as_root("egress addresses of a testbed") {
         return;
     }
-    let cluster = Cluster::up_as(User::Root, &["--regions", "lhr", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "lhr", "--no-demo"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
     cluster
@@ -274,7 +274,8 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
     if !runs_as_root("egress addresses of a testbed") {
         return;
     }
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
+    let cluster =
+        Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
     let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);

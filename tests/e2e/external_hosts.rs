@@ -71,7 +71,7 @@ const CALL: &str = "import errno, socket, sys\n\
 fn testbed(host: &ChildGuard) -> (Cluster, String) {
     let mut home = Home::new();
     home.netns_pid = Some(host.pid());
-    let cluster = Cluster::up_as_in_home(home, User::Root, &["--regions", "iad"]);
+    let cluster = Cluster::up_as_user_in_home(home, User::Root, &["--regions", "iad"]);
     let machine = cluster.machines_in("hello", "iad")[0].clone();
     (cluster, machine)
 }

@@ -30,7 +30,7 @@ fn unprivileged_user_gets_network_namespaces() {
     if !runs_as_root("namespaces of an ordinary user") {
         return;
     }
-    let cluster = Cluster::up_as(User::Nobody, &["--regions", "iad"]);
+    let cluster = Cluster::up_as_user(User::Nobody, &["--regions", "iad"]);
     assert_eq!(cluster.get("hello", "iad-1", "/").field("region"), "iad");
     let pid = pids_with_env("FLY_MACHINE_ID", &cluster.machines_in("hello", "iad")[0])[0];
     assert_ne!(network_namespace(pid), network_namespace(std::process::id()));
@@ -48,7 +48,7 @@ fn each_machine_has_its_own_network_namespace(user: User) {
     if !runs_as_root("namespaces") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     let doctor = cluster.json_of(&["doctor", "--json"]);
     assert_eq!((&doctor["isolation"], &doctor["missing"]), (&json!("netns"), &json!(null)));
     let mut networks = vec![network_namespace(std::process::id())];
@@ -68,7 +68,7 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
     if !runs_as_root("exec") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     for region in ["iad", "lhr"] {
         let id = cluster.machines_in("hello", region)[0].clone();
         let script = "hostname; id -u; cat; echo oops >&2; exit 3";
@@ -132,7 +132,7 @@ fn machine_cannot_read_cluster_files_or_gain_privileges(user: User) {
     if !runs_as_root("files of the cluster") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     // The Machine runs as the user of the nodes, who owns the cluster's files.
     let own_user = match user {
         User::Root => "root",

@@ -93,7 +93,7 @@ impl<'c> OrganizationClient<'c> {
 
 #[test]
 fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
-    let cluster = Cluster::up_as(User::WithSubordinateIds, &["--regions", "iad", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::WithSubordinateIds, &["--regions", "iad", "--no-demo"]);
     let tenant = OrganizationClient::new(&cluster);
     let volume = text(&tenant.post("volumes", &json!({"name": "data"})).json()["id"]);
     let script = "cd /data && mkdir -m 0700 own && echo x > own/file && exec sleep 1000";
@@ -148,7 +148,7 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
 
 #[test]
 fn organization_machines_are_refused_without_a_separate_user() {
-    let cluster = Cluster::up_as(User::Nobody, &["--regions", "iad", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Nobody, &["--regions", "iad", "--no-demo"]);
     let tenant = OrganizationClient::new(&cluster);
     let sleep = json!({"config": {"init": {"exec": ["sleep", "1000"]}}});
     let refused = tenant.post("machines", &sleep);

@@ -26,7 +26,7 @@ fn machines_reach_only_their_own_network_by_name(user: User) {
     if !runs_as_root("sixpn") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).expect_success();
     let run = ["machine", "run", "-a", "stranger", "--region", "iad", "--", "sleep", "1000"];
     cluster.skein(&run).expect_success();
@@ -89,7 +89,7 @@ fn machines_reach_external_hosts_public_addresses_and_the_api(user: User) {
     let part = std::process::id() % 16_000 * 4;
     let address = |last: u32| format!("198.19.{}.{}", (part + last) / 256, (part + last) % 256);
     let _external_host = start_external_host(&address(1), &address(2));
-    let cluster = Cluster::up_as(user, &["--regions", "iad"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad"]);
     let machine = cluster.machines_in("hello", "iad")[0].clone();
     let run_script = |script: &str| run_in_machine(&cluster, &machine, script);
 
@@ -138,7 +138,7 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
     if !runs_as_root("one-way") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt"]);
     let [iad, lhr] = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)[0].clone());
     let script = format!("curl -s -m 5 http://{lhr}.vm.hello.internal:8080/");
     let call = || {
@@ -195,7 +195,7 @@ fn flooding_machine_does_not_disturb_other_machines(user: User) {
     if !runs_as_root("flood") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     let run = ["machine", "run", "-a", "hello", "--region", "iad", "--image", "skein/hello"];
     cluster.skein(&run).expect_success();
     let [one, two] = [0, 1].map(|index| cluster.machines_in("hello", "iad")[index].clone());
@@ -226,7 +226,7 @@ fn datagrams_arrive_or_are_refused_as_too_long(user: User) {
     if !runs_as_root("datagrams") {
         return;
     }
-    let cluster = Cluster::up_as(user, &["--regions", "iad,lhr"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     let echo = "import socket; s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); s.bind(('::', 9000))\n\
                 while True: b, a = s.recvfrom(4096); s.sendto(b, a)";
     let command = ["machine", "run", "-a", "hello", "--region", "lhr", "--", "python3", "-c", echo];

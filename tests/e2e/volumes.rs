@@ -41,7 +41,7 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
 
 #[test]
 fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
     // The Machine writes two files one after the other, so at any time their numbers differ by 1 at most.
@@ -120,7 +120,7 @@ fn snapshot_of_another_organization_is_not_found() {
 /// The host's own file system is not changed by the mount.
 #[test]
 fn volume_can_be_mounted_where_the_host_has_no_directory() {
-    let cluster = Cluster::up_as(User::Root, &["--regions", "iad", "--no-demo"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "--json"]);
     let script = "echo kept > /var/lib/skein-test/deep/file; ls /var/lib | wc -l; exec sleep 1000";

@@ -66,7 +66,7 @@ fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
     let Some(disk) = Disk::new(&home.path().join("state"), 256) else {
         return skipped("full disks", "no file system can be mounted");
     };
-    let cluster = Cluster::up_as_in_home(
+    let cluster = Cluster::up_as_user_in_home(
         home,
         crate::support::cluster::User::Root,
         &["--regions", "iad,lhr,nrt", "--no-demo"],

@@ -49,8 +49,7 @@ impl Home {
         self.folder.path()
     }
 
-    /// Returns a `skein` command with this state folder and without the caller's environment variables that
-    /// affect it.
+    /// Returns a `skein` command whose environment is prepared by [`Self::set_environment`].
     pub(crate) fn command(&self) -> Command {
         let mut command = match (self.netns_pid, self.open_files) {
             (None, None) => Command::new(SKEIN),
@@ -69,7 +68,7 @@ impl Home {
         command
     }
 
-    /// Sets this state folder and removes the caller's environment variables that affect `skein`.
+    /// Points `SKEIN_HOME` at the temporary folder, and removes the inherited environment variables that affect `skein`.
     fn set_environment(&self, command: &mut Command) {
         for name in ["SKEIN_API_URL", "SKEIN_API_TOKEN", "FLY_FLAPS_BASE_URL", "FLY_API_TOKEN", "RUST_LOG"] {
             command.env_remove(name);
@@ -103,18 +102,18 @@ impl Home {
         run(self.command().args(args), STARTUP_TIMEOUT)
     }
 
-    /// Runs `skein up` with `folder` as its working directory. `args` are further arguments. The Machines run `command`
-    /// if it is not empty.
+    /// Runs `skein up` in `working_dir`. `args` are further arguments. The Machines run `machine_command` if it is not
+    /// empty.
     #[track_caller]
-    pub(crate) fn up(&self, folder: &Path, args: &[&str], command: &[&str]) -> CommandResult {
+    pub(crate) fn up(&self, working_dir: &Path, args: &[&str], machine_command: &[&str]) -> CommandResult {
         let mut up = self.command();
-        up.current_dir(folder).args(["up", "--name", &self.name, "--detach", "--json"]).args(args);
+        up.current_dir(working_dir).args(["up", "--name", &self.name, "--detach", "--json"]).args(args);
         if !args.contains(&"--isolation") {
             // The apps of these tests listen on loopback, on the port from `PORT`.
             up.args(["--isolation", "portable"]);
         }
-        if !command.is_empty() {
-            up.arg("--").args(command);
+        if !machine_command.is_empty() {
+            up.arg("--").args(machine_command);
         }
         run(&mut up, STARTUP_TIMEOUT)
     }
@@ -174,15 +173,15 @@ impl Cluster {
         Self::up_in_folder(Home::new(), Path::new("/"), args, &[])
     }
 
-    /// Starts a cluster as the given user, with namespaces for its Machines.
+    /// Starts a cluster as the given user, with `--isolation netns`: each Machine has its own network namespace.
     #[track_caller]
-    pub(crate) fn up_as(user: User, args: &[&str]) -> Self {
-        Self::up_as_in_home(Home::new(), user, args)
+    pub(crate) fn up_as_user(user: User, args: &[&str]) -> Self {
+        Self::up_as_user_in_home(Home::new(), user, args)
     }
 
-    /// Like [`Self::up_as`], but uses the given `home`. [`Home::netns_pid`] applies only to [`User::Root`].
+    /// Like [`Self::up_as_user`], but uses the given `home`. [`Home::netns_pid`] applies only to [`User::Root`].
     #[track_caller]
-    pub(crate) fn up_as_in_home(home: Home, user: User, args: &[&str]) -> Self {
+    pub(crate) fn up_as_user_in_home(home: Home, user: User, args: &[&str]) -> Self {
         let mut up = match user {
             User::Root => home.command(),
             User::Nobody => home.command_as("nobody"),
@@ -195,10 +194,15 @@ impl Cluster {
         Self { home, json }
     }
 
-    /// Starts a cluster in a folder, with a command for its Machines.
+    /// Starts a cluster by running `skein up` in `working_dir`. The Machines run `machine_command` if it is not empty.
     #[track_caller]
-    pub(crate) fn up_in_folder(home: Home, folder: &Path, args: &[&str], command: &[&str]) -> Self {
-        let out = home.up(folder, args, command).expect_success();
+    pub(crate) fn up_in_folder(
+        home: Home,
+        working_dir: &Path,
+        args: &[&str],
+        machine_command: &[&str],
+    ) -> Self {
+        let out = home.up(working_dir, args, machine_command).expect_success();
         let json = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
         Self { home, json }
     }
@@ -252,15 +256,14 @@ impl Cluster {
         eventually("the node is gone", TIMEOUT, || if process::alive(pid) { Err(pid) } else { Ok(()) });
     }
 
-    /// Returns the local address that `node` maps to port 80 of the app's dedicated IPv6 address. Requests to it reach
-    /// the app with any `Host` header.
+    /// Returns the local address at which `node` serves the app. It stands in for port 80 of the app's dedicated IPv6
+    /// address. That address alone selects the app, so the `Host` header does not matter.
     #[track_caller]
     pub(crate) fn endpoint(&self, app: &str, node: &str) -> SocketAddr {
-        dedicated_ipv6(&self.json_of(&["endpoint", app, "--node", node, "--json"]))
+        local_address_for_dedicated_ipv6(&self.json_of(&["endpoint", app, "--node", node, "--json"]))
     }
 
-    /// Returns the local address that `node` maps to port 80 of the app's shared IPv4 address. The `Host` header
-    /// selects the app.
+    /// Like [`Self::endpoint`], for the app's shared IPv4 address. There the `Host` header selects the app.
     #[track_caller]
     pub(crate) fn shared_endpoint(&self, app: &str, node: &str) -> SocketAddr {
         let list = self.json_of(&["endpoint", app, "--node", node, "--json"]);
@@ -327,7 +330,7 @@ impl Cluster {
 /// Finds the app's dedicated IPv6 address in the output of `skein endpoint --json`, and returns the local socket
 /// address that is mapped to it.
 #[track_caller]
-pub(crate) fn dedicated_ipv6(list: &Value) -> SocketAddr {
+pub(crate) fn local_address_for_dedicated_ipv6(list: &Value) -> SocketAddr {
     let mut entries = list.as_array().unwrap_or_else(|| panic!("{list}")).iter();
     let ipv6 = entries.find(|entry| text(&entry["public"]).contains(':'));
     text(&ipv6.unwrap_or_else(|| panic!("no IPv6: {list}"))["connect"]).parse().expect("an address and port")

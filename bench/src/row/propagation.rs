@@ -35,7 +35,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
     let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
     let description = format!(
-        "time until all {} nodes have a change, median of {} changes, no simulated latency; \
+        "time until a change reaches all {} nodes, median of {} changes, no simulated latency; \
          p99 {p99} ms, maximum {max} ms; goal: p99 at most 500 ms",
         args.nodes, args.changes
     );

@@ -131,12 +131,12 @@ impl GossipCluster {
         if let Some(member) = self.members.get(&number) {
             member.set_machines(&machines).unwrap_or_else(|error| panic!("{error}"));
         }
-        self.process_pending_calls();
+        self.process_registry_writes_and_gossip_changes();
     }
 
-    fn process_pending_calls(&mut self) {
+    fn process_registry_writes_and_gossip_changes(&mut self) {
         let mut later = Vec::new();
-        self.gossipers.process_pending_calls(self.now(), &mut later);
+        self.gossipers.process_registry_writes_and_gossip_changes(self.now(), &mut later);
         self.put(later);
     }
 
@@ -162,7 +162,7 @@ impl GossipCluster {
         let result = member.set_node(&node_record(number, region_of(&self.regions, number)));
         debug_assert!(result.is_ok(), "a node's record is short");
         self.members.insert(number, member);
-        self.process_pending_calls();
+        self.process_registry_writes_and_gossip_changes();
     }
 
     /// Runs the cluster for the given time.

@@ -171,7 +171,7 @@ impl Registries {
     }
 
     /// Starts the writes that were submitted since the last call. Returns the nodes that submitted them.
-    pub fn process_pending_calls(
+    pub fn process_registry_writes_and_gossip_changes(
         &mut self,
         now: Micros,
         network: &mut Network,

@@ -3,11 +3,12 @@
 //! Every random choice derives from one seed and all iteration is ordered, so a seed always produces the
 //! same run. After each event the [`invariants`](crate::invariants) are checked.
 //!
-//! A [`Transition`] is one input to the simulation, such as a request or a fault. A trace is the list of transitions,
-//! with their times, that drives a run. The seed generates the full trace. To shrink a failing run, the simulator
-//! repeats it with some of the transitions left out.
+//! The inputs of the simulation, such as requests and faults, are called [`Transition`]s. Each is scheduled as an
+//! event; all other events are their consequences. A trace is the list of these inputs with their times. The seed
+//! generates the full trace. To shrink a failing run, the simulator repeats it with some of the inputs left out.
 //!
-//! A fold is the step in which a node merges changes from gossip and the registry into its snapshot of the cluster.
+//! The registry is the state that the cluster replicates with Raft. A fold is the step in which a node merges changes
+//! from gossip and the registry into its snapshot of the cluster.
 //!
 //! The edge of a request is the node that the client connects to. Its worker is the node that runs the Machine.
 
@@ -67,7 +68,7 @@ pub struct Setup {
     pub nodes: u8,
     /// After every n-th fold, the node's incrementally updated snapshot is compared with one built from scratch.
     pub compare_every: u64,
-    /// The region of each node, in order. Further nodes are spread over all regions.
+    /// The regions of the first nodes, in order. Nodes beyond the end of this list are spread over all known regions.
     pub regions: &'static [&'static str],
     /// The time between two checks for idle Machines.
     pub autostop_interval: Micros,
@@ -96,10 +97,11 @@ impl Setup {
         Self { regions, ..Self::new(regions.len() as u8) }
     }
 
-    fn region(&self, regions: &Regions, number: NodeNumber) -> RegionCode {
+    fn region(&self, all_regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
-        // Nodes without a configured region take every fifth entry of the region table, to spread them over the table.
-        named.unwrap_or_else(|| region_of(regions, NodeNumber(number.0 * 5)))
+        // `region_of` uses its number as an index into `all_regions`. Multiplying by 5 picks every fifth region, so
+        // that a small cluster does not get only the first few.
+        named.unwrap_or_else(|| region_of(all_regions, NodeNumber(number.0 * 5)))
     }
 }
 
@@ -134,7 +136,8 @@ pub struct Counts {
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
 /// - `"attempt"`, for a failed attempt to send a request to a Machine;
-/// - `"skew"`, for a node that raised its gossip generation after its clock was set back.
+/// - `"skew"`, for a node that restarted with its clock set back. Its gossip generation, which is normally its start
+///   time, then had to be raised above that of its previous run.
 pub type Causes = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.
@@ -171,12 +174,12 @@ pub struct World {
     confirmed: BTreeMap<(NodeNumber, NodeNumber), Micros>,
     /// Transitions name a Machine by a small number, its slot. This maps each slot to the Machine's node and id.
     machines_by_slot: BTreeMap<u8, (NodeNumber, MachineId)>,
-    /// The configurations that a node has received and not folded yet.
-    arrived: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
-    /// How many times a node has been started. Each start takes the next value as its incarnation number.
+    /// The Machine configurations that each node has received but not yet merged into its snapshot.
+    unfolded_machine_configs: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
+    /// The number of node starts so far, over all nodes. Each start takes the next value as its incarnation number.
     incarnations: u64,
-    /// The last id given out. Autostop rounds and admitted requests take their ids from this one counter.
-    last_round_or_admission_id: u64,
+    /// Autostop checks and request admissions take their ids from one counter. This is the last id given out.
+    last_autostop_or_admission_id: u64,
     /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
     hints: u64,
     /// The number of client requests so far, which is also the id of the last one.
@@ -229,9 +232,9 @@ impl World {
             reference: Reference::new(setup.queue_limits),
             confirmed: BTreeMap::new(),
             machines_by_slot: BTreeMap::new(),
-            arrived: BTreeMap::new(),
+            unfolded_machine_configs: BTreeMap::new(),
             incarnations: 0,
-            last_round_or_admission_id: 0,
+            last_autostop_or_admission_id: 0,
             hints: 0,
             requests: 0,
             healed: None,
@@ -248,8 +251,8 @@ impl World {
         for (position, (_, (at, _))) in world.trace.iter().enumerate() {
             world.schedule.at(*at, Event::Transition(position));
         }
-        let end = world.healing_time();
-        world.schedule.at(end, Event::HealAll);
+        let heal_at = world.healing_time();
+        world.schedule.at(heal_at, Event::HealAll);
         world
     }
 
@@ -268,8 +271,7 @@ impl World {
                 None => {
                     let number = event.node();
                     self.dispatch(event);
-                    // Process the registry writes and gossip changes that the event caused.
-                    self.process_pending_calls(number);
+                    self.process_registry_writes_and_gossip_changes(number);
                 }
             }
         }

@@ -189,9 +189,9 @@ fn own_app_takes_the_place_of_the_sample_app_in_faults_and_commands() {
 fn own_app_takes_the_place_of_the_sample_app_in_all_built_in_scenarios() {
     for Builtin { file, text, .. } in builtins() {
         let mut scenario = parse(text).unwrap().with_app(&"shop".parse().unwrap());
-        // The configuration of a described app can name the image `skein/hello`.
+        // Described apps and commands can name the image `skein/hello`.
         scenario.apps.clear();
-        let scenario = format!("{scenario:?}");
+        let scenario = format!("{scenario:?}").replace("skein/hello", "");
         assert!(!scenario.contains(SAMPLE_APP), "{file}: {scenario}");
     }
 }

@@ -42,7 +42,7 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use crate::autostop::wake::{StartWait, TemporaryRefusal};
+use crate::autostop::wake::{TemporaryRefusal, WaitHistory};
 use crate::balance::Constraint;
 use crate::code::ErrorCode;
 use crate::explain::{DecisionLog, Steps};
@@ -184,17 +184,17 @@ pub struct Routing<S: Shared> {
     relay_state: RelayState,
     /// Whether the next attempt consumes a retry from the app's budget.
     must_charge_retry: bool,
-    start_wait: StartWait,
+    wait_history: WaitHistory,
 
     // Refusals, reset by each wait.
     /// Machines that refused the request before admission. The constraint excludes them, too.
-    refused: Vec<MachineId>,
-    /// The Machines in `refused` that may be able to serve soon.
-    temporary_refusals: Vec<(MachineId, TemporaryRefusal)>,
+    refused_by: Vec<MachineId>,
+    /// The Machines in `refused_by` that may be able to serve soon.
+    temporarily_refused_by: Vec<(MachineId, TemporaryRefusal)>,
     /// Number of refusals because the Machine was full.
-    full_refusals: u32,
+    full_refusal_count: u32,
 
-    queued: Option<Box<queueing::Queued<S::Place>>>,
+    queue_entry: Option<Box<queueing::Queued<S::Place>>>,
     /// The start of a Machine that the request waits for.
     awaited_start: Option<queueing::AwaitedStart<S::Start>>,
     /// The events that `skein explain` shows. They are not the values of [`Step`] that were returned.
@@ -240,11 +240,11 @@ impl<S: Shared> Routing<S> {
             failed_attempts_code: None,
             relay_state: RelayState::Allowed,
             must_charge_retry: false,
-            start_wait: StartWait::default(),
-            refused: Vec::new(),
-            temporary_refusals: Vec::new(),
-            full_refusals: 0,
-            queued: None,
+            wait_history: WaitHistory::default(),
+            refused_by: Vec::new(),
+            temporarily_refused_by: Vec::new(),
+            full_refusal_count: 0,
+            queue_entry: None,
             awaited_start: None,
             log: Steps::default(),
         };
@@ -300,7 +300,7 @@ impl<S: Shared> Routing<S> {
 
     /// The Machines that the request can use while it waits.
     pub fn machine_filter(&self) -> MachineFilter {
-        MachineFilter::new(&self.constraint, &self.refused)
+        MachineFilter::new(&self.constraint, &self.refused_by)
     }
 
     /// The deadline for admission by a worker.
@@ -364,9 +364,9 @@ impl<S: Shared> Routing<S> {
         (self.app, self.constraint, self.named) = (app, constraint, None);
         (self.has_tried, self.failures, self.stale_failures, self.failed_attempts_code) = (false, 0, 0, None);
         (self.relay_state, self.must_charge_retry) = (RelayState::Allowed, false);
-        self.refused.clear();
-        self.temporary_refusals.clear();
-        self.full_refusals = 0;
+        self.refused_by.clear();
+        self.temporarily_refused_by.clear();
+        self.full_refusal_count = 0;
         self.stop_waiting();
     }
 

@@ -65,7 +65,7 @@ pub(super) async fn create(
     // The Machine's own node checks this too, but that node may run an older release without the check.
     Privileged::default().updated_by(author(caller), config, body.user.clone())?;
     check_and_set_defaults(config)?;
-    check_shared_address(&state, app.id, config)?;
+    check_ports_fit_shared_ipv4(&state, app.id, config)?;
     if body.lsvd {
         return Err(lsvd_not_supported());
     }
@@ -142,7 +142,7 @@ pub(super) fn lsvd_not_supported() -> ApiError {
 }
 
 /// Refuses a configuration that gives an app its first ports if the app's shared address leads to none of them.
-pub(super) fn check_shared_address(
+pub(super) fn check_ports_fit_shared_ipv4(
     state: &ApiState,
     app: AppId,
     config: &MachineConfig,

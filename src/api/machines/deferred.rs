@@ -11,7 +11,7 @@ use skein_core::MachineId;
 use skein_core::facts::{App, Command, Deferred, MAX_DEFERRED_CONFIG, Work};
 use skein_core::{NodeNumber, TokenId};
 
-use super::create::check_shared_address;
+use super::create::check_ports_fit_shared_ipv4;
 use super::owner::last_known_machine;
 use super::verbs::UpdateMachine;
 use crate::api::ApiState;
@@ -59,7 +59,7 @@ impl Deferrable {
             Self::Destroy => Work::Destroy,
             Self::Update => {
                 let config = parse::<UpdateMachine>(body)?.take_config()?;
-                check_shared_address(state, app.id, &config)?;
+                check_ports_fit_shared_ipv4(state, app.id, &config)?;
                 let config =
                     serde_json::to_vec(&config).map_err(|error| ApiError::internal(error.to_string()))?;
                 if config.len() > MAX_DEFERRED_CONFIG {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use skein_core::machine::{GoDuration, MachineConfig, MachineState};
 use skein_machine::{MachineError, Update};
 
-use super::create::{author, check_shared_address, lsvd_not_supported};
+use super::create::{author, check_ports_fit_shared_ipv4, lsvd_not_supported};
 use super::leases::check_lease;
 use super::owner::TargetMachine;
 use crate::api::ApiState;
@@ -71,7 +71,7 @@ pub(super) async fn update(
     // Look the Machine up on this node: the gossip snapshot may not contain a newly created Machine yet.
     let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
     let app = app.ok_or_else(|| ApiError::not_found("app"))?;
-    check_shared_address(&state, app.id, &config)?;
+    check_ports_fit_shared_ipv4(&state, app.id, &config)?;
     if let Some(node) = node_of_volumes(&state, app, &config, Some(target.id))?
         && node != state.node().number
     {

@@ -17,10 +17,10 @@ const MAX_HMAC_KEY_BYTES: usize = 1_024;
 
 /// A decrypted key.
 pub(super) enum Key {
-    /// `length` is the number of bytes of a signature.
+    /// `signature_len` is in bytes.
     Hmac {
         key: hmac::Key,
-        length: usize,
+        signature_len: usize,
     },
     Ed25519(Ed25519KeyPair),
     Ecdsa(EcdsaKeyPair),
@@ -50,14 +50,17 @@ impl Key {
     /// # Errors
     /// If the value has the wrong length or form.
     pub(super) fn new(kind: KeyKind, value: &[u8]) -> Result<Self, ApiError> {
-        let hmac = |algorithm, length| match value.len() {
-            16..=MAX_HMAC_KEY_BYTES => Ok(Self::Hmac { key: hmac::Key::new(algorithm, value), length }),
+        let hmac = |algorithm, signature_len| match value.len() {
+            16..=MAX_HMAC_KEY_BYTES => {
+                Ok(Self::Hmac { key: hmac::Key::new(algorithm, value), signature_len })
+            }
             _ => Err(invalid_value(value, "16 to 1024 bytes")),
         };
         match kind {
             KeyKind::Hs256 => hmac(hmac::HMAC_SHA256, 32),
             KeyKind::Hs384 => hmac(hmac::HMAC_SHA384, 48),
             KeyKind::Hs512 => hmac(hmac::HMAC_SHA512, 64),
+            // NaCl's signature is HMAC-SHA-512, truncated to 32 bytes.
             KeyKind::NaclAuth if value.len() == 32 => hmac(hmac::HMAC_SHA512, 32),
             KeyKind::NaclAuth => Err(invalid_value(value, "32 bytes")),
             // NaCl stores the seed followed by the public key.
@@ -91,7 +94,9 @@ impl Key {
 
     pub(super) fn sign(&self, plain: &[u8]) -> Result<Vec<u8>, ApiError> {
         match self {
-            Self::Hmac { key, length } => Ok(hmac::sign(key, plain).as_ref()[..*length].to_vec()),
+            Self::Hmac { key, signature_len } => {
+                Ok(hmac::sign(key, plain).as_ref()[..*signature_len].to_vec())
+            }
             Self::Ed25519(pair) => Ok(pair.sign(plain).as_ref().to_vec()),
             Self::Ecdsa(pair) => {
                 let signature = pair.sign(&SystemRandom::new(), plain);

@@ -29,6 +29,7 @@ fn bootstrap_commands() -> Vec<Command> {
         shared_v4: [203, 0, 113, 1].into(),
         v4_pool: [203, 0, 113],
         v6_pool: "2001:db8::".parse().unwrap(),
+        // The authority that signs the certificates of nodes. This test does not use it.
         authority: Vec::new(),
         authority_key: Vec::new(),
     };
@@ -50,10 +51,10 @@ fn bootstrap_commands() -> Vec<Command> {
     vec![Command::Init { settings, org: OrgId(Ulid(1)), slug, token }, first]
 }
 
-/// A cluster that an older release founded lacks the certificate authority (CA) that signs the TLS certificates of apps,
-/// so the leader creates one.
+/// Older releases created clusters without the certificate authority (CA) that signs the TLS certificates of apps. In
+/// such a cluster, the leader creates one.
 #[tokio::test]
-async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
+async fn a_cluster_without_an_app_authority_gets_one_and_keeps_it() {
     let dir = tempfile::tempdir().unwrap();
     let (number, key) = (NodeNumber(1), DataKey::generate());
     let config = RegistryConfig::new(number, dir.path().join("registry"));
@@ -61,21 +62,22 @@ async fn a_cluster_without_an_authority_gets_one_and_keeps_it() {
     registry.bootstrap(bootstrap_commands()).await.unwrap();
     assert!(registry.state().app_authority().is_none());
     let cancel = CancellationToken::new();
-    let stop = cancel.clone().drop_guard();
+    let cancel_on_drop = cancel.clone().drop_guard();
     let authority_task = run(registry.clone(), number, key.clone(), cancel);
     let checks = async {
         let mut states = registry.watch();
-        let changed = states.wait_for(|(_, state)| state.app_authority().is_some()).await;
-        let authority = changed.unwrap().1.app_authority().cloned().unwrap();
-        // The authority exists: a second attempt changes nothing.
+        let state_with_authority = states.wait_for(|(_, state)| state.app_authority().is_some()).await;
+        let authority = state_with_authority.unwrap().1.app_authority().cloned().unwrap();
+        // Try to create the app authority again. The `assert_eq!` at the end checks that the first one was kept.
         create_authority(&registry, create_command("localhost", &key)).await;
-        // A second authority signs the private names (`<app>.flycast`). Older releases cannot read it, so it is created
-        // only after the registry's format level (the data format that all nodes can read) is raised to 2.
+        // A separate CA, `private_authority`, signs the certificates for the apps' names on the private network
+        // (`<app>.flycast`). Older releases cannot read its registry entry, so it is created only after the registry's
+        // format level (the data format that all nodes can read) is raised to 2.
         assert!(registry.state().private_authority().is_none());
         registry.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
         let private = states.wait_for(|(_, state)| state.private_authority().is_some()).await;
         assert!(private.is_ok());
-        drop(stop);
+        drop(cancel_on_drop);
         authority
     };
     let both = async { tokio::join!(authority_task, checks) };

@@ -19,8 +19,8 @@ const UNSUITED: u32 = 0x01 | 0x08 | 0x20 | 0x40;
 ///
 /// # Errors
 /// If no route leads to `to`, or if the interface has only reserved addresses.
-pub(super) fn source_to(to: IpAddr, is_reserved: impl Fn(IpAddr) -> bool) -> io::Result<IpAddr> {
-    let chosen = Netlink::open()?.source_to(to)?;
+pub(super) fn source_for(to: IpAddr, is_reserved: impl Fn(IpAddr) -> bool) -> io::Result<IpAddr> {
+    let chosen = Netlink::open()?.source_for(to)?;
     if !is_reserved(chosen) {
         return Ok(chosen);
     }

@@ -22,7 +22,7 @@ pub enum Desired {
 /// How a Machine is stopped. Settings that are `None` come from its configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StopOptions {
-    /// The number of the stop signal, which the process gets first, such as that of SIGINT.
+    /// The stop signal, as a number (2 for SIGINT).
     pub signal: Option<i32>,
     /// If the process still runs this long after the stop signal, it gets SIGTERM and then SIGKILL.
     pub timeout: Option<Duration>,

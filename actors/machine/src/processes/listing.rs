@@ -11,8 +11,8 @@ use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use serde::Serialize;
 use skein_core::MachineId;
 
-/// The beginning of the environment variable with the Machine's id, which every process of a Machine has.
-const MACHINE_ID_PREFIX: &[u8] = b"FLY_MACHINE_ID=";
+/// Every process of a Machine has `FLY_MACHINE_ID=<id>` in its environment. This is the part before the id.
+const MACHINE_ID_ENV_PREFIX: &[u8] = b"FLY_MACHINE_ID=";
 
 /// A process, with the fields that clients of the Machines API read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -75,7 +75,7 @@ pub(crate) fn processes_of(machines: &BTreeSet<MachineId>) -> Vec<i32> {
 }
 
 fn machine_in(environ: &[u8]) -> Option<MachineId> {
-    let value = environ.split(|byte| *byte == 0).find_map(|pair| pair.strip_prefix(MACHINE_ID_PREFIX))?;
+    let value = environ.split(|byte| *byte == 0).find_map(|pair| pair.strip_prefix(MACHINE_ID_ENV_PREFIX))?;
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
@@ -84,7 +84,7 @@ fn read(pid: i32, now: u64) -> ProcResult<ProcessStat> {
     let stat = process.stat()?;
     let stime = boot_time_secs()? + stat.starttime / ticks_per_second();
     let rtime = now.saturating_sub(stime);
-    // The last of these ids is that in the innermost PID namespace, which the Machine's programs see.
+    // A process has one id for each nested PID namespace. The last id is the one that the Machine's programs see.
     let pid_per_namespace = process.status()?.nspid.unwrap_or_default();
     Ok(ProcessStat {
         pid: pid_per_namespace.last().copied().unwrap_or(pid),

@@ -102,7 +102,7 @@ impl RegistryCluster {
             if let Some(answer) = poll(submitted.as_mut()) {
                 return answer;
             }
-            self.process_pending_calls();
+            self.process_registry_writes_and_gossip_changes();
             if !self.step(end) {
                 return not_running();
             }
@@ -123,9 +123,13 @@ impl RegistryCluster {
         true
     }
 
-    fn process_pending_calls(&mut self) {
+    fn process_registry_writes_and_gossip_changes(&mut self) {
         let mut later = FutureEvents::new();
-        self.registries.process_pending_calls(self.schedule.now(), &mut self.network, &mut later);
+        self.registries.process_registry_writes_and_gossip_changes(
+            self.schedule.now(),
+            &mut self.network,
+            &mut later,
+        );
         self.put(later);
     }
 

@@ -155,13 +155,13 @@ impl World {
             });
             let other = other.map(|node| node.number).filter(|_| self.reference.is_settled(now));
             self.check(invariants::single_decider(app, region, number, other));
-            self.last_round_or_admission_id += 1;
+            self.last_autostop_or_admission_id += 1;
             let round =
                 StopRound { left: stops.count, candidates: VecDeque::from(stops.candidates), requests: 0 };
             if let Some(node) = self.nodes.get_mut(&number) {
-                node.stop_rounds.insert(self.last_round_or_admission_id, round);
+                node.stop_rounds.insert(self.last_autostop_or_admission_id, round);
             }
-            self.continue_stop_round(number, self.last_round_or_admission_id, None);
+            self.continue_stop_round(number, self.last_autostop_or_admission_id, None);
         }
     }
 

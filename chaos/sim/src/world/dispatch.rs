@@ -147,16 +147,17 @@ impl World {
     }
 
     /// Handles the calls to gossip and the registry that the event at `number` made.
-    pub(super) fn process_pending_calls(&mut self, number: Option<NodeNumber>) {
+    pub(super) fn process_registry_writes_and_gossip_changes(&mut self, number: Option<NodeNumber>) {
         let (now, mut later) = (self.now(), Vec::new());
-        let mut moved = self.registry.process_pending_calls(now, &mut self.network, &mut later);
+        let mut moved =
+            self.registry.process_registry_writes_and_gossip_changes(now, &mut self.network, &mut later);
         self.put_registry(later);
         moved.extend(number);
         for number in moved {
             self.apply_news(number);
         }
         let mut later = Vec::new();
-        self.gossip.process_pending_calls(now, &mut later);
+        self.gossip.process_registry_writes_and_gossip_changes(now, &mut later);
         self.put_gossip(later);
     }
 

@@ -33,7 +33,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&number) else { return };
         node.is_fold_scheduled = false;
         let before = Arc::clone(&node.snapshot);
-        let configs = self.arrived.remove(&number).unwrap_or_default();
+        let configs = self.unfolded_machine_configs.remove(&number).unwrap_or_default();
         if !node.fold(now, configs) {
             return;
         }
@@ -79,7 +79,7 @@ impl World {
             }
         }
         if !own.is_empty() {
-            self.arrived.entry(number).or_default().extend(own);
+            self.unfolded_machine_configs.entry(number).or_default().extend(own);
             self.fold_soon(number);
         }
         for (of, hash) in asks {

@@ -40,7 +40,7 @@ impl World {
         node.announce_node();
         self.put_gossip(gossips);
         self.put_registry(votes);
-        self.process_pending_calls(Some(number));
+        self.process_registry_writes_and_gossip_changes(Some(number));
         // Like a real node, it folds the state on its disk before it accepts requests.
         self.fold(number);
         self.schedule.after(PROBE_INTERVAL, Event::Probe(number, incarnation));
@@ -71,7 +71,7 @@ impl World {
         self.gossip.kill(number);
         self.registry.kill(number);
         self.waiting.remove(&number);
-        self.arrived.remove(&number);
+        self.unfolded_machine_configs.remove(&number);
         self.confirmed.retain(|(viewer, _), _| *viewer != number);
         self.reference.set_node(now, number, NodeStatus { runs: false, answers: false, draining: false });
         for machine in machines {

@@ -114,7 +114,7 @@ impl World {
                 }
             }
             Packet::Config(hash, config) => {
-                self.arrived.entry(to).or_default().push((hash, config));
+                self.unfolded_machine_configs.entry(to).or_default().push((hash, config));
                 self.fold_soon(to);
             }
         }

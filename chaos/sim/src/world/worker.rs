@@ -63,8 +63,8 @@ impl World {
             !post,
             times,
         ));
-        self.last_round_or_admission_id += 1;
-        let work = self.last_round_or_admission_id;
+        self.last_autostop_or_admission_id += 1;
+        let work = self.last_autostop_or_admission_id;
         let not_before = self.send(number, from, Packet::Admitted { request, attempt, load }, 0);
         let key = (from, request, attempt);
         let permit = admission.permit;

@@ -12,7 +12,7 @@ use super::start::{
 };
 use super::stop::{MachineActivity, Running, StopRefusal, check_stop, select_stops};
 use super::wake::{
-    StartDecision, StartTarget, StartWait, TemporaryRefusal, WakeContext, WakeRequest, decide_start,
+    StartDecision, StartTarget, TemporaryRefusal, WaitHistory, WakeContext, WakeRequest, decide_start,
 };
 use super::*;
 use crate::balance::{self, Constraint};
@@ -479,9 +479,9 @@ fn decide_with(
     machines: &[TestMachine],
     constraint: &Constraint,
     stopped: &[u64],
-    start_wait: StartWait,
+    wait_history: WaitHistory,
 ) -> StartDecision {
-    decide_after_refusals(machines, constraint, stopped, &[], start_wait)
+    decide_after_refusals(machines, constraint, stopped, &[], wait_history)
 }
 
 /// The decision of the edge for a request that Machines refused: those in `stopped` because they were stopped, and
@@ -491,7 +491,7 @@ fn decide_after_refusals(
     constraint: &Constraint,
     stopped: &[u64],
     unready: &[u64],
-    start_wait: StartWait,
+    wait_history: WaitHistory,
 ) -> StartDecision {
     let snapshot = snapshot(machines);
     let (regions, proximity) = (Regions::default(), RoundTrips(|node| u64::from(node - 1) * 50));
@@ -501,21 +501,21 @@ fn decide_after_refusals(
     let pick = balance::pick(&usable, constraint, &regions, &mut Seed::new(1));
     let refusals =
         |ids: &[u64], refusal| ids.iter().map(|id| (MachineId::from_bits(*id), refusal)).collect::<Vec<_>>();
-    let temporary_refusals =
+    let temporarily_refused_by =
         [refusals(stopped, TemporaryRefusal::Stopped), refusals(unready, TemporaryRefusal::Unready)].concat();
-    let refused: Vec<_> = temporary_refusals.iter().map(|(machine, _)| *machine).collect();
+    let refused: Vec<_> = temporarily_refused_by.iter().map(|(machine, _)| *machine).collect();
     let request = WakeRequest {
         port: 80,
         constraint,
-        temporary_refusals: &temporary_refusals,
-        refused: &refused,
-        start_wait,
+        temporarily_refused_by: &temporarily_refused_by,
+        refused_by: &refused,
+        wait_history,
         has_preferred_machine: false,
     };
     let context =
         WakeContext { snapshot: &snapshot, proximity: &proximity, regions: &regions, now_ms: 100_000 };
     let decision = decide_start(&verdicts, pick.as_ref(), request, context);
-    if !wake::any_startable(&verdicts) && refused.is_empty() && !start_wait.waited_for_start {
+    if !wake::any_startable(&verdicts) && refused.is_empty() && !wait_history.waited_for_start {
         assert_eq!(
             decision,
             StartDecision::Nothing,
@@ -526,7 +526,7 @@ fn decide_after_refusals(
 }
 
 fn decide(machines: &[TestMachine]) -> StartDecision {
-    decide_with(machines, &Constraint::default(), &[], StartWait::default())
+    decide_with(machines, &Constraint::default(), &[], WaitHistory::default())
 }
 
 fn region(code: &str) -> StartTarget {
@@ -591,10 +591,10 @@ fn request_waits_for_a_restarting_node_if_no_other_machine_can_serve() {
 }
 
 /// A request that has waited for a start since `ms`. The current time is 100,000 ms.
-fn since(ms: u64) -> StartWait {
-    let mut start_wait = StartWait::default();
-    start_wait.record(StartDecision::Wait(region("iad")), ms);
-    start_wait
+fn since(ms: u64) -> WaitHistory {
+    let mut wait_history = WaitHistory::default();
+    wait_history.record(StartDecision::Wait(region("iad")), ms);
+    wait_history
 }
 
 #[test]
@@ -673,17 +673,17 @@ fn start_respects_the_constraint_of_the_request() {
     let machines = [machine(1, "iad", Stopped), machine(2, "lhr", Stopped), machine(3, "lhr", Stopped)];
     let only_third = Constraint { machine: Some(MachineId::from_bits(3)), ..Constraint::default() };
     let third = StartTarget::Machine(MachineId::from_bits(3), NodeNumber(3));
-    assert_eq!(decide_with(&machines, &only_third, &[], StartWait::default()), StartDecision::Wait(third));
+    assert_eq!(decide_with(&machines, &only_third, &[], WaitHistory::default()), StartDecision::Wait(third));
     let eu = Constraint { regions: vec!["eu".into()], ..Constraint::default() };
-    assert_eq!(decide_with(&machines, &eu, &[], StartWait::default()), StartDecision::Wait(region("lhr")));
+    assert_eq!(decide_with(&machines, &eu, &[], WaitHistory::default()), StartDecision::Wait(region("lhr")));
     let prefer = Constraint { prefer: vec!["lhr".into()], ..Constraint::default() };
     assert_eq!(
-        decide_with(&machines, &prefer, &[], StartWait::default()),
+        decide_with(&machines, &prefer, &[], WaitHistory::default()),
         StartDecision::Wait(region("lhr"))
     );
     let excluded = Constraint { exclude: vec![MachineId::from_bits(1)], ..Constraint::default() };
     assert_eq!(
-        decide_with(&machines, &excluded, &[], StartWait::default()),
+        decide_with(&machines, &excluded, &[], WaitHistory::default()),
         StartDecision::Wait(region("lhr"))
     );
     // The running Machine failed this request. The deciding node only sees a running Machine with room, so
@@ -691,7 +691,7 @@ fn start_respects_the_constraint_of_the_request() {
     let running_and_stopped = [machine(1, "iad", Started), machine(2, "iad", Stopped)];
     let second = StartTarget::Machine(MachineId::from_bits(2), NodeNumber(2));
     assert_eq!(
-        decide_with(&running_and_stopped, &excluded, &[], StartWait::default()),
+        decide_with(&running_and_stopped, &excluded, &[], WaitHistory::default()),
         StartDecision::Wait(second)
     );
 }
@@ -701,11 +701,11 @@ fn machine_that_refused_as_stopped_is_started_only_if_no_other_serves() {
     let excluded = Constraint { exclude: vec![MachineId::from_bits(1)], ..Constraint::default() };
     let alone = [machine(1, "iad", Started)];
     assert_eq!(
-        decide_with(&alone, &excluded, &[1], StartWait::default()),
+        decide_with(&alone, &excluded, &[1], WaitHistory::default()),
         StartDecision::Wait(region("iad"))
     );
     assert_eq!(
-        decide_with(&alone, &excluded, &[], StartWait::default()),
+        decide_with(&alone, &excluded, &[], WaitHistory::default()),
         StartDecision::Nothing,
         "other failures start no Machine"
     );
@@ -714,7 +714,7 @@ fn machine_that_refused_as_stopped_is_started_only_if_no_other_serves() {
             &[machine(1, "iad", Started), machine(2, "iad", Started)],
             &excluded,
             &[1],
-            StartWait::default()
+            WaitHistory::default()
         ),
         StartDecision::Nothing
     );
@@ -823,7 +823,7 @@ fn request_waits_for_the_only_machine_while_it_restarts() {
 fn request_waits_for_a_machine_that_refused_as_unready_if_alone() {
     let excluded = Constraint { exclude: vec![MachineId::from_bits(1)], ..Constraint::default() };
     let decide_after = |machines: &[TestMachine]| {
-        decide_after_refusals(machines, &excluded, &[], &[1], StartWait::default())
+        decide_after_refusals(machines, &excluded, &[], &[1], WaitHistory::default())
     };
     let running = TestMachine { seen_ms: 0, ..machine(1, "iad", Started) };
     assert_eq!(decide_after(std::slice::from_ref(&running)), StartDecision::WaitUntilReady(region("iad")));

@@ -52,7 +52,7 @@ pub enum StartDecision {
 
 /// How long, and for what, a request has waited for a Machine so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StartWait {
+pub struct WaitHistory {
     /// Whether the request has waited for a start. If so, it also waits for Machines that are still becoming
     /// ready.
     pub waited_for_start: bool,
@@ -60,7 +60,7 @@ pub struct StartWait {
     since_ms: Option<u64>,
 }
 
-impl StartWait {
+impl WaitHistory {
     /// Records the decision `wake`.
     pub fn record(&mut self, wake: StartDecision, now_ms: u64) {
         self.waited_for_start |= matches!(wake, StartDecision::Wait(_));
@@ -113,11 +113,11 @@ pub struct WakeRequest<'a> {
     pub constraint: &'a Constraint,
     /// Machines that refused the request and may be able to serve soon. Gossip may not have reported their
     /// state yet.
-    pub temporary_refusals: &'a [(MachineId, TemporaryRefusal)],
+    pub temporarily_refused_by: &'a [(MachineId, TemporaryRefusal)],
     /// Machines that refused the request for any reason. No part of the request reached them.
-    pub refused: &'a [MachineId],
+    pub refused_by: &'a [MachineId],
     /// How the request has waited so far.
-    pub start_wait: StartWait,
+    pub wait_history: WaitHistory,
     /// Whether the Machine in the constraint is only preferred, not required.
     pub has_preferred_machine: bool,
 }
@@ -169,13 +169,13 @@ fn is_stopped_or_changing(state: MachineState) -> bool {
 fn can_serve_after_start(machine: MachineId, passed_over: PassedOver, request: WakeRequest<'_>) -> bool {
     match passed_over {
         PassedOver::NotStarted(state) => {
-            is_stopped_or_changing(state) || (state.is_restarting() && request.start_wait.waited_for_start)
+            is_stopped_or_changing(state) || (state.is_restarting() && request.wait_history.waited_for_start)
         }
-        PassedOver::Unhealthy | PassedOver::Unconfigured => request.start_wait.waited_for_start,
+        PassedOver::Unhealthy | PassedOver::Unconfigured => request.wait_history.waited_for_start,
         // The process may not listen yet if it was started a moment ago.
         PassedOver::Tried => {
-            request.temporary_refusals.contains(&(machine, TemporaryRefusal::Stopped))
-                || (request.start_wait.waited_for_start && request.refused.contains(&machine))
+            request.temporarily_refused_by.contains(&(machine, TemporaryRefusal::Stopped))
+                || (request.wait_history.waited_for_start && request.refused_by.contains(&machine))
         }
         PassedOver::Cordoned | PassedOver::Draining | PassedOver::NoService | PassedOver::NotAsked => false,
     }
@@ -243,7 +243,7 @@ pub fn decide_start(
                 let start = Duration::from_millis(start_ms.into());
                 alternative.is_some_and(|pick| pick.candidate.rtt < start)
                     || (alternative.is_some()
-                        && request.start_wait.waited(context.now_ms) > start * MAX_WAIT_FACTOR)
+                        && request.wait_history.waited(context.now_ms) > start * MAX_WAIT_FACTOR)
             };
             if let Some(start_ms) = shortest_start(&state.starting_up) {
                 // A Machine that is about to be ready comes before any stopped Machine.
@@ -319,7 +319,7 @@ fn will_be_ready(
         }
         // The refusal is newer than gossip, which reported the Machine as healthy a moment ago.
         PassedOver::Tried => {
-            request.temporary_refusals.contains(&(machine.record.id, TemporaryRefusal::Unready))
+            request.temporarily_refused_by.contains(&(machine.record.id, TemporaryRefusal::Unready))
                 && !request.has_preferred_machine
         }
         PassedOver::Cordoned | PassedOver::Draining | PassedOver::NoService | PassedOver::NotAsked => false,
@@ -343,7 +343,7 @@ fn will_return(
         }
         // A refusal reports the drain earlier than gossip does.
         PassedOver::Tried => {
-            request.temporary_refusals.contains(&(machine.record.id, TemporaryRefusal::Leaving))
+            request.temporarily_refused_by.contains(&(machine.record.id, TemporaryRefusal::Leaving))
         }
         PassedOver::Cordoned | PassedOver::NoService | PassedOver::NotAsked => false,
     };

@@ -23,7 +23,7 @@ fn valid(text: &str) -> AppConfig {
 }
 
 /// The configuration of the Machines of a process group.
-fn machine(text: &str, group: &str) -> MachineConfig {
+fn machine_for_group(text: &str, group: &str) -> MachineConfig {
     machine_config(&valid(text), group).unwrap()
 }
 

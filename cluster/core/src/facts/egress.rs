@@ -1,8 +1,8 @@
 //! Static egress addresses: the addresses from which Machines connect to other hosts. An app has them in pairs of
 //! IPv4 and IPv6. Each pair belongs to the node on whose host the addresses are configured.
 //!
-//! The registry stores the pair of each Machine instead of computing it, so that a Machine's pair does not change when
-//! the app gets more pairs or more Machines.
+//! The registry stores which pair each Machine uses, so that a Machine's pair does not change when the app gets more
+//! pairs or more Machines.
 //!
 //! Source: `networking/egress-ips` of `superfly/docs`.
 
@@ -38,9 +38,9 @@ impl AddressPair {
         self.v4.is_loopback()
     }
 
-    /// The address from which connections to `to` leave.
-    pub fn source_to(&self, to: IpAddr) -> IpAddr {
-        if to.is_ipv4() { self.v4.into() } else { self.v6.into() }
+    /// The address from which connections to `destination` leave.
+    pub fn source_for(&self, destination: IpAddr) -> IpAddr {
+        if destination.is_ipv4() { self.v4.into() } else { self.v6.into() }
     }
 
     fn overlaps(&self, other: &Self) -> bool {
@@ -227,11 +227,12 @@ impl State {
         let unassigned = machines.iter().filter(|machine| !self.egress_assignments.contains_key(*machine));
         let unassigned: Vec<MachineId> = unassigned.copied().collect();
         let mut is_full = false;
-        for (machine, random) in unassigned.into_iter().zip(random as usize..) {
+        // The Machines take the pairs in turn, beginning at a random pair.
+        for (machine, index) in unassigned.into_iter().zip(random as usize..) {
             let has_room =
                 |v4: &&Ipv4Addr| machine_counts.get(v4).is_none_or(|used| *used < MAX_EGRESS_MACHINES);
             let with_room: Vec<Ipv4Addr> = shared.iter().filter(has_room).copied().collect();
-            let Some(v4) = with_room.get(random % with_room.len().max(1)).copied() else {
+            let Some(v4) = with_room.get(index % with_room.len().max(1)).copied() else {
                 is_full = !shared.is_empty();
                 break;
             };

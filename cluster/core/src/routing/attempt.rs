@@ -94,7 +94,7 @@ impl<S: Shared> Routing<S> {
             inputs.shared.count(Event::Relayed);
         }
         // If the Machine has a free slot left after this request, wake the next queued request.
-        if let Some(queued) = &self.queued
+        if let Some(queued) = &self.queue_entry
             && limits.hard.is_none_or(|hard| load.saturating_add(1) < hard)
         {
             queued.place.on_more_slots();

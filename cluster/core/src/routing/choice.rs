@@ -4,7 +4,7 @@ use smallvec::SmallVec;
 
 use super::shared::{Event, RoutingInputs, Shared};
 use super::{AttemptTarget, Cause, Routing, RoutingError, Wait};
-use crate::autostop::wake::{self, StartDecision, StartWait, WakeContext, WakeRequest};
+use crate::autostop::wake::{self, StartDecision, WaitHistory, WakeContext, WakeRequest};
 use crate::balance::{self, Candidate, Constraint, PassedOver, Pick, Verdict};
 use crate::code::ErrorCode;
 use crate::id::MachineId;
@@ -21,8 +21,8 @@ pub enum Choice {
     Wait(Wait),
     /// Decide again, because the set of Machines that the request can try has changed.
     Reconsider,
-    /// No Machine can take the request. The caller returns this error, unless a `fly-replay` with a `fallback` sends
-    /// the request back to the Machine that asked for the replay.
+    /// No Machine can take the request, and the caller returns this error. There is one exception: if a Machine has
+    /// redirected the request with a `fly-replay` response that sets `fallback`, the request goes back to that Machine.
     Fail(RoutingError),
 }
 
@@ -42,7 +42,7 @@ pub struct DecisionReport<'a, 's> {
 impl<S: Shared> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
-        // If the client demands a specific Machine (`fly-force-instance-id`), the request pauses before each retry.
+        // If the previous decision scheduled a retry of the same Machine, first wait out the delay before that retry.
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
         }
@@ -50,23 +50,23 @@ impl<S: Shared> Routing<S> {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.evaluate(app, inputs);
-        // If other requests are queued, this request queues behind them, even if a Machine has room.
-        if self.queued.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
-            let start_decision = self.decide_start(&verdicts, None, StartWait::default(), inputs);
+        // If this request is not queued yet and others are, it queues behind them, even if a Machine has room.
+        if self.queue_entry.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
+            let start_decision = self.decide_start(&verdicts, None, WaitHistory::default(), inputs);
             return self.wait(start_decision, inputs);
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
-        // If no Machine is left to try, report the error of the earlier attempts, or else that no Machine exists.
+        // If no Machine is left to try, use the error code of the earlier attempts, if there were any.
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.no_machine_code(app)));
         let start_decision = match &picked {
             // Fast path: there is no Machine to start or to wait for.
-            Ok(_) if !self.start_wait.waited_for_start && !wake::any_startable(&verdicts) => {
+            Ok(_) if !self.wait_history.waited_for_start && !wake::any_startable(&verdicts) => {
                 StartDecision::Nothing
             }
-            Ok(pick) => self.decide_start(&verdicts, Some(pick), self.start_wait, inputs),
-            Err(_) => self.decide_start(&verdicts, None, self.start_wait, inputs),
+            Ok(pick) => self.decide_start(&verdicts, Some(pick), self.wait_history, inputs),
+            Err(_) => self.decide_start(&verdicts, None, self.wait_history, inputs),
         };
         let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
@@ -96,7 +96,7 @@ impl<S: Shared> Routing<S> {
     /// Whether to send the request to the picked Machine. The edge's view of the load may be stale, so a Machine that
     /// seems full is still tried, until full Machines have refused the request [`queue::MAX_FULL_REFUSALS`] times.
     fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
-        self.full_refusals < queue::MAX_FULL_REFUSALS || !pick.seems_full()
+        self.full_refusal_count < queue::MAX_FULL_REFUSALS || !pick.seems_full()
     }
 
     /// Decides what follows when no Machine is left to try. `code` says why there is none.
@@ -111,14 +111,18 @@ impl<S: Shared> Routing<S> {
         if was_refused_by_full_machine || start_decision != StartDecision::Nothing {
             return self.wait(start_decision, inputs);
         }
-        // No Machine is available (PR01) although the request waited for a start, so the start has failed (PM03).
-        let has_start_failed = code == ErrorCode::PR01 && self.start_wait.waited_for_start;
+        // Before failing, look for another way to send the request. Use the first that applies:
+        // - allow other Machines than the one that the client prefers;
+        // - retry the only Machine that the client allows;
+        // - if attempts through a relay node have failed, connect directly.
         let can_try_more = self.drop_preferred_machine(inputs)
             || self.retry_forced_machine(inputs.now)
             || self.retry_without_relay();
         if can_try_more {
             return Choice::Reconsider;
         }
+        // No Machine is available (PR01) although the request waited for a start, so the start has failed (PM03).
+        let has_start_failed = code == ErrorCode::PR01 && self.wait_history.waited_for_start;
         Choice::Fail(RoutingError::new(
             Cause::NoMachine,
             if has_start_failed { ErrorCode::PM03 } else { code },
@@ -147,13 +151,13 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Decides whether to start a Machine, and whether the request waits for it. `pick` is the running Machine that the
-    /// balancer selected, or `None` if there is none or other requests are queued first. `start_wait` tells whether the
+    /// balancer selected, or `None` if there is none or other requests are queued first. `wait_history` tells whether the
     /// request already waited for a start.
     fn decide_start(
         &self,
         verdicts: &[Verdict<'_>],
         pick: Option<&Pick<'_>>,
-        start_wait: StartWait,
+        wait_history: WaitHistory,
         inputs: &RoutingInputs<'_, S>,
     ) -> StartDecision {
         if !inputs.shared.can_start() {
@@ -162,9 +166,9 @@ impl<S: Shared> Routing<S> {
         let request = WakeRequest {
             port: self.port.number(),
             constraint: &self.constraint,
-            temporary_refusals: &self.temporary_refusals,
-            refused: &self.refused,
-            start_wait,
+            temporarily_refused_by: &self.temporarily_refused_by,
+            refused_by: &self.refused_by,
+            wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };
         let RoutingInputs { snapshot, proximity, regions, now_ms, .. } = *inputs;

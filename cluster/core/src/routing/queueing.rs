@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::preferred::PREFERRED_START;
 use super::shared::{Event, QueuePlace, RoutingInputs, Shared, Start};
 use super::{Cause, Choice, RelayState, Routing, RoutingError};
-use crate::autostop::wake::{self, StartDecision, StartWait};
+use crate::autostop::wake::{self, StartDecision, WaitHistory};
 use crate::code::ErrorCode;
 use crate::explain::Awaited;
 use crate::queue::QueueFull;
@@ -57,7 +57,7 @@ pub(super) struct AwaitedStart<T> {
 impl<S: Shared> Routing<S> {
     /// The request's position in the queue, while it waits.
     pub fn place(&self) -> Option<&S::Place> {
-        self.queued.as_ref().map(|queued| &queued.place)
+        self.queue_entry.as_ref().map(|queued| &queued.place)
     }
 
     /// The start that the request waits for.
@@ -82,7 +82,7 @@ impl<S: Shared> Routing<S> {
             let error = RoutingError::new(Cause::QueueFull, ErrorCode::PR04);
             return Choice::Fail(error.because("too many requests wait already"));
         }
-        let until = match &self.queued {
+        let until = match &self.queue_entry {
             Some(queued) if !awaits_only_start || self.has_preferred_machine() => queued.until,
             Some(_) | None => self.deadline,
         };
@@ -92,7 +92,7 @@ impl<S: Shared> Routing<S> {
     /// Keeps the request's position in the queue, or adds the request at the end.
     fn enter_queue(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), QueueFull> {
         let (filter, now) = (self.machine_filter(), inputs.now);
-        if let Some(queued) = &mut self.queued {
+        if let Some(queued) = &mut self.queue_entry {
             queued.turn_wait_began = now;
             queued.place.keep_waiting(filter);
             return Ok(());
@@ -104,14 +104,14 @@ impl<S: Shared> Routing<S> {
             self.timeouts.queue
         };
         let until = self.deadline.min(now + max_wait);
-        self.queued =
+        self.queue_entry =
             Some(Box::new(Queued { place, since: now, until, turn_wait_began: now, turn_began: now }));
         Ok(())
     }
 
     /// A wait has ended.
     pub fn on_wake(&mut self, woken: Woken, inputs: &RoutingInputs<'_, S>) {
-        let Some(queued) = &mut self.queued else { return };
+        let Some(queued) = &mut self.queue_entry else { return };
         queued.turn_began = inputs.now;
         let waited = inputs.now.saturating_duration_since(queued.turn_wait_began);
         let start = self.awaited_start.as_ref().map(|start| Awaited::new(start.target, start.is_only_option));
@@ -139,7 +139,7 @@ impl<S: Shared> Routing<S> {
             StartDecision::StartAndProceed(target) => (target, false),
             StartDecision::Wait(target) | StartDecision::WaitUntilReady(target) => (target, true),
         };
-        self.start_wait.record(start_decision, inputs.now_ms);
+        self.wait_history.record(start_decision, inputs.now_ms);
         let existing = self.awaited_start.take().filter(|start| start.guard.is_for(self.app, target));
         let request_start = || {
             inputs.shared.count(Event::StartWanted);
@@ -151,7 +151,7 @@ impl<S: Shared> Routing<S> {
 
     /// Leaves the queue and adds the time in it to the total.
     pub(super) fn leave_queue(&mut self) {
-        if let Some(queued) = self.queued.take() {
+        if let Some(queued) = self.queue_entry.take() {
             let waited = queued.turn_began.saturating_duration_since(queued.since);
             self.time_in_queues = Some(self.time_in_queues.unwrap_or_default() + waited);
         }
@@ -161,6 +161,6 @@ impl<S: Shared> Routing<S> {
     pub(super) fn stop_waiting(&mut self) {
         self.leave_queue();
         self.awaited_start = None;
-        self.start_wait = StartWait::default();
+        self.wait_history = WaitHistory::default();
     }
 }

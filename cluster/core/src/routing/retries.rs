@@ -119,13 +119,13 @@ impl<S: Shared> Routing<S> {
             let id = machine.record.id;
             self.constraint.exclude.push(id);
             if before_admission {
-                self.refused.push(id);
+                self.refused_by.push(id);
             }
             if let Failure::Refused(reason) = failure {
-                self.temporary_refusals.extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
+                self.temporarily_refused_by.extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
             }
         }
-        self.full_refusals += u32::from(failure == Failure::Refused(RefuseReason::Full));
+        self.full_refusal_count += u32::from(failure == Failure::Refused(RefuseReason::Full));
         self.failed_attempts_code = Some(match (failure, self.failed_attempts_code) {
             // A full Machine takes precedence over later reasons, since it may soon have a free slot.
             (Failure::Refused(RefuseReason::Full), _) | (_, Some(ErrorCode::PR04)) => ErrorCode::PR04,
@@ -148,9 +148,9 @@ impl<S: Shared> Routing<S> {
 
     /// Allows Machines that only refused the request to be tried again.
     pub(super) fn readmit_refused(&mut self) {
-        let refused = std::mem::take(&mut self.refused);
+        let refused = std::mem::take(&mut self.refused_by);
         self.constraint.exclude.retain(|machine| !refused.contains(machine));
-        self.temporary_refusals.clear();
-        self.full_refusals = 0;
+        self.temporarily_refused_by.clear();
+        self.full_refusal_count = 0;
     }
 }

@@ -20,7 +20,7 @@ fn snapshot_using(hashes: &[ConfigHash]) -> Snapshot {
     fold(&Snapshot::default(), Changes { nodes, ..Changes::default() })
 }
 
-async fn hashes(path: &Path) -> Vec<ConfigHash> {
+async fn hashes_after_reopening(path: &Path) -> Vec<ConfigHash> {
     let (_, configs) = ConfigCache::open(path).await.unwrap();
     configs.into_iter().map(|(hash, _)| hash).collect()
 }
@@ -56,11 +56,11 @@ async fn unused_configuration_is_removed_after_ten_minutes() {
     assert_eq!(
         cache.find_unused(&snapshot_using(&[]), start + KEEP_UNUSED),
         [unused_hash],
-        "`used_hash` stays: a Machine used it after half of the time, which restarted its timer"
+        "`used_hash` stays: a Machine used it at `KEEP_UNUSED / 2`, which restarted its timer"
     );
     cache.remove(vec![unused_hash]).await.unwrap();
     drop(cache);
-    assert_eq!(hashes(&path).await, [used_hash]);
+    assert_eq!(hashes_after_reopening(&path).await, [used_hash]);
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn damaged_configuration_is_dropped_and_the_others_are_kept() {
     let good_hash = good.0;
     cache.write(vec![good, hash_mismatch]).await.unwrap();
     drop(cache);
-    assert_eq!(hashes(&path).await, [good_hash]);
+    assert_eq!(hashes_after_reopening(&path).await, [good_hash]);
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn unreadable_file_is_replaced() {
     let (hash, json) = config_entry("skein/hello");
     cache.write(vec![(hash, json)]).await.unwrap();
     drop(cache);
-    assert_eq!(hashes(&path).await, [hash]);
+    assert_eq!(hashes_after_reopening(&path).await, [hash]);
 }
 
 #[tokio::test]
@@ -100,5 +100,5 @@ async fn second_open_fails_and_leaves_the_file_intact() {
     let error = ConfigCache::open(&path).await.unwrap_err();
     assert!(matches!(error, StoreError::InUse(_)), "{error}");
     drop(running);
-    assert_eq!(hashes(&path).await, [hash]);
+    assert_eq!(hashes_after_reopening(&path).await, [hash]);
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::machine::Autostop::{Off, Stop, Suspend};
 
-/// The file of a web app that uses the Node.js framework Express.
+/// The `fly.toml` of a typical Node.js (Express) web app.
 const EXPRESS: &str = r#"
 app = "todo"
 primary_region = "iad"
@@ -38,7 +38,7 @@ headers = { X-Probe = 1 }
 
 #[test]
 fn an_http_service_has_the_ports_80_and_443() {
-    let config = serde_json::to_value(machine(EXPRESS, "app")).unwrap();
+    let config = serde_json::to_value(machine_for_group(EXPRESS, "app")).unwrap();
     assert_eq!(
         config,
         json!({
@@ -73,8 +73,11 @@ fn http_options_apply_to_both_ports_and_tls_options_to_443() {
     let text = "[[services]]\ninternal_port = 1\n[[services.ports]]\nport = 22\n\
                 [http_service]\nforce_https = true\n[http_service.http_options]\ncompress = true\n\
                 [http_service.tls_options]\nalpn = [\"h2\"]\n";
-    let services = serde_json::to_value(machine(text, "app").services).unwrap();
-    assert_eq!(services[0]["protocol"], "tcp", "http_service comes first");
+    let services = serde_json::to_value(machine_for_group(text, "app").services).unwrap();
+    assert_eq!(
+        services[0]["protocol"], "tcp",
+        "the http_service comes first (the [[services]] entry of this file sets no protocol)"
+    );
     assert_eq!(
         services[0]["ports"],
         json!([
@@ -123,9 +126,13 @@ fn process_groups_get_their_own_services_checks_and_commands() {
     let config = valid(text);
     let names: Vec<String> = config.groups().iter().map(ToString::to_string).collect();
     assert_eq!(names, ["cron", "web", "worker"]);
-    assert_eq!(config.default_group(), "cron", "without `app`, the first group by name is the default");
+    assert_eq!(
+        config.default_group(),
+        "cron",
+        "if no group is named `app`, the first group by name is the default"
+    );
 
-    let web = machine(text, "web");
+    let web = machine_for_group(text, "web");
     assert_eq!(web.init.cmd, ["node", "server.js", "--name", "a b"]);
     assert_eq!(web.services.iter().map(|s| s.internal_port).collect::<Vec<_>>(), [8080, 9000]);
     assert_eq!(web.process_group().as_str(), "web");
@@ -134,24 +141,24 @@ fn process_groups_get_their_own_services_checks_and_commands() {
     let guest = web.guest.unwrap();
     assert_eq!((guest.cpus, guest.memory_mb), (Some(2), Some(512)));
 
-    let worker = machine(text, "worker");
+    let worker = machine_for_group(text, "worker");
     assert_eq!(worker.services.len(), 1);
     assert_eq!(worker.services[0].checks[0].kind, "tcp");
     assert_eq!(worker.checks["alive"].method.as_deref(), Some("GET"));
     assert_eq!(worker.restart.policy, Some(crate::machine::RestartPolicy::No));
     assert_eq!(worker.guest.unwrap().memory_mb, Some(1024));
 
-    assert!(machine(text, "cron").services.is_empty());
-    assert!(machine(text, "cron").init.cmd.is_empty());
+    assert!(machine_for_group(text, "cron").services.is_empty());
+    assert!(machine_for_group(text, "cron").init.cmd.is_empty());
     assert_eq!(machine_config(&config, "unknown"), None);
 }
 
 #[test]
 fn without_a_processes_section_the_only_group_is_named_app() {
-    let config = machine("[http_service]\n[experimental]\ncmd = [\"run\", \"it\"]\n", "app");
+    let config = machine_for_group("[http_service]\n[experimental]\ncmd = [\"run\", \"it\"]\n", "app");
     assert_eq!(config.services[0].internal_port, 8080);
     assert_eq!(config.init.cmd, ["run", "it"]);
-    assert_eq!(machine("", "app").services, []);
+    assert_eq!(machine_for_group("", "app").services, []);
 }
 
 #[test]
@@ -159,7 +166,7 @@ fn auto_stop_is_read_in_its_old_and_new_form() {
     let forms =
         [("\"off\"", Off), ("false", Off), ("\"stop\"", Stop), ("true", Stop), ("\"suspend\"", Suspend)];
     for (form, expected) in forms {
-        let config = machine(&format!("[http_service]\nauto_stop_machines = {form}\n"), "app");
+        let config = machine_for_group(&format!("[http_service]\nauto_stop_machines = {form}\n"), "app");
         assert_eq!(config.services[0].autostop, Some(expected), "{form}");
     }
     assert_eq!(
@@ -184,25 +191,25 @@ fn invalid_concurrency_is_reported() {
 }
 
 #[test]
-fn a_concurrency_string_is_the_soft_and_the_hard_limit() {
-    let file_with_concurrency = |value: &str| format!("app = \"a\"\n[[services]]\nconcurrency = {value}\n");
-    let limits = machine(&file_with_concurrency("\"12,23\""), "app").services[0].concurrency.clone().unwrap();
-    let json = json!({"type": "requests", "soft_limit": 12, "hard_limit": 23});
-    assert_eq!(serde_json::to_value(limits).unwrap(), json);
-    let donuts =
-        machine(&file_with_concurrency("{ type = \"donuts\", soft_limit = 4 }"), "app").services[0].clone();
-    assert_eq!(
-        donuts.concurrency.unwrap().kind,
-        "connections",
-        "an unknown type is replaced, because the API would refuse it"
-    );
+fn concurrency_can_be_a_string_with_two_limits() {
+    let service = machine_for_group("[[services]]\nconcurrency = \"12,23\"\n", "app").services.remove(0);
+    let expected = json!({"type": "requests", "soft_limit": 12, "hard_limit": 23});
+    assert_eq!(serde_json::to_value(service.concurrency).unwrap(), expected);
+}
+
+/// An unknown concurrency type is replaced, because the API would refuse it.
+#[test]
+fn unknown_concurrency_type_becomes_connections() {
+    let text = "[[services]]\nconcurrency = { type = \"donuts\", soft_limit = 4 }\n";
+    let service = machine_for_group(text, "app").services.remove(0);
+    assert_eq!(service.concurrency.unwrap().kind, "connections");
 }
 
 #[test]
 fn a_protocol_has_no_default_and_ports_may_be_strings() {
     let text = "[[services]]\ninternal_port = \"8080\"\n[[services.ports]]\nport = \"80\"\n\
                 [[services.ports]]\nstart_port = \"90\"\nend_port = \"95\"\n";
-    let service = machine(text, "app").services.remove(0);
+    let service = machine_for_group(text, "app").services.remove(0);
     assert_eq!((service.protocol.as_str(), service.internal_port), ("", 8080));
     assert_eq!((service.ports[0].range(), service.ports[1].range()), (80..=80, 90..=95));
 }
@@ -212,7 +219,7 @@ fn a_port_without_a_number_has_no_effect() {
     let port_without_number = "[[services]]\n[[services.ports]]\nhandlers = []\n";
     assert!(
         messages(port_without_number)[0].contains("has no effect")
-            && machine(port_without_number, "app").services[0].ports[0].range().is_empty()
+            && machine_for_group(port_without_number, "app").services[0].ports[0].range().is_empty()
     );
 }
 
@@ -220,7 +227,7 @@ fn a_port_without_a_number_has_no_effect() {
 fn missing_bounds_of_a_port_range_default_to_0_and_65535() {
     let range = |keys: &str| {
         let text = format!("[[services]]\n[[services.ports]]\n{keys}\n");
-        machine(&text, "app").services[0].ports[0].range()
+        machine_for_group(&text, "app").services[0].ports[0].range()
     };
     assert_eq!(range("start_port = 60000"), 60000..=65535);
     assert_eq!(range("end_port = 100"), 0..=100);
@@ -228,21 +235,23 @@ fn missing_bounds_of_a_port_range_default_to_0_and_65535() {
 
 #[test]
 fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
-    let option = |key: &str, value: &str| {
+    // Uses `value` for two durations: the HTTP option that is named by `option_name`, and the `ttl_seconds` of a
+    // `replay_cache` entry. Returns both as converted, and the number of warnings.
+    let convert = |option_name: &str, value: &str| {
         let text = format!(
-            "[http_service]\n[http_service.http_options]\n{key} = {value}\n\
+            "[http_service]\n[http_service.http_options]\n{option_name} = {value}\n\
              replay_cache = [{{ path_prefix = \"/\", type = \"cookie\", name = \"a\", ttl_seconds = {value} }}]\n"
         );
-        let options = machine(&text, "app").services[0].ports[1].http_options.clone().unwrap();
+        let options = machine_for_group(&text, "app").services[0].ports[1].http_options.clone().unwrap();
         let options = serde_json::to_value(options).unwrap();
         (
-            options[key].clone(),
+            options[option_name].clone(),
             options["replay_cache"][0]["ttl_seconds"].clone(),
             read(&text).diagnostics.len(),
         )
     };
     // The last column is the number of warnings. A `ttl_seconds` below 10 causes one; rounding causes none.
-    for key in ["idle_timeout", "headers_read_timeout"] {
+    for option_name in ["idle_timeout", "headers_read_timeout"] {
         for (value, seconds, warnings) in [
             ("600", 600, 0),
             ("\"90s\"", 90, 0),
@@ -252,7 +261,11 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
             ("\"1ms\"", 1, 1),
             ("9", 9, 1),
         ] {
-            assert_eq!(option(key, value), (json!(seconds), json!(seconds), warnings), "{key} {value}");
+            assert_eq!(
+                convert(option_name, value),
+                (json!(seconds), json!(seconds), warnings),
+                "{option_name} {value}"
+            );
         }
     }
 }
@@ -261,34 +274,35 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
 fn a_top_level_check_takes_its_port_from_the_http_service_of_its_group() {
     let check = "[checks.a]\ntype = \"tcp\"\n";
     assert!(messages(check)[0].contains("needs a `port`"));
-    let with_http_service = machine(&format!("{check}[http_service]\ninternal_port = 3000\n"), "app");
+    let with_http_service =
+        machine_for_group(&format!("{check}[http_service]\ninternal_port = 3000\n"), "app");
     assert_eq!(with_http_service.checks["a"].port, Some(3000));
     let service_in_other_group =
         "[processes]\napp = \"\"\nweb = \"\"\n[http_service]\nprocesses = [\"web\"]\n";
     assert!(
         !read(&format!("{service_in_other_group}{check}")).is_valid(),
-        "the group `app` has no http_service"
+        "the check belongs to the default group `app`, which has no http_service to take a port from"
     );
 }
 
 #[test]
-fn a_section_without_groups_applies_to_the_default_group() {
-    let text = |first: &str| {
-        format!("[processes]\n{first} = \"\"\nzz = \"\"\n[checks.a]\ntype = \"tcp\"\nport = 1\n")
+fn a_top_level_check_without_a_processes_key_applies_only_to_the_default_group() {
+    let file_with_groups = |default: &str, other: &str| {
+        format!("[processes]\n{default} = \"\"\n{other} = \"\"\n[checks.a]\ntype = \"tcp\"\nport = 1\n")
     };
-    for first in ["app", "bb"] {
-        assert_eq!(machine(&text(first), first).checks.len(), 1, "{first}");
-        assert!(machine(&text(first), "zz").checks.is_empty());
+    // The default group is `app`. If no group is named `app`, it is the first group in alphabetical order.
+    for (default, other) in [("app", "zz"), ("app", "aa"), ("bb", "zz")] {
+        let file = file_with_groups(default, other);
+        assert_eq!(machine_for_group(&file, default).checks.len(), 1, "{default}");
+        assert!(machine_for_group(&file, other).checks.is_empty(), "{other}");
     }
-    // `app` is the default group even if the name of another group sorts before it.
-    assert!(machine(&text("app").replace("zz", "aa"), "aa").checks.is_empty());
 }
 
 #[test]
 fn headers_of_checks_may_be_a_table_or_a_list() {
     let headers = |value: &str| {
         let text = format!("[[http_service.checks]]\nheaders = {value}\n");
-        let headers = machine(&text, "app").services[0].checks[0].headers.clone();
+        let headers = machine_for_group(&text, "app").services[0].checks[0].headers.clone();
         serde_json::to_value(headers).unwrap()
     };
     let both_headers = json!([{"name": "A", "values": ["1"]}, {"name": "B", "values": ["true"]}]);
@@ -301,28 +315,34 @@ fn headers_of_checks_may_be_a_table_or_a_list() {
 #[test]
 fn the_method_of_top_level_checks_becomes_upper_case() {
     let table = "[checks.pg]\ntype = \"http\"\nport = 5500\nmethod = \"head\"\nheaders = []\n";
-    assert_eq!(machine(table, "app").checks["pg"].method.as_deref(), Some("HEAD"), "upper case");
+    assert_eq!(machine_for_group(table, "app").checks["pg"].method.as_deref(), Some("HEAD"), "upper case");
     let service = "[[services]]\nports = { port = 1 }\n[[services.http_checks]]\nmethod = \"get\"\n";
-    let check = &machine(service, "app").services[0].checks[0];
+    let check = &machine_for_group(service, "app").services[0].checks[0];
     assert_eq!(check.method.as_deref(), Some("get"), "flyctl changes only the methods of top-level checks");
 }
 
 #[test]
 fn processes_may_be_a_list_of_tables() {
     let list = "[[processes]]\nname = \"web\"\ncommand = \"./web\"\n[[processes]]\nname = \"bare\"\n";
-    assert_eq!(machine(list, "web").init.cmd, ["./web"]);
-    assert!(machine(list, "bare").init.cmd.is_empty(), "an empty command means the image's command");
+    assert_eq!(machine_for_group(list, "web").init.cmd, ["./web"]);
+    assert!(
+        machine_for_group(list, "bare").init.cmd.is_empty(),
+        "an empty command means the image's command"
+    );
     let twice =
         "[[processes]]\nname = \"a\"\ncommand = \"x\"\n[[processes]]\nname = \"a\"\ncommand = \"y\"\n";
-    assert_eq!(machine(twice, "a").init.cmd, ["y"]);
+    assert_eq!(machine_for_group(twice, "a").init.cmd, ["y"]);
     let number = "[[processes]]\nname = 7\ncommand = 8\n";
-    assert_eq!(machine(number, "7").init.cmd, ["8"], "numbers are converted to strings");
+    assert_eq!(machine_for_group(number, "7").init.cmd, ["8"], "numbers are converted to strings");
 }
 
 #[test]
 fn a_command_string_in_the_experimental_section_is_not_split() {
-    let init =
-        machine("[experimental]\ncmd = \"run it\"\nexec = \"/e\"\nentrypoint = [\"a\", \"b\"]\n", "app").init;
+    let init = machine_for_group(
+        "[experimental]\ncmd = \"run it\"\nexec = \"/e\"\nentrypoint = [\"a\", \"b\"]\n",
+        "app",
+    )
+    .init;
     assert_eq!(
         (init.cmd, init.exec, init.entrypoint),
         (vec!["run it".into()], vec!["/e".into()], vec!["a".into(), "b".into()])
@@ -330,7 +350,7 @@ fn a_command_string_in_the_experimental_section_is_not_split() {
 }
 
 #[test]
-fn sizes_have_the_presets_of_flyctl() {
+fn vm_size_selects_a_flyctl_preset_and_explicit_keys_override_it() {
     for (section, expected) in [
         ("", ("shared", 1, 256)),
         ("size = \"shared-cpu-4x\"", ("shared", 4, 1024)),
@@ -344,12 +364,13 @@ fn sizes_have_the_presets_of_flyctl() {
         ),
         ("memory = \"8gb\"\nmemory_mb = 1024\ncpus = 3", ("shared", 3, 1024)),
     ] {
-        let guest = machine(&format!("[[vm]]\n{section}\n"), "app").guest.unwrap();
+        let guest = machine_for_group(&format!("[[vm]]\n{section}\n"), "app").guest.unwrap();
         let actual = (guest.cpu_kind.as_deref().unwrap(), guest.cpus.unwrap(), guest.memory_mb.unwrap());
         assert_eq!(actual, expected, "{section}");
     }
-    assert_eq!(machine("", "app").guest, None);
-    let guest = serde_json::to_value(machine("[vm]\nsize = \"a10\"\ngpus = 2\n", "app").guest).unwrap();
+    assert_eq!(machine_for_group("", "app").guest, None);
+    let guest =
+        serde_json::to_value(machine_for_group("[vm]\nsize = \"a10\"\ngpus = 2\n", "app").guest).unwrap();
     assert_eq!(
         guest,
         json!({"cpu_kind": "performance", "cpus": 8, "memory_mb": 32768, "gpu_kind": "a10", "gpus": 2})
@@ -360,8 +381,8 @@ fn sizes_have_the_presets_of_flyctl() {
 fn last_vm_section_that_names_the_group_is_used() {
     let text = "[processes]\na = \"\"\nb = \"\"\n[[vm]]\ncpus = 1\n[[vm]]\ncpus = 2\nprocesses = [\"a\"]\n\
                 [[vm]]\ncpus = 3\nprocesses = [\"a\"]\n";
-    assert_eq!(machine(text, "a").guest.unwrap().cpus, Some(3));
-    assert_eq!(machine(text, "b").guest.unwrap().cpus, Some(1));
+    assert_eq!(machine_for_group(text, "a").guest.unwrap().cpus, Some(3));
+    assert_eq!(machine_for_group(text, "b").guest.unwrap().cpus, Some(1));
 }
 
 #[test]
@@ -369,7 +390,7 @@ fn host_dedication_id_of_a_vm_section_overrides_the_top_level_one() {
     let text = "host_dedication_id = \"top\"\n[processes]\na = \"\"\nb = \"\"\n[[vm]]\nprocesses = [\"a\"]\n\
                 [[vm]]\nprocesses = [\"b\"]\nhost_dedication_id = \"own\"\n";
     for (group, id) in [("a", "top"), ("b", "own")] {
-        assert_eq!(machine(text, group).guest.unwrap().rest["host_dedication_id"], id, "{group}");
+        assert_eq!(machine_for_group(text, group).guest.unwrap().rest["host_dedication_id"], id, "{group}");
     }
 }
 

@@ -120,7 +120,7 @@ fn a_retired_region_is_a_warning() {
         let warning = format!("2:18: warning: primary_region: there is no region {code:?}; near ones are ");
         assert!(messages.len() == 1 && messages[0].starts_with(&warning), "{messages:#?}");
         assert!(messages[0].ends_with("or deploy with --regions"), "{messages:#?}");
-        assert_eq!(machine(&text, "app").env["PRIMARY_REGION"], code);
+        assert_eq!(machine_for_group(&text, "app").env["PRIMARY_REGION"], code);
     }
 }
 
@@ -153,7 +153,7 @@ fn udp_service_has_the_public_port_and_no_handlers() {
         "5:8: error: services[0].ports[0].port: datagrams for port 53 do not reach the internal port 5353";
     assert!(messages[0].starts_with(error) && messages[0].ends_with("internal_port = 53"), "{messages:#?}");
     let expected = Port { port: Some(53), ..Port::default() };
-    assert_eq!(machine(&text(53), "app").services[0].ports, [expected]);
+    assert_eq!(machine_for_group(&text(53), "app").services[0].ports, [expected]);
 }
 
 #[test]
