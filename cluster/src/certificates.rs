@@ -26,7 +26,7 @@ use crate::clock;
 use crate::identity::DataKey;
 
 pub use acme::{ACME_ALPN, CertificateRequest, challenge_certificate};
-pub use authority::{Root, RootError, ServerCertificate, root_pem};
+pub use authority::{RootCa, RootError, ServerCertificate, root_pem};
 pub use import::{CertificateDetails, ImportError, KeyKind, describe, import, missing_issuer};
 pub use store::{CertificateError, ClusterCertificates};
 
@@ -43,7 +43,7 @@ pub struct LocalCertificates {
     data_key: DataKey,
     provider: Arc<CryptoProvider>,
     /// The root certificate that was used last, together with the fact from which it was opened.
-    root: ArcSwapOption<(Arc<AppAuthority>, Root)>,
+    root: ArcSwapOption<(Arc<AppAuthority>, RootCa)>,
     cached: ArcSwap<OrdMap<String, Arc<IssuedCertificate>>>,
     self_signed: ArcSwapOption<IssuedCertificate>,
 }
@@ -121,11 +121,11 @@ impl LocalCertificates {
         Ok(Arc::clone(&issued.key))
     }
 
-    fn root(&self, authority: &Arc<AppAuthority>) -> Result<Arc<(Arc<AppAuthority>, Root)>, RootError> {
+    fn root(&self, authority: &Arc<AppAuthority>) -> Result<Arc<(Arc<AppAuthority>, RootCa)>, RootError> {
         if let Some(root) = self.root.load_full().filter(|root| root.0 == *authority) {
             return Ok(root);
         }
-        let opened = Arc::new((Arc::clone(authority), Root::open(authority, &self.data_key)?));
+        let opened = Arc::new((Arc::clone(authority), RootCa::decrypt(authority, &self.data_key)?));
         self.root.store(Some(Arc::clone(&opened)));
         Ok(opened)
     }

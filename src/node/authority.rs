@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skein_cluster::certificates::{Root, RootError};
+use skein_cluster::certificates::{RootCa, RootError};
 use skein_cluster::identity::DataKey;
 use skein_cluster::registry::{ProposeError, RaftRegistry, Registry as _};
 use skein_core::NodeNumber;
@@ -17,14 +17,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
 
 /// The command that creates the authority. Each call generates a new key.
-pub(super) fn create_command(base_domain: &str, data_key: &DataKey) -> Result<Command, RootError> {
-    let authority = Root::generate(base_domain)?.seal(data_key);
+pub(super) fn app_authority_command(base_domain: &str, data_key: &DataKey) -> Result<Command, RootError> {
+    let authority = RootCa::generate(base_domain)?.seal(data_key);
     Ok(Command::CreateAppAuthority { authority })
 }
 
 /// The command that creates the authority for `<app>.flycast`. Each call generates a new key.
 pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, RootError> {
-    let authority = Root::generate("flycast")?.seal(data_key);
+    let authority = RootCa::generate("flycast")?.seal(data_key);
     Ok(Command::CreatePrivateAuthority { authority })
 }
 
@@ -46,7 +46,8 @@ pub(super) async fn run(
                 && registry.status().leader == Some(own)
             {
                 if state.app_authority().is_none() {
-                    create_authority(&registry, create_command(&settings.base_domain, &data_key)).await;
+                    create_authority(&registry, app_authority_command(&settings.base_domain, &data_key))
+                        .await;
                 }
                 if state.private_authority().is_none() && state.level() >= PRIVATE_AUTHORITY_LEVEL {
                     create_authority(&registry, create_private_command(&data_key)).await;

@@ -131,7 +131,7 @@ pub(super) async fn write_first_entries(
         };
         let slug = "personal".parse()?;
         commands.push(Command::Init { settings, org: OrgId::generate(now_ms, &mut rng), slug, token });
-        commands.push(authority::create_command(&base_domain, identity.data_key())?);
+        commands.push(authority::app_authority_command(&base_domain, identity.data_key())?);
         commands.push(Command::RaiseLevel { level: NEWEST_LEVEL });
         commands.push(authority::create_private_command(identity.data_key())?);
     }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::browser::Browser;
 use crate::install::notebook;
-use crate::support::cluster::{Home, STARTUP_TIMEOUT};
+use crate::support::cluster::{COMMAND_TIMEOUT, Home};
 use crate::support::process::{CommandResult, run};
 use crate::support::{env, skipped};
 
@@ -31,13 +31,13 @@ impl Express {
     fn plant_bug(&self) {
         let mut patch = Command::new("git");
         patch.args(["apply", "notes-anywhere.patch"]).current_dir(&self.folder);
-        run(&mut patch, STARTUP_TIMEOUT).expect_success();
+        run(&mut patch, COMMAND_TIMEOUT).expect_success();
     }
 
     fn run_scenario(&self, args: &[&str]) -> CommandResult {
         let mut skein = self.home.command();
         skein.current_dir(&self.folder).args(["chaos", "run", "virginia-away.toml", "--config", "fly.toml"]);
-        run(skein.args(args).args(["--", "node", "server.js"]), STARTUP_TIMEOUT)
+        run(skein.args(args).args(["--", "node", "server.js"]), COMMAND_TIMEOUT)
     }
 }
 

@@ -16,7 +16,7 @@ const LINK: &str = "[data-link=iad-nrt] .value";
 /// Opens the address that `skein up` prints.
 fn open(browser: &Browser, cluster: &Cluster) {
     browser.resize(1_400, 950);
-    browser.open(&text(&cluster.json["dashboard"]));
+    browser.open(&text(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
 }
 
@@ -83,7 +83,7 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
         let route = route_of_write(&browser);
         if route.as_deref() == Ok("nrt → iad") { Ok(()) } else { Err(route) }
     });
-    assert_eq!(cluster.json_of(&["chaos", "list", "--json"])["faults"], json!([]));
+    assert_eq!(cluster.run_json(&["chaos", "list", "--json"])["faults"], json!([]));
 }
 
 /// Runs the first scenario of the list in the view *Faults*, and waits until its time line shows the fault.
@@ -153,7 +153,7 @@ fn page_without_a_valid_token_shows_nothing() {
         Err(reason) => return skipped("dashboard", &reason),
     };
     let cluster = Cluster::up(&["--regions", "iad"]);
-    let address = text(&cluster.json["dashboard"]);
+    let address = text(&cluster.up_output["dashboard"]);
     let (page, token) = address.split_once("#token=").unwrap();
     for url in [page.to_owned(), format!("{page}#token=skt_wrong")] {
         browser.open(&url);

@@ -43,7 +43,10 @@ fn curl(cluster: &Cluster, app: &str, path: &str, args: &[&str]) -> String {
     let url = format!("{}{path}", output.trim());
     assert!(url.starts_with(&format!("https://{app}.localhost:")), "{url}");
     let mut curl = Command::new("curl");
-    curl.args(["-sS", "--max-time", "30", "--cacert"]).arg(text(&cluster.json["ca"])).args(args).arg(url);
+    curl.args(["-sS", "--max-time", "30", "--cacert"])
+        .arg(text(&cluster.up_output["ca"]))
+        .args(args)
+        .arg(url);
     run(&mut curl, TIMEOUT * 2).expect_success()
 }
 

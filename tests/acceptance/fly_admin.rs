@@ -21,8 +21,8 @@ fn fly_admin_manages_apps_and_machines() {
     let call = |step: &str| -> Value {
         let mut command = Command::new("node");
         command.args(["check.mjs", step]).current_dir(&folder);
-        command.env("API_URL", text(&cluster.json["api"]["url"]));
-        command.env("API_TOKEN", text(&cluster.json["api"]["token"]));
+        command.env("API_URL", text(&cluster.up_output["api"]["url"]));
+        command.env("API_TOKEN", text(&cluster.up_output["api"]["token"]));
         let out = run(&mut command, Duration::from_secs(120)).expect_success();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{step}: {error}: {out}"))
     };

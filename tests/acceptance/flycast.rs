@@ -62,7 +62,7 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
     let client = cluster.machines_in("hello", "iad").remove(0);
     let from_machine = || {
         let script = format!("{psql} -h db.flycast");
-        let output = cluster.json_of(&["machines", "exec", &client, "--json", "--", "sh", "-c", &script]);
+        let output = cluster.run_json(&["machines", "exec", &client, "--json", "--", "sh", "-c", &script]);
         format!("{}{}", text(&output["stdout"]), text(&output["stderr"])).trim().to_owned()
     };
     let from_laptop = || laptop.run(&format!("{psql} -h $(dig +short @{dns} AAAA db.flycast)"));

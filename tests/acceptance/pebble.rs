@@ -164,7 +164,7 @@ impl AcmeSetup {
         eventually("unbound listens", TIMEOUT, || TcpStream::connect(address(dns)).map(drop));
         let edges = |port: &str| -> Vec<SocketAddr> {
             let edge = |node: &str| {
-                let list = cluster.json_of(&["endpoint", "hello", "--port", port, "--node", node, "--json"]);
+                let list = cluster.run_json(&["endpoint", "hello", "--port", port, "--node", node, "--json"]);
                 text(&list[0]["connect"]).parse().unwrap()
             };
             NODES.iter().map(|node| edge(node)).collect()
@@ -205,7 +205,7 @@ impl AcmeSetup {
     #[track_caller]
     fn await_active(&self, names: &[String]) {
         eventually("every name has a certificate", TIMEOUT * 4, || {
-            let listed = self.cluster.json_of(&["certs", "list", "-a", "hello", "--json"]);
+            let listed = self.cluster.run_json(&["certs", "list", "-a", "hello", "--json"]);
             let is_missing = |name: &&String| {
                 let mut listed = listed.as_array().unwrap().iter();
                 !listed
@@ -213,13 +213,13 @@ impl AcmeSetup {
             };
             let missing: Vec<&String> = names.iter().filter(is_missing).collect();
             let Some(first) = missing.first() else { return Ok(()) };
-            Err((missing.len(), self.cluster.json_of(&["certs", "show", first, "-a", "hello", "--json"])))
+            Err((missing.len(), self.cluster.run_json(&["certs", "show", first, "-a", "hello", "--json"])))
         });
     }
 
     /// Returns the issuer of the certificate that an edge presents for a name, as openssl prints it.
     fn issuer(&self, node: &str, host: &str) -> String {
-        let list = self.cluster.json_of(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
+        let list = self.cluster.run_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
         let at = text(&list[0]["connect"]);
         let result =
             run(Command::new("openssl").args(["s_client", "-connect", &at, "-servername", host]), TIMEOUT);
@@ -254,7 +254,7 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
     assert_eq!(delegation["name"], "_acme-challenge.wild.example.org");
     let target = format!("{}.", text(&delegation["target"]));
     setup.record("/set-cname", &json!({"host": "_acme-challenge.wild.example.org.", "target": target}));
-    setup.cluster.json_of(&["certs", "check", "*.wild.example.org", "-a", "hello", "--json"]);
+    setup.cluster.run_json(&["certs", "check", "*.wild.example.org", "-a", "hello", "--json"]);
     setup.await_active(&["*.wild.example.org".into()]);
     for node in NODES {
         for name in ["n0.example.org", "plain.example.org", "any.wild.example.org"] {
@@ -266,7 +266,7 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
     // A missing DNS record is reported, with the record to add.
     setup.record("/add-a", &json!({"host": "away.example.org.", "addresses": ["192.0.2.1"]}));
     let id = text(&setup.order("away.example.org")["dns_requirements"]["ownership"]["app_value"]);
-    let checked = setup.cluster.json_of(&["certs", "check", "away.example.org", "-a", "hello", "--json"]);
+    let checked = setup.cluster.run_json(&["certs", "check", "away.example.org", "-a", "hello", "--json"]);
     assert_eq!(checked["dns_records"]["a"], json!(["192.0.2.1"]));
     let error = &checked["validation_errors"][0];
     assert_eq!(error["code"], "ownership_missing", "{checked}");

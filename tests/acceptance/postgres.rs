@@ -69,7 +69,7 @@ fn psql_connects_with_verified_tls_but_not_without_tls() {
     fs::write(&root, cluster.skein(&["certs", "ca"]).expect_success()).unwrap();
     let verify = format!("sslmode=verify-full sslrootcert={}", root.display());
 
-    let list = cluster.json_of(&["endpoint", "pg", "--port", "5432", "--json"]);
+    let list = cluster.run_json(&["endpoint", "pg", "--port", "5432", "--json"]);
     let endpoints = list.as_array().unwrap().iter();
     let edges: Vec<SocketAddr> =
         endpoints.map(|endpoint| text(&endpoint["connect"]).parse().unwrap()).collect();

@@ -34,12 +34,12 @@ fn deploy(cluster: &Cluster, app: &str, port: &str, options: &str, script: &str)
 }
 
 fn edge(cluster: &Cluster, app: &str, port: &str, node: &str) -> SocketAddr {
-    let list = cluster.json_of(&["endpoint", app, "--port", port, "--node", node, "--json"]);
+    let list = cluster.run_json(&["endpoint", app, "--port", port, "--node", node, "--json"]);
     text(&list[0]["connect"]).parse().unwrap()
 }
 
 fn authority(cluster: &Cluster) -> PathBuf {
-    text(&cluster.json["ca"]).into()
+    text(&cluster.up_output["ca"]).into()
 }
 
 #[test]

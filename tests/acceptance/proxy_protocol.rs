@@ -99,7 +99,7 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
         cluster.skein(&["ips", "allocate-v4", "-a", name]).expect_success();
         for node in ["iad-1", "lhr-1"] {
             for port in ["5001", "5007"] {
-                let list = cluster.json_of(&["endpoint", name, "--port", port, "--node", node, "--json"]);
+                let list = cluster.run_json(&["endpoint", name, "--port", port, "--node", node, "--json"]);
                 let endpoints = list.as_array().unwrap();
                 assert_eq!(endpoints.len(), 2, "an IPv4 and an IPv6: {list}");
                 for endpoint in endpoints {

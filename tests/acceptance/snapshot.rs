@@ -31,7 +31,7 @@ fn save_with_the_button(browser: &Browser, cluster: &Cluster) -> String {
     let folder = tempfile::tempdir().unwrap();
     let downloads = json!({ "behavior": "allow", "downloadPath": folder.path() });
     browser.devtools("Browser.setDownloadBehavior", downloads);
-    browser.open(&text(&cluster.json["dashboard"]));
+    browser.open(&text(&cluster.up_output["dashboard"]));
     browser.click("#save");
     eventually("the browser saves the file", TIMEOUT, || {
         let mut files = fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
@@ -67,7 +67,7 @@ fn colleague_opens_a_snapshot_after_the_cluster_has_ended() {
     cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).expect_success();
     cluster.skein(&["chaos", "inject", "latency", "iad", "nrt", "50ms"]).expect_success();
     cluster.skein(&["chaos", "heal", "f2"]).expect_success();
-    let output = cluster.json_of(&["snapshot", file.to_str().unwrap(), "--json"]);
+    let output = cluster.run_json(&["snapshot", file.to_str().unwrap(), "--json"]);
     assert!(output["requests"].as_u64() >= Some(3), "{output}");
     let saved = save_with_the_button(&browser, &cluster);
     assert!(saved.contains(&replayed), "the button saves the same page");
@@ -170,7 +170,7 @@ fn snapshot_contains_no_secrets() {
         .expect_success();
     let wireguard = fs::read_to_string(path("laptop.conf")).unwrap();
     let wireguard = wireguard.lines().find_map(|line| line.strip_prefix("PrivateKey = ")).unwrap();
-    let reader = cluster.json_of(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
+    let reader = cluster.run_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
     let request = Request::get(cluster.endpoint("vault", "iad-1"), &format!("/?code={}", planted("query")));
     let request = request.header("authorization", &format!("Bearer {}", planted("header")));
     request.header("cookie", &format!("sid={}", planted("cookie"))).expect_success();
@@ -187,7 +187,7 @@ fn snapshot_contains_no_secrets() {
         "planted-",
         key.lines().nth(1).unwrap(),
         wireguard,
-        &text(&cluster.json["api"]["token"]),
+        &text(&cluster.up_output["api"]["token"]),
         &text(&reader["token"]),
         "PRIVATE KEY",
     ] {
@@ -221,11 +221,13 @@ fn snapshot_that_cannot_be_written_names_the_reason() {
     assert!(no_folder.contains("no folder"), "{no_folder}");
 
     let mut wrong_token = cluster.home.command();
-    wrong_token.env("SKEIN_API_URL", text(&cluster.json["api"]["url"])).env("SKEIN_API_TOKEN", "skt_wrong");
+    wrong_token
+        .env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"]))
+        .env("SKEIN_API_TOKEN", "skt_wrong");
     let refused = crate::support::process::run(wrong_token.args(["snapshot", "-"]), TIMEOUT).refused();
     assert!(refused.contains("the token is wrong"), "{refused}");
 
-    let data: Value = cluster.json_of(&["snapshot", "-", "--json"]);
+    let data: Value = cluster.run_json(&["snapshot", "-", "--json"]);
     assert_eq!(data["responses"]["/skein/v1/status"]["operator"], true);
     assert_eq!(data["missing"], json!([]));
 }

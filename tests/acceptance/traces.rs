@@ -242,7 +242,7 @@ impl<'a> Nodes<'a> {
     fn skein(&self, args: &[&str]) -> String {
         let mut command = self.home.command();
         command.args(args).env("SKEIN_API_URL", &self.url).env("SKEIN_API_TOKEN", &self.token);
-        run(&mut command, crate::support::cluster::STARTUP_TIMEOUT).expect_success()
+        run(&mut command, crate::support::cluster::COMMAND_TIMEOUT).expect_success()
     }
 
     fn machine_in(&self, region: &str) -> String {

@@ -114,7 +114,7 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
 
     // A Machine connects to the client, whose kernel refuses the connection because no program listens.
     let script = format!("curl -svg -m 20 http://[{}]:9/", dig("laptop._peer.internal", "AAAA"));
-    let output = cluster.json_of(&["machines", "exec", &ids[0], "--json", "--", "sh", "-c", &script]);
+    let output = cluster.run_json(&["machines", "exec", &ids[0], "--json", "--", "sh", "-c", &script]);
     assert!(text(&output["stderr"]).contains("Connection refused"), "{output}");
 
     // Another gateway works as well, and Machines on every node can still reach the client.
@@ -139,7 +139,7 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
         if found.lines().count() == 3 { Ok(()) } else { Err(found) }
     });
     for id in &ids {
-        let output = cluster.json_of(&["machines", "exec", id, "--json", "--", "sh", "-c", &script]);
+        let output = cluster.run_json(&["machines", "exec", id, "--json", "--", "sh", "-c", &script]);
         assert!(text(&output["stderr"]).contains("Connection refused"), "{output}");
     }
 
@@ -158,5 +158,5 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
             "nothing passes to {address}"
         );
     }
-    assert_eq!(cluster.json_of(&["wireguard", "list", "--json"]), serde_json::json!([]));
+    assert_eq!(cluster.run_json(&["wireguard", "list", "--json"]), serde_json::json!([]));
 }

@@ -60,7 +60,7 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
         return crate::support::skipped("released address", "/usr/bin/python3 is missing");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let ips = |app: &str| cluster.json_of(&["ips", "list", "-a", app, "--json"]);
+    let ips = |app: &str| cluster.run_json(&["ips", "list", "-a", app, "--json"]);
     assert_eq!(address_types(&ips("hello")), ["shared_v4", "v6"]);
 
     let deployed =
@@ -68,7 +68,7 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
     assert_eq!(address_types(&deployed["ips"]), ["v6"], "an app with raw TCP ports gets no shared address");
     cluster.skein(&["ips", "allocate-v4", "-a", "bytes"]).expect_success();
     let endpoints = |port: &str| {
-        let list = cluster.json_of(&["endpoint", "bytes", "--port", port, "--json"]);
+        let list = cluster.run_json(&["endpoint", "bytes", "--port", port, "--json"]);
         list.as_array().unwrap().clone()
     };
     let all = endpoints("7005");
@@ -128,7 +128,7 @@ fn shared_address_is_refused_for_raw_tcp_ports() {
 fn anycast_front_routes_to_the_nearest_running_edge() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     let front = || {
-        let list = cluster.json_of(&["endpoint", "hello", "--from", "cdg", "--json"]);
+        let list = cluster.run_json(&["endpoint", "hello", "--from", "cdg", "--json"]);
         let own = list
             .as_array()
             .unwrap()
@@ -147,7 +147,7 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
         });
     };
     wait_for_region("lhr");
-    let tokyo = cluster.json_of(&["endpoint", "hello", "--from", "nrt", "--json"]);
+    let tokyo = cluster.run_json(&["endpoint", "hello", "--from", "nrt", "--json"]);
     let tokyo: SocketAddr = text(&tokyo[0]["connect"]).parse().unwrap();
     let shared = Request::get(tokyo, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(shared.field("edge_region"), "nrt");

@@ -98,7 +98,7 @@ fn refused_deploy_changes_nothing() {
         }
     };
     refuse_all(false);
-    assert_eq!(cluster.json_of(&["apps", "list", "--json"]), serde_json::json!([]), "no app was created");
+    assert_eq!(cluster.run_json(&["apps", "list", "--json"]), serde_json::json!([]), "no app was created");
 
     fs::write(&file, good).unwrap();
     cluster.skein(&["deploy", "-c", path]).expect_success();
@@ -226,8 +226,8 @@ fn nodes_keep_serving_after_random_bytes_on_every_socket() {
         let text = text.trim_start_matches("http://");
         text.split('/').next().unwrap().parse().unwrap_or_else(|_| panic!("{text}"))
     };
-    let mut tcp = vec![address_of(&cluster.json["api"]["url"])];
-    tcp.extend(["grpc", "http"].map(|key| address_of(&cluster.json["otlp"][key])));
+    let mut tcp = vec![address_of(&cluster.up_output["api"]["url"])];
+    tcp.extend(["grpc", "http"].map(|key| address_of(&cluster.up_output["otlp"][key])));
     for node in cluster.nodes() {
         tcp.push(address_of(&cluster.node(&node)["api"]));
         tcp.push(address_of(&cluster.node(&node)["metrics"]));

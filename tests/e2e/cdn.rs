@@ -98,8 +98,12 @@ fn force_https_redirects_a_cdn_that_connects_by_http() {
     let full = shared_endpoint(&cluster, "secure", "443", "iad-1");
     let location = format!("https://secure.localhost:{}/x", full.port());
     assert_eq!((flexible.status, flexible.header("location")), (301, Some(&*location)));
-    let (answer, _) =
-        send_over_tls(full, host, &head("/", host), &client_trusting(Path::new(&text(&cluster.json["ca"]))))
-            .unwrap();
+    let (answer, _) = send_over_tls(
+        full,
+        host,
+        &head("/", host),
+        &client_trusting(Path::new(&text(&cluster.up_output["ca"]))),
+    )
+    .unwrap();
     assert_eq!(text(&received_headers(&answer)["x-forwarded-proto"]), "https");
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use skein_cluster::clock::unix_ms;
 
-use crate::support::cluster::{Home, SKEIN, STARTUP_TIMEOUT, text};
+use crate::support::cluster::{COMMAND_TIMEOUT, Home, SKEIN, text};
 use crate::support::process::run;
 use crate::support::{Cluster, Request, TIMEOUT, skipped};
 
@@ -22,8 +22,8 @@ fn up(library: &Path, file: &Path, home: Home) -> Cluster {
     up.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
     // The monotonic clock must stay real: no administrator can change it.
     up.envs([("FAKETIME_DONT_FAKE_MONOTONIC", "1"), ("FAKETIME_NO_CACHE", "1"), ("NO_FAKE_STAT", "1")]);
-    let json = serde_json::from_str(&run(&mut up, STARTUP_TIMEOUT).expect_success()).unwrap();
-    Cluster { home, json }
+    let up_output = serde_json::from_str(&run(&mut up, COMMAND_TIMEOUT).expect_success()).unwrap();
+    Cluster { home, up_output }
 }
 
 /// Returns by how many seconds the edge's clock is ahead, from the `x-request-start` header of a request.

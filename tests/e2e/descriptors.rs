@@ -20,7 +20,7 @@ fn metric(node: &Node, name: &str) -> u64 {
 #[test]
 fn node_out_of_file_descriptors_keeps_its_machines_running() {
     let mut home = Home::new();
-    home.open_files = Some(256);
+    home.open_files_limit = Some(256);
     let folder = home.path().join("node");
     fs::create_dir(&folder).unwrap();
     let node = Node::start(&home, &folder, "bootstrap = true");

@@ -81,7 +81,7 @@ fn internal_names_resolve_only_within_their_network() {
         "the node's own Machine is the nearest"
     );
 
-    let skein_dig = |args: &[&str]| cluster.json_of(&[&["dig"], args, &["--json"]].concat());
+    let skein_dig = |args: &[&str]| cluster.run_json(&[&["dig"], args, &["--json"]].concat());
     assert_eq!(skein_dig(&["lhr.hello.internal"]), json!({ "rcode": "NOERROR", "answers": near }));
     assert_eq!(skein_dig(&["_apps.internal", "TXT", "--network", "tenants"])["answers"], json!(["tenant"]));
     assert_eq!(
@@ -100,7 +100,7 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
     // This command ignores SIGINT, like an app that finishes its work before it exits.
     let stubborn = ["--", "sh", "-c", "trap '' INT; while :; do sleep 1; done"];
     let run = [&["machine", "run", "-a", "slow", "--region", "lhr", "--json"][..], &stubborn].concat();
-    let id = text(&cluster.json_of(&run)["id"]);
+    let id = text(&cluster.run_json(&run)["id"]);
     let name = format!("{id}.vm.slow.internal");
     let wait_for_address_count = |description: &str, count: usize| {
         eventually(description, TIMEOUT, || {
@@ -149,7 +149,7 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
         let found = short(server, &["A", "hello.localhost"]);
         if found.is_empty() { Err(found) } else { Ok(found) }
     });
-    let ips = cluster.json_of(&["ips", "list", "-a", "hello", "--json"]).to_string();
+    let ips = cluster.run_json(&["ips", "list", "-a", "hello", "--json"]).to_string();
     assert!(shared.iter().all(|ip| ips.contains(ip.as_str())), "{shared:?} {ips}");
     let dedicated = short(server, &["AAAA", "hello.localhost"]);
     assert!(dedicated.len() == 1 && ips.contains(&dedicated[0]), "{dedicated:?} {ips}");

@@ -71,12 +71,12 @@ fn cluster_with_pool(host: &ChildGuard, regions: &str, pairs: u32) -> Cluster {
 
 fn start_caller(cluster: &Cluster, app: &str) -> String {
     let args = ["machines", "run", "-a", app, "--region", "iad", "--json", "--", "python3", "-c", CALLER];
-    text(&cluster.json_of(&args)["id"])
+    text(&cluster.run_json(&args)["id"])
 }
 
 /// The pairs of egress addresses that an app has. The API is only reachable on the cluster's host.
 fn pairs(host: &ChildGuard, cluster: &Cluster, app: &str) -> Vec<Value> {
-    let [url, token] = ["url", "token"].map(|member| text(&cluster.json["api"][member]));
+    let [url, token] = ["url", "token"].map(|member| text(&cluster.up_output["api"][member]));
     let (header, url) =
         (format!("authorization: Bearer {token}"), format!("{url}/skein/v1/apps/{app}/egress_ips"));
     let pairs = run(command_in(host, "curl").args(["-sSf", "-H", &header, &url]), TIMEOUT).expect_success();
@@ -84,7 +84,7 @@ fn pairs(host: &ChildGuard, cluster: &Cluster, app: &str) -> Vec<Value> {
 }
 
 fn events(cluster: &Cluster, machine: &str) -> Vec<String> {
-    let status = cluster.json_of(&["machines", "status", machine, "--json"]);
+    let status = cluster.run_json(&["machines", "status", machine, "--json"]);
     status["events"].as_array().unwrap().iter().map(|event| text(&event["type"])).collect()
 }
 
@@ -179,7 +179,7 @@ fn last_pair_serves_one_app_until_it_is_released() {
     }
     let allocate = |app| cluster.skein(&["ips", "allocate-egress", "-a", app, "-r", "iad", "-y"]);
     let source = |app: &str| {
-        let checks = cluster.json_of(&["egress", "check", "-a", app, "10.77.9.2:7779", "--json"]);
+        let checks = cluster.run_json(&["egress", "check", "-a", app, "10.77.9.2:7779", "--json"]);
         text(&checks[0]["source"])
     };
     eventually("the server accepts connections", TIMEOUT, || {
@@ -188,7 +188,7 @@ fn last_pair_serves_one_app_until_it_is_released() {
     });
     assert_eq!(source("one"), "10.77.9.1");
     // The kernel would choose the newest address of the interface, which is that of the pool.
-    let v6 = cluster.json_of(&["egress", "check", "-a", "one", "[fd77:9::2]:7779", "--json"]);
+    let v6 = cluster.run_json(&["egress", "check", "-a", "one", "[fd77:9::2]:7779", "--json"]);
     assert_eq!(text(&v6[0]["source"]), "fd77:9::1");
     let without_pair = cluster.machines_in("two", "iad")[0].clone();
     let public_ip = cluster
@@ -199,7 +199,7 @@ fn last_pair_serves_one_app_until_it_is_released() {
     assert_eq!([source("one"), source("two")], ["10.77.9.11", "10.77.9.1"]);
     let refused = allocate("two").refused();
     assert!(refused.contains("no static egress address is left"), "{refused}");
-    let list = cluster.json_of(&["ips", "list", "-a", "one", "--json"]);
+    let list = cluster.run_json(&["ips", "list", "-a", "one", "--json"]);
     let kinds: BTreeSet<String> = list.as_array().unwrap().iter().map(|row| text(&row["type"])).collect();
     assert!(kinds.contains("egress_v4") && kinds.contains("egress_v6"), "{kinds:?}");
 
@@ -261,7 +261,7 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
     let machine = cluster.machines_in("web", "lhr")[0].clone();
     let seen = || connect_to_external_server(&cluster, &machine).expect_success();
     assert_eq!(seen(), "127.0.0.1");
-    let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "lhr", "--json"]);
+    let pair = cluster.run_json(&["ips", "allocate-egress", "-a", "web", "-r", "lhr", "--json"]);
     assert_eq!(text(&pair["machines"][0]), machine);
     assert_eq!(seen(), text(&pair["v4"]));
     let check = |to: &str| cluster.skein(&["egress", "check", "-a", "web", to]).refused();
@@ -278,7 +278,7 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
         Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
-    let pair = cluster.json_of(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
+    let pair = cluster.run_json(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
     let (address, home_node) = (text(&pair["v4"]), text(&pair["node"]));
     for _ in 0..2 {
         cluster

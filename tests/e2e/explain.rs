@@ -43,7 +43,7 @@ fn every_node_explains_a_replayed_request() {
     let (near, primary) = (cluster.machines_in("hello", "nrt"), cluster.machines_in("hello", "iad"));
     let reply = Request::post(cluster.endpoint("hello", "nrt-1"), "/", "what I wrote").expect_success();
     let id = id(&reply);
-    let explanation = cluster.json_of(&["explain", &id, "--json"]);
+    let explanation = cluster.run_json(&["explain", &id, "--json"]);
     assert_eq!(
         (text(&explanation["request_id"]), text(&explanation["edge"])),
         (id.clone(), "nrt-1".to_owned())
@@ -63,7 +63,7 @@ fn every_node_explains_a_replayed_request() {
         (&json!(200), &json!(primary[0]))
     );
 
-    let token = text(&cluster.json["api"]["token"]);
+    let token = text(&cluster.up_output["api"]["token"]);
     for node in cluster.nodes() {
         assert_eq!(record(&request_explanation(&cluster, &node, &id, Some(&token))), explanation, "{node}");
     }
@@ -76,7 +76,7 @@ fn every_node_explains_a_replayed_request() {
     cluster.skein(&["chaos", "heal", "all"]).expect_success();
     let trace = text(&explanation["trace_id"]);
     assert_eq!(
-        cluster.json_of(&["explain", &trace, "--json"]),
+        cluster.run_json(&["explain", &trace, "--json"]),
         explanation,
         "the trace id selects the same request"
     );
@@ -123,7 +123,7 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
     let edge = cluster.endpoint("half", "lhr-1");
     let (reply, explanation) = eventually("both Machines are known", TIMEOUT, || {
         let reply = Request::get(edge, "/?y=z").reply();
-        let explanation = cluster.json_of(&["explain", &id(&reply), "--json"]);
+        let explanation = cluster.run_json(&["explain", &id(&reply), "--json"]);
         if steps(&explanation) == ["decided", "failed", "decided"] {
             Ok((reply, explanation))
         } else {
@@ -163,9 +163,9 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
 fn explanation_requires_access_to_the_app() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
-    let other_token = text(&cluster.json_of(&["tokens", "create", "-o", "acme", "--json"])["token"]);
+    let other_token = text(&cluster.run_json(&["tokens", "create", "-o", "acme", "--json"])["token"]);
     let own_token =
-        text(&cluster.json_of(&["tokens", "create", "-o", "personal", "--read-only", "--json"])["token"]);
+        text(&cluster.run_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"])["token"]);
     let request = id(&cluster.get("hello", "lhr-1", "/"));
     let unrouted =
         Request::get(cluster.shared_endpoint("hello", "lhr-1"), "/").header("host", "no.localhost");
@@ -190,7 +190,7 @@ fn explanation_requires_access_to_the_app() {
         );
     }
     let mut command = cluster.home.command();
-    command.env("SKEIN_API_URL", text(&cluster.json["api"]["url"])).env("SKEIN_API_TOKEN", &other_token);
+    command.env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"])).env("SKEIN_API_TOKEN", &other_token);
     let output = run(command.args(["explain", &request]), TIMEOUT).refused();
     assert!(output.contains("no edge has a record of request"), "{output}");
 }
@@ -214,7 +214,7 @@ fn error_says_why_a_request_cannot_be_explained() {
         let error = explain_error(bad);
         assert!(error.contains("neither a request id") && error.len() < 400, "{error}");
     }
-    let token = text(&cluster.json["api"]["token"]);
+    let token = text(&cluster.up_output["api"]["token"]);
     for bad in ["hello", unknown_id, "..", &"a".repeat(5_000)] {
         assert_eq!(request_explanation(&cluster, "iad-1", bad, Some(&token)).status, 400, "{bad}");
     }

@@ -93,7 +93,7 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
     let (cluster, machine) = testbed(&cluster_host);
     let call = |addresses: &[&str]| {
         let command = ["machines", "exec", &machine, "--json", "--", "python3", "-c", CALL];
-        let output = cluster.json_of(&[&command, addresses].concat());
+        let output = cluster.run_json(&[&command, addresses].concat());
         let lines: Vec<String> = text(&output["stdout"]).lines().map(str::to_owned).collect();
         assert_eq!(lines.len(), 2 * addresses.len(), "{output}");
         lines

@@ -151,7 +151,7 @@ fn injected_partition_is_listed_and_can_be_healed() {
         Ok(region) if region != "lhr" => Ok(()),
         other => Err(other),
     });
-    let list = cluster.json_of(&["chaos", "list", "--json"]);
+    let list = cluster.run_json(&["chaos", "list", "--json"]);
     assert!(list.to_string().contains("partition"), "{list}");
     cluster.skein(&["chaos", "heal"]).expect_success();
     eventually("the Machine in lhr gets requests again", TIMEOUT, || match answering_region(edge) {
@@ -295,7 +295,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         name_count.set(name_count.get() + 1);
         let path = format!("/skein/v1/dig?name=n{}.example.org", name_count.get());
         let api = text(&lhr_node()["api"]).parse().unwrap();
-        Request::get(api, &path).with_token(&text(&cluster.json["api"]["token"])).expect_success().json()
+        Request::get(api, &path).with_token(&text(&cluster.up_output["api"]["token"])).expect_success().json()
     };
     inject_and_heal(&cluster, "dns lhr-1 dead", || {
         let answer = dig();
@@ -310,7 +310,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     inject_and_heal(&cluster, "expire hello.localhost", || {
         let get = |edge| {
             // A new client, which has no session to resume.
-            let client = client_trusting(Path::new(&text(&cluster.json["ca"])));
+            let client = client_trusting(Path::new(&text(&cluster.up_output["ca"])));
             send_over_tls(edge, "hello.localhost", "GET / HTTP/1.1\r\nhost: hello.localhost\r\n", &client)
         };
         let errors = tls.map(|edge| get(edge).err().map(|error| error.to_string()));
@@ -333,12 +333,12 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
 
     let leader = || node(&|node| node["registry"] == "leader").map(|node| text(&node["name"]));
     let before = leader().unwrap();
-    let killed = cluster.json_of(&["chaos", "inject", "kill", "leader", "--json"]);
+    let killed = cluster.run_json(&["chaos", "inject", "kill", "leader", "--json"]);
     assert_eq!(killed["text"], format!("kill {before}"));
     eventually("another node leads the registry", TIMEOUT, || match leader() {
         Ok(name) if name != before => Ok(()),
         other => Err(other),
     });
     cluster.skein(&["chaos", "heal"]).expect_success();
-    assert_eq!(cluster.json_of(&["chaos", "list", "--json"])["faults"], serde_json::json!([]));
+    assert_eq!(cluster.run_json(&["chaos", "list", "--json"])["faults"], serde_json::json!([]));
 }

@@ -33,7 +33,8 @@ fn flycast_address_is_reached_only_from_its_network() {
     let clients = clients(&cluster);
     let allocate = |org: &str, network: &str| {
         let place = ["--org", org, "--network", network, "--json"];
-        let ip = cluster.json_of(&[&["ips", "allocate-v6", "-a", "hello", "--private"], &place[..]].concat());
+        let ip =
+            cluster.run_json(&[&["ips", "allocate-v6", "-a", "hello", "--private"], &place[..]].concat());
         assert_eq!((&ip["type"], &ip["network"]["name"]), (&json!("private_v6"), &json!(network)));
         text(&ip["ip"])
     };
@@ -82,7 +83,7 @@ fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
     )
     .unwrap();
     let config = config.to_str().unwrap();
-    let deployed = cluster.json_of(&["deploy", "-c", config, "--flycast", "--json"]);
+    let deployed = cluster.run_json(&["deploy", "-c", config, "--flycast", "--json"]);
     assert_eq!(deployed["ips"].as_array().unwrap().len(), 1, "{deployed}");
     assert_eq!(deployed["ips"][0]["type"], "private_v6");
     let refused = cluster.skein(&["endpoint", "panel"]).refused();
@@ -122,7 +123,7 @@ fn network_policy_applies_at_once_and_spares_the_proxy() {
     );
     std::thread::scope(|scope| {
         let session = scope.spawn(|| {
-            cluster.json_of(&["machines", "exec", &iad, "--json", "--", "python3", "-c", &session])
+            cluster.run_json(&["machines", "exec", &iad, "--json", "--", "python3", "-c", &session])
         });
         eventually("the connection is open", TIMEOUT, || {
             let output = call("test -e /dev/shm/first && echo open");

@@ -68,7 +68,7 @@ fn deploy(cluster: &Cluster, app: &str, server: &CountingServer) {
 /// Runs `skein` with another API token.
 fn with_token(cluster: &Cluster, token: &str, args: &[&str]) -> CommandResult {
     let mut command = cluster.home.command();
-    command.env("SKEIN_API_URL", text(&cluster.json["api"]["url"])).env("SKEIN_API_TOKEN", token);
+    command.env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"])).env("SKEIN_API_TOKEN", token);
     run(command.args(args), TIMEOUT)
 }
 
@@ -95,7 +95,7 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
         assert_eq!(replay_to(edge, "theirs"), refused("PA05"));
         assert_eq!(replay_to(edge, "nobody"), refused("PA04"));
     }
-    let status = || cluster.json_of(&["orgs", "cross-network-replays", "status", "--json"]);
+    let status = || cluster.run_json(&["orgs", "cross-network-replays", "status", "--json"]);
     assert_eq!(status(), json!({"allowAllCrossNetworkReplays": false}));
     for enabled in [true, false, true, false] {
         let verb = if enabled { "enable" } else { "disable" };
@@ -116,12 +116,12 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     }
     assert_eq!(theirs.requests(), 0);
 
-    let list = || cluster.json_of(&["orgs", "replay-sources", "list", "--org", "acme", "--json"]);
+    let list = || cluster.run_json(&["orgs", "replay-sources", "list", "--org", "acme", "--json"]);
     assert_eq!(list(), json!([]));
     for (verb, listed) in [("add", true), ("add", true), ("remove", false), ("remove", false)] {
         let args = ["orgs", "replay-sources", verb, "personal", "--org", "acme", "--json"];
         let expected = if listed { json!(["personal"]) } else { json!([]) };
-        assert_eq!(cluster.json_of(&args), expected, "a repeated command changes nothing");
+        assert_eq!(cluster.run_json(&args), expected, "a repeated command changes nothing");
         let before = theirs.requests();
         for edge in edges {
             assert_eq!(
@@ -145,8 +145,8 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
         let decided = steps.filter(|step| step["step"] == "decided");
         decided.map(|step| step["machines"].as_array().unwrap().len()).collect::<Vec<_>>()
     };
-    assert_eq!(listed(&cluster.json_of(&["explain", request, "--json"])), [2, 1]);
-    let token = cluster.json_of(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
+    assert_eq!(listed(&cluster.run_json(&["explain", request, "--json"])), [2, 1]);
+    let token = cluster.run_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
     let output =
         with_token(&cluster, &text(&token["token"]), &["explain", request, "--json"]).expect_success();
     assert_eq!(listed(&serde_json::from_str(&output).unwrap()), [2, 0], "{output}");
@@ -160,7 +160,7 @@ fn changing_replay_grants_requires_write_access() {
     }
     let token = |more: &[&str]| {
         let args = [&["tokens", "create", "-o", "acme", "--json"], more].concat();
-        text(&cluster.json_of(&args)["token"])
+        text(&cluster.run_json(&args)["token"])
     };
     let (acme, reader) = (token(&[]), token(&["--read-only"]));
     let cross = |verb| ["orgs", "cross-network-replays", verb, "--org", "acme"];
@@ -196,10 +196,10 @@ fn changing_replay_grants_requires_write_access() {
         "a read-only token may list the sources"
     );
     change(&acme, "remove", &["zoo"]).expect_success();
-    let remaining = cluster.json_of(&sources);
+    let remaining = cluster.run_json(&sources);
     assert_eq!(remaining, json!(["personal"]));
 
-    let operator = text(&cluster.json["api"]["token"]);
+    let operator = text(&cluster.up_output["api"]["token"]);
     for (verb, slugs, word) in [
         ("add", vec!["nobody"], "no organization nobody; `skein orgs list`"),
         ("add", vec!["acme"], "need no grant"),
@@ -213,7 +213,7 @@ fn changing_replay_grants_requires_write_access() {
         let output = change(&operator, verb, &slugs).refused();
         assert!(output.contains(word), "{verb} {slugs:?}: {output}");
     }
-    assert_eq!(cluster.json_of(&sources), remaining, "refused commands change nothing");
+    assert_eq!(cluster.run_json(&sources), remaining, "refused commands change nothing");
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn replay_grants_survive_a_node_restart() {
         if result.status.success() { Ok(result.stdout) } else { Err(result.stderr) }
     });
     assert_eq!(serde_json::from_str::<Value>(&listed).unwrap(), json!(["acme"]));
-    let status = cluster.json_of(&["orgs", "cross-network-replays", "status", "--json"]);
+    let status = cluster.run_json(&["orgs", "cross-network-replays", "status", "--json"]);
     assert_eq!(status, json!({"allowAllCrossNetworkReplays": true}));
 }
 
@@ -247,12 +247,12 @@ fn machine_without_token_can_change_metadata_but_not_certificates() {
         let url = format!("http://flaps/v1/apps/hello/{path}");
         let curl = ["curl", "-sS", "-m", "20", "-w", "\n%{http_code}", "--unix-socket", "/.fly/api"];
         let args = ["machines", "exec", machine, "--json", "--"];
-        text(&cluster.json_of(&[&args[..], &curl, &["-X", method, "-d", body, &url]].concat())["stdout"])
+        text(&cluster.run_json(&[&args[..], &curl, &["-X", method, "-d", body, &url]].concat())["stdout"])
     };
 
     let refused = call("DELETE", "certificates/www.example.org/acme", "");
     assert!(refused.ends_with("\n403") && refused.contains("skein tokens create"), "{refused}");
-    let certificate = cluster.json_of(&["certs", "show", "www.example.org", "-a", "hello", "--json"]);
+    let certificate = cluster.run_json(&["certs", "show", "www.example.org", "-a", "hello", "--json"]);
     assert_eq!(certificate["acme_requested"], true);
     let changed = call("POST", &format!("machines/{machine}/metadata/role"), r#"{"value":"primary"}"#);
     assert_eq!(changed, "\n204");

@@ -49,7 +49,7 @@ fn each_machine_has_its_own_network_namespace(user: User) {
         return;
     }
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
-    let doctor = cluster.json_of(&["doctor", "--json"]);
+    let doctor = cluster.run_json(&["doctor", "--json"]);
     assert_eq!((&doctor["isolation"], &doctor["missing"]), (&json!("netns"), &json!(null)));
     let mut networks = vec![network_namespace(std::process::id())];
     for node in cluster.nodes() {
@@ -73,7 +73,7 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
         let id = cluster.machines_in("hello", region)[0].clone();
         let script = "hostname; id -u; cat; echo oops >&2; exit 3";
         let output =
-            cluster.json_of(&["machines", "exec", &id, "--stdin", "hi", "--json", "--", "sh", "-c", script]);
+            cluster.run_json(&["machines", "exec", &id, "--stdin", "hi", "--json", "--", "sh", "-c", script]);
         let expected = json!({
             "exit_code": 3, "exit_signal": 0, "stdout": format!("{id}\n65534\nhi"), "stderr": "oops\n",
         });
@@ -143,9 +143,9 @@ fn machine_cannot_read_cluster_files_or_gain_privileges(user: User) {
         "machine", "run", "-a", "hello", "--region", "iad", "--user", own_user, "--json", "--", "sleep",
         "1000",
     ];
-    let machine = text(&cluster.json_of(&run)["id"]);
+    let machine = text(&cluster.run_json(&run)["id"]);
     let inside = |script: &str| {
-        let done = cluster.json_of(&["machines", "exec", &machine, "--json", "--", "sh", "-c", script]);
+        let done = cluster.run_json(&["machines", "exec", &machine, "--json", "--", "sh", "-c", script]);
         text(&done["stdout"])
     };
     let state = cluster.home.path().join("state").join(cluster.name());

@@ -30,8 +30,8 @@ fn wait_until_ended(pids: &[u32]) {
 
 #[track_caller]
 fn assert_apis_closed(cluster: &Cluster) {
-    for url in std::iter::once(&cluster.json["api"]["url"])
-        .chain(cluster.json["nodes"].as_array().expect("nodes").iter().map(|node| &node["api"]))
+    for url in std::iter::once(&cluster.up_output["api"]["url"])
+        .chain(cluster.up_output["nodes"].as_array().expect("nodes").iter().map(|node| &node["api"]))
     {
         let address = text(url);
         assert!(
@@ -70,7 +70,7 @@ fn ctrl_c_stops_a_foreground_cluster_and_its_machines() {
     command.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
     command.stderr(std::process::Stdio::null());
     let mut up = crate::support::process::ChildGuard::start(&mut command);
-    let ids = eventually("the cluster serves", crate::support::cluster::STARTUP_TIMEOUT, || {
+    let ids = eventually("the cluster serves", crate::support::cluster::COMMAND_TIMEOUT, || {
         let list = run(
             home.command().args(["--cluster", &home.name, "machines", "list", "-a", "hello", "--json"]),
             TIMEOUT,
@@ -114,7 +114,7 @@ fn resumed_node_exits_if_a_copy_of_it_has_joined_meanwhile() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     let (original, log) = (cluster.pid("lhr-1"), cluster.data_dir("lhr-1").join("node.log"));
     let api_of_lhr = || {
-        let nodes = cluster.json_of(&["node", "list", "--json"]);
+        let nodes = cluster.run_json(&["node", "list", "--json"]);
         let lhr = nodes.as_array().unwrap().iter().find(|node| node["name"] == "lhr-1").unwrap();
         text(&lhr["api"])
     };
@@ -163,7 +163,7 @@ fn clusters_run_side_by_side_and_need_distinct_names() {
     assert_eq!(one.get("hello", "iad-1", "/").field("region"), "iad", "the first cluster keeps running");
 
     let two = Cluster::up(&["--regions", "iad"]);
-    assert_ne!(one.json["api"]["url"], two.json["api"]["url"]);
+    assert_ne!(one.up_output["api"]["url"], two.up_output["api"]["url"]);
     assert_ne!(
         one.get("hello", "iad-1", "/").field("machine"),
         two.get("hello", "iad-1", "/").field("machine")
@@ -173,7 +173,7 @@ fn clusters_run_side_by_side_and_need_distinct_names() {
 #[test]
 fn up_reports_addresses_and_runs_nodes_and_machines_as_processes() {
     let cluster = Cluster::up(&["--regions", "iad:2"]);
-    let json = &cluster.json;
+    let json = &cluster.up_output;
     assert_eq!(json["name"], cluster.name());
     let dashboard = format!("{}/dashboard/#token={}", text(&json["api"]["url"]), text(&json["api"]["token"]));
     assert_eq!(json["dashboard"], dashboard);

@@ -70,7 +70,7 @@ fn lost_node_can_be_removed_and_cannot_return() {
     cluster.kill("nrt-1");
 
     // Only the operator can remove a node. The command needs the full name and a confirmation.
-    let token = text(&cluster.json_of(&["tokens", "create", "-o", "personal", "--json"])["token"]);
+    let token = text(&cluster.run_json(&["tokens", "create", "-o", "personal", "--json"])["token"]);
     let request = cluster.api("DELETE", "/skein/v1/nodes/nrt-1").with_token(&token);
     assert_eq!(request.reply().status, 403);
     let unconfirmed = cluster.skein(&["node", "remove", "nrt-1"]).refused();
@@ -98,7 +98,7 @@ fn lost_node_can_be_removed_and_cannot_return() {
 fn drained_leader_can_be_removed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let leader = || {
-        let nodes = cluster.json_of(&["node", "list", "--json"]);
+        let nodes = cluster.run_json(&["node", "list", "--json"]);
         let leader = nodes.as_array().unwrap().iter().find(|node| node["registry"] == "leader");
         leader.map(|node| text(&node["name"])).ok_or(nodes.to_string())
     };
@@ -162,7 +162,7 @@ fn deploy_to_an_unreachable_node_completes_when_the_node_returns() {
             "app = \"shop\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n[env]\nVERSION = \"{version}\"\n"
         );
         std::fs::write(&config, toml).unwrap();
-        cluster.json_of(&["deploy", "-c", config.to_str().unwrap(), "--regions", regions, "--json"])
+        cluster.run_json(&["deploy", "-c", config.to_str().unwrap(), "--regions", regions, "--json"])
     };
     assert_eq!(deploy("1", "iad,lhr,lhr")["skipped"], serde_json::json!([]));
     let [updated, destroyed] = cluster.machines_in("shop", "lhr").try_into().unwrap();

@@ -249,9 +249,9 @@ fn token_gives_no_access_to_apps_of_another_organization() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
     cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).expect_success();
-    let created = cluster.json_of(&["tokens", "create", "-o", "acme", "--read-only", "--json"]);
+    let created = cluster.run_json(&["tokens", "create", "-o", "acme", "--read-only", "--json"]);
     let token = text(&created["token"]);
-    let to = text(&cluster.json["api"]["url"]).trim_start_matches("http://").parse().unwrap();
+    let to = text(&cluster.up_output["api"]["url"]).trim_start_matches("http://").parse().unwrap();
     let call = |method: &str, path: &str, token: &str| {
         let request = Request::new(method, to, path).header("authorization", &format!("Bearer {token}"));
         request.reply().status
@@ -280,7 +280,7 @@ fn drained_node_gets_no_requests_until_restarted() {
     assert_eq!(region(), "iad");
     let url = text(&cluster.node("iad-1")["api"]);
     let to = url.trim_start_matches("http://").parse().unwrap();
-    let bearer = format!("Bearer {}", text(&cluster.json["api"]["token"]));
+    let bearer = format!("Bearer {}", text(&cluster.up_output["api"]["token"]));
     let nodes =
         Request::new("GET", to, "/skein/v1/nodes").header("authorization", &bearer).expect_success().json();
     let draining = |name: &str| {

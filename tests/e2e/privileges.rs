@@ -80,12 +80,12 @@ impl<'c> OrganizationClient<'c> {
     fn new(cluster: &'c Cluster) -> Self {
         cluster.skein(&["orgs", "create", "acme"]).expect_success();
         cluster.skein(&["apps", "create", "web", "-o", "acme"]).expect_success();
-        let created = cluster.json_of(&["tokens", "create", "-o", "acme", "--json"]);
+        let created = cluster.run_json(&["tokens", "create", "-o", "acme", "--json"]);
         Self { cluster, token: text(&created["token"]) }
     }
 
     fn post(&self, path: &str, body: &Value) -> Reply {
-        let api = text(&self.cluster.json["api"]["url"]).trim_start_matches("http://").parse().unwrap();
+        let api = text(&self.cluster.up_output["api"]["url"]).trim_start_matches("http://").parse().unwrap();
         let request = Request::new("POST", api, &format!("/v1/apps/web/{path}")).body(body.to_string());
         request.header("authorization", &format!("Bearer {}", self.token)).reply()
     }
@@ -134,7 +134,7 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
         if result.status.success() { Ok(result.stdout) } else { Err(result) }
     });
     assert_eq!(output, "5\n");
-    let snapshot = cluster.json_of(&["volumes", "snapshots", "create", &volume, "-a", "web", "--json"]);
+    let snapshot = cluster.run_json(&["volumes", "snapshots", "create", &volume, "-a", "web", "--json"]);
     let data = cluster.data_dir("iad-1");
     assert_eq!(
         fs::read_to_string(data.join("snapshots").join(text(&snapshot["id"])).join("own/file")).unwrap(),

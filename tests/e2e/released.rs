@@ -10,7 +10,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Home, STARTUP_TIMEOUT, allow_all_users, text};
+use crate::support::cluster::{COMMAND_TIMEOUT, Home, allow_all_users, text};
 use crate::support::node::Node;
 use crate::support::process::run;
 use crate::support::{TIMEOUT, env, eventually};
@@ -104,7 +104,7 @@ fn data_directories_of_earlier_releases_load_completely() {
         let folder = home.path().join("released");
         fs::create_dir(&folder).unwrap();
         allow_all_users(&folder);
-        run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&folder), STARTUP_TIMEOUT)
+        run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&folder), COMMAND_TIMEOUT)
             .expect_success();
         let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
         let node = Node::start(&home, &folder, "");
@@ -145,7 +145,7 @@ fn restarted_node_has_all_stored_data() {
     if let Some(release) = env("SKEIN_RELEASE") {
         let archive = format!("{}/tests/released/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let files = ["data", "facts.json", "acme.token", "acme-ro.token"];
-        run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&folder).args(files), STARTUP_TIMEOUT)
+        run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&folder).args(files), COMMAND_TIMEOUT)
             .expect_success();
     }
     let restarted = Node::start(&home, &folder, "");

@@ -102,7 +102,7 @@ fn client_can_prefer_a_region_and_large_bodies_arrive_complete() {
 #[test]
 fn replay_of_a_body_above_the_limit_is_refused() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let limits = cluster.json_of(&["node", "limits", "lhr-1", "--json"]);
+    let limits = cluster.run_json(&["node", "limits", "lhr-1", "--json"]);
     let limit = limits["replay_buffer_bytes"].as_u64().unwrap() as usize;
     let printed = cluster.skein(&["node", "limits", "lhr-1"]).expect_success();
     assert!(printed.starts_with("[edge]\n"), "{printed}");
@@ -153,12 +153,12 @@ fn assert_no_replay_headers(reply: &Reply) {
 #[test]
 fn traces_are_also_sent_to_the_otlp_collector() {
     let other_cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    let url = text(&other_cluster.json["otlp"]["grpc"]);
+    let url = text(&other_cluster.up_output["otlp"]["grpc"]);
     let cluster = Cluster::up(&["--regions", "iad", "--trace-sample", "1", "--otlp", &url]);
     let reply = cluster.get("hello", "iad-1", "/");
     let request = reply.header("fly-request-id").unwrap();
     for collector in [&cluster, &other_cluster] {
-        let trace = collector.json_of(&["trace", request, "--json"]);
+        let trace = collector.run_json(&["trace", request, "--json"]);
         assert!(!trace["spans"].as_array().unwrap().is_empty(), "{trace}");
     }
 }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::support::cluster::{Home, STARTUP_TIMEOUT, text};
+use crate::support::cluster::{COMMAND_TIMEOUT, Home, text};
 use crate::support::process::{ChildGuard, CommandResult, run, signal};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -27,7 +27,7 @@ fn write(folder: &Path, name: &str, text: &str) -> String {
 /// Runs `skein chaos run` with a scenario file, on a cluster of its own.
 fn run_scenario(home: &Home, text: &str, args: &[&str]) -> CommandResult {
     let file = write(home.path(), "scenario.toml", text);
-    run(home.command().args(["chaos", "run", &file]).args(args), STARTUP_TIMEOUT)
+    run(home.command().args(["chaos", "run", &file]).args(args), COMMAND_TIMEOUT)
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
         command.args(["--cluster", cluster.name(), "chaos", "run", &long]);
         let mut running = ChildGuard::start(command.stdout(Stdio::null()).stderr(Stdio::null()));
         eventually("all is broken", TIMEOUT, || {
-            let faults = cluster.json_of(&["chaos", "list", "--json"])["faults"].clone();
+            let faults = cluster.run_json(&["chaos", "list", "--json"])["faults"].clone();
             let is_cordoned = cluster.machines("hello").iter().any(|machine| machine["cordoned"] == true);
             if faults[0]["text"] == "pause lhr-1" && is_cordoned { Ok(()) } else { Err(faults) }
         });
@@ -136,7 +136,7 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
         signal(running.pid(), end);
         running.0.wait().unwrap();
         eventually("all is whole again", TIMEOUT, || {
-            let faults = cluster.json_of(&["chaos", "list", "--json"])["faults"].clone();
+            let faults = cluster.run_json(&["chaos", "list", "--json"])["faults"].clone();
             let machines = cluster.machines("hello");
             let is_whole =
                 machines.iter().all(|machine| machine["cordoned"] != true && machine["host_status"] == "ok");
@@ -172,7 +172,7 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
         let reply = request.send().unwrap();
         assert!(reply.status == status && reply.field("error").contains(words), "{}", reply.text());
     };
-    let faults = || cluster.json_of(&["chaos", "list", "--json"])["faults"].as_array().unwrap().len();
+    let faults = || cluster.run_json(&["chaos", "list", "--json"])["faults"].as_array().unwrap().len();
     let file = write(cluster.home.path(), "file.toml", NODE_DIES);
     refused(start("slow-cable").with_token("skt_wrong"), 401, "operator's token");
     refused(start(&file), 422, "there is no scenario");
@@ -195,7 +195,7 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
 #[test]
 fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let (url, token) = (text(&cluster.json["api"]["url"]), text(&cluster.json["api"]["token"]));
+    let (url, token) = (text(&cluster.up_output["api"]["url"]), text(&cluster.up_output["api"]["token"]));
     let pid_of_lhr = || {
         let testbed = cluster.api("GET", "/skein/v1/testbed").reply().json();
         let mut nodes = testbed["nodes"].as_array().unwrap().iter();
@@ -217,7 +217,7 @@ fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
         drop(client);
 
         eventually("the node is back in service", TIMEOUT, || {
-            let nodes = cluster.json_of(&["node", "list", "--json"]);
+            let nodes = cluster.run_json(&["node", "list", "--json"]);
             let is_back = nodes[1]["alive"] == true && nodes[1]["draining"] == false;
             if is_back && pid_of_lhr().is_some() { Ok(()) } else { Err(nodes) }
         });
@@ -238,7 +238,7 @@ fn scenarios_of_the_library_survive() {
         "cloned-server",
         "stale-edge",
     ] {
-        let result = run(home.command().args(["chaos", "run", name, "--seed", "1"]), STARTUP_TIMEOUT);
+        let result = run(home.command().args(["chaos", "run", name, "--seed", "1"]), COMMAND_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }
 }

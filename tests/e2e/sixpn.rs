@@ -18,7 +18,7 @@ for_both_users! {
 
 /// Runs a command in a Machine and returns its output for any exit code.
 pub(crate) fn run_in_machine(cluster: &Cluster, machine: &str, script: &str) -> String {
-    let done = cluster.json_of(&["machines", "exec", machine, "--json", "--", "sh", "-c", script]);
+    let done = cluster.run_json(&["machines", "exec", machine, "--json", "--", "sh", "-c", script]);
     format!("{}{}", text(&done["stdout"]), text(&done["stderr"]))
 }
 
@@ -105,7 +105,7 @@ fn machines_reach_external_hosts_public_addresses_and_the_api(user: User) {
     assert!(refused.contains("Connection refused"), "{refused}");
 
     // An app's public address leads to this node's edge, which sees the Machine's own address.
-    let public = cluster.json_of(&["ips", "list", "-a", "hello", "--json"]);
+    let public = cluster.run_json(&["ips", "list", "-a", "hello", "--json"]);
     let public = public.as_array().unwrap().iter().map(|ip| text(&ip["ip"])).find(|ip| ip.contains(':'));
     let url = format!("http://[{}]", public.expect("an IPv6 address"));
     let output = run_script(&format!("curl -sSg -m 60 {url}/"));
@@ -182,7 +182,7 @@ fn portable_machines_reach_only_their_own_network_by_proxy() {
         });
         assert_eq!(run_in_machine(&cluster, &stranger, &script), "", "the Machine is on another network");
     }
-    let address = cluster.json_of(&["dig", &format!("{lhr}.vm.hello.internal"), "--json"]);
+    let address = cluster.run_json(&["dig", &format!("{lhr}.vm.hello.internal"), "--json"]);
     let address = text(&address["answers"][0]);
     let call = |port: u16| format!("curl -sg -m 10 -x $SKEIN_PROXY http://[{address}]:{port}/; echo $?");
     assert_eq!(run_in_machine(&cluster, &stranger, &call(8080)), "97\n", "the proxy refuses");
@@ -207,7 +207,7 @@ fn flooding_machine_does_not_disturb_other_machines(user: User) {
                  e = time.time() + 5\nn = 0\nwhile time.time() < e:\n  for a in t:\n    try: s.sendto(os.urandom(900), a[:2]); n += 1\n    except OSError: pass\nprint(n)";
     std::thread::scope(|scope| {
         let flooding = scope
-            .spawn(|| cluster.json_of(&["machines", "exec", &one, "--json", "--", "python3", "-c", flood]));
+            .spawn(|| cluster.run_json(&["machines", "exec", &one, "--json", "--", "python3", "-c", flood]));
         let mut answered = 0;
         while !flooding.is_finished() {
             let script = format!("curl -s -m 10 http://{lhr}.vm.hello.internal:8080/");
@@ -248,7 +248,7 @@ fn datagrams_arrive_or_are_refused_as_too_long(user: User) {
          print('all')"
     );
     eventually("the other Machine echoes", TIMEOUT, || {
-        let output = cluster.json_of(&["machines", "exec", &sender, "--json", "--", "python3", "-c", &send]);
+        let output = cluster.run_json(&["machines", "exec", &sender, "--json", "--", "python3", "-c", &send]);
         if output["stdout"] == "all\n" { Ok(()) } else { Err(output) }
     });
 }

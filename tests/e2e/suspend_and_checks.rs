@@ -97,13 +97,13 @@ interval = "2s"
     cluster.skein(&["apps", "create", "checked"]).expect_success();
     cluster.skein(&["ips", "allocate-v6", "-a", "checked"]).expect_success();
     let show_config = ["config", "show", "-c", config.to_str().unwrap(), "--machine", "app", "--json"];
-    let machine = cluster.json_of(&show_config);
+    let machine = cluster.run_json(&show_config);
     for region in ["iad", "lhr"] {
         let body = json!({ "region": region, "config": machine }).to_string();
         let create = cluster.api("POST", "/v1/apps/checked/machines");
         create.header("content-type", "application/json").body(body).expect_success();
     }
-    let listed = || cluster.json_of(&["checks", "list", "-a", "checked", "--json"]);
+    let listed = || cluster.run_json(&["checks", "list", "-a", "checked", "--json"]);
     let statuses = || -> Vec<[String; 3]> {
         let list = listed();
         let row_of = |check: &Value| ["region", "name", "status"].map(|key| text(&check[key]));

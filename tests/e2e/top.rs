@@ -175,11 +175,11 @@ fn top_prints_tables_without_a_terminal() {
     assert!(output.starts_with("Nodes (1)\nNODE   REGION"), "{output}");
     assert!(output.contains("\nMachines (1)\n") && output.contains("\nApps (1)\n"), "{output}");
     assert!(!output.contains('\u{1b}'), "{output}");
-    assert_eq!(cluster.json_of(&["top", "--json"])["nodes"]["1"]["name"], "iad-1");
+    assert_eq!(cluster.run_json(&["top", "--json"])["nodes"]["1"]["name"], "iad-1");
 
     let mut command = cluster.home.command();
     command
-        .env("SKEIN_API_URL", text(&cluster.json["api"]["url"]))
+        .env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"]))
         .env("SKEIN_API_TOKEN", "wrong")
         .arg("top");
     assert!(run(&mut command, TIMEOUT).refused().contains("SKEIN_API_TOKEN"));

@@ -45,7 +45,7 @@ fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr
 
 fn endpoints(cluster: &Cluster, options: &[&str]) -> Vec<SocketAddr> {
     let command = ["endpoint", "echo", "--port", "5000", "--protocol", "udp", "--json"];
-    let found = cluster.json_of(&[&command[..], options].concat());
+    let found = cluster.run_json(&[&command[..], options].concat());
     found.as_array().unwrap().iter().map(|endpoint| text(&endpoint["connect"]).parse().unwrap()).collect()
 }
 
@@ -153,7 +153,7 @@ fn machine_with_its_own_network_sees_the_port_of_each_client() {
     }
     // Another app's Machine sends to the public address.
     let machine = cluster.machines_in("hello", "lhr").remove(0);
-    let addresses = cluster.json_of(&["ips", "list", "-a", "echo", "--json"]);
+    let addresses = cluster.run_json(&["ips", "list", "-a", "echo", "--json"]);
     let public = text(&addresses.as_array().unwrap().iter().find(|ip| ip["type"] == "v4").unwrap()["ip"]);
     let response_from_port = |port: u16| {
         let script = format!(

@@ -12,7 +12,7 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually};
 fn attached_volume_cannot_be_shared_or_destroyed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
+    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
     let id = text(&volume["id"]);
     let machine = |region: &str| {
         let config =
@@ -36,14 +36,14 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
     cluster.skein(&["machines", "destroy", "--force", &text(&created["id"])]).expect_success();
     cluster.skein(&["volumes", "destroy", &id, "-a", "shop", "--yes"]).expect_success();
     eventually("the files are removed", TIMEOUT, || if files.exists() { Err(&files) } else { Ok(()) });
-    assert_eq!(cluster.json_of(&["volumes", "list", "-a", "shop", "--json"]), json!([]));
+    assert_eq!(cluster.run_json(&["volumes", "list", "-a", "shop", "--json"]), json!([]));
 }
 
 #[test]
 fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
+    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
     // The Machine writes two files one after the other, so at any time their numbers differ by 1 at most.
     let script = "cd /data; i=0; while :; do i=$((i+1)); echo $i > a; echo $i > b; done";
     let mounts = json!([{"volume": volume["id"], "path": "/data"}]);
@@ -57,21 +57,21 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let id = text(&volume["id"]);
     eventually("the Machine writes", TIMEOUT, || number(&id, "b"));
 
-    let snapshot = cluster.json_of(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
+    let snapshot = cluster.run_json(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
     assert_eq!(snapshot["status"], "created");
     let from = number(&id, "a").unwrap_or_default();
     eventually("the Machine continues to write", TIMEOUT, || match number(&id, "a") {
         Ok(now) if now > from + 100 => Ok(()),
         other => Err(other),
     });
-    let listed = cluster.json_of(&["volumes", "snapshots", "list", &id, "-a", "shop", "--json"]);
+    let listed = cluster.run_json(&["volumes", "snapshots", "list", &id, "-a", "shop", "--json"]);
     assert_eq!(listed, json!([snapshot]));
 
     let snapshot = text(&snapshot["id"]);
     let create = ["volumes", "create", "back", "-a", "shop", "--snapshot-id", &snapshot, "--json"];
-    let restored = cluster.json_of(&create);
+    let restored = cluster.run_json(&create);
     assert_eq!((&restored["region"], &restored["name"]), (&json!("lhr"), &json!("back")));
-    let forked = cluster.json_of(&["volumes", "fork", &id, "-a", "shop", "--json"]);
+    let forked = cluster.run_json(&["volumes", "fork", &id, "-a", "shop", "--json"]);
     for copy in [&restored, &forked] {
         let copy = text(&copy["id"]);
         let read = |file| fs::read_to_string(folder.join(&copy).join(file)).unwrap();
@@ -101,14 +101,14 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
 fn snapshot_of_another_organization_is_not_found() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "--json"]);
+    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
     let id = text(&volume["id"]);
-    let snapshot = cluster.json_of(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
+    let snapshot = cluster.run_json(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
     cluster.skein(&["orgs", "create", "rivals"]).expect_success();
     cluster.skein(&["apps", "create", "copycat", "-o", "rivals"]).expect_success();
-    let token = text(&cluster.json_of(&["tokens", "create", "-o", "rivals", "--json"])["token"]);
+    let token = text(&cluster.run_json(&["tokens", "create", "-o", "rivals", "--json"])["token"]);
     let create_as_other_org = |body: Value| {
-        let api = cluster.json["api"]["url"].as_str().unwrap().trim_start_matches("http://");
+        let api = cluster.up_output["api"]["url"].as_str().unwrap().trim_start_matches("http://");
         let request = Request::new("POST", api.parse().unwrap(), "/v1/apps/copycat/volumes");
         request.header("authorization", &format!("Bearer {token}")).body(body.to_string()).reply()
     };
@@ -122,7 +122,7 @@ fn snapshot_of_another_organization_is_not_found() {
 fn volume_can_be_mounted_where_the_host_has_no_directory() {
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.json_of(&["volumes", "create", "data", "-a", "shop", "--json"]);
+    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
     let script = "echo kept > /var/lib/skein-test/deep/file; ls /var/lib | wc -l; exec sleep 1000";
     let mounts = json!([{"volume": volume["id"], "path": "/var/lib/skein-test/deep"}]);
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}, "mounts": mounts}}).to_string();

@@ -128,13 +128,13 @@ impl HandshakeResults {
 fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
     let min_handshakes = (HANDSHAKES * scale()).ceil() as usize;
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
-    let status = cluster.json_of(&["status", "--json"]);
+    let status = cluster.run_json(&["status", "--json"]);
     let leader = status["nodes"].as_array().unwrap().iter().find(|node| node["registry"] == "leader");
     let leader = text(&leader.unwrap()["name"]);
     assert_eq!(leader, cluster.nodes()[0], "the node that created the cluster leads the registry");
     let others: Vec<String> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
     let edge = |node: &String| {
-        let list = cluster.json_of(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
+        let list = cluster.run_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
         text(&list[0]["connect"]).parse::<SocketAddr>().unwrap()
     };
     let edges: Vec<SocketAddr> = others.iter().map(edge).collect();

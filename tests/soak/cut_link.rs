@@ -101,6 +101,6 @@ fn load(edge: SocketAddr, end: Instant) -> Vec<Answer> {
 /// Returns whether another node relayed the request, according to `skein explain`.
 fn is_relayed(cluster: &Cluster, reply: &Reply) -> bool {
     let id = reply.header("fly-request-id").expect("every response has a `fly-request-id`");
-    let explanation: Value = cluster.json_of(&["explain", id, "--json"]);
+    let explanation: Value = cluster.run_json(&["explain", id, "--json"]);
     explanation["steps"].as_array().unwrap().iter().any(|step| step["step"] == "relayed")
 }

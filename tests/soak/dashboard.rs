@@ -85,7 +85,7 @@ fn open_page_needs_no_more_memory_with_time() {
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0.01"]);
     let edges: Vec<SocketAddr> = cluster.nodes().iter().map(|node| cluster.endpoint("hello", node)).collect();
-    browser.open(&text(&cluster.json["dashboard"]));
+    browser.open(&text(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
     let load = Load::start(&edges, rate(&edges, RATE), Traffic::Repeatable);
     let count = "return import('/dashboard/store.js').then(({ store }) => store.requests.length)";
@@ -156,7 +156,7 @@ fn page_of_a_large_busy_cluster_keeps_a_bounded_part() {
         Err(reason) => return skipped("the dashboard of a large cluster", &reason),
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
-    browser.open(&text(&cluster.json["dashboard"]));
+    browser.open(&text(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
     let rounds = (6.0 * scale()).ceil().max(3.0) as usize;
     let mut measured = Vec::new();
@@ -218,11 +218,11 @@ fn read_traffic(stream: &mut BufReader<TcpStream>) {
 
 /// Opens the stream of the dashboard.
 fn watch(cluster: &Cluster) -> BufReader<TcpStream> {
-    let url = text(&cluster.json["api"]["url"]);
+    let url = text(&cluster.up_output["api"]["url"]);
     let address = url.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let token = text(&cluster.json["api"]["token"]);
+    let token = text(&cluster.up_output["api"]["token"]);
     write!(
         stream,
         "GET /skein/v1/events HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {token}\r\n\r\n"

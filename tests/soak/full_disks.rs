@@ -120,7 +120,7 @@ fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
         if result.status.success() { Ok(()) } else { Err(result.stderr) }
     });
     eventually("all nodes are healthy", TIMEOUT, || {
-        let nodes = cluster.json_of(&["node", "list", "--json"]);
+        let nodes = cluster.run_json(&["node", "list", "--json"]);
         let entries = nodes.as_array().unwrap().iter();
         let healthy = entries.clone().all(|node| node["alive"] == true && node["trouble"].is_null());
         if healthy { Ok(()) } else { Err(nodes) }

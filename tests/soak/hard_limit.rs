@@ -93,7 +93,7 @@ fn machine_filled_by_five_edges_stays_within_its_hard_limit() {
 fn assert_few_refusals(cluster: &Cluster, ids: &[String]) {
     let newest: Vec<_> = ids.iter().rev().take(EXPLAINED_REQUESTS).collect();
     let refused = newest.iter().map(|id| {
-        let explanation: Value = cluster.json_of(&["explain", id, "--json"]);
+        let explanation: Value = cluster.run_json(&["explain", id, "--json"]);
         explanation["steps"].as_array().unwrap().iter().filter(|step| step["step"] == "failed").count()
     });
     let refused: Vec<usize> = refused.collect();

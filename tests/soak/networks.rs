@@ -25,7 +25,7 @@ const DURATION: Duration = Duration::from_secs(10);
 
 /// Returns the private addresses of an app's Machines, by region.
 fn addresses(cluster: &Cluster, app: &str) -> BTreeMap<String, String> {
-    let machines = cluster.json_of(&["machines", "list", "-a", app, "--json"]);
+    let machines = cluster.run_json(&["machines", "list", "-a", app, "--json"]);
     let machines = machines.as_array().unwrap().iter();
     machines.map(|machine| (text(&machine["region"]), text(&machine["private_ip"]))).collect()
 }
@@ -46,7 +46,7 @@ fn call_all(cluster: &Cluster, machine: &str, addresses: &[String]) -> Vec<(Stri
             &format!("(echo \"{app} $(dig +short +time=2 +tries=1 AAAA {app}.internal | tr '\\n' ,)\") & ");
     }
     script += "wait";
-    let output = cluster.json_of(&["machines", "exec", machine, "--json", "--", "sh", "-c", &script]);
+    let output = cluster.run_json(&["machines", "exec", machine, "--json", "--", "sh", "-c", &script]);
     let lines = text(&output["stdout"]);
     lines
         .lines()
@@ -147,7 +147,7 @@ fn dns_answers_list_all_thirty_machines() {
             scope.spawn(move || (0..9).for_each(|_| drop(cluster.skein(&run).expect_success())));
         }
     });
-    let machines = cluster.json_of(&["machines", "list", "-a", "many", "--json"]);
+    let machines = cluster.run_json(&["machines", "list", "-a", "many", "--json"]);
     let machines: Vec<&Value> = machines.as_array().unwrap().iter().collect();
     assert_eq!(machines.len(), 30);
     let values_of = |key: &str| machines.iter().map(|machine| text(&machine[key])).collect::<BTreeSet<_>>();
@@ -156,7 +156,7 @@ fn dns_answers_list_all_thirty_machines() {
     let dig = |question: &str| {
         let script = format!("dig +short {question}");
         let id = text(&caller["id"]);
-        let output = cluster.json_of(&["machines", "exec", &id, "--json", "--", "sh", "-c", &script]);
+        let output = cluster.run_json(&["machines", "exec", &id, "--json", "--", "sh", "-c", &script]);
         text(&output["stdout"]).trim().to_owned()
     };
     // `dig` retries truncated answers by TCP. The strings of one TXT record join without a separator.
@@ -190,7 +190,7 @@ fn dns_answers_list_all_thirty_machines() {
         "curl -s -o /dev/null -w '%{{http_code}}' --unix-socket /.fly/api -d '{{\"value\":\"primary\"}}' http://flaps{path}"
     );
     let id = text(&caller["id"]);
-    let output = cluster.json_of(&["machines", "exec", &id, "--json", "--", "sh", "-c", &set_role]);
+    let output = cluster.run_json(&["machines", "exec", &id, "--json", "--", "sh", "-c", &set_role]);
     assert_eq!(output["stdout"], "204", "{output}");
     eventually("the Machine is found by its role", TIMEOUT, || {
         let found = dig("AAAA primary.role.kv._metadata.many.internal");

@@ -13,8 +13,8 @@ use super::http::{Reply, Request};
 use super::process::{self, CommandResult, run};
 use super::{TIMEOUT, eventually};
 
-/// The deadline of `skein up`, enough for a busy host with two cores.
-pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The deadline of a `skein` command. It is long enough for `skein up` on a busy host with two cores.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The path of the built program.
 pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
@@ -26,9 +26,9 @@ pub(crate) struct Home {
     pub(crate) name: String,
     /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
     pub(crate) netns_pid: Option<u32>,
-    /// The hard limit of open files for `skein`; `None` means the limit of the test. Ignored if `netns_pid` is
+    /// The hard limit of open files for `skein`; `None` inherits the limit of the test process. Ignored if `netns_pid` is
     /// set.
-    pub(crate) open_files: Option<u32>,
+    pub(crate) open_files_limit: Option<u32>,
 }
 
 impl Home {
@@ -41,7 +41,7 @@ impl Home {
             folder,
             name: format!("test-{}-{number}", std::process::id()),
             netns_pid: None,
-            open_files: None,
+            open_files_limit: None,
         }
     }
 
@@ -51,7 +51,7 @@ impl Home {
 
     /// Returns a `skein` command whose environment is prepared by [`Self::set_environment`].
     pub(crate) fn command(&self) -> Command {
-        let mut command = match (self.netns_pid, self.open_files) {
+        let mut command = match (self.netns_pid, self.open_files_limit) {
             (None, None) => Command::new(SKEIN),
             (None, Some(limit)) => {
                 let mut command = Command::new("sh");
@@ -99,7 +99,7 @@ impl Home {
     /// Runs `skein` with these arguments until it exits.
     #[track_caller]
     pub(crate) fn run(&self, args: &[&str]) -> CommandResult {
-        run(self.command().args(args), STARTUP_TIMEOUT)
+        run(self.command().args(args), COMMAND_TIMEOUT)
     }
 
     /// Runs `skein up` in `working_dir`. `args` are further arguments. The Machines run `machine_command` if it is not
@@ -115,7 +115,7 @@ impl Home {
         if !machine_command.is_empty() {
             up.arg("--").args(machine_command);
         }
-        run(&mut up, STARTUP_TIMEOUT)
+        run(&mut up, COMMAND_TIMEOUT)
     }
 }
 
@@ -163,7 +163,7 @@ macro_rules! for_both_users {
 pub(crate) struct Cluster {
     pub(crate) home: Home,
     /// The output of `skein up --detach --json`.
-    pub(crate) json: Value,
+    pub(crate) up_output: Value,
 }
 
 impl Cluster {
@@ -188,10 +188,10 @@ impl Cluster {
             User::WithSubordinateIds => home.command_as("games"),
         };
         up.current_dir("/").args(["up", "--name", &home.name, "--detach", "--json", "--isolation", "netns"]);
-        let out = run(up.args(args), STARTUP_TIMEOUT).expect_success();
-        let json: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
-        assert_eq!(json["isolation"], "netns");
-        Self { home, json }
+        let out = run(up.args(args), COMMAND_TIMEOUT).expect_success();
+        let up_output: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
+        assert_eq!(up_output["isolation"], "netns");
+        Self { home, up_output }
     }
 
     /// Starts a cluster by running `skein up` in `working_dir`. The Machines run `machine_command` if it is not empty.
@@ -203,8 +203,8 @@ impl Cluster {
         machine_command: &[&str],
     ) -> Self {
         let out = home.up(working_dir, args, machine_command).expect_success();
-        let json = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
-        Self { home, json }
+        let up_output = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
+        Self { home, up_output }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -215,25 +215,25 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn skein(&self, args: &[&str]) -> CommandResult {
         let mut command = self.home.command();
-        run(command.args(["--cluster", self.name()]).args(args), STARTUP_TIMEOUT)
+        run(command.args(["--cluster", self.name()]).args(args), COMMAND_TIMEOUT)
     }
 
     /// Runs `skein` with these arguments and parses its output as JSON.
     #[track_caller]
-    pub(crate) fn json_of(&self, args: &[&str]) -> Value {
+    pub(crate) fn run_json(&self, args: &[&str]) -> Value {
         let out = self.skein(args).expect_success();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
     }
 
     pub(crate) fn nodes(&self) -> Vec<String> {
-        let nodes = self.json["nodes"].as_array().expect("nodes");
+        let nodes = self.up_output["nodes"].as_array().expect("nodes");
         nodes.iter().map(|node| text(&node["name"])).collect()
     }
 
     /// Returns what `skein up` printed about a node.
     #[track_caller]
     pub(crate) fn node(&self, name: &str) -> &Value {
-        let nodes = self.json["nodes"].as_array().expect("nodes");
+        let nodes = self.up_output["nodes"].as_array().expect("nodes");
         nodes.iter().find(|node| node["name"] == name).unwrap_or_else(|| panic!("no node {name}: {nodes:?}"))
     }
 
@@ -256,19 +256,22 @@ impl Cluster {
         eventually("the node is gone", TIMEOUT, || if process::alive(pid) { Err(pid) } else { Ok(()) });
     }
 
-    /// Returns the local address at which `node` serves the app. It stands in for port 80 of the app's dedicated IPv6
-    /// address. That address alone selects the app, so the `Host` header does not matter.
+    /// Returns a local address at which `node` serves only this app, so the `Host` header does not matter. On a real
+    /// server, this would be port 80 of the app's dedicated IPv6 address.
     #[track_caller]
     pub(crate) fn endpoint(&self, app: &str, node: &str) -> SocketAddr {
-        local_address_for_dedicated_ipv6(&self.json_of(&["endpoint", app, "--node", node, "--json"]))
+        local_address_for_dedicated_ipv6(&self.run_json(&["endpoint", app, "--node", node, "--json"]))
     }
 
     /// Like [`Self::endpoint`], for the app's shared IPv4 address. There the `Host` header selects the app.
     #[track_caller]
     pub(crate) fn shared_endpoint(&self, app: &str, node: &str) -> SocketAddr {
-        let list = self.json_of(&["endpoint", app, "--node", node, "--json"]);
+        let list = self.run_json(&["endpoint", app, "--node", node, "--json"]);
         let first = &list.as_array().unwrap_or_else(|| panic!("{list}"))[0];
-        assert!(!text(&first["public"]).contains(':'), "shared IPv4 comes before IPv6: {list}");
+        assert!(
+            !text(&first["public"]).contains(':'),
+            "expected the first entry to be the shared IPv4 address: {list}"
+        );
         text(&first["connect"]).parse().expect("an address and port")
     }
 
@@ -281,7 +284,7 @@ impl Cluster {
     /// Returns the Machines of an app, as the API shows them.
     #[track_caller]
     pub(crate) fn machines(&self, app: &str) -> Vec<Value> {
-        let list = self.json_of(&["machines", "list", "-a", app, "--json"]);
+        let list = self.run_json(&["machines", "list", "-a", app, "--json"]);
         list.as_array().unwrap_or_else(|| panic!("{list}")).clone()
     }
 
@@ -294,9 +297,9 @@ impl Cluster {
 
     /// Returns a request to the cluster's API with the operator's token.
     pub(crate) fn api(&self, method: &str, path: &str) -> Request {
-        let url = text(&self.json["api"]["url"]);
+        let url = text(&self.up_output["api"]["url"]);
         let address = url.trim_start_matches("http://").parse().expect("http://ip:port");
-        let token = text(&self.json["api"]["token"]);
+        let token = text(&self.up_output["api"]["token"]);
         Request::new(method, address, path).header("authorization", &format!("Bearer {token}"))
     }
 

@@ -7,7 +7,7 @@ use skein_cluster::entropy::Entropy;
 use skein_core::Random;
 use skein_core::random::Seed;
 use skein_sim::run::{Plan, shrink};
-use skein_sim::world::Causes;
+use skein_sim::world::IncidentCounts;
 use skein_sim::{figures, fit};
 
 #[derive(Debug, Parser)]
@@ -159,7 +159,7 @@ fn run(plan: &Plan, shrinking: usize) -> ExitCode {
 }
 
 #[expect(clippy::print_stderr, reason = "stdout contains only the log")]
-fn print_causes(causes: &Causes) {
+fn print_causes(causes: &IncidentCounts) {
     for ((what, cause), count) in causes {
         eprintln!("{count:>7} {what}: {cause}");
     }
@@ -167,7 +167,7 @@ fn print_causes(causes: &Causes) {
 
 #[expect(clippy::print_stdout, reason = "the command prints the failed seeds")]
 fn run_seeds(seeds: std::ops::Range<u64>) -> ExitCode {
-    let (mut all, mut failed) = (Causes::new(), false);
+    let (mut all, mut failed) = (IncidentCounts::new(), false);
     for seed in seeds {
         let result = Plan::new(seed).run();
         for (cause, count) in result.causes {

@@ -5,7 +5,7 @@ use skein_core::random::Seed;
 use crate::invariants::Violation;
 use crate::schedule::Micros;
 use crate::transition::{Trace, Transition, decode, generate};
-use crate::world::{Causes, Counts, Setup, World};
+use crate::world::{Counts, IncidentCounts, Setup, World};
 
 /// Regions for a cluster in which several nodes share a region, and two regions are close to each other.
 const SHARED: &[&str] = &["fra", "fra", "nrt", "fra", "nrt", "ams", "nrt", "ams", "fra"];
@@ -89,7 +89,7 @@ pub struct RunResult {
     /// The totals.
     pub counts: Counts,
     /// The number of failures, by what failed and by the cause.
-    pub causes: Causes,
+    pub causes: IncidentCounts,
     /// The invariant that was broken, if any.
     pub violation: Option<Violation>,
 }

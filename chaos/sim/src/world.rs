@@ -37,7 +37,6 @@ use skein_core::{ConfigHash, MachineId, NodeNumber, RegionCode};
 
 use crate::facts;
 use crate::gossip::Params;
-use crate::gossip_cluster::region_of;
 use crate::gossipers::Gossipers;
 use crate::invariants::{Verdict, Violation};
 use crate::net::Network;
@@ -72,7 +71,7 @@ pub struct Setup {
     pub regions: &'static [&'static str],
     /// The time between two checks for idle Machines.
     pub autostop_interval: Micros,
-    /// The maximum number of Machines of an app that stop at once in a region.
+    /// The most Machines of one app that one idle check stops in one region.
     pub autostop_batch: usize,
     /// The limits of each edge's queue.
     pub queue_limits: Bounds,
@@ -99,9 +98,9 @@ impl Setup {
 
     fn region(&self, all_regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
-        // `region_of` uses its number as an index into `all_regions`. Multiplying by 5 picks every fifth region, so
-        // that a small cluster does not get only the first few.
-        named.unwrap_or_else(|| region_of(all_regions, NodeNumber(number.0 * 5)))
+        // Nodes without an entry in `self.regions` get the 5th, 10th, … of `all_regions`, to spread them widely.
+        let index = (number.0 as usize * 5 - 1) % all_regions.iter().count();
+        named.unwrap_or_else(|| all_regions.iter().nth(index).expect("the index is in range").code)
     }
 }
 
@@ -132,13 +131,14 @@ pub struct Counts {
     pub ended_at: Micros,
 }
 
-/// How often each kind of incident occurred, by `(kind, cause)`. The kind is one of:
+/// How often each incident occurred, by `(kind, cause)`. The cause is a short text that says why it happened. The kind
+/// is one of:
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
 /// - `"attempt"`, for a failed attempt to send a request to a Machine;
-/// - `"skew"`, for a node that restarted with its clock set back. Its gossip generation, which is normally its start
-///   time, then had to be raised above that of its previous run.
-pub type Causes = BTreeMap<(&'static str, &'static str), u64>;
+/// - `"skew"`, for a node that restarted with its clock set back. A node uses its start time as its gossip generation,
+///   which must grow with each restart, so such a node has to raise it.
+pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,7 +166,7 @@ pub struct World {
     registry: Registries,
     nodes: BTreeMap<NodeNumber, Node>,
     /// The events that wait for paused nodes to resume.
-    waiting: BTreeMap<NodeNumber, VecDeque<Event>>,
+    events_for_paused_nodes: BTreeMap<NodeNumber, VecDeque<Event>>,
     /// The reference model, which sees every event and verifies the cause of each failure.
     reference: Reference,
     /// For each pair of nodes `(viewer, subject)`: when the viewer's copy of the subject's gossip state was last
@@ -189,7 +189,7 @@ pub struct World {
     /// The registry leader that a majority of the voters follows. Tracked only after all faults are healed.
     followed_leader: Option<FollowedLeader>,
     counts: Counts,
-    causes: Causes,
+    causes: IncidentCounts,
     log: String,
     violation: Option<Violation>,
 }
@@ -228,7 +228,7 @@ impl World {
             registry,
             nodes,
             node_regions,
-            waiting: BTreeMap::new(),
+            events_for_paused_nodes: BTreeMap::new(),
             reference: Reference::new(setup.queue_limits),
             confirmed: BTreeMap::new(),
             machines_by_slot: BTreeMap::new(),
@@ -240,7 +240,7 @@ impl World {
             healed: None,
             followed_leader: None,
             counts: Counts::default(),
-            causes: Causes::new(),
+            causes: IncidentCounts::new(),
             log: String::new(),
             violation: None,
             trace,
@@ -256,9 +256,9 @@ impl World {
         world
     }
 
-    /// Runs the simulation to its end or to the first violation. Returns the log, the totals, the causes of
-    /// failures, and the violation, if any.
-    pub fn run(mut self) -> (String, Counts, Causes, Option<Violation>) {
+    /// Runs the simulation to its end or to the first violation. Returns the log, the totals, the incidents
+    /// by cause, and the violation, if any.
+    pub fn run(mut self) -> (String, Counts, IncidentCounts, Option<Violation>) {
         let end =
             self.healing_time() + ELECTION_LIMIT + 2 * CONVERGENCE_LIMIT + ADMISSION_TIMEOUT + 10 * SECOND;
         while self.violation.is_none() {
@@ -267,7 +267,7 @@ impl World {
             let paused_node =
                 event.node().filter(|number| self.nodes.get(number).is_some_and(|node| node.paused));
             match paused_node {
-                Some(number) => self.waiting.entry(number).or_default().push_back(event),
+                Some(number) => self.events_for_paused_nodes.entry(number).or_default().push_back(event),
                 None => {
                     let number = event.node();
                     self.dispatch(event);
@@ -278,8 +278,8 @@ impl World {
         if self.violation.is_none() {
             let unfinished = self.nodes.values().find_map(|node| node.open_requests.keys().next());
             if let Some(request) = unfinished {
-                let seen = format!("request {request} never ended");
-                self.violation = Some(Violation { invariant: "every request ends", seen });
+                let description = format!("request {request} never ended");
+                self.violation = Some(Violation { invariant: "every request ends", seen: description });
             }
         }
         if let Some(violation) = &self.violation {

@@ -47,18 +47,18 @@ pub(super) fn not_made(error: impl std::fmt::Display) -> RootError {
 }
 
 /// The root certificate and its key. Only nodes that hold the data key can decrypt the key.
-pub struct Root {
+pub struct RootCa {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl std::fmt::Debug for Root {
+impl std::fmt::Debug for RootCa {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Root(…)")
+        f.write_str("RootCa(…)")
     }
 }
 
-impl Root {
+impl RootCa {
     /// Generates a root (ECDSA P-256) for names below `domain`.
     ///
     /// # Errors
@@ -81,11 +81,11 @@ impl Root {
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Opens the root from the registry.
+    /// Reads the authority from the registry, and decrypts its key.
     ///
     /// # Errors
     /// [`RootError`] if the key cannot be decrypted or does not belong to the certificate.
-    pub fn open(authority: &AppAuthority, data_key: &DataKey) -> Result<Self, RootError> {
+    pub fn decrypt(authority: &AppAuthority, data_key: &DataKey) -> Result<Self, RootError> {
         let key = KeyPair::try_from(data_key.open(CONTEXT, &authority.key)?).map_err(unusable)?;
         let certificate = CertificateDer::from(authority.certificate.clone());
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).map_err(unusable)?;

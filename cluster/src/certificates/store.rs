@@ -24,7 +24,7 @@ use crate::identity::DataKey;
 pub enum CertificateError {
     /// A certificate of the cluster's own authorities, or a self-signed certificate, cannot be made.
     #[error(transparent)]
-    Root(#[from] RootError),
+    RootCa(#[from] RootError),
     /// A certificate in the registry is unusable: its key cannot be decrypted or does not match.
     #[error("the certificate of {host}: {reason}")]
     Unusable {

@@ -48,7 +48,7 @@ fn edge(registry: State, key: &DataKey) -> Edge {
 }
 
 /// Returns the reason why a client that trusts the root rejects the certificate for this name.
-fn rejection(root: &Root, key: &CertifiedKey, name: &str) -> Option<String> {
+fn rejection(root: &RootCa, key: &CertifiedKey, name: &str) -> Option<String> {
     let mut roots = RootCertStore::empty();
     roots.add(root.certificate().to_vec().into()).unwrap();
     let parsed = ParsedCertificate::try_from(key.end_entity_cert().unwrap()).unwrap();
@@ -61,13 +61,13 @@ fn rejection(root: &Root, key: &CertifiedKey, name: &str) -> Option<String> {
         .map(|error| error.to_string())
 }
 
-fn is_trusted(root: &Root, key: &CertifiedKey, name: &str) -> bool {
+fn is_trusted(root: &RootCa, key: &CertifiedKey, name: &str) -> bool {
     rejection(root, key, name).is_none()
 }
 
 #[test]
 fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
-    let (root, key) = (Root::generate("localhost").unwrap(), DataKey::generate());
+    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let state = registry("localhost", Some(root.seal(&key)));
     // The second edge has loaded the registry from a snapshot, like a node that joined later.
     let (first_edge, second_edge) = (edge(state.clone(), &key), edge(State::from_facts(state.facts()), &key));
@@ -79,7 +79,7 @@ fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
     for cached in [&first, &second_edge.certificate("hello.localhost").unwrap().unwrap()] {
         assert!(is_trusted(&root, cached, "hello.localhost"));
         assert!(!is_trusted(&root, cached, "other.localhost"), "the certificate is valid for one name only");
-        assert!(!is_trusted(&Root::generate("localhost").unwrap(), cached, "hello.localhost"));
+        assert!(!is_trusted(&RootCa::generate("localhost").unwrap(), cached, "hello.localhost"));
     }
     let second = first_edge.certificate("other.localhost").unwrap().unwrap();
     assert!(is_trusted(&root, &second, "other.localhost") && !Arc::ptr_eq(&first, &second));
@@ -88,8 +88,9 @@ fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
 #[test]
 fn root_is_limited_to_names_below_the_base_domain() {
     for base in ["localhost", "apps.example.com"] {
-        let root = Root::generate(base).unwrap();
-        let reopened = Root::open(&root.seal(&DataKey::from_bytes([1; 32])), &DataKey::from_bytes([1; 32]));
+        let root = RootCa::generate(base).unwrap();
+        let reopened =
+            RootCa::decrypt(&root.seal(&DataKey::from_bytes([1; 32])), &DataKey::from_bytes([1; 32]));
         let edge = edge(registry(base, None), &DataKey::generate());
         // The root opened from the registry must behave in the same way.
         for root in [root, reopened.unwrap()] {
@@ -106,7 +107,7 @@ fn root_is_limited_to_names_below_the_base_domain() {
 
 #[test]
 fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
-    let (root, key) = (Root::generate("localhost").unwrap(), DataKey::generate());
+    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let sealed = root.seal(&key);
     let public = edge(registry("example.com", Some(sealed.clone())), &key);
     assert!(public.certificate("hello.example.com").unwrap().is_none());
@@ -114,7 +115,7 @@ fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
     let wrong_key = edge(registry("localhost", Some(sealed.clone())), &DataKey::generate());
     assert!(matches!(wrong_key.certificate("hello.localhost"), Err(RootError::Sealed(_))));
     // The key of another root, encrypted with the same data key.
-    let other = Root::generate("localhost").unwrap().seal(&key);
+    let other = RootCa::generate("localhost").unwrap().seal(&key);
     let swapped = AppAuthority { key: other.key, ..sealed };
     let mixed = edge(registry("localhost", Some(swapped)), &key);
     assert!(matches!(mixed.certificate("hello.localhost"), Err(RootError::Unusable(_))));
@@ -122,7 +123,7 @@ fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
 
 #[test]
 fn facts_contain_no_plain_text_key_of_the_root() {
-    let (root, key) = (Root::generate("localhost").unwrap(), DataKey::generate());
+    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let secret = root.secret();
     let facts = registry("localhost", Some(root.seal(&key))).facts();
     let bytes: Vec<u8> = facts.iter().flat_map(skein_core::codec::encode).collect();
@@ -132,7 +133,7 @@ fn facts_contain_no_plain_text_key_of_the_root() {
 
 #[test]
 fn self_signed_certificate_is_cached_and_not_trusted() {
-    let (root, key) = (Root::generate("localhost").unwrap(), DataKey::generate());
+    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let edge = edge(registry("localhost", Some(root.seal(&key))), &key);
     let issued = edge.0.self_signed().unwrap();
     assert!(Arc::ptr_eq(&issued, &edge.0.self_signed().unwrap()));
@@ -141,7 +142,7 @@ fn self_signed_certificate_is_cached_and_not_trusted() {
 
 #[test]
 fn certificate_is_renewed_in_the_last_third_of_its_lifetime() {
-    let (root, key) = (Root::generate("localhost").unwrap(), DataKey::generate());
+    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let edge = edge(registry("localhost", None), &key);
     let mut cached = edge.0.load_key(root.certify("hello.localhost").unwrap()).unwrap();
     assert!(cached.is_fresh());

@@ -1,13 +1,24 @@
+//! Tests that the registry's leader creates the two certificate authorities that clusters of older releases lack:
+//! - the app authority signs the TLS certificates for the public names of apps;
+//! - the private authority signs those for their names on the private network (`<app>.flycast`).
+
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use skein_cluster::registry::{RaftTransport, RegistryConfig};
 use skein_cluster::{BoxFuture, Tasks};
-use skein_core::facts::{Scope, Settings, Token};
+use skein_core::facts::{Scope, Settings, State, Token};
 use skein_core::{OrgId, TokenId};
 use ulid::Ulid;
 
 use super::*;
+
+/// The only node of the cluster.
+const NODE: NodeNumber = NodeNumber(1);
+/// The domain below which the apps have their public names.
+const BASE_DOMAIN: &str = "localhost";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The transport of a registry with a single node: it has no peers.
 struct NoPeers;
@@ -21,15 +32,15 @@ impl RaftTransport for NoPeers {
     }
 }
 
-/// The commands that create a cluster of one node, without the certificate authorities that sign the TLS certificates of apps.
+/// The commands that create a cluster of one node, as an older release did.
 fn bootstrap_commands() -> Vec<Command> {
     let settings = Settings {
         cluster: Ulid(1),
-        base_domain: "localhost".into(),
+        base_domain: BASE_DOMAIN.into(),
         shared_v4: [203, 0, 113, 1].into(),
         v4_pool: [203, 0, 113],
         v6_pool: "2001:db8::".parse().unwrap(),
-        // The authority that signs the certificates of nodes. This test does not use it.
+        // A third authority, which signs the certificates of nodes. These tests do not use it.
         authority: Vec::new(),
         authority_key: Vec::new(),
     };
@@ -51,39 +62,54 @@ fn bootstrap_commands() -> Vec<Command> {
     vec![Command::Init { settings, org: OrgId(Ulid(1)), slug, token }, first]
 }
 
-/// Older releases created clusters without the certificate authority (CA) that signs the TLS certificates of apps. In
-/// such a cluster, the leader creates one.
-#[tokio::test]
-async fn a_cluster_without_an_app_authority_gets_one_and_keeps_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let (number, key) = (NodeNumber(1), DataKey::generate());
-    let config = RegistryConfig::new(number, dir.path().join("registry"));
+/// Opens the registry of a single node in `dir`, and creates the cluster in it.
+async fn old_cluster(dir: &Path) -> RaftRegistry {
+    let config = RegistryConfig::new(NODE, dir.join("registry"));
     let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
     registry.bootstrap(bootstrap_commands()).await.unwrap();
+    registry
+}
+
+/// Runs the task that creates missing authorities, until the registry's state satisfies `condition`.
+async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl Fn(&State) -> bool) {
+    let mut states = registry.watch();
+    let satisfied = tokio::time::timeout(TIMEOUT, states.wait_for(|(_, state)| condition(state)));
+    tokio::select! {
+        () = run(registry.clone(), NODE, data_key.clone(), CancellationToken::new()) => panic!("the task has ended"),
+        result = satisfied => drop(result.expect("the authority is created in time").unwrap()),
+    }
+}
+
+#[tokio::test]
+async fn missing_app_authority_is_created_and_never_replaced() {
+    let (dir, data_key) = (tempfile::tempdir().unwrap(), DataKey::generate());
+    let registry = old_cluster(dir.path()).await;
     assert!(registry.state().app_authority().is_none());
-    let cancel = CancellationToken::new();
-    let cancel_on_drop = cancel.clone().drop_guard();
-    let authority_task = run(registry.clone(), number, key.clone(), cancel);
-    let checks = async {
-        let mut states = registry.watch();
-        let state_with_authority = states.wait_for(|(_, state)| state.app_authority().is_some()).await;
-        let authority = state_with_authority.unwrap().1.app_authority().cloned().unwrap();
-        // Try to create the app authority again. The `assert_eq!` at the end checks that the first one was kept.
-        create_authority(&registry, create_command("localhost", &key)).await;
-        // A separate CA, `private_authority`, signs the certificates for the apps' names on the private network
-        // (`<app>.flycast`). Older releases cannot read its registry entry, so it is created only after the registry's
-        // format level (the data format that all nodes can read) is raised to 2.
-        assert!(registry.state().private_authority().is_none());
-        registry.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
-        let private = states.wait_for(|(_, state)| state.private_authority().is_some()).await;
-        assert!(private.is_ok());
-        drop(cancel_on_drop);
-        authority
-    };
-    let both = async { tokio::join!(authority_task, checks) };
-    let ((), authority) =
-        tokio::time::timeout(Duration::from_secs(60), both).await.expect("the authority is created");
-    assert_eq!(registry.state().app_authority(), Some(&authority));
-    assert!(Root::open(&authority, &key).is_ok());
+
+    run_until(&registry, &data_key, |state| state.app_authority().is_some()).await;
+
+    let first = registry.state().app_authority().cloned().unwrap();
+    assert!(RootCa::decrypt(&first, &data_key).is_ok(), "the data key decrypts the authority's private key");
+    create_authority(&registry, app_authority_command(BASE_DOMAIN, &data_key)).await;
+    assert_eq!(
+        registry.state().app_authority(),
+        Some(&first),
+        "a second attempt to create it changes nothing"
+    );
+    registry.shutdown().await;
+}
+
+/// The format level is the version of the registry's data format that all nodes can read. Releases that know only
+/// level 1 cannot read the private authority.
+#[tokio::test]
+async fn private_authority_is_not_created_until_format_level_2() {
+    let (dir, data_key) = (tempfile::tempdir().unwrap(), DataKey::generate());
+    let registry = old_cluster(dir.path()).await;
+    run_until(&registry, &data_key, |state| state.app_authority().is_some()).await;
+    assert!(registry.state().private_authority().is_none());
+
+    registry.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
+
+    run_until(&registry, &data_key, |state| state.private_authority().is_some()).await;
     registry.shutdown().await;
 }

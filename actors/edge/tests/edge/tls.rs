@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
-use skein_cluster::certificates::{Root, ServerCertificate};
+use skein_cluster::certificates::{RootCa, ServerCertificate};
 use skein_core::AppId;
 use skein_core::facts::State;
 use skein_edge::{Certificates, EdgeConfig};
@@ -35,7 +35,7 @@ fn service(options: &str) -> String {
     )
 }
 
-pub struct TestAuthority(Root);
+pub struct TestAuthority(RootCa);
 
 impl std::fmt::Debug for TestAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -102,7 +102,7 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl TestAuthority {
     pub fn new() -> Arc<Self> {
-        Arc::new(Self(Root::generate("localhost").unwrap()))
+        Arc::new(Self(RootCa::generate("localhost").unwrap()))
     }
 
     /// A client configuration that trusts this authority.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::version::{TLS12, TLS13};
-use skein_cluster::certificates::{ClusterCertificates, Root, import};
+use skein_cluster::certificates::{ClusterCertificates, RootCa, import};
 use skein_cluster::clock;
 use skein_cluster::identity::DataKey;
 use skein_core::AppId;
@@ -43,7 +43,7 @@ impl ImportSetup {
         let mut cluster = TestCluster::with(&["iad"], |config| {
             config.certificates = Some(Arc::new(ClusterCertificates::new(DataKey::from_bytes(KEY))));
         });
-        let authority = Root::generate("localhost").unwrap().seal(&DataKey::from_bytes(KEY));
+        let authority = RootCa::generate("localhost").unwrap().seal(&DataKey::from_bytes(KEY));
         cluster.apply(Command::CreateAppAuthority { authority });
         let apps = ["hello", "other"].map(|name| {
             let app = cluster.app(name);

@@ -70,7 +70,7 @@ impl World {
         served.into_iter().for_each(|machine| self.reference.record_request_end(now, machine));
         self.gossip.kill(number);
         self.registry.kill(number);
-        self.waiting.remove(&number);
+        self.events_for_paused_nodes.remove(&number);
         self.unfolded_machine_configs.remove(&number);
         self.confirmed.retain(|(viewer, _), _| *viewer != number);
         self.reference.set_node(now, number, NodeStatus { runs: false, answers: false, draining: false });
@@ -140,7 +140,7 @@ impl World {
         let draining = node.is_draining();
         self.reference.set_node(now, number, NodeStatus { runs: true, answers: !on, draining });
         if !on {
-            for event in self.waiting.remove(&number).unwrap_or_default() {
+            for event in self.events_for_paused_nodes.remove(&number).unwrap_or_default() {
                 self.schedule.at(now, event);
             }
         }

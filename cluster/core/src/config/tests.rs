@@ -16,7 +16,7 @@ fn read(text: &str) -> Loaded {
 }
 
 /// Reads a file that must not have errors.
-fn valid(text: &str) -> AppConfig {
+fn read_valid_config(text: &str) -> AppConfig {
     let loaded = read(text);
     let messages: Vec<String> = loaded.diagnostics_of(Severity::Error).map(ToString::to_string).collect();
     loaded.config.unwrap_or_else(|| panic!("{messages:#?}"))
@@ -24,10 +24,10 @@ fn valid(text: &str) -> AppConfig {
 
 /// The configuration of the Machines of a process group.
 fn machine_for_group(text: &str, group: &str) -> MachineConfig {
-    machine_config(&valid(text), group).unwrap()
+    machine_config(&read_valid_config(text), group).unwrap()
 }
 
 /// All diagnostics of a file, as `line:column: severity: key: message`.
-fn messages(text: &str) -> Vec<String> {
+fn diagnostic_messages(text: &str) -> Vec<String> {
     read(text).diagnostics.iter().map(ToString::to_string).collect()
 }

@@ -21,8 +21,9 @@ pub enum Choice {
     Wait(Wait),
     /// Decide again, because the set of Machines that the request can try has changed.
     Reconsider,
-    /// No Machine can take the request, and the caller returns this error. There is one exception: if a Machine has
-    /// redirected the request with a `fly-replay` response that sets `fallback`, the request goes back to that Machine.
+    /// No Machine can take the request. The caller returns this error to the client, unless the request came from a
+    /// `fly-replay` redirect with `fallback` set: in that case the caller sends the request back to the Machine that
+    /// issued the redirect.
     Fail(RoutingError),
 }
 
@@ -57,11 +58,11 @@ impl<S: Shared> Routing<S> {
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
-        // If no Machine is left to try, use the error code of the earlier attempts, if there were any.
+        // Pick a Machine. If there is none, the error is that of the earlier failed attempts, or else `no_machine_code`.
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.no_machine_code(app)));
         let start_decision = match &picked {
-            // Fast path: there is no Machine to start or to wait for.
+            // Fast path: a Machine was picked, no other can be started, and the request has not waited for a start.
             Ok(_) if !self.wait_history.waited_for_start && !wake::any_startable(&verdicts) => {
                 StartDecision::Nothing
             }
@@ -70,13 +71,13 @@ impl<S: Shared> Routing<S> {
         };
         let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
-        let (constraint, outcome) = (&self.constraint, picked.as_ref().map_err(|code| *code));
+        let (constraint, picked_ref) = (&self.constraint, picked.as_ref().map_err(|code| *code));
         let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
-        log.decided(&verdicts, outcome, constraint, inputs.regions);
+        log.decided(&verdicts, picked_ref, constraint, inputs.regions);
         inputs.shared.on_decision(&DecisionReport {
             constraint,
             verdicts: &verdicts,
-            picked: outcome,
+            picked: picked_ref,
             should_send,
         });
         match picked {
@@ -112,7 +113,7 @@ impl<S: Shared> Routing<S> {
             return self.wait(start_decision, inputs);
         }
         // Before failing, look for another way to send the request. Use the first that applies:
-        // - allow other Machines than the one that the client prefers;
+        // - stop insisting on the client's preferred Machine;
         // - retry the only Machine that the client allows;
         // - if attempts through a relay node have failed, connect directly.
         let can_try_more = self.drop_preferred_machine(inputs)
@@ -134,6 +135,7 @@ impl<S: Shared> Routing<S> {
         let RoutingInputs { snapshot, proximity, estimates, now_ms, .. } = *inputs;
         let mut verdicts =
             balance::verdicts(app, snapshot, self.port, &self.constraint, proximity, estimates, now_ms);
+        // While this node drains, it sends no requests to its own Machines.
         if inputs.is_draining {
             for (machine, verdict) in &mut verdicts {
                 if machine.node == inputs.node && verdict.is_ok() {
@@ -167,7 +169,7 @@ impl<S: Shared> Routing<S> {
             port: self.port.number(),
             constraint: &self.constraint,
             temporarily_refused_by: &self.temporarily_refused_by,
-            refused_by: &self.refused_by,
+            all_refused_by: &self.all_refused_by,
             wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };

@@ -5,7 +5,7 @@ use skein_core::facts::{Command, Proposal};
 use ulid::Ulid;
 
 use super::*;
-use crate::certificates::{Root, import, tests::registry};
+use crate::certificates::{RootCa, import, tests::registry};
 
 const APP: AppId = AppId(Ulid(7));
 
@@ -20,7 +20,7 @@ impl Fixture {
     /// A registry with the app `web` and a local authority.
     fn new() -> Self {
         let key = DataKey::generate();
-        let facts = registry("localhost", Some(Root::generate("localhost").unwrap().seal(&key)));
+        let facts = registry("localhost", Some(RootCa::generate("localhost").unwrap().seal(&key)));
         let edge = ClusterCertificates::new(key.clone());
         let mut fixture = Self { facts, edge, key, request: 100 };
         let (name, network) = ("web".parse().unwrap(), "default".parse().unwrap());

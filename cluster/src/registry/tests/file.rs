@@ -1,7 +1,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
-use crate::certificates::Root;
+use crate::certificates::RootCa;
 use crate::identity::DataKey;
 use crate::registry::disk::{FACTS, META};
 use crate::supervision::Tasks;
@@ -202,7 +202,7 @@ async fn registry_file_has_no_plain_text_key_of_the_app_authority() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open_single_node(dir.path()).await;
     registry.bootstrap(bootstrap_commands()).await.unwrap();
-    let root = Root::generate("localhost").unwrap();
+    let root = RootCa::generate("localhost").unwrap();
     let authority = root.seal(&DataKey::generate());
     registry.propose(Command::CreateAppAuthority { authority: authority.clone() }).await.unwrap();
     registry.shutdown().await;

@@ -65,19 +65,23 @@ fn an_http_service_has_the_ports_80_and_443() {
             }]
         })
     );
-    assert!(messages(EXPRESS).is_empty());
+    assert!(diagnostic_messages(EXPRESS).is_empty());
+}
+
+#[test]
+fn http_service_is_first_in_the_output_and_its_options_do_not_reach_other_services() {
+    let text = "[[services]]\n[[services.ports]]\nport = 22\n\
+                [http_service]\ninternal_port = 8080\n[http_service.http_options]\ncompress = true\n";
+    let services = serde_json::to_value(machine_for_group(text, "app").services).unwrap();
+    assert_eq!(services[0]["internal_port"], 8080);
+    assert_eq!(services[1]["ports"], json!([{"port": 22}]));
 }
 
 #[test]
 fn http_options_apply_to_both_ports_and_tls_options_to_443() {
-    let text = "[[services]]\ninternal_port = 1\n[[services.ports]]\nport = 22\n\
-                [http_service]\nforce_https = true\n[http_service.http_options]\ncompress = true\n\
+    let text = "[http_service]\nforce_https = true\n[http_service.http_options]\ncompress = true\n\
                 [http_service.tls_options]\nalpn = [\"h2\"]\n";
     let services = serde_json::to_value(machine_for_group(text, "app").services).unwrap();
-    assert_eq!(
-        services[0]["protocol"], "tcp",
-        "the http_service comes first (the [[services]] entry of this file sets no protocol)"
-    );
     assert_eq!(
         services[0]["ports"],
         json!([
@@ -86,7 +90,6 @@ fn http_options_apply_to_both_ports_and_tls_options_to_443() {
              "tls_options": {"alpn": ["h2"]}}
         ])
     );
-    assert_eq!(services[1]["ports"], json!([{"port": 22}]));
 }
 
 /// A file with several process groups that have their own settings.
@@ -123,7 +126,7 @@ processes = ["worker"]
 #[test]
 fn process_groups_get_their_own_services_checks_and_commands() {
     let text = GROUPS;
-    let config = valid(text);
+    let config = read_valid_config(text);
     let names: Vec<String> = config.groups().iter().map(ToString::to_string).collect();
     assert_eq!(names, ["cron", "web", "worker"]);
     assert_eq!(
@@ -162,7 +165,7 @@ fn without_a_processes_section_the_only_group_is_named_app() {
 }
 
 #[test]
-fn auto_stop_is_read_in_its_old_and_new_form() {
+fn auto_stop_accepts_booleans_and_strings() {
     let forms =
         [("\"off\"", Off), ("false", Off), ("\"stop\"", Stop), ("true", Stop), ("\"suspend\"", Suspend)];
     for (form, expected) in forms {
@@ -170,7 +173,7 @@ fn auto_stop_is_read_in_its_old_and_new_form() {
         assert_eq!(config.services[0].autostop, Some(expected), "{form}");
     }
     assert_eq!(
-        messages("[http_service]\nauto_stop_machines = \"of\"\n"),
+        diagnostic_messages("[http_service]\nauto_stop_machines = \"of\"\n"),
         [
             "2:22: error: http_service.auto_stop_machines: expected \"off\", \"stop\", \"suspend\", false or true, \
           found the string \"of\"; did you mean \"off\"?"
@@ -183,10 +186,12 @@ fn invalid_concurrency_is_reported() {
     assert!(!read("[http_service]\nconcurrency = 20\n").is_valid());
     // Each warning names the value that is used instead.
     assert!(
-        messages("[http_service.concurrency]\nsoft_limit = 30\nhard_limit = 20\n")[0].contains("20 is used")
+        diagnostic_messages("[http_service.concurrency]\nsoft_limit = 30\nhard_limit = 20\n")[0]
+            .contains("20 is used")
     );
     assert!(
-        messages("[http_service.concurrency]\ntype = \"donuts\"\n")[0].contains("\"connections\" is used")
+        diagnostic_messages("[http_service.concurrency]\ntype = \"donuts\"\n")[0]
+            .contains("\"connections\" is used")
     );
 }
 
@@ -206,7 +211,7 @@ fn unknown_concurrency_type_becomes_connections() {
 }
 
 #[test]
-fn a_protocol_has_no_default_and_ports_may_be_strings() {
+fn an_omitted_protocol_stays_empty_and_ports_may_be_strings() {
     let text = "[[services]]\ninternal_port = \"8080\"\n[[services.ports]]\nport = \"80\"\n\
                 [[services.ports]]\nstart_port = \"90\"\nend_port = \"95\"\n";
     let service = machine_for_group(text, "app").services.remove(0);
@@ -218,7 +223,7 @@ fn a_protocol_has_no_default_and_ports_may_be_strings() {
 fn a_port_without_a_number_has_no_effect() {
     let port_without_number = "[[services]]\n[[services.ports]]\nhandlers = []\n";
     assert!(
-        messages(port_without_number)[0].contains("has no effect")
+        diagnostic_messages(port_without_number)[0].contains("has no effect")
             && machine_for_group(port_without_number, "app").services[0].ports[0].range().is_empty()
     );
 }
@@ -235,8 +240,8 @@ fn missing_bounds_of_a_port_range_default_to_0_and_65535() {
 
 #[test]
 fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
-    // Uses `value` for two durations: the HTTP option that is named by `option_name`, and the `ttl_seconds` of a
-    // `replay_cache` entry. Returns both as converted, and the number of warnings.
+    // Sets both the HTTP option `option_name` and a `replay_cache` entry's `ttl_seconds` to `value`. Returns the two
+    // results in seconds, and the number of warnings.
     let convert = |option_name: &str, value: &str| {
         let text = format!(
             "[http_service]\n[http_service.http_options]\n{option_name} = {value}\n\
@@ -273,14 +278,14 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
 #[test]
 fn a_top_level_check_takes_its_port_from_the_http_service_of_its_group() {
     let check = "[checks.a]\ntype = \"tcp\"\n";
-    assert!(messages(check)[0].contains("needs a `port`"));
+    assert!(diagnostic_messages(check)[0].contains("needs a `port`"));
     let with_http_service =
         machine_for_group(&format!("{check}[http_service]\ninternal_port = 3000\n"), "app");
     assert_eq!(with_http_service.checks["a"].port, Some(3000));
-    let service_in_other_group =
+    let http_service_only_in_web_group =
         "[processes]\napp = \"\"\nweb = \"\"\n[http_service]\nprocesses = [\"web\"]\n";
     assert!(
-        !read(&format!("{service_in_other_group}{check}")).is_valid(),
+        !read(&format!("{http_service_only_in_web_group}{check}")).is_valid(),
         "the check belongs to the default group `app`, which has no http_service to take a port from"
     );
 }
@@ -314,11 +319,11 @@ fn headers_of_checks_may_be_a_table_or_a_list() {
 
 #[test]
 fn the_method_of_top_level_checks_becomes_upper_case() {
-    let table = "[checks.pg]\ntype = \"http\"\nport = 5500\nmethod = \"head\"\nheaders = []\n";
-    assert_eq!(machine_for_group(table, "app").checks["pg"].method.as_deref(), Some("HEAD"), "upper case");
-    let service = "[[services]]\nports = { port = 1 }\n[[services.http_checks]]\nmethod = \"get\"\n";
-    let check = &machine_for_group(service, "app").services[0].checks[0];
-    assert_eq!(check.method.as_deref(), Some("get"), "flyctl changes only the methods of top-level checks");
+    let top_level_check = "[checks.pg]\ntype = \"http\"\nport = 5500\nmethod = \"head\"\nheaders = []\n";
+    assert_eq!(machine_for_group(top_level_check, "app").checks["pg"].method.as_deref(), Some("HEAD"));
+    let service_check = "[[services]]\nports = { port = 1 }\n[[services.http_checks]]\nmethod = \"get\"\n";
+    let check = &machine_for_group(service_check, "app").services[0].checks[0];
+    assert_eq!(check.method.as_deref(), Some("get"), "the method of a service check keeps its case");
 }
 
 #[test]
@@ -390,7 +395,8 @@ fn host_dedication_id_of_a_vm_section_overrides_the_top_level_one() {
     let text = "host_dedication_id = \"top\"\n[processes]\na = \"\"\nb = \"\"\n[[vm]]\nprocesses = [\"a\"]\n\
                 [[vm]]\nprocesses = [\"b\"]\nhost_dedication_id = \"own\"\n";
     for (group, id) in [("a", "top"), ("b", "own")] {
-        assert_eq!(machine_for_group(text, group).guest.unwrap().rest["host_dedication_id"], id, "{group}");
+        let guest = serde_json::to_value(machine_for_group(text, group).guest).unwrap();
+        assert_eq!(guest["host_dedication_id"], id, "{group}");
     }
 }
 

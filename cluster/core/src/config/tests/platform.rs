@@ -41,7 +41,7 @@ fn diagnostics_of_the_file_and_of_skein_are_in_the_order_of_the_text() {
     let text = "app = 5\nprimary_region = \"Ohio\"\n[http_service]\ninternal_port = 70000\n\
                 force_https = \"yes\"\n[[services]]\nprotocol = \"sctp\"\n\
                 [[services.ports]]\nport = 5432\nhandlers = [\"pgtls\"]\n";
-    let messages = messages(text);
+    let messages = diagnostic_messages(text);
     let starts: Vec<&str> = messages.iter().map(|text| text.split(' ').next().unwrap()).collect();
     assert_eq!(starts, ["1:7:", "2:18:", "4:17:", "5:15:", "7:12:", "10:12:"], "{messages:#?}");
     assert!(messages[5].contains("there is no handler \"pgtls\""), "{messages:#?}");
@@ -97,7 +97,7 @@ fn sizes_and_images_that_have_no_effect_are_notes() {
 
 #[test]
 fn dockerfile_in_which_the_command_is_looked_for_is_not_reported() {
-    let messages = messages("[build]\ndockerfile = \"Dockerfile.web\"\n");
+    let messages = diagnostic_messages("[build]\ndockerfile = \"Dockerfile.web\"\n");
     assert!(messages.is_empty(), "{messages:#?}");
 }
 
@@ -105,7 +105,7 @@ fn dockerfile_in_which_the_command_is_looked_for_is_not_reported() {
 fn unknown_region_is_an_error_that_suggests_similar_regions() {
     assert!(read("primary_region = \"lhr\"\n").is_valid());
     for wrong in ["lrh", "LHR", "zzz"] {
-        let messages = messages(&format!("app = \"a\"\nprimary_region = \"{wrong}\"\n"));
+        let messages = diagnostic_messages(&format!("app = \"a\"\nprimary_region = \"{wrong}\"\n"));
         assert_eq!(messages.len(), 1, "{messages:#?}");
         assert!(messages[0].starts_with("2:18: error: primary_region: there is no region"), "{messages:#?}");
         assert!(wrong == "zzz" || messages[0].contains("near ones are lhr"), "{messages:#?}");
@@ -116,7 +116,7 @@ fn unknown_region_is_an_error_that_suggests_similar_regions() {
 fn a_retired_region_is_a_warning() {
     for code in ["mia", "scl", "sea", "bos"] {
         let text = format!("app = \"a\"\nprimary_region = \"{code}\"\n");
-        let messages = messages(&text);
+        let messages = diagnostic_messages(&text);
         let warning = format!("2:18: warning: primary_region: there is no region {code:?}; near ones are ");
         assert!(messages.len() == 1 && messages[0].starts_with(&warning), "{messages:#?}");
         assert!(messages[0].ends_with("or deploy with --regions"), "{messages:#?}");
@@ -131,7 +131,7 @@ fn a_tls_version_that_is_not_offered_is_an_error() {
     {
         let with = |options: &str| format!("{port}.tls_options]\n{options}\n");
         assert!(read(&with("versions = [\"TLSv1.2\"]\nalpn = [\"mqtt\"]")).is_valid(), "{port}");
-        let messages = messages(&with("versions = [\"TLSv1.1\"]"));
+        let messages = diagnostic_messages(&with("versions = [\"TLSv1.1\"]"));
         let expected = "TLS version \"TLSv1.1\" is not offered; the versions are \"TLSv1.2\" and \"TLSv1.3\"";
         assert!(
             messages.iter().any(|line| line.contains("tls_options") && line.contains(expected)),
@@ -148,7 +148,7 @@ fn udp_service_has_the_public_port_and_no_handlers() {
              [[services.ports]]\nport = 53\nhandlers = [\"http\"]\nforce_https = true\n"
         )
     };
-    let messages = messages(&text(5_353));
+    let messages = diagnostic_messages(&text(5_353));
     let error =
         "5:8: error: services[0].ports[0].port: datagrams for port 53 do not reach the internal port 5353";
     assert!(messages[0].starts_with(error) && messages[0].ends_with("internal_port = 53"), "{messages:#?}");
@@ -158,7 +158,9 @@ fn udp_service_has_the_public_port_and_no_handlers() {
 
 #[test]
 fn a_replay_cache_without_effect_is_a_warning() {
-    let rule = |keys: &str| messages(&format!("[http_service.http_options]\nreplay_cache = {{ {keys} }}\n"));
+    let rule = |keys: &str| {
+        diagnostic_messages(&format!("[http_service.http_options]\nreplay_cache = {{ {keys} }}\n"))
+    };
     let valid_rule = "path_prefix = \"a.example/x\", type = \"cookie\", name = \"a\", ttl_seconds = 10";
     assert_eq!(rule(valid_rule), Vec::<String>::new());
     for (from, to, expected) in [
@@ -186,7 +188,7 @@ fn names_and_handlers_that_cannot_be_used_are_errors() {
             "2:32: error: services[0].ports.handlers: the handlers pg_tls and http can't be combined",
         ),
     ] {
-        let messages = messages(text);
+        let messages = diagnostic_messages(text);
         assert!(messages.len() == 1 && messages[0].starts_with(error), "{messages:#?}");
     }
 }
