@@ -8,13 +8,13 @@ use serde_json::json;
 
 use crate::browser::Browser;
 use crate::install::notebook;
-use crate::support::cluster::{COMMAND_TIMEOUT, Home};
+use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment};
 use crate::support::process::{CommandResult, run};
 use crate::support::{env, skipped};
 
 /// A copy of the example with its packages, whose Machines share a folder of this test.
 struct Express {
-    home: Home,
+    environment: TestEnvironment,
     folder: PathBuf,
 }
 
@@ -22,9 +22,9 @@ impl Express {
     /// # Errors
     /// The reason why the packages can't be installed.
     fn install() -> Result<Self, String> {
-        let home = Home::new();
-        let folder = notebook(home.path())?;
-        Ok(Self { home, folder })
+        let environment = TestEnvironment::new();
+        let folder = notebook(environment.path())?;
+        Ok(Self { environment, folder })
     }
 
     /// Lets replicas confirm notes while the primary is away.
@@ -35,7 +35,7 @@ impl Express {
     }
 
     fn run_scenario(&self, args: &[&str]) -> CommandResult {
-        let mut skein = self.home.command();
+        let mut skein = self.environment.command();
         skein.current_dir(&self.folder).args(["chaos", "run", "virginia-away.toml", "--config", "fly.toml"]);
         run(skein.args(args).args(["--", "node", "server.js"]), COMMAND_TIMEOUT)
     }
@@ -85,7 +85,7 @@ fn picture_of_a_report_can_be_taken() {
         Err(reason) => return skipped("picture of a report", &reason),
     };
     express.plant_bug();
-    let report = express.home.path().join("report.html");
+    let report = express.environment.path().join("report.html");
     let result = express.run_scenario(&["--report", report.to_str().unwrap()]);
     assert_eq!(result.status.code(), Some(1), "{result:#?}");
     browser.open(&format!("file://{}", report.display()));
@@ -96,6 +96,6 @@ fn picture_of_a_report_can_be_taken() {
         assert_eq!(overflow, json!(0), "the page fits a window of {width} pixels");
     }
     browser.wait_for("li.broken", "an acknowledged write is never lost");
-    let folder = env("SKEIN_PICTURES").map_or_else(|| express.home.path().to_owned(), PathBuf::from);
+    let folder = env("SKEIN_PICTURES").map_or_else(|| express.environment.path().to_owned(), PathBuf::from);
     browser.take_picture(&folder.join("chaos-report.webp"));
 }

@@ -23,7 +23,7 @@ fn curl(args: &[&str], url: &str) -> (String, String) {
 
 /// Deploys an app that redirects port 80 to HTTPS, and returns its address for port 80.
 fn https_only(cluster: &Cluster) -> SocketAddr {
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"secure\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n\
                 [http_service]\ninternal_port = 8080\nforce_https = true\n";
     fs::write(&config, toml).unwrap();
@@ -37,7 +37,7 @@ fn curl_works_with_each_http_version_and_is_redirected_to_https() {
         return skipped("curl", "curl is not installed");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let edge = cluster.endpoint("hello", "lhr-1");
+    let edge = cluster.dedicated_endpoint("hello", "lhr-1");
     for (args, output, via) in [
         (&["--http1.1"][..], "1.1 200 ", "1.1 skein"),
         (&["--http1.0"], "1 200 ", "1.0 skein"),

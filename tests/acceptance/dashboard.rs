@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::browser::Browser;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, env, eventually, skipped};
 
 /// The link between Virginia and Tokyo on the map.
@@ -16,7 +16,7 @@ const LINK: &str = "[data-link=iad-nrt] .value";
 /// Opens the address that `skein up` prints.
 fn open(browser: &Browser, cluster: &Cluster) {
     browser.resize(1_400, 950);
-    browser.open(&text(&cluster.up_output["dashboard"]));
+    browser.open(&json_string(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
 }
 
@@ -60,7 +60,7 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
     open(&browser, &cluster);
     let address = browser.run("return location.href");
-    assert!(!text(&address).contains("skt_"), "the token disappears from the address bar: {address}");
+    assert!(!json_string(&address).contains("skt_"), "the token disappears from the address bar: {address}");
     eventually("three regions are on the map", TIMEOUT, || {
         let regions = browser.texts(".region .name");
         if regions == ["Ashburn", "London", "Tokyo"] { Ok(()) } else { Err(regions) }
@@ -83,7 +83,7 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
         let route = route_of_write(&browser);
         if route.as_deref() == Ok("nrt → iad") { Ok(()) } else { Err(route) }
     });
-    assert_eq!(cluster.run_json(&["chaos", "list", "--json"])["faults"], json!([]));
+    assert_eq!(cluster.skein_json(&["chaos", "list", "--json"])["faults"], json!([]));
 }
 
 /// Runs the first scenario of the list in the view *Faults*, and waits until its time line shows the fault.
@@ -140,7 +140,7 @@ fn page_follows_the_cluster_after_its_node_has_restarted_and_shows_markup_as_tex
     // As HTML, this path would be shown as `/<b>`.
     let path = "/&lt;b&gt;";
     eventually("the page shows a new request", TIMEOUT, || {
-        Request::get(cluster.endpoint("hello", "iad-1"), path).send().unwrap();
+        Request::get(cluster.dedicated_endpoint("hello", "iad-1"), path).send().unwrap();
         let rows = browser.texts("#latest a");
         if rows.iter().any(|row| row.contains(path)) { Ok(()) } else { Err(rows) }
     });
@@ -153,7 +153,7 @@ fn page_without_a_valid_token_shows_nothing() {
         Err(reason) => return skipped("dashboard", &reason),
     };
     let cluster = Cluster::up(&["--regions", "iad"]);
-    let address = text(&cluster.up_output["dashboard"]);
+    let address = json_string(&cluster.up_output["dashboard"]);
     let (page, token) = address.split_once("#token=").unwrap();
     for url in [page.to_owned(), format!("{page}#token=skt_wrong")] {
         browser.open(&url);
@@ -176,14 +176,14 @@ fn pictures_for_the_documentation_can_be_taken() {
     let documentation = env("SKEIN_PICTURES").map(PathBuf::from);
     let folder = documentation.as_deref().unwrap_or(discarded.path());
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let shop = "app = \"shop\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
     std::fs::write(&config, shop).unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).expect_success();
     let edges: Vec<_> = ["hello", "shop"]
         .into_iter()
-        .flat_map(|app| cluster.nodes().into_iter().map(move |node| (app, node)))
-        .map(|(app, node)| cluster.endpoint(app, &node))
+        .flat_map(|app| cluster.node_names().into_iter().map(move |node| (app, node)))
+        .map(|(app, node)| cluster.dedicated_endpoint(app, &node))
         .collect();
     open(&browser, &cluster);
 

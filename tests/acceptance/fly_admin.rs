@@ -7,28 +7,28 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::install::node_project;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::run;
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 
 #[test]
 fn fly_admin_manages_apps_and_machines() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let folder = cluster.home.path().join("fly-admin");
+    let folder = cluster.environment.path().join("fly-admin");
     if let Err(reason) = node_project("tests/acceptance/fly-admin", &folder) {
         return skipped("fly-admin", &reason);
     }
     let call = |step: &str| -> Value {
         let mut command = Command::new("node");
         command.args(["check.mjs", step]).current_dir(&folder);
-        command.env("API_URL", text(&cluster.up_output["api"]["url"]));
-        command.env("API_TOKEN", text(&cluster.up_output["api"]["token"]));
+        command.env("API_URL", json_string(&cluster.up_output["api"]["url"]));
+        command.env("API_TOKEN", json_string(&cluster.up_output["api"]["token"]));
         let out = run(&mut command, Duration::from_secs(120)).expect_success();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{step}: {error}: {out}"))
     };
 
     let created = call("create");
-    let (first, second) = (text(&created["first"]), text(&created["second"]));
+    let (first, second) = (json_string(&created["first"]), json_string(&created["second"]));
     assert_eq!(created["states"], serde_json::json!(["started", "started"]), "{created}");
     assert_eq!(created["lease"], true, "{created}");
     assert!(
@@ -37,7 +37,7 @@ fn fly_admin_manages_apps_and_machines() {
     );
 
     cluster.skein(&["ips", "allocate-v6", "-a", "crew"]).expect_success();
-    let edge = cluster.endpoint("crew", "iad-1");
+    let edge = cluster.dedicated_endpoint("crew", "iad-1");
     let machine = || Request::get(edge, "/").expect_success().field("machine");
     eventually("the first Machine is nearest", TIMEOUT, || {
         if machine() == first { Ok(()) } else { Err(machine()) }

@@ -6,7 +6,7 @@ use std::os::unix::fs::chown;
 use std::process::Command;
 
 use crate::postgres;
-use crate::support::cluster::{allow_all_users, text};
+use crate::support::cluster::{allow_all_users, json_string};
 use crate::support::process::{program, run};
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 use crate::wireguard::WireGuardClient;
@@ -30,7 +30,7 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
         return skipped("private database", "it needs root");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "netns"]);
-    let folder = cluster.home.path().join("db");
+    let folder = cluster.environment.path().join("db");
     fs::create_dir(&folder).unwrap();
     allow_all_users(&folder);
     chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
@@ -45,12 +45,12 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
     let toml = "app = \"db\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
                 auto_start_machines = true\nauto_stop_machines = \"stop\"\n[[services.ports]]\nport = 5432\n";
     fs::write(&config, toml).unwrap();
-    let mut deploy = cluster.home.command();
+    let mut deploy = cluster.environment.command();
     deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "--flycast", "-c"]).arg(&config);
     run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).expect_success();
     let database = cluster.machines_in("db", "lhr").remove(0);
 
-    let file = cluster.home.path().join("laptop.conf");
+    let file = cluster.environment.path().join("laptop.conf");
     cluster
         .skein(&["wireguard", "create", "personal", "iad", "laptop", file.to_str().unwrap()])
         .expect_success();
@@ -62,8 +62,8 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
     let client = cluster.machines_in("hello", "iad").remove(0);
     let from_machine = || {
         let script = format!("{psql} -h db.flycast");
-        let output = cluster.run_json(&["machines", "exec", &client, "--json", "--", "sh", "-c", &script]);
-        format!("{}{}", text(&output["stdout"]), text(&output["stderr"])).trim().to_owned()
+        let output = cluster.skein_json(&["machines", "exec", &client, "--json", "--", "sh", "-c", &script]);
+        format!("{}{}", json_string(&output["stdout"]), json_string(&output["stderr"])).trim().to_owned()
     };
     let from_laptop = || laptop.run(&format!("{psql} -h $(dig +short @{dns} AAAA db.flycast)"));
     eventually("the database answers", TIMEOUT, || {

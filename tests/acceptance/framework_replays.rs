@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::install::notebook;
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually, skipped};
 
 /// Asserts which Machine answered, how its `fly-replay-src` header ends (`None`: no replay), and that the
@@ -20,7 +20,7 @@ fn assert_answer(reply: &Reply, machine: &str, replayed: Option<&str>) {
     assert_eq!(json["machine"], *machine);
     match replayed {
         Some(end) => {
-            let source = text(&json["headers"]["fly-replay-src"]);
+            let source = json_string(&json["headers"]["fly-replay-src"]);
             assert!(source.ends_with(end), "{source} ends with {end}");
         }
         None => assert_eq!(json["headers"].get("fly-replay-src"), None),
@@ -33,8 +33,8 @@ fn cookie(reply: &Reply) -> Option<&str> {
 
 #[test]
 fn replay_responses_of_remix_fly_ruby_and_openstatus_are_followed() {
-    let home = Home::new();
-    let folder = match notebook(home.path()) {
+    let environment = TestEnvironment::new();
+    let folder = match notebook(environment.path()) {
         Ok(folder) => folder,
         Err(reason) => return skipped("replays of frameworks", &reason),
     };
@@ -42,9 +42,9 @@ fn replay_responses_of_remix_fly_ruby_and_openstatus_are_followed() {
     fs::copy(program, folder.join("frameworks.js")).unwrap();
 
     let args = ["--regions", "iad,lhr", "--config", "fly.toml"];
-    let cluster = Cluster::up_in_folder(home, &folder, &args, &["node", "frameworks.js"]);
+    let cluster = Cluster::up_in_folder(environment, &folder, &args, &["node", "frameworks.js"]);
     let [primary, replica] = ["iad", "lhr"].map(|region| cluster.machines_in("notebook", region)[0].clone());
-    let edge = cluster.endpoint("notebook", "lhr-1");
+    let edge = cluster.dedicated_endpoint("notebook", "lhr-1");
     eventually("the replica serves", TIMEOUT, || match Request::get(edge, "/ruby").send() {
         Ok(reply) if reply.status == 200 && reply.field("machine") == replica => Ok(()),
         other => Err(format!("{other:?}")),

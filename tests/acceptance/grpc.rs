@@ -25,19 +25,20 @@ h2_backend = true
 #[test]
 fn grpc_calls_and_streams_work_through_two_nodes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let python = match install::python_packages(&["grpcio==1.85.1"], &cluster.home.path().join("venv")) {
+    let python = match install::python_packages(&["grpcio==1.85.1"], &cluster.environment.path().join("venv"))
+    {
         Ok(python) => python,
         Err(reason) => return skipped("gRPC", &reason),
     };
-    let server = install::python_program("grpc_machine.py", cluster.home.path());
-    let config = cluster.home.path().join("fly.toml");
+    let server = install::python_program("grpc_machine.py", cluster.environment.path());
+    let config = cluster.environment.path().join("fly.toml");
     fs::write(&config, SERVICE).unwrap();
     let [config, program, server] = [&config, &python, &server].map(|path| path.to_str().unwrap());
     cluster.skein(&["deploy", "-c", config, "--", program, server]).expect_success();
     cluster.skein(&["ips", "allocate-v6", "-a", "calls"]).expect_success();
-    let client = install::python_program("grpc_client.py", cluster.home.path());
+    let client = install::python_program("grpc_client.py", cluster.environment.path());
     for edge in ["lhr-1", "iad-1"] {
-        let to = cluster.endpoint("calls", edge).to_string();
+        let to = cluster.dedicated_endpoint("calls", edge).to_string();
         let out = run(Command::new(&python).arg(&client).args([&to, "lhr"]), TIMEOUT * 4).expect_success();
         assert!(out.starts_with("grpc ok"), "{edge}: {out}");
     }

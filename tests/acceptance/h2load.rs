@@ -17,7 +17,7 @@ fn all_h2load_requests_over_ten_connections_succeed() {
         return skipped("h2load", "h2load and nghttp are not installed");
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--trace-sample", "0"]);
-    let url = format!("http://{}/", cluster.endpoint("hello", "lhr-1"));
+    let url = format!("http://{}/", cluster.dedicated_endpoint("hello", "lhr-1"));
 
     let out = run(Command::new(nghttp).args(["--no-dep", "--stat", &url]), TIMEOUT).expect_success();
     assert!(out.contains("\"region\":\"lhr\"") && out.contains(" 200 "), "{out}");

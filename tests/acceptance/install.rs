@@ -31,10 +31,10 @@ pub(crate) fn node_project(from: &str, to: &Path) -> Result<(), String> {
 
 /// Copies the notebook of `examples/express` into the folder of a test and installs its packages. Its Machines share
 /// another folder of the test. Returns the folder of the app.
-pub(crate) fn notebook(home: &Path) -> Result<PathBuf, String> {
-    let folder = home.join("express");
+pub(crate) fn notebook(environment: &Path) -> Result<PathBuf, String> {
+    let folder = environment.join("express");
     node_project("examples/express", &folder)?;
-    let data = home.join("litefs");
+    let data = environment.join("litefs");
     fs::create_dir(&data).unwrap();
     allow_all_users(&data);
     let config = fs::read_to_string(folder.join("fly.toml")).unwrap();

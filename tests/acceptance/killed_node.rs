@@ -33,7 +33,7 @@ struct WrkResults {
 fn requests_fail_for_at_most_one_second_after_a_node_is_killed() {
     let Some(wrk) = program("wrk") else { return skipped("wrk", "wrk is not installed") };
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
-    let edges = ["iad-1", "nrt-1"].map(|node| cluster.endpoint("hello", node));
+    let edges = ["iad-1", "nrt-1"].map(|node| cluster.dedicated_endpoint("hello", node));
     for edge in edges {
         eventually("the node in lhr serves", TIMEOUT, || {
             let reply = Request::get(edge, "/").header("fly-prefer-region", "lhr").expect_success();
@@ -42,7 +42,7 @@ fn requests_fail_for_at_most_one_second_after_a_node_is_killed() {
     }
     let mut loads: Vec<(ChildGuard, std::path::PathBuf)> = Vec::new();
     for (index, edge) in edges.into_iter().enumerate() {
-        let out = cluster.home.path().join(format!("wrk-{index}.txt"));
+        let out = cluster.environment.path().join(format!("wrk-{index}.txt"));
         loads.push((load(&wrk, edge, &out), out));
     }
     eventually("half of the load is over", TIMEOUT, || {
@@ -74,7 +74,7 @@ fn requests_fail_for_at_most_one_second_after_a_node_is_killed() {
         // connection, so that the client does not mistake the part for the whole response, and counts it.
         let [connect, read, write, timeout] = results.sockets;
         assert_eq!([connect, write, timeout], [0; 3], "{results:?}");
-        let truncated = cluster.metric(node, "skein_edge_cut_off_count{") as u64;
+        let truncated = cluster.metric_sum(node, "skein_edge_cut_off_count{") as u64;
         assert!(
             read <= truncated && read <= CONNECTIONS,
             "{read} broken connections, {truncated} counted: {results:?}"

@@ -4,25 +4,25 @@
 use serde_json::{Value, json};
 
 use crate::install::notebook;
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually, skipped};
 
 #[test]
 fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
-    let home = Home::new();
-    let folder = match notebook(home.path()) {
+    let environment = TestEnvironment::new();
+    let folder = match notebook(environment.path()) {
         Ok(folder) => folder,
         Err(reason) => return skipped("LiteFS", &reason),
     };
     let args = ["--regions", "iad,lhr", "--config", "fly.toml", "--trace-sample", "1"];
-    let cluster = Cluster::up_in_folder(home, &folder, &args, &["node", "server.js"]);
+    let cluster = Cluster::up_in_folder(environment, &folder, &args, &["node", "server.js"]);
     let machines = cluster.machines("notebook");
     assert_eq!(machines.len(), 2, "one per node: {machines:?}");
     let (primary, replica) = (
         cluster.machines_in("notebook", "iad")[0].clone(),
         cluster.machines_in("notebook", "lhr")[0].clone(),
     );
-    let edge = cluster.endpoint("notebook", "lhr-1");
+    let edge = cluster.dedicated_endpoint("notebook", "lhr-1");
 
     // A read is answered by the replica.
     let read = eventually("the replica serves", TIMEOUT, || match Request::get(edge, "/").send() {
@@ -45,7 +45,7 @@ fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
     assert_eq!(json["method"], "POST");
     assert_eq!(json["body"], note, "the whole body was replayed");
     assert_eq!(json["headers"]["x-client"], "s3");
-    let source = text(&json["headers"]["fly-replay-src"]);
+    let source = json_string(&json["headers"]["fly-replay-src"]);
     assert!(source.contains(&format!("instance={replica}")), "{source}");
     assert!(reply.header("set-cookie").is_some_and(|cookie| cookie.starts_with("txnum=")));
 
@@ -57,7 +57,7 @@ fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
     assert_eq!(read.field("machine"), replica);
 
     // At the primary's own edge, nothing is replayed.
-    let local = Request::post(cluster.endpoint("notebook", "iad-1"), "/notes", note.to_string());
+    let local = Request::post(cluster.dedicated_endpoint("notebook", "iad-1"), "/notes", note.to_string());
     let local = local.header("content-type", "application/json").expect_success();
     assert_eq!(local.field("machine"), primary);
     assert_eq!(local.json()["headers"].get("fly-replay-src"), None::<&Value>);

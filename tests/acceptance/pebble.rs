@@ -16,7 +16,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, program, run};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, scale, skipped};
 
@@ -152,7 +152,7 @@ impl AcmeSetup {
             "--acme-resolver",
             &address(dns),
         ]);
-        let cluster_dns: SocketAddr = text(&cluster.node("iad-1")["dns"]).parse().unwrap();
+        let cluster_dns: SocketAddr = json_string(&cluster.node("iad-1")["dns"]).parse().unwrap();
         fs::write(
             folder.path().join("unbound.conf"),
             unbound_config(folder.path(), dns, customers, cluster_dns.port()),
@@ -164,8 +164,9 @@ impl AcmeSetup {
         eventually("unbound listens", TIMEOUT, || TcpStream::connect(address(dns)).map(drop));
         let edges = |port: &str| -> Vec<SocketAddr> {
             let edge = |node: &str| {
-                let list = cluster.run_json(&["endpoint", "hello", "--port", port, "--node", node, "--json"]);
-                text(&list[0]["connect"]).parse().unwrap()
+                let list =
+                    cluster.skein_json(&["endpoint", "hello", "--port", port, "--node", node, "--json"]);
+                json_string(&list[0]["connect"]).parse().unwrap()
             };
             NODES.iter().map(|node| edge(node)).collect()
         };
@@ -205,7 +206,7 @@ impl AcmeSetup {
     #[track_caller]
     fn await_active(&self, names: &[String]) {
         eventually("every name has a certificate", TIMEOUT * 4, || {
-            let listed = self.cluster.run_json(&["certs", "list", "-a", "hello", "--json"]);
+            let listed = self.cluster.skein_json(&["certs", "list", "-a", "hello", "--json"]);
             let is_missing = |name: &&String| {
                 let mut listed = listed.as_array().unwrap().iter();
                 !listed
@@ -213,14 +214,14 @@ impl AcmeSetup {
             };
             let missing: Vec<&String> = names.iter().filter(is_missing).collect();
             let Some(first) = missing.first() else { return Ok(()) };
-            Err((missing.len(), self.cluster.run_json(&["certs", "show", first, "-a", "hello", "--json"])))
+            Err((missing.len(), self.cluster.skein_json(&["certs", "show", first, "-a", "hello", "--json"])))
         });
     }
 
     /// Returns the issuer of the certificate that an edge presents for a name, as openssl prints it.
     fn issuer(&self, node: &str, host: &str) -> String {
-        let list = self.cluster.run_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
-        let at = text(&list[0]["connect"]);
+        let list = self.cluster.skein_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
+        let at = json_string(&list[0]["connect"]);
         let result =
             run(Command::new("openssl").args(["s_client", "-connect", &at, "-servername", host]), TIMEOUT);
         let issuer = result.stdout.lines().find(|line| line.starts_with("issuer="));
@@ -252,9 +253,9 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
     let wildcard = setup.order("*.wild.example.org");
     let delegation = &wildcard["dns_requirements"]["acme_challenge"];
     assert_eq!(delegation["name"], "_acme-challenge.wild.example.org");
-    let target = format!("{}.", text(&delegation["target"]));
+    let target = format!("{}.", json_string(&delegation["target"]));
     setup.record("/set-cname", &json!({"host": "_acme-challenge.wild.example.org.", "target": target}));
-    setup.cluster.run_json(&["certs", "check", "*.wild.example.org", "-a", "hello", "--json"]);
+    setup.cluster.skein_json(&["certs", "check", "*.wild.example.org", "-a", "hello", "--json"]);
     setup.await_active(&["*.wild.example.org".into()]);
     for node in NODES {
         for name in ["n0.example.org", "plain.example.org", "any.wild.example.org"] {
@@ -265,13 +266,13 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
 
     // A missing DNS record is reported, with the record to add.
     setup.record("/add-a", &json!({"host": "away.example.org.", "addresses": ["192.0.2.1"]}));
-    let id = text(&setup.order("away.example.org")["dns_requirements"]["ownership"]["app_value"]);
-    let checked = setup.cluster.run_json(&["certs", "check", "away.example.org", "-a", "hello", "--json"]);
+    let id = json_string(&setup.order("away.example.org")["dns_requirements"]["ownership"]["app_value"]);
+    let checked = setup.cluster.skein_json(&["certs", "check", "away.example.org", "-a", "hello", "--json"]);
     assert_eq!(checked["dns_records"]["a"], json!(["192.0.2.1"]));
     let error = &checked["validation_errors"][0];
     assert_eq!(error["code"], "ownership_missing", "{checked}");
     let expected_record = format!("_fly-ownership.away.example.org TXT \"{id}\"");
-    assert!(text(&error["remediation"]).contains(&expected_record), "{error}");
+    assert!(json_string(&error["remediation"]).contains(&expected_record), "{error}");
 
     // Handshakes still succeed when the authority and the name server are stopped.
     setup.servers.clear();

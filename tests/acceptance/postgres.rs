@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::cluster::{allow_all_users, text};
+use crate::support::cluster::{allow_all_users, json_string};
 use crate::support::process::{CommandResult, program, run};
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
@@ -29,11 +29,11 @@ fn database_script(folder: &Path, initdb: &Path, postgres: &Path) -> String {
 
 /// Deploys the app `pg`, which serves PostgreSQL through the handler `pg_tls`.
 fn deploy_postgres(cluster: &Cluster, initdb: &Path, postgres: &Path) {
-    let folder = cluster.home.path().join("postgres");
+    let folder = cluster.environment.path().join("postgres");
     fs::create_dir_all(&folder).unwrap();
     allow_all_users(&folder);
     let script = database_script(&folder, initdb, postgres);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"pg\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
                 [[services.ports]]\nport = 5432\nhandlers = [\"pg_tls\"]\n";
     fs::write(&config, toml).unwrap();
@@ -41,7 +41,7 @@ fn deploy_postgres(cluster: &Cluster, initdb: &Path, postgres: &Path) {
     if nix::unistd::geteuid().is_root() {
         std::os::unix::fs::chown(&folder, Some(65_534), Some(65_534)).unwrap();
     }
-    let mut deploy = cluster.home.command();
+    let mut deploy = cluster.environment.command();
     deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "-c"]).arg(&config);
     run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).expect_success();
 }
@@ -65,14 +65,14 @@ fn psql_connects_with_verified_tls_but_not_without_tls() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     deploy_postgres(&cluster, &initdb, &postgres);
     cluster.skein(&["ips", "allocate-v4", "-a", "pg"]).expect_success();
-    let root = cluster.home.path().join("ca.pem");
+    let root = cluster.environment.path().join("ca.pem");
     fs::write(&root, cluster.skein(&["certs", "ca"]).expect_success()).unwrap();
     let verify = format!("sslmode=verify-full sslrootcert={}", root.display());
 
-    let list = cluster.run_json(&["endpoint", "pg", "--port", "5432", "--json"]);
+    let list = cluster.skein_json(&["endpoint", "pg", "--port", "5432", "--json"]);
     let endpoints = list.as_array().unwrap().iter();
     let edges: Vec<SocketAddr> =
-        endpoints.map(|endpoint| text(&endpoint["connect"]).parse().unwrap()).collect();
+        endpoints.map(|endpoint| json_string(&endpoint["connect"]).parse().unwrap()).collect();
     assert_eq!(edges.len(), 4, "an IPv4 and an IPv6 at two nodes: {list}");
     eventually("the database answers", TIMEOUT * 2, || {
         let result = psql(edges[0], "pg.localhost", "sslmode=require", "select 1");

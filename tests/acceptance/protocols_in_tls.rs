@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::install;
-use crate::support::cluster::{allow_all_users, text};
+use crate::support::cluster::{allow_all_users, json_string};
 use crate::support::process::{ChildGuard, CommandResult, program, run};
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
 /// Deploys a server in lhr whose TLS terminates at the edge, on the shared address. Returns the address of
 /// each node's edge for it. `script` runs in the app's own folder.
 fn deploy(cluster: &Cluster, app: &str, port: &str, options: &str, script: &str) -> [SocketAddr; 2] {
-    let folder = cluster.home.path().join(app);
+    let folder = cluster.environment.path().join(app);
     fs::create_dir_all(&folder).unwrap();
     allow_all_users(&folder);
     let config = folder.join("fly.toml");
@@ -34,12 +34,12 @@ fn deploy(cluster: &Cluster, app: &str, port: &str, options: &str, script: &str)
 }
 
 fn edge(cluster: &Cluster, app: &str, port: &str, node: &str) -> SocketAddr {
-    let list = cluster.run_json(&["endpoint", app, "--port", port, "--node", node, "--json"]);
-    text(&list[0]["connect"]).parse().unwrap()
+    let list = cluster.skein_json(&["endpoint", app, "--port", port, "--node", node, "--json"]);
+    json_string(&list[0]["connect"]).parse().unwrap()
 }
 
 fn authority(cluster: &Cluster) -> PathBuf {
-    text(&cluster.up_output["ca"]).into()
+    json_string(&cluster.up_output["ca"]).into()
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn mqtt_clients_connect_with_alpn_and_exchange_a_message() {
         return skipped("MQTT", "mosquitto is not installed");
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let folder = cluster.home.path();
+    let folder = cluster.environment.path();
     let python = match install::python_packages(&["paho-mqtt==2.1.0"], &folder.join("venv")) {
         Ok(python) => python,
         Err(reason) => return skipped("MQTT", &reason),
@@ -142,7 +142,7 @@ fn edge_offers_six_cipher_suites_and_refuses_renegotiation() {
     assert_eq!(scan_cipher_suites(&scanner, edge), expected.into());
 
     // `openssl s_client` renegotiates when it reads a line with `R`, and exits when the server refuses.
-    let errors = cluster.home.path().join("errors");
+    let errors = cluster.environment.path().join("errors");
     let mut client = Command::new(openssl);
     client.args(["s_client", "-tls1_2", "-servername", "hello.localhost", "-connect", &edge.to_string()]);
     client.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(File::create(&errors).unwrap());

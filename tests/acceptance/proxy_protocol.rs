@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use crate::support::cluster::{allow_all_users, text};
+use crate::support::cluster::{allow_all_users, json_string};
 use crate::support::process::program;
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
@@ -83,7 +83,7 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
         ("nginx", NGINX, format!("{} -e error.log -p $PWD -c $PWD/@CONF@", nginx.display())),
         ("haproxy", HAPROXY, format!("{} -db -f @CONF@ >ends.log", haproxy.display())),
     ] {
-        let folder = cluster.home.path().join(name);
+        let folder = cluster.environment.path().join(name);
         let command = command(&folder, configuration, &run);
         let toml = format!(
             "app = \"{name}\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 8080\nprotocol = \"tcp\"\n\
@@ -99,11 +99,12 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
         cluster.skein(&["ips", "allocate-v4", "-a", name]).expect_success();
         for node in ["iad-1", "lhr-1"] {
             for port in ["5001", "5007"] {
-                let list = cluster.run_json(&["endpoint", name, "--port", port, "--node", node, "--json"]);
+                let list = cluster.skein_json(&["endpoint", name, "--port", port, "--node", node, "--json"]);
                 let endpoints = list.as_array().unwrap();
                 assert_eq!(endpoints.len(), 2, "an IPv4 and an IPv6: {list}");
                 for endpoint in endpoints {
-                    let (public, edge) = (text(&endpoint["public"]), text(&endpoint["connect"]));
+                    let (public, edge) =
+                        (json_string(&endpoint["public"]), json_string(&endpoint["connect"]));
                     let fetch = || fetch_addresses(edge.parse().unwrap());
                     let (body, client) = eventually("the server answers", TIMEOUT, fetch);
                     let own = client.ip();

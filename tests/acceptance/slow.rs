@@ -15,7 +15,7 @@ fn slow_clients_do_not_block_other_requests() {
         return skipped("slowhttptest", "slowhttptest is not installed");
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--trace-sample", "0"]);
-    let edge = cluster.endpoint("hello", "iad-1");
+    let edge = cluster.dedicated_endpoint("hello", "iad-1");
     let seconds = (15.0 * scale()).round().to_string();
     let modes = [
         ("headers", &["-H", "-t", "GET"][..], "/"),
@@ -23,7 +23,7 @@ fn slow_clients_do_not_block_other_requests() {
         ("read", &["-X", "-w", "1", "-y", "2", "-z", "1"], "/bytes/10000000"),
     ];
     let mut running = modes.map(|(name, mode, path)| {
-        let out = cluster.home.path().join(format!("slow-{name}"));
+        let out = cluster.environment.path().join(format!("slow-{name}"));
         let mut command = Command::new(&slowhttptest);
         command.args(mode).args(["-c", CONNECTIONS, "-r", CONNECTIONS, "-i", "1", "-p", "5", "-l", &seconds]);
         command.args(["-u", &format!("http://{edge}{path}")]).stdin(Stdio::null()).stderr(Stdio::null());

@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::support::cluster::{Home, SKEIN, allow_all_users, text};
+use crate::support::cluster::{SKEIN, TestEnvironment, allow_all_users, json_string};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 
 /// A resolver address on which no program listens. The cluster then asks no real name server about the host names of
@@ -18,7 +18,7 @@ const NO_RESOLVER: [&str; 2] = ["--acme-resolver", "127.0.0.1:9"];
 const MARKUP: &str = "</script><script>document.title = 1</script><img src=x onerror=document.title=1><!--";
 
 fn deploy_app_that_logs_markup(cluster: &Cluster) {
-    let path = |name: &str| cluster.home.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| cluster.environment.path().join(name).to_str().unwrap().to_owned();
     let (config, script) = (path("fly.toml"), path("serve.sh"));
     fs::write(&config, "app = \"notes\"\nprimary_region = \"iad\"\n[http_service]\ninternal_port = 8080\n")
         .unwrap();
@@ -31,7 +31,7 @@ fn save_with_the_button(browser: &Browser, cluster: &Cluster) -> String {
     let folder = tempfile::tempdir().unwrap();
     let downloads = json!({ "behavior": "allow", "downloadPath": folder.path() });
     browser.devtools("Browser.setDownloadBehavior", downloads);
-    browser.open(&text(&cluster.up_output["dashboard"]));
+    browser.open(&json_string(&cluster.up_output["dashboard"]));
     browser.click("#save");
     eventually("the browser saves the file", TIMEOUT, || {
         let mut files = fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
@@ -58,7 +58,7 @@ fn colleague_opens_a_snapshot_after_the_cluster_has_ended() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("cluster.html");
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
-    let edge = cluster.endpoint("hello", "nrt-1");
+    let edge = cluster.dedicated_endpoint("hello", "nrt-1");
     let id = |reply: crate::support::Reply| reply.header("fly-request-id").unwrap().to_owned();
     let replayed = id(Request::post(edge, "/", "a write").expect_success());
     let failed = id(Request::get(edge, "/status/503").reply());
@@ -67,7 +67,7 @@ fn colleague_opens_a_snapshot_after_the_cluster_has_ended() {
     cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).expect_success();
     cluster.skein(&["chaos", "inject", "latency", "iad", "nrt", "50ms"]).expect_success();
     cluster.skein(&["chaos", "heal", "f2"]).expect_success();
-    let output = cluster.run_json(&["snapshot", file.to_str().unwrap(), "--json"]);
+    let output = cluster.skein_json(&["snapshot", file.to_str().unwrap(), "--json"]);
     assert!(output["requests"].as_u64() >= Some(3), "{output}");
     let saved = save_with_the_button(&browser, &cluster);
     assert!(saved.contains(&replayed), "the button saves the same page");
@@ -145,14 +145,14 @@ fn write_app(folder: &Path) {
 
 #[test]
 fn snapshot_contains_no_secrets() {
-    let home = Home::new();
-    let folder = home.path().join("vault");
+    let environment = TestEnvironment::new();
+    let folder = environment.path().join("vault");
     fs::create_dir(&folder).unwrap();
     write_app(&folder);
     let args = ["--regions", "iad", "--trace-sample", "1", "--config", "fly.toml"];
     let cluster =
-        Cluster::up_in_folder(home, &folder, &[&args[..], &NO_RESOLVER].concat(), &["sh", "serve.sh"]);
-    let path = |name: &str| cluster.home.path().join(name).to_str().unwrap().to_owned();
+        Cluster::up_in_folder(environment, &folder, &[&args[..], &NO_RESOLVER].concat(), &["sh", "serve.sh"]);
+    let path = |name: &str| cluster.environment.path().join(name).to_str().unwrap().to_owned();
 
     let secret = planted("secret");
     cluster.skein(&["secrets", "set", &format!("CODE={secret}"), "-a", "vault"]).expect_success();
@@ -170,8 +170,9 @@ fn snapshot_contains_no_secrets() {
         .expect_success();
     let wireguard = fs::read_to_string(path("laptop.conf")).unwrap();
     let wireguard = wireguard.lines().find_map(|line| line.strip_prefix("PrivateKey = ")).unwrap();
-    let reader = cluster.run_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
-    let request = Request::get(cluster.endpoint("vault", "iad-1"), &format!("/?code={}", planted("query")));
+    let reader = cluster.skein_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
+    let request =
+        Request::get(cluster.dedicated_endpoint("vault", "iad-1"), &format!("/?code={}", planted("query")));
     let request = request.header("authorization", &format!("Bearer {}", planted("header")));
     request.header("cookie", &format!("sid={}", planted("cookie"))).expect_success();
     eventually("the app prints its secrets", TIMEOUT, || {
@@ -187,8 +188,8 @@ fn snapshot_contains_no_secrets() {
         "planted-",
         key.lines().nth(1).unwrap(),
         wireguard,
-        &text(&cluster.up_output["api"]["token"]),
-        &text(&reader["token"]),
+        &json_string(&cluster.up_output["api"]["token"]),
+        &json_string(&reader["token"]),
         "PRIVATE KEY",
     ] {
         let context = page.find(hidden).map(|at| {
@@ -205,29 +206,29 @@ fn snapshot_contains_no_secrets() {
 
 #[test]
 fn snapshot_that_cannot_be_written_names_the_reason() {
-    let home = Home::new();
-    let path = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+    let environment = TestEnvironment::new();
+    let path = |name: &str| environment.path().join(name).to_str().unwrap().to_owned();
     let file = path("page.html");
-    let without_cluster = home.run(&["snapshot", &file]).refused();
+    let without_cluster = environment.run(&["snapshot", &file]).refused();
     assert!(without_cluster.contains("skein up"), "{without_cluster}");
 
-    let cluster = Cluster::up_in_folder(home, Path::new("/"), &["--regions", "iad", "--no-demo"], &[]);
+    let cluster = Cluster::up_in_folder(environment, Path::new("/"), &["--regions", "iad", "--no-demo"], &[]);
     assert!(cluster.skein(&["snapshot", &file]).expect_success().contains("page.html: "));
     let exists = cluster.skein(&["snapshot", &file]).refused();
     assert!(exists.contains("--force"), "{exists}");
     cluster.skein(&["snapshot", &file, "--force"]).expect_success();
-    let missing = cluster.home.path().join("missing/page.html");
+    let missing = cluster.environment.path().join("missing/page.html");
     let no_folder = cluster.skein(&["snapshot", missing.to_str().unwrap()]).refused();
     assert!(no_folder.contains("no folder"), "{no_folder}");
 
-    let mut wrong_token = cluster.home.command();
+    let mut wrong_token = cluster.environment.command();
     wrong_token
-        .env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"]))
+        .env("SKEIN_API_URL", json_string(&cluster.up_output["api"]["url"]))
         .env("SKEIN_API_TOKEN", "skt_wrong");
     let refused = crate::support::process::run(wrong_token.args(["snapshot", "-"]), TIMEOUT).refused();
     assert!(refused.contains("the token is wrong"), "{refused}");
 
-    let data: Value = cluster.run_json(&["snapshot", "-", "--json"]);
+    let data: Value = cluster.skein_json(&["snapshot", "-", "--json"]);
     assert_eq!(data["responses"]["/skein/v1/status"]["operator"], true);
     assert_eq!(data["missing"], json!([]));
 }

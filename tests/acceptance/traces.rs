@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::install::python_package;
-use crate::support::cluster::{Home, local_address_for_dedicated_ipv6, text};
+use crate::support::cluster::{TestEnvironment, json_string, local_address_for_dedicated_ipv6};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually, skipped};
 
@@ -64,7 +64,7 @@ fn assert_single_trace(spans: &[Span], reply: &Reply, edge: &str, worker: &str, 
     assert_eq!(at_edge.node, edge);
 
     // The `traceparent` that the app received names the span of the request to the Machine that answered.
-    let traceparent = text(&reply.json()["headers"]["traceparent"]);
+    let traceparent = json_string(&reply.json()["headers"]["traceparent"]);
     let parts: Vec<&str> = traceparent.split('-').collect();
     assert_eq!(parts[1], TRACE, "{traceparent}");
     let last = by_id.get(parts[2]).unwrap_or_else(|| panic!("{traceparent} is not among {spans:#?}"));
@@ -84,14 +84,14 @@ fn assert_single_trace(spans: &[Span], reply: &Reply, edge: &str, worker: &str, 
 fn builtin_collector_has_one_trace_for_a_replayed_request() {
     let cluster = Cluster::up(&["--regions", "iad,nrt", "--trace-sample", "1"]);
     let replica = cluster.machines_in("hello", "nrt")[0].clone();
-    let reply = send_replayed_request(cluster.endpoint("hello", "nrt-1"));
+    let reply = send_replayed_request(cluster.dedicated_endpoint("hello", "nrt-1"));
     let request_id = reply.header("fly-request-id").unwrap().to_owned();
     let spans = eventually("the spans arrive", TIMEOUT, || {
         let result = cluster.skein(&["trace", &request_id, "--json"]);
         let trace: Value = serde_json::from_str(&result.stdout).map_err(|_| result.stderr)?;
         assert_eq!(trace["trace_id"], TRACE);
         let spans: Vec<Span> = trace["spans"].as_array().unwrap().iter().map(skein_span).collect();
-        let traceparent = text(&reply.json()["headers"]["traceparent"]);
+        let traceparent = json_string(&reply.json()["headers"]["traceparent"]);
         if spans.iter().any(|span| traceparent.contains(&span.id)) {
             Ok(spans)
         } else {
@@ -111,9 +111,9 @@ fn builtin_collector_has_one_trace_for_a_replayed_request() {
 fn skein_span(span: &Value) -> Span {
     let optional = |value: &Value| value.as_str().map(str::to_owned);
     Span {
-        id: text(&span["span_id"]),
+        id: json_string(&span["span_id"]),
         parent: optional(&span["parent_span_id"]),
-        kind: text(&span["kind"]),
+        kind: json_string(&span["kind"]),
         node: optional(&span["instance"]).unwrap_or_default(),
         machine: optional(&span["attributes"]["skein.machine.id"]),
     }
@@ -121,13 +121,13 @@ fn skein_span(span: &Value) -> Span {
 
 #[test]
 fn external_collector_has_one_trace_for_a_replayed_request() {
-    let home = Home::new();
-    let module = match python_package("rotel==0.0.1a15", "rotel", &home.path().join("venv")) {
+    let environment = TestEnvironment::new();
+    let module = match python_package("rotel==0.0.1a15", "rotel", &environment.path().join("venv")) {
         Ok(module) => module,
         Err(reason) => return skipped("rotel", &reason),
     };
     let [grpc, http] = free_ports();
-    let log = home.path().join("rotel.txt");
+    let log = environment.path().join("rotel.txt");
     let mut rotel = Command::new(module.join("rotel-agent"));
     rotel.args([
         "start",
@@ -140,15 +140,15 @@ fn external_collector_has_one_trace_for_a_replayed_request() {
     ]);
     rotel.args(["--otlp-grpc-endpoint", &format!("127.0.0.1:{grpc}")]);
     rotel.args(["--otlp-http-endpoint", &format!("127.0.0.1:{http}")]);
-    rotel.arg("--pid-file").arg(home.path().join("rotel.pid"));
-    rotel.arg("--log-file").arg(home.path().join("rotel.log"));
+    rotel.arg("--pid-file").arg(environment.path().join("rotel.pid"));
+    rotel.arg("--log-file").arg(environment.path().join("rotel.log"));
     let out = File::create(&log).unwrap();
     let _rotel = ChildGuard::start(rotel.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out));
 
-    let nodes = Nodes::start(&home, grpc);
+    let nodes = Nodes::start(&environment, grpc);
     let replica = nodes.machine_in("nrt");
     let reply = send_replayed_request(nodes.endpoint("nrt-1"));
-    let traceparent = text(&reply.json()["headers"]["traceparent"]);
+    let traceparent = json_string(&reply.json()["headers"]["traceparent"]);
     let last = traceparent.split('-').nth(2).unwrap().to_owned();
     let spans = eventually("the spans arrive", TIMEOUT, || {
         let spans = rotel_spans(&fs::read_to_string(&log).unwrap());
@@ -201,23 +201,24 @@ fn rotel_spans(log: &str) -> Vec<Span> {
 
 /// Two nodes that are started separately, as on two servers.
 struct Nodes<'a> {
-    home: &'a Home,
+    environment: &'a TestEnvironment,
     url: String,
     token: String,
     _processes: Vec<ChildGuard>,
 }
 
 impl<'a> Nodes<'a> {
-    fn start(home: &'a Home, otlp: u16) -> Self {
+    fn start(environment: &'a TestEnvironment, otlp: u16) -> Self {
         let common = format!("otlp = \"http://127.0.0.1:{otlp}\"\ntrace_sample = 1.0\nadopt_grace_ms = 0\n");
-        let first = home.path().join("iad-1");
-        let process = node(home, &first, "iad-1", "iad", &format!("{common}bootstrap = true\n"));
+        let first = environment.path().join("iad-1");
+        let process = node(environment, &first, "iad-1", "iad", &format!("{common}bootstrap = true\n"));
         let url = wait_for_api(&first);
         let token = fs::read_to_string(first.join("operator.token")).unwrap().trim().to_owned();
-        let mut nodes = Self { home, url, token, _processes: vec![process] };
+        let mut nodes = Self { environment, url, token, _processes: vec![process] };
         let join = nodes.skein(&["node", "token"]);
-        let second = home.path().join("nrt-1");
-        let process = node(home, &second, "nrt-1", "nrt", &format!("{common}join = \"{}\"\n", join.trim()));
+        let second = environment.path().join("nrt-1");
+        let process =
+            node(environment, &second, "nrt-1", "nrt", &format!("{common}join = \"{}\"\n", join.trim()));
         nodes._processes.push(process);
         wait_for_api(&second);
         // The second node serves as soon as it has joined. The first node learns of it by gossip.
@@ -230,7 +231,7 @@ impl<'a> Nodes<'a> {
                 Err(list)
             }
         });
-        let config = home.path().join("fly.toml");
+        let config = environment.path().join("fly.toml");
         let toml =
             "app = \"hello\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
         fs::write(&config, toml).unwrap();
@@ -240,7 +241,7 @@ impl<'a> Nodes<'a> {
 
     #[track_caller]
     fn skein(&self, args: &[&str]) -> String {
-        let mut command = self.home.command();
+        let mut command = self.environment.command();
         command.args(args).env("SKEIN_API_URL", &self.url).env("SKEIN_API_TOKEN", &self.token);
         run(&mut command, crate::support::cluster::COMMAND_TIMEOUT).expect_success()
     }
@@ -249,7 +250,7 @@ impl<'a> Nodes<'a> {
         let list: Value =
             serde_json::from_str(&self.skein(&["machines", "list", "-a", "hello", "--json"])).unwrap();
         let found = list.as_array().unwrap().iter().find(|machine| machine["region"] == region);
-        text(&found.unwrap_or_else(|| panic!("{list}"))["id"])
+        json_string(&found.unwrap_or_else(|| panic!("{list}"))["id"])
     }
 
     fn endpoint(&self, node: &str) -> SocketAddr {
@@ -259,14 +260,20 @@ impl<'a> Nodes<'a> {
 }
 
 /// Starts `skein node run` with a new configuration file.
-fn node(home: &Home, folder: &Path, name: &str, region: &str, settings: &str) -> ChildGuard {
+fn node(
+    environment: &TestEnvironment,
+    folder: &Path,
+    name: &str,
+    region: &str,
+    settings: &str,
+) -> ChildGuard {
     fs::create_dir(folder).unwrap();
     let file = folder.join("node.toml");
     let toml =
         format!("name = \"{name}\"\nregion = \"{region}\"\ndata_dir = \"{}\"\n{settings}", folder.display());
     fs::write(&file, toml).unwrap();
     let log = File::create(folder.join("log.txt")).unwrap();
-    let mut command = home.command();
+    let mut command = environment.command();
     command.args(["node", "run", "--config"]).arg(file).current_dir("/");
     ChildGuard::start(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
 }
@@ -277,6 +284,6 @@ fn wait_for_api(folder: &Path) -> String {
         let bound = fs::read_to_string(folder.join("bound.json"));
         let log = || fs::read_to_string(folder.join("log.txt")).unwrap_or_default();
         let bound: Value = serde_json::from_str(&bound.map_err(|_| log())?).map_err(|_| log())?;
-        Ok::<_, String>(text(&bound["api"]))
+        Ok::<_, String>(json_string(&bound["api"]))
     })
 }

@@ -39,7 +39,7 @@ impl WebSocketClient {
 #[test]
 fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let folder = cluster.home.path();
+    let folder = cluster.environment.path();
     let python = match install::python_packages(&["websockets==17.4"], &folder.join("venv")) {
         Ok(python) => python,
         Err(reason) => return skipped("WebSockets", &reason),
@@ -51,7 +51,7 @@ fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
     let command = [python.to_str().unwrap(), server.to_str().unwrap()];
     cluster.skein(&[&run_args[..], &command].concat()).expect_success();
     cluster.skein(&["ips", "allocate-v6", "-a", "talk"]).expect_success();
-    let edges = ["iad-1", "lhr-1"].map(|node| cluster.endpoint("talk", node).to_string());
+    let edges = ["iad-1", "lhr-1"].map(|node| cluster.dedicated_endpoint("talk", node).to_string());
     eventually("the Machine listens", TIMEOUT, || {
         let result = run(Command::new(&python).arg(&client).arg(&edges[0]), TIMEOUT * 4);
         if result.status.success() { Ok(()) } else { Err(result.stderr) }

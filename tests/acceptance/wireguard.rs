@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, program, run};
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
@@ -75,7 +75,7 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
         return skipped("WireGuard", "it needs root");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--isolation", "netns"]);
-    let file = cluster.home.path().join("laptop.conf");
+    let file = cluster.environment.path().join("laptop.conf");
     let name = file.to_str().unwrap();
     let create = ["wireguard", "create", "personal", "lhr", "laptop", name];
     cluster.skein(&create).expect_success();
@@ -114,8 +114,8 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
 
     // A Machine connects to the client, whose kernel refuses the connection because no program listens.
     let script = format!("curl -svg -m 20 http://[{}]:9/", dig("laptop._peer.internal", "AAAA"));
-    let output = cluster.run_json(&["machines", "exec", &ids[0], "--json", "--", "sh", "-c", &script]);
-    assert!(text(&output["stderr"]).contains("Connection refused"), "{output}");
+    let output = cluster.skein_json(&["machines", "exec", &ids[0], "--json", "--", "sh", "-c", &script]);
+    assert!(json_string(&output["stderr"]).contains("Connection refused"), "{output}");
 
     // Another gateway works as well, and Machines on every node can still reach the client.
     let other = fs::read_to_string(&file).unwrap();
@@ -139,8 +139,8 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
         if found.lines().count() == 3 { Ok(()) } else { Err(found) }
     });
     for id in &ids {
-        let output = cluster.run_json(&["machines", "exec", id, "--json", "--", "sh", "-c", &script]);
-        assert!(text(&output["stderr"]).contains("Connection refused"), "{output}");
+        let output = cluster.skein_json(&["machines", "exec", id, "--json", "--", "sh", "-c", &script]);
+        assert!(json_string(&output["stderr"]).contains("Connection refused"), "{output}");
     }
 
     cluster.skein(&["machines", "stop", &ids[0]]).expect_success();
@@ -158,5 +158,5 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
             "nothing passes to {address}"
         );
     }
-    assert_eq!(cluster.run_json(&["wireguard", "list", "--json"]), serde_json::json!([]));
+    assert_eq!(cluster.skein_json(&["wireguard", "list", "--json"]), serde_json::json!([]));
 }

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::ChildGuard;
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -23,7 +23,7 @@ Server(('127.0.0.1', int(os.environ['PORT'])), Echo).serve_forever()
 ";
 
 fn deploy(cluster: &Cluster, app: &str, ports: &str) -> Result<Value, String> {
-    let config = cluster.home.path().join(format!("{app}.toml"));
+    let config = cluster.environment.path().join(format!("{app}.toml"));
     let toml = format!(
         "app = \"{app}\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 8080\nprotocol = \"tcp\"\n{ports}"
     );
@@ -38,14 +38,14 @@ fn deploy(cluster: &Cluster, app: &str, ports: &str) -> Result<Value, String> {
 }
 
 fn address_types(ips: &Value) -> Vec<String> {
-    let mut kinds: Vec<_> = ips.as_array().unwrap().iter().map(|ip| text(&ip["type"])).collect();
+    let mut kinds: Vec<_> = ips.as_array().unwrap().iter().map(|ip| json_string(&ip["type"])).collect();
     kinds.sort();
     kinds
 }
 
 /// Returns whether the app's port echoes a byte. A connection that is closed at once counts as no.
 fn echoes(connect: &Value) -> bool {
-    let to: SocketAddr = text(connect).parse().unwrap();
+    let to: SocketAddr = json_string(connect).parse().unwrap();
     let mut stream = TcpStream::connect(to).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The server may reset the connection during the write. The read below then fails.
@@ -60,7 +60,7 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
         return crate::support::skipped("released address", "/usr/bin/python3 is missing");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let ips = |app: &str| cluster.run_json(&["ips", "list", "-a", app, "--json"]);
+    let ips = |app: &str| cluster.skein_json(&["ips", "list", "-a", app, "--json"]);
     assert_eq!(address_types(&ips("hello")), ["shared_v4", "v6"]);
 
     let deployed =
@@ -68,7 +68,7 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
     assert_eq!(address_types(&deployed["ips"]), ["v6"], "an app with raw TCP ports gets no shared address");
     cluster.skein(&["ips", "allocate-v4", "-a", "bytes"]).expect_success();
     let endpoints = |port: &str| {
-        let list = cluster.run_json(&["endpoint", "bytes", "--port", port, "--json"]);
+        let list = cluster.skein_json(&["endpoint", "bytes", "--port", port, "--json"]);
         list.as_array().unwrap().clone()
     };
     let all = endpoints("7005");
@@ -77,11 +77,11 @@ fn first_deploy_allocates_addresses_and_release_disables_them() {
     let outside = endpoints("7010");
     assert!(!outside.iter().any(|endpoint| echoes(&endpoint["connect"])));
 
-    let v4 = text(&all[0]["public"]);
+    let v4 = json_string(&all[0]["public"]);
     assert!(!v4.contains(':'), "IPv4 comes first: {all:?}");
     cluster.skein(&["ips", "release", "-a", "bytes", &v4]).expect_success();
     for endpoint in &all {
-        let released = text(&endpoint["public"]) == v4;
+        let released = json_string(&endpoint["public"]) == v4;
         assert_eq!(
             echoes(&endpoint["connect"]),
             !released,
@@ -128,15 +128,15 @@ fn shared_address_is_refused_for_raw_tcp_ports() {
 fn anycast_front_routes_to_the_nearest_running_edge() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     let front = || {
-        let list = cluster.run_json(&["endpoint", "hello", "--from", "cdg", "--json"]);
+        let list = cluster.skein_json(&["endpoint", "hello", "--from", "cdg", "--json"]);
         let own = list
             .as_array()
             .unwrap()
             .iter()
-            .find(|endpoint| text(&endpoint["public"]).contains(':'))
+            .find(|endpoint| json_string(&endpoint["public"]).contains(':'))
             .unwrap()
             .clone();
-        (text(&own["node"]), text(&own["connect"]).parse::<SocketAddr>().unwrap())
+        (json_string(&own["node"]), json_string(&own["connect"]).parse::<SocketAddr>().unwrap())
     };
     let (node, from_paris) = front();
     assert_eq!(node, "lhr-1");
@@ -147,13 +147,13 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
         });
     };
     wait_for_region("lhr");
-    let tokyo = cluster.run_json(&["endpoint", "hello", "--from", "nrt", "--json"]);
-    let tokyo: SocketAddr = text(&tokyo[0]["connect"]).parse().unwrap();
+    let tokyo = cluster.skein_json(&["endpoint", "hello", "--from", "nrt", "--json"]);
+    let tokyo: SocketAddr = json_string(&tokyo[0]["connect"]).parse().unwrap();
     let shared = Request::get(tokyo, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(shared.field("edge_region"), "nrt");
     // `fly-client-ip` holds the address of the client, not that of the anycast front.
     let request = Request::get(from_paris, "/").expect_success().json();
-    assert_eq!(text(&request["headers"]["fly-client-ip"]), "127.0.0.1");
+    assert_eq!(json_string(&request["headers"]["fly-client-ip"]), "127.0.0.1");
 
     cluster.kill("lhr-1");
     let killed = crate::support::now();
@@ -172,10 +172,10 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
 fn public_node_serves_apps_on_their_configured_ports() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none", "--no-demo"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
-    let folder = cluster.home.path().join("lhr-1");
-    let mut node = cluster.home.command();
+    let folder = cluster.environment.path().join("lhr-1");
+    let mut node = cluster.environment.command();
     node.args(["node", "run", "--region", "lhr", "--public", "127.0.0.1", "--join", &token, "--data-dir"]);
-    let log = fs::File::create(cluster.home.path().join("lhr-1.log")).unwrap();
+    let log = fs::File::create(cluster.environment.path().join("lhr-1.log")).unwrap();
     let _node = ChildGuard::start(
         node.arg(&folder).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log),
     );

@@ -4,12 +4,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::cluster::{SKEIN, text};
+use crate::support::cluster::{SKEIN, json_string};
 use crate::support::{Cluster, Reply, Request, SetOnDrop, TIMEOUT, eventually};
 
 /// Deploys an app with these service settings and returns the id of its first Machine.
 fn deploy(cluster: &Cluster, name: &str, settings: &str, regions: &str) -> String {
-    let config = cluster.home.path().join(format!("{name}.toml"));
+    let config = cluster.environment.path().join(format!("{name}.toml"));
     std::fs::write(
         &config,
         format!(
@@ -23,14 +23,15 @@ fn deploy(cluster: &Cluster, name: &str, settings: &str, regions: &str) -> Strin
 
 fn state(cluster: &Cluster, app: &str, id: &str) -> String {
     let machines = cluster.machines(app);
-    text(&machines.iter().find(|machine| machine["id"] == id).unwrap()["state"])
+    json_string(&machines.iter().find(|machine| machine["id"] == id).unwrap()["state"])
 }
 
 #[test]
 fn idle_machine_stops_and_the_next_request_starts_it() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     let id = deploy(&cluster, "sleepy", "auto_stop_machines = \"stop\"\n", "iad");
-    let (near, far) = (cluster.endpoint("sleepy", "iad-1"), cluster.endpoint("sleepy", "lhr-1"));
+    let (near, far) =
+        (cluster.dedicated_endpoint("sleepy", "iad-1"), cluster.dedicated_endpoint("sleepy", "lhr-1"));
     assert_eq!(Request::get(near, "/").expect_success().field("machine"), id);
     let wait_until_stopped = || {
         eventually("the idle Machine stops", TIMEOUT * 2, || match state(&cluster, "sleepy", &id) {
@@ -54,7 +55,7 @@ fn idle_machine_stops_and_the_next_request_starts_it() {
 fn request_to_a_stopped_machine_is_refused_without_autostart() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let id = deploy(&cluster, "manual", "auto_start_machines = false\n", "iad");
-    let edge = cluster.endpoint("manual", "iad-1");
+    let edge = cluster.dedicated_endpoint("manual", "iad-1");
     cluster.skein(&["machines", "stop", &id]).expect_success();
     eventually("the request is refused", TIMEOUT, || match Request::get(edge, "/").send() {
         Ok(reply) if reply.status == 503 => {
@@ -78,8 +79,8 @@ fn request_to_a_stopped_machine_is_refused_without_autostart() {
 fn no_request_fails_while_the_only_machine_restarts_or_is_updated() {
     let cluster = Cluster::up(&["--regions", "iad,nrt", "--no-demo"]);
     let id = deploy(&cluster, "alone", "", "iad");
-    let edges = ["iad-1", "nrt-1"].map(|node| cluster.endpoint("alone", node));
-    let path = cluster.home.path().join("alone.toml");
+    let edges = ["iad-1", "nrt-1"].map(|node| cluster.dedicated_endpoint("alone", node));
+    let path = cluster.environment.path().join("alone.toml");
     let toml = std::fs::read_to_string(&path).unwrap();
     let stopped = &AtomicBool::new(false);
     let results = std::thread::scope(|scope| {
@@ -109,7 +110,7 @@ fn no_request_fails_while_the_only_machine_restarts_or_is_updated() {
 fn requests_wait_while_the_node_of_the_only_machine_restarts() {
     let cluster = Cluster::up(&["--regions", "iad,nrt", "--no-demo"]);
     deploy(&cluster, "alone", "", "iad");
-    let edge = cluster.endpoint("alone", "nrt-1");
+    let edge = cluster.dedicated_endpoint("alone", "nrt-1");
     Request::get(edge, "/").timeout(TIMEOUT).expect_success();
     let stopped = &AtomicBool::new(false);
     let (requests, failed) = std::thread::scope(|scope| {
@@ -143,19 +144,19 @@ fn send_requests_until(stopped: &AtomicBool, edge: SocketAddr) -> (usize, Vec<io
 #[test]
 fn requests_at_every_edge_wait_for_a_slow_machine_start() {
     let cluster = Cluster::up(&["--regions", "iad:2", "--no-demo"]);
-    let config = cluster.home.path().join("slow.toml");
+    let config = cluster.environment.path().join("slow.toml");
     // The start takes longer than the edge waits for a Machine that has become unhealthy.
     let script = "sleep 4; exec \"$0\" hello";
     std::fs::write(&config, "app = \"slow\"\nprimary_region = \"iad\"\n[http_service]\n").unwrap();
     let config = config.to_str().unwrap();
     cluster.skein(&["deploy", "-c", config, "--", "sh", "-c", script, SKEIN]).expect_success();
-    let id = text(&cluster.machines("slow")[0]["id"]);
+    let id = json_string(&cluster.machines("slow")[0]["id"]);
     for round in ["deployed", "restarted"] {
         if round == "restarted" {
             cluster.skein(&["machines", "restart", &id]).expect_success();
         }
         let clients: Vec<_> = ["iad-1", "iad-2"]
-            .map(|node| cluster.endpoint("slow", node))
+            .map(|node| cluster.dedicated_endpoint("slow", node))
             .map(|edge| std::thread::spawn(move || Request::get(edge, "/").timeout(TIMEOUT).reply()))
             .into();
         for client in clients {

@@ -7,27 +7,27 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::process::run;
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
 #[test]
 fn unknown_region_is_refused_with_similar_names() {
-    let home = Home::new();
+    let environment = TestEnvironment::new();
     for (regions, wrong) in [("iad,lrh", "lrh"), ("IAD", "IAD"), ("iad:0", "iad:0"), ("", "region")] {
-        let output = home.up(Path::new("/"), &["--regions", regions], &[]).refused();
+        let output = environment.up(Path::new("/"), &["--regions", regions], &[]).refused();
         assert!(output.contains(wrong), "{regions:?}: {output}");
     }
-    let output = home.up(Path::new("/"), &["--regions", "lrh"], &[]).refused();
+    let output = environment.up(Path::new("/"), &["--regions", "lrh"], &[]).refused();
     assert!(output.contains("lhr"), "the error suggests similar regions: {output}");
-    let state = home.path().join("state").join(&home.name);
+    let state = environment.path().join("state").join(&environment.name);
     assert!(!state.join("cluster.json").exists(), "nothing was started");
 }
 
 #[test]
 fn invalid_config_file_is_refused_with_line_number() {
-    let home = Home::new();
-    let file = home.path().join("fly.toml");
+    let environment = TestEnvironment::new();
+    let file = environment.path().join("fly.toml");
     for (toml, position, word) in [
         ("app = \"a\"\n[http_service\n", "2:", "TOML"),
         ("app = \"a\"\n[http_service]\ninternal_port = \"many\"\n", "3:17", "internal_port"),
@@ -37,15 +37,17 @@ fn invalid_config_file_is_refused_with_line_number() {
     ] {
         fs::write(&file, toml).unwrap();
         let path = file.to_str().unwrap();
-        let validated = home.run(&["config", "validate", "-c", path]).refused();
-        let started =
-            home.up(home.path(), &["--regions", "iad", "--config", path], &["sleep", "1"]).refused();
+        let validated = environment.run(&["config", "validate", "-c", path]).refused();
+        let started = environment
+            .up(environment.path(), &["--regions", "iad", "--config", path], &["sleep", "1"])
+            .refused();
         for output in [validated, started] {
             assert!(output.contains(&format!("fly.toml:{position}")), "{output}");
             assert!(output.contains(word), "{output}");
         }
     }
-    let missing = home.up(home.path(), &["--config", "no/such/fly.toml"], &["sleep", "1"]).refused();
+    let missing =
+        environment.up(environment.path(), &["--config", "no/such/fly.toml"], &["sleep", "1"]).refused();
     assert!(missing.contains("no/such/fly.toml"), "{missing}");
 }
 
@@ -65,11 +67,12 @@ fn missing_or_failing_machine_command_is_reported() {
     );
     assert_eq!(cluster.get("hello", "iad-1", "/").status, 200, "the cluster still serves");
 
-    let home = Home::new();
-    let file = home.path().join("fly.toml");
+    let environment = TestEnvironment::new();
+    let file = environment.path().join("fly.toml");
     fs::write(&file, "app = \"broken\"\nprimary_region = \"nrt\"\n[http_service]\n").unwrap();
-    let output =
-        home.up(home.path(), &["--regions", "iad", "--config", "fly.toml"], &["/no/such/program"]).refused();
+    let output = environment
+        .up(environment.path(), &["--regions", "iad", "--config", "fly.toml"], &["/no/such/program"])
+        .refused();
     assert!(output.contains("/no/such/program"), "{output}");
     assert!(output.contains("primary_region is nrt"), "the region mismatch is only a warning: {output}");
 }
@@ -77,7 +80,7 @@ fn missing_or_failing_machine_command_is_reported() {
 #[test]
 fn refused_deploy_changes_nothing() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    let file = cluster.home.path().join("fly.toml");
+    let file = cluster.environment.path().join("fly.toml");
     let path = file.to_str().unwrap();
     let good = "app = \"shop\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n";
     let service = "[[services]]\ninternal_port = 8080\n";
@@ -98,12 +101,12 @@ fn refused_deploy_changes_nothing() {
         }
     };
     refuse_all(false);
-    assert_eq!(cluster.run_json(&["apps", "list", "--json"]), serde_json::json!([]), "no app was created");
+    assert_eq!(cluster.skein_json(&["apps", "list", "--json"]), serde_json::json!([]), "no app was created");
 
     fs::write(&file, good).unwrap();
     cluster.skein(&["deploy", "-c", path]).expect_success();
     let versions = || -> Vec<String> {
-        cluster.machines("shop").iter().map(|machine| text(&machine["instance_id"])).collect()
+        cluster.machines("shop").iter().map(|machine| json_string(&machine["instance_id"])).collect()
     };
     let before = versions();
     refuse_all(true);
@@ -131,7 +134,8 @@ fn unknown_names_and_ids_are_named_in_the_error() {
         let output = cluster.skein(&args).refused();
         assert!(output.contains(word), "{args:?}: {output}");
     }
-    let output = run(cluster.home.command().args(["--cluster", "nobody", "apps", "list"]), TIMEOUT).refused();
+    let output =
+        run(cluster.environment.command().args(["--cluster", "nobody", "apps", "list"]), TIMEOUT).refused();
     assert!(output.contains("nobody"), "{output}");
 }
 
@@ -153,9 +157,9 @@ fn write_joining_config(folder: &Path, name: &str, api: &str, token: &str) -> st
 fn join_token_is_refused_when_used_up_malformed_or_expired() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none"]);
     let token = cluster.skein(&["node", "token", "--uses", "1"]).expect_success().trim().to_owned();
-    let folder = cluster.home.path();
+    let folder = cluster.environment.path();
     let start = |name: &str, token: &str| {
-        let mut command = cluster.home.command();
+        let mut command = cluster.environment.command();
         command.args(["node", "run", "--config"]).arg(write_joining_config(
             folder,
             name,
@@ -194,8 +198,8 @@ fn join_token_is_refused_when_used_up_malformed_or_expired() {
 
 /// Returns the command that starts a node with this name in a new folder, so that every attempt starts fresh.
 fn command_to_join(cluster: &Cluster, name: &str, token: &str) -> std::process::Command {
-    let folder = tempfile::tempdir_in(cluster.home.path()).unwrap().keep();
-    let mut command = cluster.home.command();
+    let folder = tempfile::tempdir_in(cluster.environment.path()).unwrap().keep();
+    let mut command = cluster.environment.command();
     command.args(["node", "run", "--config"]).arg(write_joining_config(&folder, name, "127.0.0.1:0", token));
     command
 }
@@ -206,9 +210,9 @@ fn error_names_the_api_address_that_is_in_use() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
-    let mut command = cluster.home.command();
+    let mut command = cluster.environment.command();
     command.args(["node", "run", "--config"]).arg(write_joining_config(
-        cluster.home.path(),
+        cluster.environment.path(),
         "lhr-1",
         &address,
         &token,
@@ -222,22 +226,22 @@ fn error_names_the_api_address_that_is_in_use() {
 fn nodes_keep_serving_after_random_bytes_on_every_socket() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let address_of = |value: &serde_json::Value| -> SocketAddr {
-        let text = text(value);
+        let text = json_string(value);
         let text = text.trim_start_matches("http://");
         text.split('/').next().unwrap().parse().unwrap_or_else(|_| panic!("{text}"))
     };
     let mut tcp = vec![address_of(&cluster.up_output["api"]["url"])];
     tcp.extend(["grpc", "http"].map(|key| address_of(&cluster.up_output["otlp"][key])));
-    for node in cluster.nodes() {
+    for node in cluster.node_names() {
         tcp.push(address_of(&cluster.node(&node)["api"]));
         tcp.push(address_of(&cluster.node(&node)["metrics"]));
-        tcp.push(cluster.endpoint("hello", &node));
+        tcp.push(cluster.dedicated_endpoint("hello", &node));
         tcp.push(address_of(&cluster.node(&node)["dns"]));
     }
     let mut udp: Vec<SocketAddr> =
-        cluster.nodes().iter().filter_map(|node| backhaul(&cluster, node)).collect();
+        cluster.node_names().iter().filter_map(|node| backhaul(&cluster, node)).collect();
     assert_eq!(udp.len(), 2, "each node's backhaul has a socket");
-    udp.extend(cluster.nodes().iter().map(|node| address_of(&cluster.node(node)["dns"])));
+    udp.extend(cluster.node_names().iter().map(|node| address_of(&cluster.node(node)["dns"])));
 
     let mut noise = 0x2545_f491_4f6c_dd1du64;
     let mut garbage = |length: usize| -> Vec<u8> {
@@ -272,7 +276,7 @@ fn nodes_keep_serving_after_random_bytes_on_every_socket() {
         }
     }
 
-    for node in cluster.nodes() {
+    for node in cluster.node_names() {
         assert_eq!(cluster.get("hello", &node, "/").field("region"), node[..3]);
         let to = address_of(&cluster.node(&node)["metrics"]);
         Request::get(to, "/metrics").expect_success();

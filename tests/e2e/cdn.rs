@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, Request};
 use crate::tls::{client_trusting, send_over_tls, shared_endpoint};
 
@@ -56,7 +56,7 @@ fn app_behind_cdn_receives_the_addresses_of_cdn_and_client() {
         let origin = shared_endpoint(&cluster, "hello", "443", node);
         let (answer, _) = send_over_tls(origin, HOST, &head("/", HOST), &origin_certificate).unwrap();
         let headers = received_headers(&answer);
-        let header = |name: &str| text(&headers[name]);
+        let header = |name: &str| json_string(&headers[name]);
         let cdn = origin.ip();
         assert_eq!(
             header("fly-client-ip"),
@@ -84,7 +84,7 @@ fn app_behind_cdn_receives_the_addresses_of_cdn_and_client() {
 #[test]
 fn force_https_redirects_a_cdn_that_connects_by_http() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"secure\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n\
                 [http_service]\ninternal_port = 8080\nforce_https = true\n";
     fs::write(&config, toml).unwrap();
@@ -102,8 +102,8 @@ fn force_https_redirects_a_cdn_that_connects_by_http() {
         full,
         host,
         &head("/", host),
-        &client_trusting(Path::new(&text(&cluster.up_output["ca"]))),
+        &client_trusting(Path::new(&json_string(&cluster.up_output["ca"]))),
     )
     .unwrap();
-    assert_eq!(text(&received_headers(&answer)["x-forwarded-proto"]), "https");
+    assert_eq!(json_string(&received_headers(&answer)["x-forwarded-proto"]), "https");
 }

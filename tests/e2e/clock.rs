@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use skein_cluster::clock::unix_ms;
 
-use crate::support::cluster::{COMMAND_TIMEOUT, Home, SKEIN, text};
+use crate::support::cluster::{COMMAND_TIMEOUT, SKEIN, TestEnvironment, json_string};
 use crate::support::process::run;
 use crate::support::{Cluster, Request, TIMEOUT, skipped};
 
@@ -16,14 +16,14 @@ fn library() -> Option<PathBuf> {
 }
 
 /// Starts a cluster whose nodes offset their wall clocks by the value in `file`.
-fn up(library: &Path, file: &Path, home: Home) -> Cluster {
-    let mut up = home.command();
-    up.args(["up", "--name", &home.name, "--detach", "--json", "--regions", "iad:2", "--no-demo"]);
+fn up(library: &Path, file: &Path, environment: TestEnvironment) -> Cluster {
+    let mut up = environment.command();
+    up.args(["up", "--name", &environment.name, "--detach", "--json", "--regions", "iad:2", "--no-demo"]);
     up.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
     // The monotonic clock must stay real: no administrator can change it.
     up.envs([("FAKETIME_DONT_FAKE_MONOTONIC", "1"), ("FAKETIME_NO_CACHE", "1"), ("NO_FAKE_STAT", "1")]);
     let up_output = serde_json::from_str(&run(&mut up, COMMAND_TIMEOUT).expect_success()).unwrap();
-    Cluster { home, up_output }
+    Cluster { environment, up_output }
 }
 
 /// Returns by how many seconds the edge's clock is ahead, from the `x-request-start` header of a request.
@@ -38,26 +38,26 @@ fn requests_waiting_for_a_start_survive_wall_clock_changes() {
     let Some(library) = library() else {
         return skipped("changes of the clock", "libfaketime is not installed");
     };
-    let home = Home::new();
-    let clock = home.path().join("clock");
+    let environment = TestEnvironment::new();
+    let clock = environment.path().join("clock");
     let set_offset = |seconds: i64| std::fs::write(&clock, format!("{seconds:+}\n")).unwrap();
     set_offset(0);
-    let cluster = up(&library, &clock, home);
-    let config = cluster.home.path().join("slow.toml");
+    let cluster = up(&library, &clock, environment);
+    let config = cluster.environment.path().join("slow.toml");
     std::fs::write(&config, "app = \"slow\"\nprimary_region = \"iad\"\n[http_service]\n").unwrap();
     let script = "sleep 3; exec \"$0\" hello";
     cluster
         .skein(&["deploy", "-c", config.to_str().unwrap(), "--", "sh", "-c", script, SKEIN])
         .expect_success();
-    let id = text(&cluster.machines("slow")[0]["id"]);
-    let edges = ["iad-1", "iad-2"].map(|node| cluster.endpoint("slow", node));
+    let id = json_string(&cluster.machines("slow")[0]["id"]);
+    let edges = ["iad-1", "iad-2"].map(|node| cluster.dedicated_endpoint("slow", node));
     for seconds in [86_400, -3_600] {
         cluster.skein(&["machines", "restart", &id]).expect_success();
         set_offset(seconds);
         for edge in edges {
             let reply = Request::get(edge, "/").timeout(TIMEOUT).reply();
             assert_eq!(reply.status, 200, "{seconds:+} s: {reply:?}");
-            let request_start = text(&reply.json()["headers"]["x-request-start"]);
+            let request_start = json_string(&reply.json()["headers"]["x-request-start"]);
             assert!(
                 (seconds_ahead(&request_start) - seconds).abs() < 60,
                 "{request_start} is not {seconds:+} s: the clock was not set"

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::cluster::Home;
+use crate::support::cluster::TestEnvironment;
 use crate::support::node::{Node, refused};
 
 /// The ways in which a file can be damaged.
@@ -34,10 +34,10 @@ const BOOTSTRAP_LINE: &str = "bootstrap = true";
 
 /// Returns the data directory of a stopped first node with an app and a Machine. As on a real server, the
 /// node's configuration still says `bootstrap = true`.
-fn stopped_node(home: &Home) -> std::path::PathBuf {
-    let folder = home.path().join("node");
+fn stopped_node(environment: &TestEnvironment) -> std::path::PathBuf {
+    let folder = environment.path().join("node");
     fs::create_dir(&folder).unwrap();
-    let node = Node::start(home, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(environment, &folder, BOOTSTRAP_LINE);
     node.call_as_operator(
         "POST",
         "/v1/apps",
@@ -51,8 +51,8 @@ fn stopped_node(home: &Home) -> std::path::PathBuf {
 
 #[test]
 fn node_refuses_to_start_with_a_damaged_identity_or_store() {
-    let home = Home::new();
-    let folder = stopped_node(&home);
+    let environment = TestEnvironment::new();
+    let folder = stopped_node(&environment);
     for (file, next_step) in [
         ("identity", "put"),
         ("node.key", "put"),
@@ -63,12 +63,12 @@ fn node_refuses_to_start_with_a_damaged_identity_or_store() {
         let original = fs::read(&path).unwrap();
         for damage in Damage::ALL {
             damage.apply(&path);
-            let output = refused(&home, &folder, BOOTSTRAP_LINE);
+            let output = refused(&environment, &folder, BOOTSTRAP_LINE);
             assert!(output.contains(file) && output.contains(next_step), "{file} {damage:?}: {output}");
             fs::write(&path, &original).unwrap();
         }
     }
-    let node = Node::start(&home, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
     assert_eq!(
         node.call_as_operator("GET", "/v1/apps/kept/machines", serde_json::Value::Null)
             .as_array()
@@ -80,12 +80,12 @@ fn node_refuses_to_start_with_a_damaged_identity_or_store() {
 
 #[test]
 fn node_starts_when_files_that_it_can_recreate_are_damaged() {
-    let home = Home::new();
-    let folder = stopped_node(&home);
+    let environment = TestEnvironment::new();
+    let folder = stopped_node(&environment);
     for file in ["ports.json", "generation.json", "bound.json", "configs.redb", "reserve"] {
         for damage in Damage::ALL {
             damage.apply(&folder.join("data").join(file));
-            let node = Node::start(&home, &folder, BOOTSTRAP_LINE);
+            let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
             assert_eq!(
                 node.call(&node.operator, "GET", "/v1/apps/kept").reply().status,
                 200,
@@ -98,11 +98,11 @@ fn node_starts_when_files_that_it_can_recreate_are_damaged() {
 
 #[test]
 fn recover_discards_the_machines_of_a_damaged_store() {
-    let home = Home::new();
-    let folder = stopped_node(&home);
+    let environment = TestEnvironment::new();
+    let folder = stopped_node(&environment);
     let data = folder.join("data");
     let recover = |more: &[&str]| {
-        let mut command = home.command();
+        let mut command = environment.command();
         command.args(["node", "recover", "--machines", "--data-dir"]).arg(&data).args(more);
         crate::support::process::run(&mut command, crate::support::TIMEOUT)
     };
@@ -113,7 +113,7 @@ fn recover_discards_the_machines_of_a_damaged_store() {
     assert!(output.contains("given up for good") && output.contains("--yes"), "{output}");
     recover(&["--yes"]).expect_success();
     assert!(data.join("machines.redb.damaged").exists());
-    let node = Node::start(&home, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
     assert_eq!(
         node.call_as_operator("GET", "/v1/apps/kept/machines", serde_json::Value::Null),
         serde_json::json!([])
@@ -122,10 +122,10 @@ fn recover_discards_the_machines_of_a_damaged_store() {
 
 #[test]
 fn second_node_in_a_data_directory_is_not_advised_to_give_up_the_machines() {
-    let home = Home::new();
-    let folder = stopped_node(&home);
-    let running = Node::start(&home, &folder, BOOTSTRAP_LINE);
-    let output = refused(&home, &folder, BOOTSTRAP_LINE);
+    let environment = TestEnvironment::new();
+    let folder = stopped_node(&environment);
+    let running = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    let output = refused(&environment, &folder, BOOTSTRAP_LINE);
     assert!(
         output.contains("another node runs in this data directory") && !output.contains("node recover"),
         "{output}"

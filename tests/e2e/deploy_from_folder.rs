@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Home, User, text};
+use crate::support::cluster::{TestEnvironment, User, json_string};
 use crate::support::node::Node;
 use crate::support::process::{CommandResult, pids_with_env, program, run};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
@@ -28,8 +28,8 @@ http.server.HTTPServer(("0.0.0.0", 8080), Handler).serve_forever()
 "#;
 
 /// Creates a project with a `Procfile`. If the test runs as root, an ordinary user owns the folder.
-fn project(home: &Home, release: &str) -> PathBuf {
-    let folder = home.path().join("project");
+fn project(environment: &TestEnvironment, release: &str) -> PathBuf {
+    let folder = environment.path().join("project");
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join("server.py"), SERVER).unwrap();
     fs::write(folder.join("Procfile"), "web: /usr/bin/python3 server.py\n").unwrap();
@@ -51,17 +51,17 @@ fn write_config(folder: &Path, release: &str) {
 
 /// Runs `skein` in a folder.
 fn skein_in(cluster: &Cluster, folder: &Path, args: &[&str]) -> CommandResult {
-    let mut skein = cluster.home.command();
+    let mut skein = cluster.environment.command();
     run(skein.current_dir(folder).args(["--cluster", cluster.name()]).args(args), TIMEOUT * 3)
 }
 
 #[test]
 fn app_runs_from_its_folder_with_secrets_and_a_volume() {
-    let home = Home::new();
-    let folder = project(&home, "sh -c 'echo $RELEASE_COMMAND migrated'");
+    let environment = TestEnvironment::new();
+    let folder = project(&environment, "sh -c 'echo $RELEASE_COMMAND migrated'");
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     let run_skein = |args: &[&str]| skein_in(&cluster, &folder, args);
-    let app_state = || Request::get(cluster.endpoint("own", "iad-1"), "/").expect_success().json();
+    let app_state = || Request::get(cluster.dedicated_endpoint("own", "iad-1"), "/").expect_success().json();
 
     let deployed = run_skein(&["deploy"]);
     assert!(deployed.status.success(), "{}", deployed.stderr);
@@ -71,7 +71,7 @@ fn app_runs_from_its_folder_with_secrets_and_a_volume() {
         deployed.stderr
     );
     let first = app_state();
-    assert_eq!(text(&first["folder"]), folder.canonicalize().unwrap().to_str().unwrap());
+    assert_eq!(json_string(&first["folder"]), folder.canonicalize().unwrap().to_str().unwrap());
     assert_eq!(first["user"], fs::metadata(&folder).unwrap().uid());
     assert_eq!((&first["starts"], &first["key"]), (&json!(1), &Value::Null));
 
@@ -113,7 +113,7 @@ fn app_runs_from_its_folder_with_secrets_and_a_volume() {
     assert!(lines.iter().all(|line| line["region"] == "iad" && line["app"] == "own"), "{lines:?}");
 
     // No file of the cluster contains the secret in plain text.
-    let state = cluster.home.path().join("state");
+    let state = cluster.environment.path().join("state");
     let found = run(std::process::Command::new("grep").args(["-rl", "hunter2"]).arg(state), TIMEOUT);
     assert_eq!(found.stdout, "", "no file contains the secret");
 }
@@ -125,7 +125,7 @@ fn ssh_console_works_and_streams_to_outside_addresses_are_refused() {
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let run_in_console = |command: &str| {
-        let mut skein = cluster.home.command();
+        let mut skein = cluster.environment.command();
         skein.args([
             "--cluster",
             cluster.name(),
@@ -157,15 +157,16 @@ fn ssh_console_works_and_streams_to_outside_addresses_are_refused() {
 /// On servers, each API usually listens on loopback only, so the command line cannot connect to the Machine's node.
 #[test]
 fn terminal_in_a_machine_of_another_node_needs_only_one_api() {
-    let home = Home::new();
+    let environment = TestEnvironment::new();
     let folder = |region: &str| {
-        let folder = home.path().join(region);
+        let folder = environment.path().join(region);
         fs::create_dir(&folder).unwrap();
         folder
     };
-    let first = Node::start(&home, &folder("iad"), "bootstrap = true");
-    let token = text(&first.call_as_operator("POST", "/skein/v1/join_tokens", json!({"uses": 1}))["token"]);
-    let _second = Node::start_in(&home, &folder("lhr"), "lhr", &format!("join = {token:?}"));
+    let first = Node::start(&environment, &folder("iad"), "bootstrap = true");
+    let token =
+        json_string(&first.call_as_operator("POST", "/skein/v1/join_tokens", json!({"uses": 1}))["token"]);
+    let _second = Node::start_in(&environment, &folder("lhr"), "lhr", &format!("join = {token:?}"));
     first.call_as_operator("POST", "/v1/apps", json!({"app_name": "remote", "org_slug": "personal"}));
     let machine = json!({"region": "lhr", "config": {"image": "skein/hello"}}).to_string();
     let id = eventually("the second node has a Machine", TIMEOUT, || {
@@ -176,7 +177,7 @@ fn terminal_in_a_machine_of_another_node_needs_only_one_api() {
     let path = format!("/v1/apps/remote/machines/{id}");
     first.call_as_operator("GET", &format!("{path}/wait?state=started&timeout=30"), Value::Null);
 
-    let mut skein = home.command();
+    let mut skein = environment.command();
     skein.env("SKEIN_API_URL", format!("http://{}", first.api)).env("SKEIN_API_TOKEN", &first.operator);
     skein.args(["ssh", "console", "-a", "remote", "-C", "sh -c 'echo region $FLY_REGION; exit 7'"]);
     let result = run(skein.stdin(std::process::Stdio::null()), TIMEOUT);
@@ -200,21 +201,21 @@ fn terminal_in_a_machine_of_another_node_needs_only_one_api() {
 /// The node is terminated and started again, as `systemctl restart` does.
 #[test]
 fn machines_keep_running_while_their_node_restarts() {
-    let home = Home::new();
-    let folder = home.path().join("node");
+    let environment = TestEnvironment::new();
+    let folder = environment.path().join("node");
     fs::create_dir(&folder).unwrap();
     let settings = "bootstrap = true\nadopt_grace_ms = 20000";
-    let node = Node::start(&home, &folder, settings);
+    let node = Node::start(&environment, &folder, settings);
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "kept", "org_slug": "personal"}));
     let machine =
         node.call_as_operator("POST", "/v1/apps/kept/machines", json!({"config": {"image": "skein/hello"}}));
-    let id = text(&machine["id"]);
+    let id = json_string(&machine["id"]);
     let path = format!("/v1/apps/kept/machines/{id}");
     node.call_as_operator("GET", &format!("{path}/wait?state=started&timeout=30"), Value::Null);
     let process = pids_with_env("FLY_MACHINE_ID", &id);
     node.terminate();
     assert_eq!(pids_with_env("FLY_MACHINE_ID", &id), process, "the Machine runs without its node");
-    let node = Node::start(&home, &folder, settings);
+    let node = Node::start(&environment, &folder, settings);
     node.call_as_operator("GET", &format!("{path}/wait?state=started&timeout=30"), Value::Null);
     assert_eq!(pids_with_env("FLY_MACHINE_ID", &id), process, "the restarted node has adopted the Machine");
     node.call_as_operator("DELETE", &format!("{path}?force=true"), Value::Null);

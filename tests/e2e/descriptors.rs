@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::json;
 
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::node::Node;
 use crate::support::process::pids_with_env;
 use crate::support::{Request, TIMEOUT, eventually};
@@ -19,11 +19,11 @@ fn metric(node: &Node, name: &str) -> u64 {
 
 #[test]
 fn node_out_of_file_descriptors_keeps_its_machines_running() {
-    let mut home = Home::new();
-    home.open_files_limit = Some(256);
-    let folder = home.path().join("node");
+    let mut environment = TestEnvironment::new();
+    environment.open_files_limit = Some(256);
+    let folder = environment.path().join("node");
     fs::create_dir(&folder).unwrap();
-    let node = Node::start(&home, &folder, "bootstrap = true");
+    let node = Node::start(&environment, &folder, "bootstrap = true");
     assert_eq!(metric(&node, "process_max_fds"), 256);
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "busy", "org_slug": "personal"}));
     node.call_as_operator("POST", "/v1/apps/busy/ip_assignments", json!({"type": "shared_v4"}));
@@ -31,9 +31,9 @@ fn node_out_of_file_descriptors_keeps_its_machines_running() {
         json!({"protocol": "tcp", "internal_port": 8080, "ports": [{"port": 80, "handlers": ["http"]}]});
     let config = json!({"config": {"image": "skein/hello", "services": [service]}});
     let machine = node.call_as_operator("POST", "/v1/apps/busy/machines", config.clone());
-    let id = text(&machine["id"]);
+    let id = json_string(&machine["id"]);
     let endpoints = node.call_as_operator("POST", "/skein/v1/endpoints", json!({"app": "busy"}));
-    let edge: SocketAddr = text(&endpoints[0]["connect"]).parse().unwrap();
+    let edge: SocketAddr = json_string(&endpoints[0]["connect"]).parse().unwrap();
     let get = || Request::new("GET", edge, "/").header("host", "busy.localhost").send();
     eventually("the app answers", TIMEOUT, || match get() {
         Ok(reply) if reply.status == 200 => Ok(()),
@@ -69,10 +69,10 @@ fn node_out_of_file_descriptors_keeps_its_machines_running() {
 
 #[test]
 fn machine_uses_few_node_descriptors_and_has_the_default_limit() {
-    let home = Home::new();
-    let folder = home.path().join("node");
+    let environment = TestEnvironment::new();
+    let folder = environment.path().join("node");
     fs::create_dir(&folder).unwrap();
-    let node = Node::start(&home, &folder, "bootstrap = true");
+    let node = Node::start(&environment, &folder, "bootstrap = true");
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "many", "org_slug": "personal"}));
     let start = || {
         let machine = node.call_as_operator(
@@ -80,7 +80,7 @@ fn machine_uses_few_node_descriptors_and_has_the_default_limit() {
             "/v1/apps/many/machines",
             json!({"config": {"image": "skein/hello"}}),
         );
-        let id = text(&machine["id"]);
+        let id = json_string(&machine["id"]);
         eventually("the Machine runs", TIMEOUT, || {
             pids_with_env("FLY_MACHINE_ID", &id).pop().ok_or("no process")
         })
@@ -105,8 +105,8 @@ fn machine_uses_few_node_descriptors_and_has_the_default_limit() {
     );
 
     // `skein doctor` reports the node's open files.
-    let doctor =
-        crate::support::process::run(home.command().args(["doctor", "--json"]), TIMEOUT).expect_success();
+    let doctor = crate::support::process::run(environment.command().args(["doctor", "--json"]), TIMEOUT)
+        .expect_success();
     let doctor: serde_json::Value = serde_json::from_str(&doctor).unwrap();
     let report = doctor["nodes"].as_array().unwrap().iter().find(|report| report["pid"] == node.pid());
     assert!(report.is_some_and(|report| report["open_files"].as_u64() > Some(before)), "{doctor}");

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::json;
 
 use crate::isolation::runs_as_root;
-use crate::support::cluster::{User, text};
+use crate::support::cluster::{User, json_string};
 use crate::support::process::{ChildGuard, alive, pids_with_env, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
@@ -39,12 +39,12 @@ fn short(server: SocketAddr, args: &[&str]) -> Vec<String> {
 
 #[track_caller]
 fn dns_address(cluster: &Cluster, node: &str) -> SocketAddr {
-    text(&cluster.node(node)["dns"]).parse().expect("an address and port")
+    json_string(&cluster.node(node)["dns"]).parse().expect("an address and port")
 }
 
 /// Returns the DNS address of every node.
 fn dns_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
-    cluster.nodes().iter().map(|node| dns_address(cluster, node)).collect()
+    cluster.node_names().iter().map(|node| dns_address(cluster, node)).collect()
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn internal_names_resolve_only_within_their_network() {
         "the node's own Machine is the nearest"
     );
 
-    let skein_dig = |args: &[&str]| cluster.run_json(&[&["dig"], args, &["--json"]].concat());
+    let skein_dig = |args: &[&str]| cluster.skein_json(&[&["dig"], args, &["--json"]].concat());
     assert_eq!(skein_dig(&["lhr.hello.internal"]), json!({ "rcode": "NOERROR", "answers": near }));
     assert_eq!(skein_dig(&["_apps.internal", "TXT", "--network", "tenants"])["answers"], json!(["tenant"]));
     assert_eq!(
@@ -100,7 +100,7 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
     // This command ignores SIGINT, like an app that finishes its work before it exits.
     let stubborn = ["--", "sh", "-c", "trap '' INT; while :; do sleep 1; done"];
     let run = [&["machine", "run", "-a", "slow", "--region", "lhr", "--json"][..], &stubborn].concat();
-    let id = text(&cluster.run_json(&run)["id"]);
+    let id = json_string(&cluster.skein_json(&run)["id"]);
     let name = format!("{id}.vm.slow.internal");
     let wait_for_address_count = |description: &str, count: usize| {
         eventually(description, TIMEOUT, || {
@@ -126,7 +126,7 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
 fn public_dns_serves_the_base_domain_and_refuses_private_names() {
     let cluster = Cluster::up(&["--regions", "iad", "--latency", "none"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
-    let folder = cluster.home.path().join("lhr-1");
+    let folder = cluster.environment.path().join("lhr-1");
     std::fs::create_dir(&folder).unwrap();
     let toml = format!(
         "name = \"lhr-1\"\nregion = \"lhr\"\ndata_dir = \"{}\"\njoin = \"{token}\"\nadopt_grace_ms = 0\n\
@@ -136,7 +136,7 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
     let (file, log) = (folder.join("node.toml"), folder.join("log"));
     std::fs::write(&file, toml).unwrap();
     let out = std::fs::File::create(&log).unwrap();
-    let mut node = cluster.home.command();
+    let mut node = cluster.environment.command();
     node.args(["node", "run", "--config"]).arg(&file).stdin(Stdio::null());
     let _node = ChildGuard::start(node.stdout(out.try_clone().unwrap()).stderr(out));
     let server: SocketAddr = eventually("the public DNS server listens", TIMEOUT, || {
@@ -149,7 +149,7 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
         let found = short(server, &["A", "hello.localhost"]);
         if found.is_empty() { Err(found) } else { Ok(found) }
     });
-    let ips = cluster.run_json(&["ips", "list", "-a", "hello", "--json"]).to_string();
+    let ips = cluster.skein_json(&["ips", "list", "-a", "hello", "--json"]).to_string();
     assert!(shared.iter().all(|ip| ips.contains(ip.as_str())), "{shared:?} {ips}");
     let dedicated = short(server, &["AAAA", "hello.localhost"]);
     assert!(dedicated.len() == 1 && ips.contains(&dedicated[0]), "{dedicated:?} {ips}");
@@ -192,7 +192,7 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
         assert!(found.starts_with("fdaa:"), "{found}");
     }
     assert!(
-        cluster.metric("iad-1", "skein_dns_queries{outcome=\"busy\"}") > 0.0,
+        cluster.metric_sum("iad-1", "skein_dns_queries{outcome=\"busy\"}") > 0.0,
         "queries above the limit are refused"
     );
 }

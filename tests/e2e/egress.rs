@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::external_hosts::{command_in, two_hosts};
 use crate::isolation::runs_as_root;
-use crate::support::cluster::{Home, User, text};
+use crate::support::cluster::{TestEnvironment, User, json_string};
 use crate::support::process::{ChildGuard, CommandResult, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
@@ -62,21 +62,21 @@ fn cluster_with_pool(host: &ChildGuard, regions: &str, pairs: u32) -> Cluster {
         format!("ip addr add 10.77.9.{number}/24 dev near; ip addr add fd77:9::{number}/64 dev near nodad")
     });
     run(command_in(host, "sh").args(["-ec", &add.collect::<Vec<_>>().join("; ")]), TIMEOUT).expect_success();
-    let mut home = Home::new();
-    home.netns_pid = Some(host.pid());
+    let mut environment = TestEnvironment::new();
+    environment.netns_pid = Some(host.pid());
     let pool = [v4, v6].concat().join(",");
     let args = ["--regions", regions, "--no-demo", "--latency", "none", "--egress-addresses", &pool];
-    Cluster::up_as_user_in_home(home, User::Root, &args)
+    Cluster::up_as_user_in_environment(environment, User::Root, &args)
 }
 
 fn start_caller(cluster: &Cluster, app: &str) -> String {
     let args = ["machines", "run", "-a", app, "--region", "iad", "--json", "--", "python3", "-c", CALLER];
-    text(&cluster.run_json(&args)["id"])
+    json_string(&cluster.skein_json(&args)["id"])
 }
 
 /// The pairs of egress addresses that an app has. The API is only reachable on the cluster's host.
 fn pairs(host: &ChildGuard, cluster: &Cluster, app: &str) -> Vec<Value> {
-    let [url, token] = ["url", "token"].map(|member| text(&cluster.up_output["api"][member]));
+    let [url, token] = ["url", "token"].map(|member| json_string(&cluster.up_output["api"][member]));
     let (header, url) =
         (format!("authorization: Bearer {token}"), format!("{url}/skein/v1/apps/{app}/egress_ips"));
     let pairs = run(command_in(host, "curl").args(["-sSf", "-H", &header, &url]), TIMEOUT).expect_success();
@@ -84,8 +84,8 @@ fn pairs(host: &ChildGuard, cluster: &Cluster, app: &str) -> Vec<Value> {
 }
 
 fn events(cluster: &Cluster, machine: &str) -> Vec<String> {
-    let status = cluster.run_json(&["machines", "status", machine, "--json"]);
-    status["events"].as_array().unwrap().iter().map(|event| text(&event["type"])).collect()
+    let status = cluster.skein_json(&["machines", "status", machine, "--json"]);
+    status["events"].as_array().unwrap().iter().map(|event| json_string(&event["type"])).collect()
 }
 
 #[test]
@@ -105,10 +105,11 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
         cluster.skein(&["ips", "allocate-egress", "-a", "out", "-r", "iad", "-y"]).expect_success();
     }
     let allocated = pairs(&cluster_host, &cluster, "out");
-    let nodes_with_pairs: BTreeSet<String> = allocated.iter().map(|pair| text(&pair["node"])).collect();
+    let nodes_with_pairs: BTreeSet<String> =
+        allocated.iter().map(|pair| json_string(&pair["node"])).collect();
     assert_eq!(nodes_with_pairs.len(), 3, "the pairs are spread over the nodes: {allocated:?}");
     let allocated: BTreeSet<String> =
-        allocated.iter().flat_map(|pair| [text(&pair["v4"]), text(&pair["v6"])]).collect();
+        allocated.iter().flat_map(|pair| [json_string(&pair["v4"]), json_string(&pair["v6"])]).collect();
 
     let mut machines: Vec<String> = (0..20).map(|_| start_caller(&cluster, "out")).collect();
     eventually("all Machines reach the server by TCP and UDP over both versions", TIMEOUT, || {
@@ -131,9 +132,13 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
     cluster.kill("iad-3");
     let pairs = pairs(&cluster_host, &cluster, "out");
     let lost = pairs.iter().find(|pair| pair["node"] == "iad-3").unwrap();
-    let living: Vec<String> =
-        cluster.machines("out").iter().filter(|m| m["node"] != "iad-3").map(|m| text(&m["id"])).collect();
-    let users = lost["machines"].as_array().unwrap().iter().map(text);
+    let living: Vec<String> = cluster
+        .machines("out")
+        .iter()
+        .filter(|m| m["node"] != "iad-3")
+        .map(|m| json_string(&m["id"]))
+        .collect();
+    let users = lost["machines"].as_array().unwrap().iter().map(json_string);
     let cut_off =
         users.into_iter().find(|machine| living.contains(machine)).expect("a Machine of another node");
     eventually("a Machine learns that its address is out of reach", TIMEOUT, || {
@@ -179,8 +184,8 @@ fn last_pair_serves_one_app_until_it_is_released() {
     }
     let allocate = |app| cluster.skein(&["ips", "allocate-egress", "-a", app, "-r", "iad", "-y"]);
     let source = |app: &str| {
-        let checks = cluster.run_json(&["egress", "check", "-a", app, "10.77.9.2:7779", "--json"]);
-        text(&checks[0]["source"])
+        let checks = cluster.skein_json(&["egress", "check", "-a", app, "10.77.9.2:7779", "--json"]);
+        json_string(&checks[0]["source"])
     };
     eventually("the server accepts connections", TIMEOUT, || {
         let check = cluster.skein(&["egress", "check", "-a", "one", "10.77.9.2:7779"]);
@@ -188,8 +193,8 @@ fn last_pair_serves_one_app_until_it_is_released() {
     });
     assert_eq!(source("one"), "10.77.9.1");
     // The kernel would choose the newest address of the interface, which is that of the pool.
-    let v6 = cluster.run_json(&["egress", "check", "-a", "one", "[fd77:9::2]:7779", "--json"]);
-    assert_eq!(text(&v6[0]["source"]), "fd77:9::1");
+    let v6 = cluster.skein_json(&["egress", "check", "-a", "one", "[fd77:9::2]:7779", "--json"]);
+    assert_eq!(json_string(&v6[0]["source"]), "fd77:9::1");
     let without_pair = cluster.machines_in("two", "iad")[0].clone();
     let public_ip = cluster
         .skein(&["machines", "exec", &without_pair, "--", "printenv", "FLY_PUBLIC_IP"])
@@ -199,8 +204,9 @@ fn last_pair_serves_one_app_until_it_is_released() {
     assert_eq!([source("one"), source("two")], ["10.77.9.11", "10.77.9.1"]);
     let refused = allocate("two").refused();
     assert!(refused.contains("no static egress address is left"), "{refused}");
-    let list = cluster.run_json(&["ips", "list", "-a", "one", "--json"]);
-    let kinds: BTreeSet<String> = list.as_array().unwrap().iter().map(|row| text(&row["type"])).collect();
+    let list = cluster.skein_json(&["ips", "list", "-a", "one", "--json"]);
+    let kinds: BTreeSet<String> =
+        list.as_array().unwrap().iter().map(|row| json_string(&row["type"])).collect();
     assert!(kinds.contains("egress_v4") && kinds.contains("egress_v6"), "{kinds:?}");
 
     cluster.skein(&["ips", "release-egress", "-a", "two", "10.77.9.11"]).refused();
@@ -261,12 +267,15 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
     let machine = cluster.machines_in("web", "lhr")[0].clone();
     let seen = || connect_to_external_server(&cluster, &machine).expect_success();
     assert_eq!(seen(), "127.0.0.1");
-    let pair = cluster.run_json(&["ips", "allocate-egress", "-a", "web", "-r", "lhr", "--json"]);
-    assert_eq!(text(&pair["machines"][0]), machine);
-    assert_eq!(seen(), text(&pair["v4"]));
+    let pair = cluster.skein_json(&["ips", "allocate-egress", "-a", "web", "-r", "lhr", "--json"]);
+    assert_eq!(json_string(&pair["machines"][0]), machine);
+    assert_eq!(seen(), json_string(&pair["v4"]));
     let check = |to: &str| cluster.skein(&["egress", "check", "-a", "web", to]).refused();
     let inside = check("db.internal:5432");
-    assert!(inside.contains("stays inside the cluster") && inside.contains(&text(&pair["v4"])), "{inside}");
+    assert!(
+        inside.contains("stays inside the cluster") && inside.contains(&json_string(&pair["v4"])),
+        "{inside}"
+    );
 }
 
 #[test]
@@ -278,8 +287,8 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
         Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
-    let pair = cluster.run_json(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
-    let (address, home_node) = (text(&pair["v4"]), text(&pair["node"]));
+    let pair = cluster.skein_json(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
+    let (address, home_node) = (json_string(&pair["v4"]), json_string(&pair["node"]));
     for _ in 0..2 {
         cluster
             .skein(&["machines", "run", "-a", "web", "--region", "iad", "--", "sleep", "3600"])
@@ -287,7 +296,7 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
     }
     let machines = cluster.machines("web");
     let elsewhere = machines.iter().find(|machine| machine["node"] != *home_node);
-    let machine = text(&elsewhere.expect("a Machine on each node")["id"]);
+    let machine = json_string(&elsewhere.expect("a Machine on each node")["id"]);
     let wait_for_connection = || {
         eventually("the server sees the address of the pair", TIMEOUT, || {
             let seen = connect_to_external_server(&cluster, &machine);

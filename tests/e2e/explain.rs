@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::process::run;
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually};
 
@@ -21,7 +21,7 @@ fn steps(explanation: &Value) -> Vec<&str> {
 
 /// Requests the explanation from the API of one node.
 fn request_explanation(cluster: &Cluster, node: &str, id: &str, token: Option<&str>) -> Reply {
-    let to = text(&cluster.node(node)["api"]).trim_start_matches("http://").parse().unwrap();
+    let to = json_string(&cluster.node(node)["api"]).trim_start_matches("http://").parse().unwrap();
     let request = Request::get(to, &format!("/skein/v1/explain/{id}"));
     match token {
         Some(token) => request.header("authorization", &format!("Bearer {token}")).reply(),
@@ -33,7 +33,7 @@ fn request_explanation(cluster: &Cluster, node: &str, id: &str, token: Option<&s
 fn record(reply: &Reply) -> Value {
     let mut record = reply.json();
     let lines = record.as_object_mut().unwrap().remove("lines").expect("the text of the explanation");
-    assert!(text(&lines[0]).starts_with("request "), "{lines}");
+    assert!(json_string(&lines[0]).starts_with("request "), "{lines}");
     record
 }
 
@@ -41,15 +41,16 @@ fn record(reply: &Reply) -> Value {
 fn every_node_explains_a_replayed_request() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
     let (near, primary) = (cluster.machines_in("hello", "nrt"), cluster.machines_in("hello", "iad"));
-    let reply = Request::post(cluster.endpoint("hello", "nrt-1"), "/", "what I wrote").expect_success();
+    let reply =
+        Request::post(cluster.dedicated_endpoint("hello", "nrt-1"), "/", "what I wrote").expect_success();
     let id = id(&reply);
-    let explanation = cluster.run_json(&["explain", &id, "--json"]);
+    let explanation = cluster.skein_json(&["explain", &id, "--json"]);
     assert_eq!(
-        (text(&explanation["request_id"]), text(&explanation["edge"])),
+        (json_string(&explanation["request_id"]), json_string(&explanation["edge"])),
         (id.clone(), "nrt-1".to_owned())
     );
     assert_eq!(
-        (text(&explanation["app"]), text(&explanation["method"])),
+        (json_string(&explanation["app"]), json_string(&explanation["method"])),
         ("hello".to_owned(), "POST".to_owned())
     );
     assert_eq!(steps(&explanation), ["decided", "replayed", "decided"], "{explanation:#}");
@@ -63,8 +64,8 @@ fn every_node_explains_a_replayed_request() {
         (&json!(200), &json!(primary[0]))
     );
 
-    let token = text(&cluster.up_output["api"]["token"]);
-    for node in cluster.nodes() {
+    let token = json_string(&cluster.up_output["api"]["token"]);
+    for node in cluster.node_names() {
         assert_eq!(record(&request_explanation(&cluster, &node, &id, Some(&token))), explanation, "{node}");
     }
     cluster.skein(&["chaos", "inject", "partition", "iad", "nrt"]).expect_success();
@@ -74,9 +75,9 @@ fn every_node_explains_a_replayed_request() {
     });
     assert_eq!(output, explanation);
     cluster.skein(&["chaos", "heal", "all"]).expect_success();
-    let trace = text(&explanation["trace_id"]);
+    let trace = json_string(&explanation["trace_id"]);
     assert_eq!(
-        cluster.run_json(&["explain", &trace, "--json"]),
+        cluster.skein_json(&["explain", &trace, "--json"]),
         explanation,
         "the trace id selects the same request"
     );
@@ -114,16 +115,16 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
     let create = |region: &str, config: Value| {
         let body = json!({"region": region, "config": config}).to_string();
         let call = cluster.api("POST", "/v1/apps/half/machines").header("content-type", "application/json");
-        text(&call.body(body).expect_success().json()["id"])
+        json_string(&call.body(body).expect_success().json()["id"])
     };
     let outside = json!({"skein_external": server_without_response().to_string()});
     let broken = create("lhr", json!({"image": "skein/external", "metadata": outside, "services": services}));
     let working = create("iad", json!({"image": "skein/hello", "services": services}));
     cluster.skein(&["ips", "allocate-v6", "-a", "half"]).expect_success();
-    let edge = cluster.endpoint("half", "lhr-1");
+    let edge = cluster.dedicated_endpoint("half", "lhr-1");
     let (reply, explanation) = eventually("both Machines are known", TIMEOUT, || {
         let reply = Request::get(edge, "/?y=z").reply();
-        let explanation = cluster.run_json(&["explain", &id(&reply), "--json"]);
+        let explanation = cluster.skein_json(&["explain", &id(&reply), "--json"]);
         if steps(&explanation) == ["decided", "failed", "decided"] {
             Ok((reply, explanation))
         } else {
@@ -163,9 +164,11 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
 fn explanation_requires_access_to_the_app() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
-    let other_token = text(&cluster.run_json(&["tokens", "create", "-o", "acme", "--json"])["token"]);
-    let own_token =
-        text(&cluster.run_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"])["token"]);
+    let other_token =
+        json_string(&cluster.skein_json(&["tokens", "create", "-o", "acme", "--json"])["token"]);
+    let own_token = json_string(
+        &cluster.skein_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"])["token"],
+    );
     let request = id(&cluster.get("hello", "lhr-1", "/"));
     let unrouted =
         Request::get(cluster.shared_endpoint("hello", "lhr-1"), "/").header("host", "no.localhost");
@@ -173,7 +176,7 @@ fn explanation_requires_access_to_the_app() {
     for request in [&request, &unrouted] {
         cluster.skein(&["explain", request, "--json"]).expect_success();
     }
-    for node in cluster.nodes() {
+    for node in cluster.node_names() {
         let status = |id: &str, token: Option<&str>| request_explanation(&cluster, &node, id, token).status;
         assert_eq!(status(&request, None), 401, "{node}");
         assert_eq!(status(&request, Some("skt_nobody")), 401, "{node}");
@@ -189,8 +192,10 @@ fn explanation_requires_access_to_the_app() {
             "{node}: the request reached no app of the organization"
         );
     }
-    let mut command = cluster.home.command();
-    command.env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"])).env("SKEIN_API_TOKEN", &other_token);
+    let mut command = cluster.environment.command();
+    command
+        .env("SKEIN_API_URL", json_string(&cluster.up_output["api"]["url"]))
+        .env("SKEIN_API_TOKEN", &other_token);
     let output = run(command.args(["explain", &request]), TIMEOUT).refused();
     assert!(output.contains("no edge has a record of request"), "{output}");
 }
@@ -214,7 +219,7 @@ fn error_says_why_a_request_cannot_be_explained() {
         let error = explain_error(bad);
         assert!(error.contains("neither a request id") && error.len() < 400, "{error}");
     }
-    let token = text(&cluster.up_output["api"]["token"]);
+    let token = json_string(&cluster.up_output["api"]["token"]);
     for bad in ["hello", unknown_id, "..", &"a".repeat(5_000)] {
         assert_eq!(request_explanation(&cluster, "iad-1", bad, Some(&token)).status, 400, "{bad}");
     }
@@ -229,7 +234,7 @@ fn error_says_why_a_request_cannot_be_explained() {
     cluster.kill("lhr-1");
     let unreachable = explain_error(&request);
     assert!(unreachable.contains("lhr-1") && unreachable.contains("skein status"), "{unreachable}");
-    let empty_home = Home::new();
+    let empty_home = TestEnvironment::new();
     let output = run(empty_home.command().args(["explain", &request]), TIMEOUT).refused();
     assert!(output.contains("skein up"), "{output}");
 }

@@ -4,7 +4,7 @@
 use std::process::{Command, Stdio};
 
 use crate::isolation::runs_as_root;
-use crate::support::cluster::{Home, User, text};
+use crate::support::cluster::{TestEnvironment, User, json_string};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
@@ -69,9 +69,9 @@ const CALL: &str = "import errno, socket, sys\n\
 
 /// Starts a cluster on the given host and returns it with the id of its Machine.
 fn testbed(host: &ChildGuard) -> (Cluster, String) {
-    let mut home = Home::new();
-    home.netns_pid = Some(host.pid());
-    let cluster = Cluster::up_as_user_in_home(home, User::Root, &["--regions", "iad"]);
+    let mut environment = TestEnvironment::new();
+    environment.netns_pid = Some(host.pid());
+    let cluster = Cluster::up_as_user_in_environment(environment, User::Root, &["--regions", "iad"]);
     let machine = cluster.machines_in("hello", "iad")[0].clone();
     (cluster, machine)
 }
@@ -93,8 +93,8 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
     let (cluster, machine) = testbed(&cluster_host);
     let call = |addresses: &[&str]| {
         let command = ["machines", "exec", &machine, "--json", "--", "python3", "-c", CALL];
-        let output = cluster.run_json(&[&command, addresses].concat());
-        let lines: Vec<String> = text(&output["stdout"]).lines().map(str::to_owned).collect();
+        let output = cluster.skein_json(&[&command, addresses].concat());
+        let lines: Vec<String> = json_string(&output["stdout"]).lines().map(str::to_owned).collect();
         assert_eq!(lines.len(), 2 * addresses.len(), "{output}");
         lines
     };

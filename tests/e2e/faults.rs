@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use skein_cluster::clock::unix_ms;
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::{pids_with_env, signal};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, now};
 use crate::tls::{client_trusting, send_over_tls, shared_endpoint};
@@ -25,7 +25,7 @@ fn answering_region(endpoint: std::net::SocketAddr) -> Result<String, String> {
 #[test]
 fn killed_node_gets_no_requests_and_restarts_with_its_machines() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
-    let edges = [cluster.endpoint("hello", "iad-1"), cluster.endpoint("hello", "nrt-1")];
+    let edges = [cluster.dedicated_endpoint("hello", "iad-1"), cluster.dedicated_endpoint("hello", "nrt-1")];
     let before = cluster.machines_in("hello", "lhr");
     let orphans = pids_with_env("FLY_MACHINE_ID", &before[0]);
     assert!(!orphans.is_empty());
@@ -66,7 +66,7 @@ fn killed_node_gets_no_requests_and_restarts_with_its_machines() {
 #[test]
 fn frozen_node_gets_no_requests_until_it_resumes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let edge = cluster.endpoint("hello", "iad-1");
+    let edge = cluster.dedicated_endpoint("hello", "iad-1");
     let pid = cluster.pid("lhr-1");
     signal(pid, "STOP");
     eventually("the other node serves the requests", TIMEOUT, || match answering_region(edge) {
@@ -83,7 +83,7 @@ fn frozen_node_gets_no_requests_until_it_resumes() {
 #[test]
 fn crashed_machine_is_restarted() {
     let cluster = Cluster::up(&["--regions", "iad"]);
-    let endpoint = cluster.endpoint("hello", "iad-1");
+    let endpoint = cluster.dedicated_endpoint("hello", "iad-1");
     let id = cluster.machines_in("hello", "iad")[0].clone();
     let before = pids_with_env("FLY_MACHINE_ID", &id);
     let crash = Request::post(endpoint, "/crash", "").reply();
@@ -100,7 +100,7 @@ fn crashed_machine_is_restarted() {
 #[test]
 fn machine_gets_requests_only_while_its_health_check_passes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     std::fs::write(
         &config,
         "app = \"checked\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n\
@@ -110,7 +110,7 @@ fn machine_gets_requests_only_while_its_health_check_passes() {
     .unwrap();
     let config = config.to_str().unwrap();
     cluster.skein(&["deploy", "-c", config, "--regions", "iad,lhr"]).expect_success();
-    let edge = cluster.endpoint("checked", "lhr-1");
+    let edge = cluster.dedicated_endpoint("checked", "lhr-1");
     let region = || {
         let reply = Request::get(edge, "/").send().map_err(|error| error.to_string())?;
         if reply.status == 200 { Ok(reply.field("region")) } else { Err(format!("{reply:?}")) }
@@ -145,20 +145,20 @@ fn environment(pid: u32, name: &str) -> Option<String> {
 #[test]
 fn injected_partition_is_listed_and_can_be_healed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
-    let edge = cluster.endpoint("hello", "iad-1");
+    let edge = cluster.dedicated_endpoint("hello", "iad-1");
     cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).expect_success();
     eventually("the edge uses only the Machines that it reaches", TIMEOUT, || match answering_region(edge) {
         Ok(region) if region != "lhr" => Ok(()),
         other => Err(other),
     });
-    let list = cluster.run_json(&["chaos", "list", "--json"]);
+    let list = cluster.skein_json(&["chaos", "list", "--json"]);
     assert!(list.to_string().contains("partition"), "{list}");
     cluster.skein(&["chaos", "heal"]).expect_success();
     eventually("the Machine in lhr gets requests again", TIMEOUT, || match answering_region(edge) {
         Ok(region) if region == "lhr" => Ok(()),
         other => Err(other),
     });
-    assert_eq!(text(&cluster.get("hello", "lhr-1", "/").json()["region"]), "lhr");
+    assert_eq!(json_string(&cluster.get("hello", "lhr-1", "/").json()["region"]), "lhr");
 }
 
 #[test]
@@ -166,12 +166,12 @@ fn apps_and_machines_survive_a_kill_of_all_nodes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "kept"]).expect_success();
     let ids = cluster.machines_in("hello", "lhr");
-    for node in cluster.nodes() {
+    for node in cluster.node_names() {
         cluster.kill(&node);
         // The rest of the gossip state is only in memory and is lost with the process.
         std::fs::remove_file(cluster.data_dir(&node).join("generation.json")).unwrap();
     }
-    for node in cluster.nodes() {
+    for node in cluster.node_names() {
         cluster.skein(&["node", "restart", &node]).expect_success();
     }
     let apps = eventually("the API answers", TIMEOUT, || {
@@ -180,7 +180,7 @@ fn apps_and_machines_survive_a_kill_of_all_nodes() {
     });
     assert!(apps.contains("kept"), "{apps}");
     assert_eq!(cluster.machines_in("hello", "lhr"), ids);
-    let edge = cluster.endpoint("hello", "iad-1");
+    let edge = cluster.dedicated_endpoint("hello", "iad-1");
     eventually("requests are served again", TIMEOUT, || match answering_region(edge) {
         Ok(region) if region == "lhr" => Ok(()),
         other => Err(other),
@@ -235,7 +235,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     };
     let lhr_node = || node(&|node| node["name"] == "lhr-1").unwrap();
     let lhr = cluster.machines_in("hello", "lhr")[0].clone();
-    let edge = cluster.endpoint("hello", "lhr-1");
+    let edge = cluster.dedicated_endpoint("hello", "lhr-1");
     let took = |work: &dyn Fn()| {
         let began = now();
         work();
@@ -275,7 +275,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
 
     inject_and_heal(&cluster, "skew lhr-1 -1h", || {
         let headers = Request::get(edge, "/").expect_success().json()["headers"].clone();
-        let at_us: u64 = text(&headers["x-request-start"]).trim_start_matches("t=").parse().unwrap();
+        let at_us: u64 = json_string(&headers["x-request-start"]).trim_start_matches("t=").parse().unwrap();
         (unix_ms() - at_us / 1_000 > 3_000_000, headers)
     });
     inject_and_heal(&cluster, "disk lhr-1 full", || {
@@ -294,8 +294,11 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         // Each name is new, because the node caches answers.
         name_count.set(name_count.get() + 1);
         let path = format!("/skein/v1/dig?name=n{}.example.org", name_count.get());
-        let api = text(&lhr_node()["api"]).parse().unwrap();
-        Request::get(api, &path).with_token(&text(&cluster.up_output["api"]["token"])).expect_success().json()
+        let api = json_string(&lhr_node()["api"]).parse().unwrap();
+        Request::get(api, &path)
+            .with_token(&json_string(&cluster.up_output["api"]["token"]))
+            .expect_success()
+            .json()
     };
     inject_and_heal(&cluster, "dns lhr-1 dead", || {
         let answer = dig();
@@ -310,7 +313,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     inject_and_heal(&cluster, "expire hello.localhost", || {
         let get = |edge| {
             // A new client, which has no session to resume.
-            let client = client_trusting(Path::new(&text(&cluster.up_output["ca"])));
+            let client = client_trusting(Path::new(&json_string(&cluster.up_output["ca"])));
             send_over_tls(edge, "hello.localhost", "GET / HTTP/1.1\r\nhost: hello.localhost\r\n", &client)
         };
         let errors = tls.map(|edge| get(edge).err().map(|error| error.to_string()));
@@ -320,9 +323,9 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     // The entry is counted when it arrives, and again when it is published again after healing.
     for count in [1.0, 2.0] {
         cluster.skein(&["chaos", "inject", "poison", "lhr-1"]).expect_success();
-        for node in cluster.nodes() {
+        for node in cluster.node_names() {
             eventually("each node counts the unreadable entry", TIMEOUT, || {
-                match cluster.metric(&node, "skein_gossip_unreadable_entries") {
+                match cluster.metric_sum(&node, "skein_gossip_unreadable_entries") {
                     found if found == count => Ok(()),
                     other => Err((node.clone(), other)),
                 }
@@ -331,14 +334,14 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         cluster.skein(&["chaos", "heal"]).expect_success();
     }
 
-    let leader = || node(&|node| node["registry"] == "leader").map(|node| text(&node["name"]));
+    let leader = || node(&|node| node["registry"] == "leader").map(|node| json_string(&node["name"]));
     let before = leader().unwrap();
-    let killed = cluster.run_json(&["chaos", "inject", "kill", "leader", "--json"]);
+    let killed = cluster.skein_json(&["chaos", "inject", "kill", "leader", "--json"]);
     assert_eq!(killed["text"], format!("kill {before}"));
     eventually("another node leads the registry", TIMEOUT, || match leader() {
         Ok(name) if name != before => Ok(()),
         other => Err(other),
     });
     cluster.skein(&["chaos", "heal"]).expect_success();
-    assert_eq!(cluster.run_json(&["chaos", "list", "--json"])["faults"], serde_json::json!([]));
+    assert_eq!(cluster.skein_json(&["chaos", "list", "--json"])["faults"], serde_json::json!([]));
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::isolation::runs_as_root;
 use crate::sixpn::run_in_machine;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 /// The networks of two organizations, each with a Machine that connects to the private app.
@@ -34,9 +34,9 @@ fn flycast_address_is_reached_only_from_its_network() {
     let allocate = |org: &str, network: &str| {
         let place = ["--org", org, "--network", network, "--json"];
         let ip =
-            cluster.run_json(&[&["ips", "allocate-v6", "-a", "hello", "--private"], &place[..]].concat());
+            cluster.skein_json(&[&["ips", "allocate-v6", "-a", "hello", "--private"], &place[..]].concat());
         assert_eq!((&ip["type"], &ip["network"]["name"]), (&json!("private_v6"), &json!(network)));
-        text(&ip["ip"])
+        json_string(&ip["ip"])
     };
     // The app is in the network `default` of `personal`, which gets no address.
     let addresses = [allocate("personal", "apart"), allocate("other", "default")];
@@ -75,7 +75,7 @@ fn flycast_address_is_reached_only_from_its_network() {
 #[test]
 fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     std::fs::write(
         &config,
         "app = \"panel\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n\
@@ -83,7 +83,7 @@ fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
     )
     .unwrap();
     let config = config.to_str().unwrap();
-    let deployed = cluster.run_json(&["deploy", "-c", config, "--flycast", "--json"]);
+    let deployed = cluster.skein_json(&["deploy", "-c", config, "--flycast", "--json"]);
     assert_eq!(deployed["ips"].as_array().unwrap().len(), 1, "{deployed}");
     assert_eq!(deployed["ips"][0]["type"], "private_v6");
     let refused = cluster.skein(&["endpoint", "panel"]).refused();
@@ -92,7 +92,7 @@ fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
     let outside = crate::support::Request::get(host, "/").header("host", "panel.localhost").reply();
     assert_eq!(outside.status, 404, "the shared address does not lead to it");
 
-    let machine = text(&deployed["machines"][0]["id"]);
+    let machine = json_string(&deployed["machines"][0]["id"]);
     cluster.skein(&["machines", "stop", &machine]).expect_success();
     let client = cluster.machines_in("hello", "iad").remove(0);
     let output = run_in_machine(&cluster, &client, "curl -s -m 30 -x $SKEIN_PROXY http://panel.flycast/");
@@ -123,7 +123,7 @@ fn network_policy_applies_at_once_and_spares_the_proxy() {
     );
     std::thread::scope(|scope| {
         let session = scope.spawn(|| {
-            cluster.run_json(&["machines", "exec", &iad, "--json", "--", "python3", "-c", &session])
+            cluster.skein_json(&["machines", "exec", &iad, "--json", "--", "python3", "-c", &session])
         });
         eventually("the connection is open", TIMEOUT, || {
             let output = call("test -e /dev/shm/first && echo open");
@@ -151,7 +151,7 @@ fn network_policy_applies_at_once_and_spares_the_proxy() {
     let explained = cluster.skein(&["policies", "explain", "-a", "hello", &iad, "tcp", &to]).expect_success();
     assert!(explained.contains("specific-egress") && explained.ends_with("denied\n"), "{explained}");
     assert!(
-        cluster.metric("iad-1", "skein_policy_denied_packets{app=\"hello\",policy=\"specific-egress\"")
+        cluster.metric_sum("iad-1", "skein_policy_denied_packets{app=\"hello\",policy=\"specific-egress\"")
             >= 1.0
     );
 

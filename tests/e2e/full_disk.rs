@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::disk::Disk;
 use crate::support::node::Node;
 use crate::support::process::pids_with_env;
@@ -12,16 +12,16 @@ use crate::support::{TIMEOUT, eventually, skipped};
 
 #[test]
 fn node_keeps_running_and_restarts_with_a_full_disk() {
-    let home = Home::new();
-    let folder = home.path().join("node");
+    let environment = TestEnvironment::new();
+    let folder = environment.path().join("node");
     let Some(disk) = Disk::new(&folder.join("data"), 16) else {
         return skipped("full disk", "no file system can be mounted");
     };
-    let node = Node::start(&home, &folder, "bootstrap = true");
+    let node = Node::start(&environment, &folder, "bootstrap = true");
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "kept", "org_slug": "personal"}));
     let created =
         node.call_as_operator("POST", "/v1/apps/kept/machines", json!({"config": {"image": "skein/hello"}}));
-    let id = text(&created["id"]);
+    let id = json_string(&created["id"]);
     let running = || match pids_with_env("FLY_MACHINE_ID", &id).as_slice() {
         [] => Err("no process"),
         processes => Ok(processes.to_vec()),
@@ -47,7 +47,7 @@ fn node_keeps_running_and_restarts_with_a_full_disk() {
     for _ in 0..2 {
         node.stop();
         disk.fill();
-        node = Node::start(&home, &folder, "");
+        node = Node::start(&environment, &folder, "");
         assert_eq!(node.call(&node.operator, "GET", "/v1/apps/kept").reply().status, 200);
         eventually("the Machine runs again", TIMEOUT, running);
     }
@@ -62,20 +62,21 @@ fn node_keeps_running_and_restarts_with_a_full_disk() {
 
 #[test]
 fn node_with_full_disk_refuses_tokens_until_its_registry_is_current() {
-    let home = Home::new();
+    let environment = TestEnvironment::new();
     let folder = |region: &str| {
-        let folder = home.path().join(region);
+        let folder = environment.path().join(region);
         fs::create_dir_all(&folder).unwrap();
         folder
     };
     let Some(disk) = Disk::new(&folder("lhr").join("data"), 16) else {
         return skipped("full disk of one node", "no file system can be mounted");
     };
-    let first = Node::start(&home, &folder("iad"), "bootstrap = true");
+    let first = Node::start(&environment, &folder("iad"), "bootstrap = true");
     let join = |region: &str| {
-        let token =
-            text(&first.call_as_operator("POST", "/skein/v1/join_tokens", json!({"uses": 1}))["token"]);
-        Node::start_in(&home, &folder(region), region, &format!("join = {token:?}"))
+        let token = json_string(
+            &first.call_as_operator("POST", "/skein/v1/join_tokens", json!({"uses": 1}))["token"],
+        );
+        Node::start_in(&environment, &folder(region), region, &format!("join = {token:?}"))
     };
     let (full, _third) = (join("lhr"), join("nrt"));
     eventually("three nodes vote", TIMEOUT, || {
@@ -84,7 +85,7 @@ fn node_with_full_disk_refuses_tokens_until_its_registry_is_current() {
     });
     let token =
         first.call_as_operator("POST", "/skein/v1/tokens", json!({"org": "personal", "name": "lost"}));
-    let (id, secret) = (text(&token["id"]), text(&token["token"]));
+    let (id, secret) = (json_string(&token["id"]), json_string(&token["token"]));
     first.call_as_operator("POST", "/skein/v1/barrier", json!({}));
     let apps = |token: &str| full.call(token, "GET", "/v1/apps?org_slug=personal").reply();
     assert_eq!(apps(&secret).status, 200);

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::{Value, json};
 
 use crate::isolation::runs_as_root;
-use crate::support::cluster::{User, text};
+use crate::support::cluster::{User, json_string};
 use crate::support::process::{CommandResult, run};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -59,7 +59,7 @@ fn serve(stream: TcpStream, count: &AtomicUsize) {
 
 /// Deploys an app that forwards to an external server.
 fn deploy(cluster: &Cluster, app: &str, server: &CountingServer) {
-    let file = cluster.home.path().join(format!("{app}.toml"));
+    let file = cluster.environment.path().join(format!("{app}.toml"));
     fs::write(&file, format!("app = \"{app}\"\nprimary_region = \"iad\"\n[http_service]\n")).unwrap();
     let (file, address) = (file.to_str().unwrap(), server.address.to_string());
     cluster.skein(&["deploy", "-c", file, "--external", &address]).expect_success();
@@ -67,8 +67,8 @@ fn deploy(cluster: &Cluster, app: &str, server: &CountingServer) {
 
 /// Runs `skein` with another API token.
 fn with_token(cluster: &Cluster, token: &str, args: &[&str]) -> CommandResult {
-    let mut command = cluster.home.command();
-    command.env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"])).env("SKEIN_API_TOKEN", token);
+    let mut command = cluster.environment.command();
+    command.env("SKEIN_API_URL", json_string(&cluster.up_output["api"]["url"])).env("SKEIN_API_TOKEN", token);
     run(command.args(args), TIMEOUT)
 }
 
@@ -82,7 +82,7 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     deploy(&cluster, "apart", &apart);
     deploy(&cluster, "theirs", &theirs);
     // Each of the two edges has a local Machine of `hello`, which requests the replay.
-    let edges = NODES.map(|node| cluster.endpoint("hello", node));
+    let edges = NODES.map(|node| cluster.dedicated_endpoint("hello", node));
     let replay_to = |edge: SocketAddr, app: &str| {
         let reply = Request::get(edge, &format!("/replay?to=app%3D{app}")).reply();
         (reply.status, reply.header("skein-error").map(str::to_owned))
@@ -95,7 +95,7 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
         assert_eq!(replay_to(edge, "theirs"), refused("PA05"));
         assert_eq!(replay_to(edge, "nobody"), refused("PA04"));
     }
-    let status = || cluster.run_json(&["orgs", "cross-network-replays", "status", "--json"]);
+    let status = || cluster.skein_json(&["orgs", "cross-network-replays", "status", "--json"]);
     assert_eq!(status(), json!({"allowAllCrossNetworkReplays": false}));
     for enabled in [true, false, true, false] {
         let verb = if enabled { "enable" } else { "disable" };
@@ -116,12 +116,12 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     }
     assert_eq!(theirs.requests(), 0);
 
-    let list = || cluster.run_json(&["orgs", "replay-sources", "list", "--org", "acme", "--json"]);
+    let list = || cluster.skein_json(&["orgs", "replay-sources", "list", "--org", "acme", "--json"]);
     assert_eq!(list(), json!([]));
     for (verb, listed) in [("add", true), ("add", true), ("remove", false), ("remove", false)] {
         let args = ["orgs", "replay-sources", verb, "personal", "--org", "acme", "--json"];
         let expected = if listed { json!(["personal"]) } else { json!([]) };
-        assert_eq!(cluster.run_json(&args), expected, "a repeated command changes nothing");
+        assert_eq!(cluster.skein_json(&args), expected, "a repeated command changes nothing");
         let before = theirs.requests();
         for edge in edges {
             assert_eq!(
@@ -145,10 +145,10 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
         let decided = steps.filter(|step| step["step"] == "decided");
         decided.map(|step| step["machines"].as_array().unwrap().len()).collect::<Vec<_>>()
     };
-    assert_eq!(listed(&cluster.run_json(&["explain", request, "--json"])), [2, 1]);
-    let token = cluster.run_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
+    assert_eq!(listed(&cluster.skein_json(&["explain", request, "--json"])), [2, 1]);
+    let token = cluster.skein_json(&["tokens", "create", "-o", "personal", "--read-only", "--json"]);
     let output =
-        with_token(&cluster, &text(&token["token"]), &["explain", request, "--json"]).expect_success();
+        with_token(&cluster, &json_string(&token["token"]), &["explain", request, "--json"]).expect_success();
     assert_eq!(listed(&serde_json::from_str(&output).unwrap()), [2, 0], "{output}");
 }
 
@@ -160,7 +160,7 @@ fn changing_replay_grants_requires_write_access() {
     }
     let token = |more: &[&str]| {
         let args = [&["tokens", "create", "-o", "acme", "--json"], more].concat();
-        text(&cluster.run_json(&args)["token"])
+        json_string(&cluster.skein_json(&args)["token"])
     };
     let (acme, reader) = (token(&[]), token(&["--read-only"]));
     let cross = |verb| ["orgs", "cross-network-replays", verb, "--org", "acme"];
@@ -196,10 +196,10 @@ fn changing_replay_grants_requires_write_access() {
         "a read-only token may list the sources"
     );
     change(&acme, "remove", &["zoo"]).expect_success();
-    let remaining = cluster.run_json(&sources);
+    let remaining = cluster.skein_json(&sources);
     assert_eq!(remaining, json!(["personal"]));
 
-    let operator = text(&cluster.up_output["api"]["token"]);
+    let operator = json_string(&cluster.up_output["api"]["token"]);
     for (verb, slugs, word) in [
         ("add", vec!["nobody"], "no organization nobody; `skein orgs list`"),
         ("add", vec!["acme"], "need no grant"),
@@ -213,7 +213,7 @@ fn changing_replay_grants_requires_write_access() {
         let output = change(&operator, verb, &slugs).refused();
         assert!(output.contains(word), "{verb} {slugs:?}: {output}");
     }
-    assert_eq!(cluster.run_json(&sources), remaining, "refused commands change nothing");
+    assert_eq!(cluster.skein_json(&sources), remaining, "refused commands change nothing");
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn replay_grants_survive_a_node_restart() {
         if result.status.success() { Ok(result.stdout) } else { Err(result.stderr) }
     });
     assert_eq!(serde_json::from_str::<Value>(&listed).unwrap(), json!(["acme"]));
-    let status = cluster.run_json(&["orgs", "cross-network-replays", "status", "--json"]);
+    let status = cluster.skein_json(&["orgs", "cross-network-replays", "status", "--json"]);
     assert_eq!(status, json!({"allowAllCrossNetworkReplays": true}));
 }
 
@@ -247,12 +247,14 @@ fn machine_without_token_can_change_metadata_but_not_certificates() {
         let url = format!("http://flaps/v1/apps/hello/{path}");
         let curl = ["curl", "-sS", "-m", "20", "-w", "\n%{http_code}", "--unix-socket", "/.fly/api"];
         let args = ["machines", "exec", machine, "--json", "--"];
-        text(&cluster.run_json(&[&args[..], &curl, &["-X", method, "-d", body, &url]].concat())["stdout"])
+        json_string(
+            &cluster.skein_json(&[&args[..], &curl, &["-X", method, "-d", body, &url]].concat())["stdout"],
+        )
     };
 
     let refused = call("DELETE", "certificates/www.example.org/acme", "");
     assert!(refused.ends_with("\n403") && refused.contains("skein tokens create"), "{refused}");
-    let certificate = cluster.run_json(&["certs", "show", "www.example.org", "-a", "hello", "--json"]);
+    let certificate = cluster.skein_json(&["certs", "show", "www.example.org", "-a", "hello", "--json"]);
     assert_eq!(certificate["acme_requested"], true);
     let changed = call("POST", &format!("machines/{machine}/metadata/role"), r#"{"value":"primary"}"#);
     assert_eq!(changed, "\n204");

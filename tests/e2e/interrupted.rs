@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, run, signal};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
@@ -28,24 +28,24 @@ fn hanging_or_interrupted_release_command_changes_nothing() {
         cluster.machines("hello").iter().map(|machine| machine["instance_id"].clone()).collect()
     };
     let before = versions();
-    let file = write_config(cluster.home.path(), "sleep 1000");
+    let file = write_config(cluster.environment.path(), "sleep 1000");
     let deploy = ["deploy", "-c", &file, "--", "sleep", "1000"];
     let output = cluster.skein(&deploy).refused();
     assert!(output.contains("ended after 2 s") && output.contains("release_command_timeout"), "{output}");
     assert_eq!(versions(), before);
 
-    let mut skein = cluster.home.command();
+    let mut skein = cluster.environment.command();
     skein.args(["--cluster", cluster.name()]).args(deploy).stdout(Stdio::null()).stderr(Stdio::null());
     let interrupted = ChildGuard::start(&mut skein);
     let release_machine = eventually("the release command runs", TIMEOUT, || {
         let machines = cluster.machines("hello");
         let created = machines.iter().find(|machine| !before.contains(&machine["instance_id"]));
-        created.map(|machine| text(&machine["id"])).ok_or(machines)
+        created.map(|machine| json_string(&machine["id"])).ok_or(machines)
     });
     signal(interrupted.pid(), "INT");
     cluster.get("hello", "iad-1", "/");
 
-    write_config(cluster.home.path(), "sh -c 'echo no; exit 1'");
+    write_config(cluster.environment.path(), "sh -c 'echo no; exit 1'");
     let output = cluster.skein(&deploy).refused();
     assert!(output.contains(&release_machine), "only one release command runs at a time: {output}");
     assert_eq!(versions(), before);
@@ -58,7 +58,7 @@ fn flood_of_log_lines_is_bounded_on_disk_and_in_the_answer() {
     let script = r"yes 0123456789012345678901234567890123456789 | head -c 40000000; printf '\377\000 odd\r\nlast\n'; exec sleep 1000";
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}}}).to_string();
     let machine = cluster.api("POST", "/v1/apps/hello/machines").body(body).expect_success().json();
-    let logs = ["logs", "-a", "hello", "-m", &text(&machine["id"])];
+    let logs = ["logs", "-a", "hello", "-m", &json_string(&machine["id"])];
     let log =
         eventually("the whole log is read", TIMEOUT * 3, || match cluster.skein(&logs).expect_success() {
             log if log.trim_end().ends_with(" last") => Ok(log),

@@ -4,12 +4,12 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::for_both_users;
-use crate::support::cluster::{User, text};
+use crate::as_root_and_as_nobody;
+use crate::support::cluster::{User, json_string};
 use crate::support::process::pids_with_env;
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
-for_both_users! {
+as_root_and_as_nobody! {
     each_machine_has_its_own_network_namespace
     exec_runs_in_the_namespaces_of_the_machine
     machine_cannot_read_cluster_files_or_gain_privileges
@@ -49,10 +49,10 @@ fn each_machine_has_its_own_network_namespace(user: User) {
         return;
     }
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
-    let doctor = cluster.run_json(&["doctor", "--json"]);
+    let doctor = cluster.skein_json(&["doctor", "--json"]);
     assert_eq!((&doctor["isolation"], &doctor["missing"]), (&json!("netns"), &json!(null)));
     let mut networks = vec![network_namespace(std::process::id())];
-    for node in cluster.nodes() {
+    for node in cluster.node_names() {
         assert_eq!(cluster.get("hello", &node, "/").field("region"), node[..3]);
         let id = &cluster.machines_in("hello", &node[..3])[0];
         let pids = pids_with_env("FLY_MACHINE_ID", id);
@@ -72,8 +72,8 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
     for region in ["iad", "lhr"] {
         let id = cluster.machines_in("hello", region)[0].clone();
         let script = "hostname; id -u; cat; echo oops >&2; exit 3";
-        let output =
-            cluster.run_json(&["machines", "exec", &id, "--stdin", "hi", "--json", "--", "sh", "-c", script]);
+        let output = cluster
+            .skein_json(&["machines", "exec", &id, "--stdin", "hi", "--json", "--", "sh", "-c", script]);
         let expected = json!({
             "exit_code": 3, "exit_signal": 0, "stdout": format!("{id}\n65534\nhi"), "stderr": "oops\n",
         });
@@ -92,12 +92,12 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
                 .reply()
         };
         let reply = call(json!({"cmd": "echo 'a b'", "timeout": 10}));
-        assert_eq!((reply.status, text(&reply.json()["stdout"])), (200, "a b\n".to_owned()));
+        assert_eq!((reply.status, json_string(&reply.json()["stdout"])), (200, "a b\n".to_owned()));
         let machine_path = format!("/v1/apps/hello/machines/{id}");
         let listed = cluster.api("GET", &format!("{machine_path}/ps?sort_by=rss&order=desc")).reply().json();
         let listen_address = listed[0]["listen_sockets"][0]["address"].as_str().unwrap_or_default();
         assert!(
-            listen_address.ends_with(":8080") && text(&listed[0]["command"]).contains("hello"),
+            listen_address.ends_with(":8080") && json_string(&listed[0]["command"]).contains("hello"),
             "{listed}"
         );
         assert_eq!(cluster.api("GET", &format!("{machine_path}/ps?sort_by=age")).reply().status, 400);
@@ -109,7 +109,7 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
             .json();
         assert_eq!(call(json!({"cmd": "true"})).status, 200);
         assert_eq!(cluster.api("POST", &format!("{machine_path}/stop")).reply().status, 409);
-        let nonce = text(&lease["data"]["nonce"]);
+        let nonce = json_string(&lease["data"]["nonce"]);
         let release =
             cluster.api("DELETE", &format!("{machine_path}/lease")).header("fly-machine-lease-nonce", &nonce);
         assert_eq!(release.reply().status, 200);
@@ -143,12 +143,12 @@ fn machine_cannot_read_cluster_files_or_gain_privileges(user: User) {
         "machine", "run", "-a", "hello", "--region", "iad", "--user", own_user, "--json", "--", "sleep",
         "1000",
     ];
-    let machine = text(&cluster.run_json(&run)["id"]);
+    let machine = json_string(&cluster.skein_json(&run)["id"]);
     let inside = |script: &str| {
-        let done = cluster.run_json(&["machines", "exec", &machine, "--json", "--", "sh", "-c", script]);
-        text(&done["stdout"])
+        let done = cluster.skein_json(&["machines", "exec", &machine, "--json", "--", "sh", "-c", script]);
+        json_string(&done["stdout"])
     };
-    let state = cluster.home.path().join("state").join(cluster.name());
+    let state = cluster.environment.path().join("state").join(cluster.name());
     let token = cluster.data_dir("iad-1").join("operator.token");
     assert!(state.join("cluster.json").exists() && token.starts_with(&state) && token.exists());
     let look = format!("ls -A {0}; cat {0}/cluster.json {1}", state.display(), token.display());

@@ -5,19 +5,19 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::cluster::{Home, text};
+use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::process::{ChildGuard, alive, parent, pids_with_env, run, signal};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 /// Returns every process of a cluster: nodes, launcher and Machines.
 fn processes(cluster: &Cluster) -> Vec<u32> {
-    let nodes = cluster.nodes().into_iter().map(|node| cluster.pid(&node));
+    let nodes = cluster.node_names().into_iter().map(|node| cluster.pid(&node));
     let machines = cluster.machines("hello").into_iter().flat_map(|machine| {
-        let pids = pids_with_env("FLY_MACHINE_ID", &text(&machine["id"]));
+        let pids = pids_with_env("FLY_MACHINE_ID", &json_string(&machine["id"]));
         assert!(!pids.is_empty(), "a Machine is a process of its own: {machine}");
         pids
     });
-    nodes.chain([cluster.launcher()]).chain(machines).collect()
+    nodes.chain([cluster.launcher_pid()]).chain(machines).collect()
 }
 
 #[track_caller]
@@ -33,7 +33,7 @@ fn assert_apis_closed(cluster: &Cluster) {
     for url in std::iter::once(&cluster.up_output["api"]["url"])
         .chain(cluster.up_output["nodes"].as_array().expect("nodes").iter().map(|node| &node["api"]))
     {
-        let address = text(url);
+        let address = json_string(url);
         assert!(
             TcpStream::connect(address.trim_start_matches("http://")).is_err(),
             "{address} still listens"
@@ -45,42 +45,52 @@ fn assert_apis_closed(cluster: &Cluster) {
 fn down_stops_all_processes_and_can_be_repeated() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let pids = processes(&cluster);
-    cluster.home.run(&["down", "--name", cluster.name()]).expect_success();
+    cluster.environment.run(&["down", "--name", cluster.name()]).expect_success();
     let left: Vec<u32> = pids.into_iter().filter(|pid| alive(*pid)).collect();
     assert!(left.is_empty(), "no process runs after `skein down`: {left:?}");
     assert_apis_closed(&cluster);
-    cluster.home.run(&["down", "--name", cluster.name()]).expect_success();
-    cluster.home.run(&["down", "--name", "never-heard-of"]).expect_success();
+    cluster.environment.run(&["down", "--name", cluster.name()]).expect_success();
+    cluster.environment.run(&["down", "--name", "never-heard-of"]).expect_success();
 }
 
 #[test]
 fn killing_the_launcher_stops_all_nodes_and_machines() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let pids = processes(&cluster);
-    signal(cluster.launcher(), "KILL");
+    signal(cluster.launcher_pid(), "KILL");
     wait_until_ended(&pids);
     assert_apis_closed(&cluster);
 }
 
 #[test]
 fn ctrl_c_stops_a_foreground_cluster_and_its_machines() {
-    let home = Home::new();
-    let mut command = home.command();
-    command.args(["up", "--name", &home.name, "--regions", "iad"]).current_dir("/");
+    let environment = TestEnvironment::new();
+    let mut command = environment.command();
+    command.args(["up", "--name", &environment.name, "--regions", "iad"]).current_dir("/");
     command.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
     command.stderr(std::process::Stdio::null());
     let mut up = crate::support::process::ChildGuard::start(&mut command);
     let ids = eventually("the cluster serves", crate::support::cluster::COMMAND_TIMEOUT, || {
         let list = run(
-            home.command().args(["--cluster", &home.name, "machines", "list", "-a", "hello", "--json"]),
+            environment.command().args([
+                "--cluster",
+                &environment.name,
+                "machines",
+                "list",
+                "-a",
+                "hello",
+                "--json",
+            ]),
             TIMEOUT,
         );
         let machines: Vec<serde_json::Value> = serde_json::from_str(&list.stdout).map_err(|_| list.stderr)?;
         let started = !machines.is_empty() && machines.iter().all(|machine| machine["state"] == "started");
         if started { Ok(machines) } else { Err(list.stdout) }
     });
-    let pids: Vec<u32> =
-        ids.iter().flat_map(|machine| pids_with_env("FLY_MACHINE_ID", &text(&machine["id"]))).collect();
+    let pids: Vec<u32> = ids
+        .iter()
+        .flat_map(|machine| pids_with_env("FLY_MACHINE_ID", &json_string(&machine["id"])))
+        .collect();
     assert!(!pids.is_empty());
     signal(up.pid(), "INT");
     let status = eventually("up ends", TIMEOUT, || up.0.try_wait().expect("wait").ok_or("still running"));
@@ -114,9 +124,9 @@ fn resumed_node_exits_if_a_copy_of_it_has_joined_meanwhile() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     let (original, log) = (cluster.pid("lhr-1"), cluster.data_dir("lhr-1").join("node.log"));
     let api_of_lhr = || {
-        let nodes = cluster.run_json(&["node", "list", "--json"]);
+        let nodes = cluster.skein_json(&["node", "list", "--json"]);
         let lhr = nodes.as_array().unwrap().iter().find(|node| node["name"] == "lhr-1").unwrap();
-        text(&lhr["api"])
+        json_string(&lhr["api"])
     };
     let before = api_of_lhr();
     signal(original, "STOP");
@@ -137,9 +147,9 @@ fn resumed_node_exits_if_a_copy_of_it_has_joined_meanwhile() {
 
 /// Returns the command that starts a second node from a copy of lhr-1's data directory.
 fn copy_of_lhr(cluster: &Cluster) -> Command {
-    let copy = cluster.home.path().join("copy");
+    let copy = cluster.environment.path().join("copy");
     fs::create_dir(&copy).unwrap();
-    let original = cluster.home.path().join("state").join(cluster.name()).join("nodes/lhr-1");
+    let original = cluster.environment.path().join("state").join(cluster.name()).join("nodes/lhr-1");
     for file in fs::read_dir(&original).unwrap() {
         let file = file.unwrap();
         if file.file_type().unwrap().is_file() {
@@ -150,7 +160,7 @@ fn copy_of_lhr(cluster: &Cluster) -> Command {
     let text = fs::read_to_string(&config).unwrap();
     let text = text.replace(original.to_str().unwrap(), copy.to_str().unwrap());
     fs::write(&config, text.replace("exit_with_stdin = true", "")).unwrap();
-    let mut second = cluster.home.command();
+    let mut second = cluster.environment.command();
     second.args(["node", "run", "--config"]).arg(&config);
     second
 }
@@ -158,7 +168,7 @@ fn copy_of_lhr(cluster: &Cluster) -> Command {
 #[test]
 fn clusters_run_side_by_side_and_need_distinct_names() {
     let one = Cluster::up(&["--regions", "iad"]);
-    let refused = one.home.up(Path::new("/"), &["--regions", "lhr"], &[]).refused();
+    let refused = one.environment.up(Path::new("/"), &["--regions", "lhr"], &[]).refused();
     assert!(refused.contains(one.name()), "{refused}");
     assert_eq!(one.get("hello", "iad-1", "/").field("region"), "iad", "the first cluster keeps running");
 
@@ -175,23 +185,27 @@ fn up_reports_addresses_and_runs_nodes_and_machines_as_processes() {
     let cluster = Cluster::up(&["--regions", "iad:2"]);
     let json = &cluster.up_output;
     assert_eq!(json["name"], cluster.name());
-    let dashboard = format!("{}/dashboard/#token={}", text(&json["api"]["url"]), text(&json["api"]["token"]));
+    let dashboard = format!(
+        "{}/dashboard/#token={}",
+        json_string(&json["api"]["url"]),
+        json_string(&json["api"]["token"])
+    );
     assert_eq!(json["dashboard"], dashboard);
-    let authority = std::fs::read_to_string(text(&json["ca"])).unwrap();
+    let authority = std::fs::read_to_string(json_string(&json["ca"])).unwrap();
     assert_eq!(cluster.skein(&["certs", "ca"]).expect_success().trim(), authority.trim());
     for key in ["grpc", "http"] {
-        assert!(text(&json["otlp"][key]).starts_with("http://127.0.0.1:"), "{json}");
+        assert!(json_string(&json["otlp"][key]).starts_with("http://127.0.0.1:"), "{json}");
     }
-    let mut pids: Vec<u32> = cluster.nodes().iter().map(|node| cluster.pid(node)).collect();
-    for node in cluster.nodes() {
-        assert_eq!(parent(cluster.pid(&node)), Some(cluster.launcher()));
-        assert!(cluster.metrics(&node).contains("fly_"), "no token is needed on loopback");
+    let mut pids: Vec<u32> = cluster.node_names().iter().map(|node| cluster.pid(node)).collect();
+    for node in cluster.node_names() {
+        assert_eq!(parent(cluster.pid(&node)), Some(cluster.launcher_pid()));
+        assert!(cluster.metrics_page(&node).contains("fly_"), "no token is needed on loopback");
         assert!(cluster.data_dir(&node).is_dir());
     }
     for machine in cluster.machines("hello") {
         assert_eq!(machine["state"], "started");
         assert_eq!(machine["config"]["image"], "skein/hello");
-        pids.extend(pids_with_env("FLY_MACHINE_ID", &text(&machine["id"])));
+        pids.extend(pids_with_env("FLY_MACHINE_ID", &json_string(&machine["id"])));
     }
     pids.sort_unstable();
     pids.dedup();

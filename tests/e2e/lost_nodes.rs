@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::pids_with_env;
 use crate::support::{Cluster, TIMEOUT, eventually};
 
@@ -70,7 +70,7 @@ fn lost_node_can_be_removed_and_cannot_return() {
     cluster.kill("nrt-1");
 
     // Only the operator can remove a node. The command needs the full name and a confirmation.
-    let token = text(&cluster.run_json(&["tokens", "create", "-o", "personal", "--json"])["token"]);
+    let token = json_string(&cluster.skein_json(&["tokens", "create", "-o", "personal", "--json"])["token"]);
     let request = cluster.api("DELETE", "/skein/v1/nodes/nrt-1").with_token(&token);
     assert_eq!(request.reply().status, 403);
     let unconfirmed = cluster.skein(&["node", "remove", "nrt-1"]).refused();
@@ -98,9 +98,9 @@ fn lost_node_can_be_removed_and_cannot_return() {
 fn drained_leader_can_be_removed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let leader = || {
-        let nodes = cluster.run_json(&["node", "list", "--json"]);
+        let nodes = cluster.skein_json(&["node", "list", "--json"]);
         let leader = nodes.as_array().unwrap().iter().find(|node| node["registry"] == "leader");
-        leader.map(|node| text(&node["name"])).ok_or(nodes.to_string())
+        leader.map(|node| json_string(&node["name"])).ok_or(nodes.to_string())
     };
     let old_leader = eventually("the registry has a leader", TIMEOUT, leader);
     let remaining_node = if old_leader == "iad-1" { "lhr-1" } else { "iad-1" };
@@ -156,13 +156,13 @@ fn two_node_cluster_recovers_from_the_loss_of_its_only_voter() {
 #[test]
 fn deploy_to_an_unreachable_node_completes_when_the_node_returns() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let deploy = |version: &str, regions: &str| {
         let toml = format!(
             "app = \"shop\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n[env]\nVERSION = \"{version}\"\n"
         );
         std::fs::write(&config, toml).unwrap();
-        cluster.run_json(&["deploy", "-c", config.to_str().unwrap(), "--regions", regions, "--json"])
+        cluster.skein_json(&["deploy", "-c", config.to_str().unwrap(), "--regions", regions, "--json"])
     };
     assert_eq!(deploy("1", "iad,lhr,lhr")["skipped"], serde_json::json!([]));
     let [updated, destroyed] = cluster.machines_in("shop", "lhr").try_into().unwrap();
@@ -181,7 +181,11 @@ fn deploy_to_an_unreachable_node_completes_when_the_node_returns() {
     let deployed_in_lhr = || {
         let machines = cluster.machines("shop");
         let id_version_and_state = |machine: &serde_json::Value| {
-            (text(&machine["id"]), text(&machine["config"]["env"]["VERSION"]), text(&machine["state"]))
+            (
+                json_string(&machine["id"]),
+                json_string(&machine["config"]["env"]["VERSION"]),
+                json_string(&machine["state"]),
+            )
         };
         machines
             .iter()

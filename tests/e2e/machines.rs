@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::{pids_with_env, program};
 use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, eventually, skipped};
 
@@ -26,9 +26,9 @@ fn machine_runs_a_command_and_can_be_stopped_started_and_destroyed() {
     assert_eq!(machine["config"]["image"], "skein/command");
     assert_eq!(machine["config"]["init"]["exec"], json!([node, "-e", serve]));
     assert_eq!(machine["region"], "lhr");
-    let id = text(&machine["id"]);
+    let id = json_string(&machine["id"]);
 
-    let edge = cluster.endpoint("files", "iad-1");
+    let edge = cluster.dedicated_endpoint("files", "iad-1");
     eventually("the Machine answers through the other region", TIMEOUT, || {
         match Request::get(edge, "/").send() {
             Ok(reply) if reply.status == 200 => Ok(()),
@@ -54,7 +54,7 @@ fn created_app_is_returned_with_its_network_and_organization() {
 
     let app = cluster.api("POST", "/v1/apps").body(body).reply().json();
 
-    let shown = [&app["name"], &app["network"], &app["organization"]["slug"]].map(text);
+    let shown = [&app["name"], &app["network"], &app["organization"]["slug"]].map(json_string);
     assert_eq!(shown, ["shop", "own", "personal"]);
 }
 
@@ -83,7 +83,7 @@ fn machine_name_is_unique_within_an_app() {
 fn cordoned_machine_gets_no_requests_until_uncordoned() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let id = cluster.machines_in("hello", "lhr")[0].clone();
-    let edge = cluster.endpoint("hello", "lhr-1");
+    let edge = cluster.dedicated_endpoint("hello", "lhr-1");
     let region = || Request::get(edge, "/").expect_success().field("region");
     assert_eq!(region(), "lhr");
     cluster.skein(&["machines", "cordon", &id]).expect_success();
@@ -99,7 +99,7 @@ fn cordoned_machine_gets_no_requests_until_uncordoned() {
 #[test]
 fn deploy_creates_one_machine_per_group_and_later_updates_it() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let write = |greeting: &str| {
         let toml = format!(
             "app = \"groups\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n\
@@ -114,7 +114,7 @@ fn deploy_creates_one_machine_per_group_and_later_updates_it() {
     let mut first = cluster.machines("groups");
     first.sort_by_key(|machine| machine["config"]["metadata"]["fly_process_group"].to_string());
     let groups: Vec<String> =
-        first.iter().map(|m| text(&m["config"]["metadata"]["fly_process_group"])).collect();
+        first.iter().map(|m| json_string(&m["config"]["metadata"]["fly_process_group"])).collect();
     assert_eq!(groups, ["idle", "web"]);
     assert!(first.iter().all(|machine| machine["region"] == "lhr"), "without --regions: the primary region");
     assert_eq!(first[0]["config"]["init"]["exec"], json!(["sleep", "100000"]));
@@ -136,7 +136,7 @@ fn deploy_creates_one_machine_per_group_and_later_updates_it() {
 #[test]
 fn machines_have_the_services_and_checks_of_their_process_group() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = r#"
 app = "three"
 primary_region = "iad"
@@ -223,7 +223,7 @@ processes = ["api"]
 fn proxy_forwards_to_an_external_server() {
     let Some(node) = program("node") else { return skipped("external", "node is not installed") };
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    let log = cluster.home.path().join("server.log");
+    let log = cluster.environment.path().join("server.log");
     let out = fs::File::create(&log).unwrap();
     let serve = "const s = require('http').createServer((_, res) => res.end('it was here before'));\
                  s.listen(0, '127.0.0.1', () => console.log(s.address().port))";
@@ -234,7 +234,7 @@ fn proxy_forwards_to_an_external_server() {
         let output = fs::read_to_string(&log).unwrap();
         output.trim().parse::<u16>().map_err(|_| output)
     });
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     fs::write(&config, "app = \"outside\"\nprimary_region = \"iad\"\n[http_service]\n").unwrap();
     let address = format!("127.0.0.1:{port}");
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--external", &address]).expect_success();
@@ -249,9 +249,9 @@ fn token_gives_no_access_to_apps_of_another_organization() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
     cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).expect_success();
-    let created = cluster.run_json(&["tokens", "create", "-o", "acme", "--read-only", "--json"]);
-    let token = text(&created["token"]);
-    let to = text(&cluster.up_output["api"]["url"]).trim_start_matches("http://").parse().unwrap();
+    let created = cluster.skein_json(&["tokens", "create", "-o", "acme", "--read-only", "--json"]);
+    let token = json_string(&created["token"]);
+    let to = json_string(&cluster.up_output["api"]["url"]).trim_start_matches("http://").parse().unwrap();
     let call = |method: &str, path: &str, token: &str| {
         let request = Request::new(method, to, path).header("authorization", &format!("Bearer {token}"));
         request.reply().status
@@ -271,16 +271,16 @@ fn token_gives_no_access_to_apps_of_another_organization() {
 #[test]
 fn drained_node_gets_no_requests_until_restarted() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let edge = cluster.endpoint("hello", "iad-1");
+    let edge = cluster.dedicated_endpoint("hello", "iad-1");
     let region =
         || Request::get(edge, "/").header("fly-prefer-region", "lhr").expect_success().field("region");
     assert_eq!(region(), "lhr");
     cluster.api("POST", "/skein/v1/nodes/lhr-1/drain").expect_success();
     // The drain returns when every node has learned of it, so the next request is already routed elsewhere.
     assert_eq!(region(), "iad");
-    let url = text(&cluster.node("iad-1")["api"]);
+    let url = json_string(&cluster.node("iad-1")["api"]);
     let to = url.trim_start_matches("http://").parse().unwrap();
-    let bearer = format!("Bearer {}", text(&cluster.up_output["api"]["token"]));
+    let bearer = format!("Bearer {}", json_string(&cluster.up_output["api"]["token"]));
     let nodes =
         Request::new("GET", to, "/skein/v1/nodes").header("authorization", &bearer).expect_success().json();
     let draining = |name: &str| {
@@ -301,7 +301,7 @@ fn drained_node_gets_no_requests_until_restarted() {
 #[test]
 fn no_request_fails_while_a_node_is_drained_and_undrained() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let edge = cluster.endpoint("hello", "lhr-1");
+    let edge = cluster.dedicated_endpoint("hello", "lhr-1");
     let get = || Request::get(edge, "/").reply();
     assert_eq!(get().field("region"), "lhr");
     let done = AtomicBool::new(false);

@@ -7,20 +7,20 @@ use std::os::unix::fs::{PermissionsExt, chown};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Home, User, allow_all_users, text};
+use crate::support::cluster::{TestEnvironment, User, allow_all_users, json_string};
 use crate::support::node::Node;
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually};
 
 #[test]
 fn organization_token_cannot_set_machine_user_or_external_address() {
-    let home = Home::new();
-    let folder = home.path().join("node");
+    let environment = TestEnvironment::new();
+    let folder = environment.path().join("node");
     fs::create_dir(&folder).unwrap();
     allow_all_users(&folder);
-    let node = Node::start(&home, &folder, "bootstrap = true");
+    let node = Node::start(&environment, &folder, "bootstrap = true");
     node.call_as_operator("POST", "/skein/v1/orgs", json!({"slug": "acme", "name": "Acme"}));
     node.call_as_operator("POST", "/v1/apps", json!({"name": "web", "org_slug": "acme"}));
-    let tenant = text(
+    let tenant = json_string(
         &node.call_as_operator("POST", "/skein/v1/tokens", json!({"org": "acme", "name": "t"}))["token"],
     );
     let machines = "/v1/apps/web/machines";
@@ -52,7 +52,7 @@ fn organization_token_cannot_set_machine_user_or_external_address() {
     // another user.
     let created = node.call_as_operator("POST", machines, json!({"config": {"init": sleep}, "user": user}));
     assert_eq!(created["user"], user);
-    let machine_path = format!("{machines}/{}", text(&created["id"]));
+    let machine_path = format!("{machines}/{}", json_string(&created["id"]));
     let update = |user: &str| json!({"config": {"init": sleep, "metadata": {"skein_user": user}}});
     assert_eq!(call(&tenant, "POST", &machine_path, &update("daemon")).0, 403);
     assert_eq!(call(&tenant, "POST", &machine_path, &json!({"config": {"init": sleep}})).0, 200);
@@ -66,7 +66,7 @@ fn organization_token_cannot_set_machine_user_or_external_address() {
     let output: Value = serde_json::from_str(&exec_result).unwrap();
     // A Machine's process runs as the user `nobody` (65534) if the node may change the user.
     let expected_user = if user == "0" { "65534".to_owned() } else { user };
-    assert_eq!(text(&output["stdout"]).trim(), expected_user);
+    assert_eq!(json_string(&output["stdout"]).trim(), expected_user);
     node.stop();
 }
 
@@ -80,12 +80,13 @@ impl<'c> OrganizationClient<'c> {
     fn new(cluster: &'c Cluster) -> Self {
         cluster.skein(&["orgs", "create", "acme"]).expect_success();
         cluster.skein(&["apps", "create", "web", "-o", "acme"]).expect_success();
-        let created = cluster.run_json(&["tokens", "create", "-o", "acme", "--json"]);
-        Self { cluster, token: text(&created["token"]) }
+        let created = cluster.skein_json(&["tokens", "create", "-o", "acme", "--json"]);
+        Self { cluster, token: json_string(&created["token"]) }
     }
 
     fn post(&self, path: &str, body: &Value) -> Reply {
-        let api = text(&self.cluster.up_output["api"]["url"]).trim_start_matches("http://").parse().unwrap();
+        let api =
+            json_string(&self.cluster.up_output["api"]["url"]).trim_start_matches("http://").parse().unwrap();
         let request = Request::new("POST", api, &format!("/v1/apps/web/{path}")).body(body.to_string());
         request.header("authorization", &format!("Bearer {}", self.token)).reply()
     }
@@ -95,7 +96,7 @@ impl<'c> OrganizationClient<'c> {
 fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
     let cluster = Cluster::up_as_user(User::WithSubordinateIds, &["--regions", "iad", "--no-demo"]);
     let tenant = OrganizationClient::new(&cluster);
-    let volume = text(&tenant.post("volumes", &json!({"name": "data"})).json()["id"]);
+    let volume = json_string(&tenant.post("volumes", &json!({"name": "data"})).json()["id"]);
     let script = "cd /data && mkdir -m 0700 own && echo x > own/file && exec sleep 1000";
     let config = json!({
         "init": {"exec": ["sh", "-c", script]},
@@ -103,12 +104,12 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
     });
     let created = tenant.post("machines", &json!({"config": config}));
     assert_eq!(created.status, 200, "{created:?}");
-    let machine = text(&created.json()["id"]);
+    let machine = json_string(&created.json()["id"]);
     let run = |command: &str| {
         let body = json!({"command": ["sh", "-c", command]});
         eventually("the command runs", TIMEOUT, || {
             let reply = tenant.post(&format!("machines/{machine}/exec"), &body);
-            if reply.status == 200 { Ok(text(&reply.json()["stdout"])) } else { Err(reply) }
+            if reply.status == 200 { Ok(json_string(&reply.json()["stdout"])) } else { Err(reply) }
         })
     };
     let output = run(
@@ -119,7 +120,7 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
     assert!(capabilities.lines().all(|line| line.ends_with("\t0000000000000000")), "{capabilities}");
     assert_eq!(run("ping -c 1 127.0.0.1 >/dev/null; echo $?"), "0\n");
     // Only the node's user, games with uid 5, may read this file.
-    let secret = cluster.home.path().join("secret");
+    let secret = cluster.environment.path().join("secret");
     fs::write(&secret, "secret").unwrap();
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
     chown(&secret, Some(5), Some(5)).unwrap();
@@ -128,16 +129,17 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
     // The operator's Machines run as the node's user, which can access the files of all volumes.
     let sleep = json!({"config": {"init": {"exec": ["sleep", "1000"]}}}).to_string();
     let operator_machine = cluster.api("POST", "/v1/apps/web/machines").body(sleep).expect_success().json();
-    let operator_machine = text(&operator_machine["id"]);
+    let operator_machine = json_string(&operator_machine["id"]);
     let output = eventually("the Machine runs", TIMEOUT, || {
         let result = cluster.skein(&["machines", "exec", "-a", "web", &operator_machine, "--", "id", "-u"]);
         if result.status.success() { Ok(result.stdout) } else { Err(result) }
     });
     assert_eq!(output, "5\n");
-    let snapshot = cluster.run_json(&["volumes", "snapshots", "create", &volume, "-a", "web", "--json"]);
+    let snapshot = cluster.skein_json(&["volumes", "snapshots", "create", &volume, "-a", "web", "--json"]);
     let data = cluster.data_dir("iad-1");
     assert_eq!(
-        fs::read_to_string(data.join("snapshots").join(text(&snapshot["id"])).join("own/file")).unwrap(),
+        fs::read_to_string(data.join("snapshots").join(json_string(&snapshot["id"])).join("own/file"))
+            .unwrap(),
         "x\n"
     );
     cluster.skein(&["machines", "destroy", "--force", &machine]).expect_success();
@@ -155,7 +157,7 @@ fn organization_machines_are_refused_without_a_separate_user() {
     assert!(refused.status == 412 && refused.text().contains("newuidmap"), "{refused:?}");
     let created =
         cluster.api("POST", "/v1/apps/web/machines").body(sleep.to_string()).expect_success().json();
-    let id = text(&created["id"]);
+    let id = json_string(&created["id"]);
     eventually("the Machine runs", TIMEOUT, || {
         let result = cluster.skein(&["machines", "exec", "-a", "web", &id, "--", "true"]);
         if result.status.success() { Ok(()) } else { Err(result) }

@@ -38,7 +38,7 @@ impl LimitedApp {
         let call = cluster.api("POST", "/v1/apps/narrow/machines").header("content-type", "application/json");
         call.body(body.to_string()).expect_success();
         cluster.skein(&["ips", "allocate-v6", "-a", "narrow"]).expect_success();
-        let edge = cluster.endpoint("narrow", "iad-1");
+        let edge = cluster.dedicated_endpoint("narrow", "iad-1");
         eventually("the Machine answers", TIMEOUT, || match Request::get(edge, "/").send() {
             Ok(reply) if reply.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -58,7 +58,7 @@ impl LimitedApp {
     /// Waits until a metric has this value.
     fn wait_for_metric(&self, metric: &str, expected: usize) {
         eventually(&format!("{metric} is {expected}"), TIMEOUT, || {
-            match self.cluster.metric("iad-1", metric) {
+            match self.cluster.metric_sum("iad-1", metric) {
                 now if now == expected as f64 => Ok(()),
                 now => Err(now),
             }
@@ -87,7 +87,7 @@ fn request_above_the_hard_limit_waits_until_another_request_ends() {
     let mut clients = limited.start_clients(1);
     limited.wait_for_queue_length(1);
     let wait_count = "skein_edge_queue_wait_seconds_count{app=\"narrow\"";
-    let before = limited.cluster.metric("iad-1", wait_count) as usize;
+    let before = limited.cluster.metric_sum("iad-1", wait_count) as usize;
     slow_requests.pop();
     let reply = clients.remove(0).join().unwrap();
     assert_eq!(reply.status, 200, "{reply:?}");

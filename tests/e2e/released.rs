@@ -10,7 +10,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{COMMAND_TIMEOUT, Home, allow_all_users, text};
+use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment, allow_all_users, json_string};
 use crate::support::node::Node;
 use crate::support::process::run;
 use crate::support::{TIMEOUT, env, eventually};
@@ -28,13 +28,13 @@ fn facts_of(node: &Node) -> Value {
     };
     fetch("/skein/v1/tokens".into());
     for org in fetch("/skein/v1/orgs".into()).as_array().unwrap() {
-        let slug = text(&org["slug"]);
+        let slug = json_string(&org["slug"]);
         for collection in ["cross_network_replays", "replay_sources", "networks", "wireguard_peers"] {
             fetch(format!("/skein/v1/orgs/{slug}/{collection}"));
         }
         for app in fetch(format!("/v1/apps?org_slug={slug}"))["apps"].as_array().unwrap() {
             for collection in ["certificates", "ip_assignments", "machines"] {
-                fetch(format!("/v1/apps/{}/{collection}", text(&app["name"])));
+                fetch(format!("/v1/apps/{}/{collection}", json_string(&app["name"])));
             }
         }
     }
@@ -100,14 +100,14 @@ fn data_directories_of_earlier_releases_load_completely() {
     let archives = archives();
     assert!(!archives.is_empty());
     for archive in archives {
-        let home = Home::new();
-        let folder = home.path().join("released");
+        let environment = TestEnvironment::new();
+        let folder = environment.path().join("released");
         fs::create_dir(&folder).unwrap();
         allow_all_users(&folder);
         run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&folder), COMMAND_TIMEOUT)
             .expect_success();
         let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
-        let node = Node::start(&home, &folder, "");
+        let node = Node::start(&environment, &folder, "");
         wait_for_all_data(&node, &serde_json::from_str(&read("facts.json")).unwrap());
         let (own, reader) = (read("acme.token"), read("acme-ro.token"));
         let path = "/v1/apps/web/machines";
@@ -125,11 +125,11 @@ fn data_directories_of_earlier_releases_load_completely() {
 /// `tests/released/level-2.tar.gz`.
 #[test]
 fn restarted_node_has_all_stored_data() {
-    let home = Home::new();
-    let folder = home.path().join("made");
+    let environment = TestEnvironment::new();
+    let folder = environment.path().join("made");
     fs::create_dir(&folder).unwrap();
     allow_all_users(&folder);
-    let node = Node::start(&home, &folder, "bootstrap = true\nbase_domain = \"apps.example.net\"");
+    let node = Node::start(&environment, &folder, "bootstrap = true\nbase_domain = \"apps.example.net\"");
     for (name, token) in populate(&node) {
         fs::write(folder.join(name), token).unwrap();
     }
@@ -148,7 +148,7 @@ fn restarted_node_has_all_stored_data() {
         run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&folder).args(files), COMMAND_TIMEOUT)
             .expect_success();
     }
-    let restarted = Node::start(&home, &folder, "");
+    let restarted = Node::start(&environment, &folder, "");
     wait_for_all_data(&restarted, &facts);
     restarted.stop();
 }
@@ -164,7 +164,7 @@ fn populate(node: &Node) -> [(&'static str, String); 2] {
             "/skein/v1/tokens",
             json!({"org": "acme", "read_only": read_only, "name": "t"}),
         );
-        text(&created["token"])
+        json_string(&created["token"])
     };
     let tokens = [("acme.token", token(false)), ("acme-ro.token", token(true))];
     for (name, org, network) in

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually};
 
 const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
@@ -10,8 +10,8 @@ const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
 #[test]
 fn requests_go_to_the_nearest_region_with_a_started_machine() {
     let cluster = Cluster::up(&["--regions", "iad:2,lhr,nrt"]);
-    assert_eq!(cluster.nodes(), ["iad-1", "iad-2", "lhr-1", "nrt-1"]);
-    for node in cluster.nodes() {
+    assert_eq!(cluster.node_names(), ["iad-1", "iad-2", "lhr-1", "nrt-1"]);
+    for node in cluster.node_names() {
         let region = &node[..3];
         let reply = cluster.get("hello", &node, "/");
         assert_eq!(reply.field("region"), region, "the edge {node} answers from its own region");
@@ -26,7 +26,7 @@ fn requests_go_to_the_nearest_region_with_a_started_machine() {
     for (stopped, nearest) in [("lhr", "iad"), ("nrt", "lhr")] {
         let id = &cluster.machines_in("hello", stopped)[0];
         cluster.skein(&["machines", "stop", id]).expect_success();
-        let endpoint = cluster.endpoint("hello", &format!("{stopped}-1"));
+        let endpoint = cluster.dedicated_endpoint("hello", &format!("{stopped}-1"));
         let answer = || Request::get(endpoint, "/").expect_success().field("region");
         eventually("the edge knows that the Machine has stopped", TIMEOUT, || expect(answer(), nearest));
         cluster.skein(&["machines", "start", id]).expect_success();
@@ -39,17 +39,17 @@ fn write_outside_the_primary_region_is_replayed_there() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     let replica = cluster.machines_in("hello", "nrt")[0].clone();
     let primary = cluster.machines_in("hello", "iad")[0].clone();
-    let endpoint = cluster.endpoint("hello", "nrt-1");
+    let endpoint = cluster.dedicated_endpoint("hello", "nrt-1");
     let reply = Request::post(endpoint, "/", "what I wrote").expect_success();
     assert_eq!(reply.field("machine"), primary);
     assert_eq!(reply.field("region"), "iad");
     assert_eq!(reply.field("edge_region"), "nrt", "the client stays connected to its edge");
-    let source = text(&reply.json()["headers"]["fly-replay-src"]);
+    let source = json_string(&reply.json()["headers"]["fly-replay-src"]);
     assert!(source.contains(&format!("instance={replica}")), "{source}");
     assert!(source.contains("region=nrt"), "{source}");
     assert_no_replay_headers(&reply);
 
-    let local = Request::post(cluster.endpoint("hello", "iad-1"), "/", "here").expect_success();
+    let local = Request::post(cluster.dedicated_endpoint("hello", "iad-1"), "/", "here").expect_success();
     assert_eq!(
         local.json()["headers"].get("fly-replay-src"),
         None,
@@ -60,7 +60,7 @@ fn write_outside_the_primary_region_is_replayed_there() {
 #[test]
 fn replay_instruction_selects_region_instance_or_elsewhere() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
-    let endpoint = cluster.endpoint("hello", "iad-1");
+    let endpoint = cluster.dedicated_endpoint("hello", "iad-1");
     let far = cluster.machines_in("hello", "nrt")[0].clone();
     let replay = |to: &str| {
         let reply = Request::get(endpoint, &format!("/replay?to={to}")).expect_success();
@@ -84,7 +84,7 @@ fn replay_instruction_selects_region_instance_or_elsewhere() {
 #[test]
 fn client_can_prefer_a_region_and_large_bodies_arrive_complete() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let endpoint = cluster.endpoint("hello", "iad-1");
+    let endpoint = cluster.dedicated_endpoint("hello", "iad-1");
     for region in &REGIONS[..2] {
         let reply = Request::get(endpoint, "/").header("fly-prefer-region", region).expect_success();
         assert_eq!(reply.field("region"), *region);
@@ -102,13 +102,13 @@ fn client_can_prefer_a_region_and_large_bodies_arrive_complete() {
 #[test]
 fn replay_of_a_body_above_the_limit_is_refused() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let limits = cluster.run_json(&["node", "limits", "lhr-1", "--json"]);
+    let limits = cluster.skein_json(&["node", "limits", "lhr-1", "--json"]);
     let limit = limits["replay_buffer_bytes"].as_u64().unwrap() as usize;
     let printed = cluster.skein(&["node", "limits", "lhr-1"]).expect_success();
     assert!(printed.starts_with("[edge]\n"), "{printed}");
     assert!(printed.contains(&format!("\nreplay_buffer_bytes = {limit}\n")), "{printed}");
 
-    let edge = cluster.endpoint("hello", "lhr-1");
+    let edge = cluster.dedicated_endpoint("hello", "lhr-1");
     let replayed = |length| Request::post(edge, "/replay?to=region%3Diad", vec![b'a'; length]).reply();
     assert_eq!(replayed(limit).field("region"), "iad");
     let refused = replayed(limit + 1);
@@ -122,13 +122,17 @@ fn shared_address_routes_by_host_and_dedicated_address_by_ip() {
     let shared = cluster.shared_endpoint("hello", "iad-1");
     let by_name = Request::get(shared, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(by_name.field("app"), "hello");
-    assert_eq!(text(&by_name.json()["headers"]["host"]), "hello.localhost", "the app sees the client's host");
+    assert_eq!(
+        json_string(&by_name.json()["headers"]["host"]),
+        "hello.localhost",
+        "the app sees the client's host"
+    );
     for host in ["nobody.localhost", "hello.example.com", "localhost"] {
         let refused = Request::get(shared, "/").header("host", host).reply();
         assert!((400..500).contains(&refused.status), "{host}: {refused:?}");
         assert!(refused.header("skein-error").is_some(), "{host}: {refused:?}");
     }
-    let own = cluster.endpoint("hello", "iad-1");
+    let own = cluster.dedicated_endpoint("hello", "iad-1");
     assert_eq!(
         Request::get(own, "/").header("host", "anything.example.com").expect_success().field("app"),
         "hello"
@@ -153,12 +157,12 @@ fn assert_no_replay_headers(reply: &Reply) {
 #[test]
 fn traces_are_also_sent_to_the_otlp_collector() {
     let other_cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    let url = text(&other_cluster.up_output["otlp"]["grpc"]);
+    let url = json_string(&other_cluster.up_output["otlp"]["grpc"]);
     let cluster = Cluster::up(&["--regions", "iad", "--trace-sample", "1", "--otlp", &url]);
     let reply = cluster.get("hello", "iad-1", "/");
     let request = reply.header("fly-request-id").unwrap();
     for collector in [&cluster, &other_cluster] {
-        let trace = collector.run_json(&["trace", request, "--json"]);
+        let trace = collector.skein_json(&["trace", request, "--json"]);
         assert!(!trace["spans"].as_array().unwrap().is_empty(), "{trace}");
     }
 }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::support::cluster::{COMMAND_TIMEOUT, Home, text};
+use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment, json_string};
 use crate::support::process::{ChildGuard, CommandResult, run, signal};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -25,17 +25,17 @@ fn write(folder: &Path, name: &str, text: &str) -> String {
 }
 
 /// Runs `skein chaos run` with a scenario file, on a cluster of its own.
-fn run_scenario(home: &Home, text: &str, args: &[&str]) -> CommandResult {
-    let file = write(home.path(), "scenario.toml", text);
-    run(home.command().args(["chaos", "run", &file]).args(args), COMMAND_TIMEOUT)
+fn run_scenario(environment: &TestEnvironment, text: &str, args: &[&str]) -> CommandResult {
+    let file = write(environment.path(), "scenario.toml", text);
+    run(environment.command().args(["chaos", "run", &file]).args(args), COMMAND_TIMEOUT)
 }
 
 #[test]
 fn app_survives_the_death_of_a_node() {
-    let home = Home::new();
-    let (page, xml) = (home.path().join("report.html"), home.path().join("report.xml"));
+    let environment = TestEnvironment::new();
+    let (page, xml) = (environment.path().join("report.html"), environment.path().join("report.xml"));
     let reports = ["--report", page.to_str().unwrap(), "--report", xml.to_str().unwrap()];
-    let result = run_scenario(&home, NODE_DIES, &[&["--json", "--seed", "7"], &reports[..]].concat());
+    let result = run_scenario(&environment, NODE_DIES, &[&["--json", "--seed", "7"], &reports[..]].concat());
     assert_eq!(result.status.code(), Some(0), "{result:#?}");
     let json: Value = serde_json::from_str(&result.stdout).unwrap();
     let record = &json["runs"][0];
@@ -45,16 +45,16 @@ fn app_survives_the_death_of_a_node() {
     assert!(result.stderr.contains("▶ kill lhr-1, for 2.0 s"), "the time line is live: {}", result.stderr);
     assert!(fs::read_to_string(page).unwrap().contains("<svg"));
     assert!(fs::read_to_string(xml).unwrap().contains("failures=\"0\""));
-    let left = fs::read_dir(home.path().join("state")).map_or(0, Iterator::count);
+    let left = fs::read_dir(environment.path().join("state")).map_or(0, Iterator::count);
     assert_eq!(left, 0, "the cluster of the scenario is gone");
 }
 
 #[test]
 fn app_that_answers_errors_fails_with_an_explanation() {
-    let home = Home::new();
+    let environment = TestEnvironment::new();
     let load = "title = \"The app is broken\"\ncluster = { regions = [\"iad\"], isolation = \"portable\" }\n\
                 duration = \"2s\"\n[[load]]\nrate = \"10/s\"\npath = \"/status/500\"\n";
-    let result = run_scenario(&home, load, &["--seed", "3"]);
+    let result = run_scenario(&environment, load, &["--seed", "3"]);
     assert_eq!(result.status.code(), Some(1), "{result:#?}");
     let output = &result.stdout;
     assert!(output.contains("20 × 500 from the app"), "{output}");
@@ -71,12 +71,12 @@ fn app_that_answers_errors_fails_with_an_explanation() {
 
 #[test]
 fn wrong_scenario_or_option_is_refused_before_anything_starts() {
-    let home = Home::new();
+    let environment = TestEnvironment::new();
     let refused = |args: &[&str], words: &str| {
-        let result = home.run(&[&["chaos", "run"], args].concat());
+        let result = environment.run(&[&["chaos", "run"], args].concat());
         assert_eq!(result.status.code(), Some(3), "{result:#?}");
         assert!(result.stderr.contains(words), "{words}: {result:#?}");
-        assert!(!home.path().join("state").exists(), "nothing was started");
+        assert!(!environment.path().join("state").exists(), "nothing was started");
     };
     refused(&["node-dyes"], "did you mean \"node-dies\"");
     refused(&["node-dies", "--sed", "1"], "--seed");
@@ -100,7 +100,7 @@ fn wrong_scenario_or_option_is_refused_before_anything_starts() {
         ("step", "title = \"a\"\n[[step]]\nat = \"1s\"\nrun = \"node restrt iad-1\"\n", "restart"),
         ("app", "title = \"a\"\n[[load]]\nrate = \"1/s\"\napp = \"shop\"\n", "--config"),
     ] {
-        let file = write(home.path(), &format!("{name}.toml"), text);
+        let file = write(environment.path(), &format!("{name}.toml"), text);
         refused(&[&file], words);
     }
 }
@@ -108,7 +108,7 @@ fn wrong_scenario_or_option_is_refused_before_anything_starts() {
 #[test]
 fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let folder = cluster.home.path();
+    let folder = cluster.environment.path();
     let elsewhere = write(folder, "elsewhere.toml", "title = \"a\"\ncluster = { regions = [\"syd\"] }\n");
     let result = cluster.skein(&["chaos", "run", &elsewhere]);
     assert_eq!(result.status.code(), Some(3), "{result:#?}");
@@ -122,11 +122,11 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
                 [[step]]\nat = \"0s\"\nrun = \"machines cordon hello iad\"\n";
     let long = write(folder, "long.toml", long);
     for end in ["INT", "KILL"] {
-        let mut command = cluster.home.command();
+        let mut command = cluster.environment.command();
         command.args(["--cluster", cluster.name(), "chaos", "run", &long]);
         let mut running = ChildGuard::start(command.stdout(Stdio::null()).stderr(Stdio::null()));
         eventually("all is broken", TIMEOUT, || {
-            let faults = cluster.run_json(&["chaos", "list", "--json"])["faults"].clone();
+            let faults = cluster.skein_json(&["chaos", "list", "--json"])["faults"].clone();
             let is_cordoned = cluster.machines("hello").iter().any(|machine| machine["cordoned"] == true);
             if faults[0]["text"] == "pause lhr-1" && is_cordoned { Ok(()) } else { Err(faults) }
         });
@@ -136,7 +136,7 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
         signal(running.pid(), end);
         running.0.wait().unwrap();
         eventually("all is whole again", TIMEOUT, || {
-            let faults = cluster.run_json(&["chaos", "list", "--json"])["faults"].clone();
+            let faults = cluster.skein_json(&["chaos", "list", "--json"])["faults"].clone();
             let machines = cluster.machines("hello");
             let is_whole =
                 machines.iter().all(|machine| machine["cordoned"] != true && machine["host_status"] == "ok");
@@ -151,7 +151,7 @@ fn scenario_does_not_replace_an_app_of_a_running_cluster() {
     cluster.skein(&["apps", "create", "shop"]).expect_success();
     let text =
         "title = \"a\"\ncluster = { regions = [\"iad\"] }\nduration = \"1s\"\n[[app]]\nname = \"shop\"\n";
-    let file = write(cluster.home.path(), "shop.toml", text);
+    let file = write(cluster.environment.path(), "shop.toml", text);
 
     let result = cluster.skein(&["chaos", "run", &file]);
 
@@ -172,8 +172,8 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
         let reply = request.send().unwrap();
         assert!(reply.status == status && reply.field("error").contains(words), "{}", reply.text());
     };
-    let faults = || cluster.run_json(&["chaos", "list", "--json"])["faults"].as_array().unwrap().len();
-    let file = write(cluster.home.path(), "file.toml", NODE_DIES);
+    let faults = || cluster.skein_json(&["chaos", "list", "--json"])["faults"].as_array().unwrap().len();
+    let file = write(cluster.environment.path(), "file.toml", NODE_DIES);
     refused(start("slow-cable").with_token("skt_wrong"), 401, "operator's token");
     refused(start(&file), 422, "there is no scenario");
     refused(start("region-cut-off"), 422, "needs iad-1, iad-2");
@@ -195,7 +195,8 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
 #[test]
 fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let (url, token) = (text(&cluster.up_output["api"]["url"]), text(&cluster.up_output["api"]["token"]));
+    let (url, token) =
+        (json_string(&cluster.up_output["api"]["url"]), json_string(&cluster.up_output["api"]["token"]));
     let pid_of_lhr = || {
         let testbed = cluster.api("GET", "/skein/v1/testbed").reply().json();
         let mut nodes = testbed["nodes"].as_array().unwrap().iter();
@@ -217,7 +218,7 @@ fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
         drop(client);
 
         eventually("the node is back in service", TIMEOUT, || {
-            let nodes = cluster.run_json(&["node", "list", "--json"]);
+            let nodes = cluster.skein_json(&["node", "list", "--json"]);
             let is_back = nodes[1]["alive"] == true && nodes[1]["draining"] == false;
             if is_back && pid_of_lhr().is_some() { Ok(()) } else { Err(nodes) }
         });
@@ -228,7 +229,7 @@ fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
 /// the remaining ones.
 #[test]
 fn scenarios_of_the_library_survive() {
-    let home = Home::new();
+    let environment = TestEnvironment::new();
     for name in [
         "node-dies",
         "half-an-answer",
@@ -238,7 +239,7 @@ fn scenarios_of_the_library_survive() {
         "cloned-server",
         "stale-edge",
     ] {
-        let result = run(home.command().args(["chaos", "run", name, "--seed", "1"]), COMMAND_TIMEOUT);
+        let result = run(environment.command().args(["chaos", "run", name, "--seed", "1"]), COMMAND_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }
 }

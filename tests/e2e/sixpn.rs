@@ -2,13 +2,13 @@
 
 use std::process::{Command, Stdio};
 
-use crate::for_both_users;
+use crate::as_root_and_as_nobody;
 use crate::isolation::runs_as_root;
-use crate::support::cluster::{User, text};
+use crate::support::cluster::{User, json_string};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
-for_both_users! {
+as_root_and_as_nobody! {
     machines_reach_only_their_own_network_by_name
     machines_reach_external_hosts_public_addresses_and_the_api
     one_way_link_failure_is_detected_and_bypassed
@@ -18,8 +18,8 @@ for_both_users! {
 
 /// Runs a command in a Machine and returns its output for any exit code.
 pub(crate) fn run_in_machine(cluster: &Cluster, machine: &str, script: &str) -> String {
-    let done = cluster.run_json(&["machines", "exec", machine, "--json", "--", "sh", "-c", script]);
-    format!("{}{}", text(&done["stdout"]), text(&done["stderr"]))
+    let done = cluster.skein_json(&["machines", "exec", machine, "--json", "--", "sh", "-c", script]);
+    format!("{}{}", json_string(&done["stdout"]), json_string(&done["stderr"]))
 }
 
 fn machines_reach_only_their_own_network_by_name(user: User) {
@@ -105,8 +105,9 @@ fn machines_reach_external_hosts_public_addresses_and_the_api(user: User) {
     assert!(refused.contains("Connection refused"), "{refused}");
 
     // An app's public address leads to this node's edge, which sees the Machine's own address.
-    let public = cluster.run_json(&["ips", "list", "-a", "hello", "--json"]);
-    let public = public.as_array().unwrap().iter().map(|ip| text(&ip["ip"])).find(|ip| ip.contains(':'));
+    let public = cluster.skein_json(&["ips", "list", "-a", "hello", "--json"]);
+    let public =
+        public.as_array().unwrap().iter().map(|ip| json_string(&ip["ip"])).find(|ip| ip.contains(':'));
     let url = format!("http://[{}]", public.expect("an IPv6 address"));
     let output = run_script(&format!("curl -sSg -m 60 {url}/"));
     let own = run_script("dig +short hello.internal AAAA");
@@ -146,7 +147,7 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
         if output.contains("\"region\":\"lhr\"") { Ok(()) } else { Err(output) }
     };
     eventually("a Machine answers another one", TIMEOUT, call);
-    let metrics = text(&cluster.node("iad-1")["metrics"]);
+    let metrics = json_string(&cluster.node("iad-1")["metrics"]);
     let has_metric = |gauge: &str| {
         let output = run(Command::new("curl").args(["-s", &metrics]), TIMEOUT).expect_success();
         output.lines().any(|line| line.starts_with(gauge))
@@ -182,8 +183,8 @@ fn portable_machines_reach_only_their_own_network_by_proxy() {
         });
         assert_eq!(run_in_machine(&cluster, &stranger, &script), "", "the Machine is on another network");
     }
-    let address = cluster.run_json(&["dig", &format!("{lhr}.vm.hello.internal"), "--json"]);
-    let address = text(&address["answers"][0]);
+    let address = cluster.skein_json(&["dig", &format!("{lhr}.vm.hello.internal"), "--json"]);
+    let address = json_string(&address["answers"][0]);
     let call = |port: u16| format!("curl -sg -m 10 -x $SKEIN_PROXY http://[{address}]:{port}/; echo $?");
     assert_eq!(run_in_machine(&cluster, &stranger, &call(8080)), "97\n", "the proxy refuses");
     assert_eq!(run_in_machine(&cluster, &iad, &call(9)), "97\n", "no program listens on this port");
@@ -206,8 +207,9 @@ fn flooding_machine_does_not_disturb_other_machines(user: User) {
                  t = [a[4] for a in socket.getaddrinfo('hello.internal', 9)] + [('fdaa::3', 53), ('fdaa::3', 9), ('2001:db8::1', 9), ('fdaa:9::1', 9)]\n\
                  e = time.time() + 5\nn = 0\nwhile time.time() < e:\n  for a in t:\n    try: s.sendto(os.urandom(900), a[:2]); n += 1\n    except OSError: pass\nprint(n)";
     std::thread::scope(|scope| {
-        let flooding = scope
-            .spawn(|| cluster.run_json(&["machines", "exec", &one, "--json", "--", "python3", "-c", flood]));
+        let flooding = scope.spawn(|| {
+            cluster.skein_json(&["machines", "exec", &one, "--json", "--", "python3", "-c", flood])
+        });
         let mut answered = 0;
         while !flooding.is_finished() {
             let script = format!("curl -s -m 10 http://{lhr}.vm.hello.internal:8080/");
@@ -216,7 +218,7 @@ fn flooding_machine_does_not_disturb_other_machines(user: User) {
             assert_eq!(cluster.get("hello", "iad-1", "/").status, 200);
             answered += 1;
         }
-        let sent: u64 = text(&flooding.join().unwrap()["stdout"]).trim().parse().expect("a number");
+        let sent: u64 = json_string(&flooding.join().unwrap()["stdout"]).trim().parse().expect("a number");
         assert!(answered > 0 && sent > 10_000, "{answered} answers beside {sent} packets");
     });
 }
@@ -248,7 +250,8 @@ fn datagrams_arrive_or_are_refused_as_too_long(user: User) {
          print('all')"
     );
     eventually("the other Machine echoes", TIMEOUT, || {
-        let output = cluster.run_json(&["machines", "exec", &sender, "--json", "--", "python3", "-c", &send]);
+        let output =
+            cluster.skein_json(&["machines", "exec", &sender, "--json", "--", "python3", "-c", &send]);
         if output["stdout"] == "all\n" { Ok(()) } else { Err(output) }
     });
 }

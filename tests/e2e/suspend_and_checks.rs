@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::pids_with_env;
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -17,7 +17,7 @@ fn is_stopped(pid: u32) -> bool {
 #[test]
 fn suspended_machine_gets_no_requests_and_resumes_with_its_memory() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     // The service has no health check, so the Machine still gets requests after it reports itself as
     // unhealthy. Autostart is off, so requests do not resume the suspended Machine.
     let toml = "app = \"kept\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n\
@@ -25,10 +25,10 @@ fn suspended_machine_gets_no_requests_and_resumes_with_its_memory() {
     fs::write(&config, toml).unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr"]).expect_success();
     let id = cluster.machines_in("kept", "iad")[0].clone();
-    let edge = cluster.endpoint("kept", "iad-1");
+    let edge = cluster.dedicated_endpoint("kept", "iad-1");
     let state = || -> String {
         let machines = cluster.machines("kept");
-        text(&machines.iter().find(|machine| machine["id"] == id.as_str()).unwrap()["state"])
+        json_string(&machines.iter().find(|machine| machine["id"] == id.as_str()).unwrap()["state"])
     };
     let health = || Request::get(edge, "/health").reply();
     assert_eq!(health().status, 200);
@@ -76,7 +76,7 @@ fn suspended_machine_gets_no_requests_and_resumes_with_its_memory() {
 #[test]
 fn all_checks_are_listed_and_service_checks_affect_routing() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = r#"
 app = "checked"
 primary_region = "iad"
@@ -97,16 +97,16 @@ interval = "2s"
     cluster.skein(&["apps", "create", "checked"]).expect_success();
     cluster.skein(&["ips", "allocate-v6", "-a", "checked"]).expect_success();
     let show_config = ["config", "show", "-c", config.to_str().unwrap(), "--machine", "app", "--json"];
-    let machine = cluster.run_json(&show_config);
+    let machine = cluster.skein_json(&show_config);
     for region in ["iad", "lhr"] {
         let body = json!({ "region": region, "config": machine }).to_string();
         let create = cluster.api("POST", "/v1/apps/checked/machines");
         create.header("content-type", "application/json").body(body).expect_success();
     }
-    let listed = || cluster.run_json(&["checks", "list", "-a", "checked", "--json"]);
+    let listed = || cluster.skein_json(&["checks", "list", "-a", "checked", "--json"]);
     let statuses = || -> Vec<[String; 3]> {
         let list = listed();
-        let row_of = |check: &Value| ["region", "name", "status"].map(|key| text(&check[key]));
+        let row_of = |check: &Value| ["region", "name", "status"].map(|key| json_string(&check[key]));
         let mut rows: Vec<_> = list.as_array().unwrap().iter().map(row_of).collect();
         rows.sort();
         rows
@@ -127,7 +127,7 @@ interval = "2s"
         });
     };
     wait_for_checks("passing");
-    let edge = cluster.endpoint("checked", "iad-1");
+    let edge = cluster.dedicated_endpoint("checked", "iad-1");
     let wait_for_region = |region: &str| {
         eventually("the expected region answers", TIMEOUT, || match Request::get(edge, "/").send() {
             Ok(reply) if reply.status == 200 && reply.field("region") == region => Ok(()),
@@ -141,7 +141,10 @@ interval = "2s"
     wait_for_region("lhr");
     let list = listed();
     let failing = list.as_array().unwrap().iter().find(|check| check["status"] == "critical").unwrap();
-    assert!(!text(&failing["output"]).is_empty() && text(&failing["updated_at"]).ends_with('Z'), "{failing}");
+    assert!(
+        !json_string(&failing["output"]).is_empty() && json_string(&failing["updated_at"]).ends_with('Z'),
+        "{failing}"
+    );
     let output = cluster.skein(&["checks", "list"]).expect_success();
     assert!(output.contains("STATUS") && output.contains("servicecheck-00-http-8080"), "{output}");
     let machines = cluster.machines("checked");

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 
 use crate::support::Cluster;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 
 /// Returns a client configuration that trusts the certificate in a PEM file.
 pub(crate) fn client_trusting(file: &Path) -> Arc<ClientConfig> {
@@ -34,8 +34,8 @@ fn edge(cluster: &Cluster, node: &str) -> SocketAddr {
 /// Returns the address that is mapped to a port of the shared address at a node.
 #[track_caller]
 pub(crate) fn shared_endpoint(cluster: &Cluster, app: &str, port: &str, node: &str) -> SocketAddr {
-    let list = cluster.run_json(&["endpoint", app, "--port", port, "--node", node, "--json"]);
-    text(&list[0]["connect"]).parse().unwrap()
+    let list = cluster.skein_json(&["endpoint", app, "--port", port, "--node", node, "--json"]);
+    json_string(&list[0]["connect"]).parse().unwrap()
 }
 
 /// Sends `GET /` for a host. Returns the answer and the kind of the TLS handshake.
@@ -61,7 +61,7 @@ pub(crate) fn send_over_tls(
 #[test]
 fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
-    let config = client_trusting(Path::new(&text(&cluster.up_output["ca"])));
+    let config = client_trusting(Path::new(&json_string(&cluster.up_output["ca"])));
     for (node, kind) in [("iad-1", HandshakeKind::Full), ("lhr-1", HandshakeKind::Resumed)] {
         let (answer, handshake) = get(edge(&cluster, node), "hello.localhost", &config).unwrap();
         assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
@@ -75,7 +75,7 @@ fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
     // for a handshake.
     let far = edge(&cluster, "lhr-1");
     cluster.kill("iad-1");
-    let new_client = client_trusting(Path::new(&text(&cluster.up_output["ca"])));
+    let new_client = client_trusting(Path::new(&json_string(&cluster.up_output["ca"])));
     let (answer, handshake) = get(far, "hello.localhost", &new_client).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
     assert_eq!(handshake, HandshakeKind::Full);
@@ -117,9 +117,9 @@ fn imported_certificate_is_served_at_every_edge_until_removed() {
     }
     let imported = import("RSA.example.org", "rsa.pem", "rsa.key");
     assert!(imported.stderr.contains("TLS 1.3 only"), "{imported:?}");
-    let listed = cluster.run_json(&["certs", "list", "-a", "hello", "--json"]);
+    let listed = cluster.skein_json(&["certs", "list", "-a", "hello", "--json"]);
     assert_eq!((&listed[0]["hostname"], &listed[0]["status"]), (&"rsa.example.org".into(), &"active".into()));
-    let details = cluster.run_json(&["certs", "show", "rsa.example.org", "-a", "hello", "--json"]);
+    let details = cluster.skein_json(&["certs", "show", "rsa.example.org", "-a", "hello", "--json"]);
     assert_eq!(details["certificates"][0]["issued"][0]["type"], "rsa");
     assert_eq!(details["dns_requirements"]["cname"], "hello.localhost");
 

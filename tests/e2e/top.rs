@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
 
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, run, signal};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
@@ -108,7 +108,7 @@ fn size(rows: u16, columns: u16) -> Winsize {
 }
 
 fn top(cluster: &Cluster) -> Command {
-    let mut command = cluster.home.command();
+    let mut command = cluster.environment.command();
     command.args(["--cluster", cluster.name(), "top"]);
     command
 }
@@ -124,7 +124,7 @@ fn top_shows_a_live_cluster_and_restores_the_terminal() {
     let mut terminal = Terminal::start(&top(&cluster));
     terminal.shows(&["2 nodes, 2 Machines, 1 app", "iad-1", "lhr-1", "alive", "leader"]);
 
-    let endpoint = cluster.endpoint("hello", "lhr-1");
+    let endpoint = cluster.dedicated_endpoint("hello", "lhr-1");
     eventually("the requests are counted", TIMEOUT, || {
         Request::get(endpoint, "/").expect_success();
         let contents = terminal.screen.lock().unwrap().screen().contents();
@@ -175,11 +175,11 @@ fn top_prints_tables_without_a_terminal() {
     assert!(output.starts_with("Nodes (1)\nNODE   REGION"), "{output}");
     assert!(output.contains("\nMachines (1)\n") && output.contains("\nApps (1)\n"), "{output}");
     assert!(!output.contains('\u{1b}'), "{output}");
-    assert_eq!(cluster.run_json(&["top", "--json"])["nodes"]["1"]["name"], "iad-1");
+    assert_eq!(cluster.skein_json(&["top", "--json"])["nodes"]["1"]["name"], "iad-1");
 
-    let mut command = cluster.home.command();
+    let mut command = cluster.environment.command();
     command
-        .env("SKEIN_API_URL", text(&cluster.up_output["api"]["url"]))
+        .env("SKEIN_API_URL", json_string(&cluster.up_output["api"]["url"]))
         .env("SKEIN_API_TOKEN", "wrong")
         .arg("top");
     assert!(run(&mut command, TIMEOUT).refused().contains("SKEIN_API_TOKEN"));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::isolation::runs_as_root;
 use crate::sixpn::run_in_machine;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 /// How long a client waits for a response before it sends its datagram again.
@@ -30,7 +30,7 @@ while True:
 /// Deploys the app `echo` in the regions, and returns its endpoints of all edges. `limits` is the table with the
 /// limits of its service.
 fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr> {
-    let folder = cluster.home.path().join("echo");
+    let folder = cluster.environment.path().join("echo");
     fs::create_dir_all(&folder).unwrap();
     let config = folder.join("fly.toml");
     let toml = "app = \"echo\"\nprimary_region = \"iad\"\n[[services]]\nprotocol = \"udp\"\ninternal_port = 5000\n\
@@ -45,8 +45,13 @@ fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr
 
 fn endpoints(cluster: &Cluster, options: &[&str]) -> Vec<SocketAddr> {
     let command = ["endpoint", "echo", "--port", "5000", "--protocol", "udp", "--json"];
-    let found = cluster.run_json(&[&command[..], options].concat());
-    found.as_array().unwrap().iter().map(|endpoint| text(&endpoint["connect"]).parse().unwrap()).collect()
+    let found = cluster.skein_json(&[&command[..], options].concat());
+    found
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|endpoint| json_string(&endpoint["connect"]).parse().unwrap())
+        .collect()
 }
 
 fn client(to: SocketAddr) -> UdpSocket {
@@ -153,8 +158,9 @@ fn machine_with_its_own_network_sees_the_port_of_each_client() {
     }
     // Another app's Machine sends to the public address.
     let machine = cluster.machines_in("hello", "lhr").remove(0);
-    let addresses = cluster.run_json(&["ips", "list", "-a", "echo", "--json"]);
-    let public = text(&addresses.as_array().unwrap().iter().find(|ip| ip["type"] == "v4").unwrap()["ip"]);
+    let addresses = cluster.skein_json(&["ips", "list", "-a", "echo", "--json"]);
+    let public =
+        json_string(&addresses.as_array().unwrap().iter().find(|ip| ip["type"] == "v4").unwrap()["ip"]);
     let response_from_port = |port: u16| {
         let script = format!(
             "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(10); \
@@ -225,7 +231,7 @@ fn client_beyond_the_hard_limit_gets_no_response() {
 #[test]
 fn udp_service_that_cannot_work_is_refused_with_the_remedy() {
     let cluster = Cluster::up(&["--regions", "iad", "--isolation", "portable"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"names\"\n[[services]]\nprotocol = \"udp\"\ninternal_port = 5353\n[[services.ports]]\nport = 53\n";
     fs::write(&config, toml).unwrap();
     let deploy = ["deploy", "-c", config.to_str().unwrap(), "--", "sleep", "1000"];

@@ -5,15 +5,15 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{User, text};
+use crate::support::cluster::{User, json_string};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
 #[test]
 fn attached_volume_cannot_be_shared_or_destroyed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
-    let id = text(&volume["id"]);
+    let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
+    let id = json_string(&volume["id"]);
     let machine = |region: &str| {
         let config =
             json!({"init": {"exec": ["sleep", "1000"]}, "mounts": [{"volume": id, "path": "/data"}]});
@@ -27,23 +27,27 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
     let attached = cluster.api("GET", &format!("/v1/apps/shop/volumes/{id}")).expect_success().json();
     assert_eq!(attached["attached_machine_id"], created["id"]);
     let conflict = machine("lhr");
-    assert!(conflict.status >= 400 && conflict.text().contains(&text(&created["id"])), "{}", conflict.text());
+    assert!(
+        conflict.status >= 400 && conflict.text().contains(&json_string(&created["id"])),
+        "{}",
+        conflict.text()
+    );
     let refused = cluster.skein(&["volumes", "destroy", &id, "-a", "shop", "--yes"]).refused();
     assert!(refused.contains("attached to machine"), "{refused}");
 
     let files = cluster.data_dir("lhr-1").join("volumes").join(&id);
     eventually("the volume's folder exists", TIMEOUT, || if files.exists() { Ok(()) } else { Err(&files) });
-    cluster.skein(&["machines", "destroy", "--force", &text(&created["id"])]).expect_success();
+    cluster.skein(&["machines", "destroy", "--force", &json_string(&created["id"])]).expect_success();
     cluster.skein(&["volumes", "destroy", &id, "-a", "shop", "--yes"]).expect_success();
     eventually("the files are removed", TIMEOUT, || if files.exists() { Err(&files) } else { Ok(()) });
-    assert_eq!(cluster.run_json(&["volumes", "list", "-a", "shop", "--json"]), json!([]));
+    assert_eq!(cluster.skein_json(&["volumes", "list", "-a", "shop", "--json"]), json!([]));
 }
 
 #[test]
 fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
+    let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
     // The Machine writes two files one after the other, so at any time their numbers differ by 1 at most.
     let script = "cd /data; i=0; while :; do i=$((i+1)); echo $i > a; echo $i > b; done";
     let mounts = json!([{"volume": volume["id"], "path": "/data"}]);
@@ -54,26 +58,26 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
         let text = fs::read_to_string(folder.join(volume).join(file)).map_err(|error| error.to_string())?;
         text.trim().parse().map_err(|_| format!("{file}: {text:?}"))
     };
-    let id = text(&volume["id"]);
+    let id = json_string(&volume["id"]);
     eventually("the Machine writes", TIMEOUT, || number(&id, "b"));
 
-    let snapshot = cluster.run_json(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
+    let snapshot = cluster.skein_json(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
     assert_eq!(snapshot["status"], "created");
     let from = number(&id, "a").unwrap_or_default();
     eventually("the Machine continues to write", TIMEOUT, || match number(&id, "a") {
         Ok(now) if now > from + 100 => Ok(()),
         other => Err(other),
     });
-    let listed = cluster.run_json(&["volumes", "snapshots", "list", &id, "-a", "shop", "--json"]);
+    let listed = cluster.skein_json(&["volumes", "snapshots", "list", &id, "-a", "shop", "--json"]);
     assert_eq!(listed, json!([snapshot]));
 
-    let snapshot = text(&snapshot["id"]);
+    let snapshot = json_string(&snapshot["id"]);
     let create = ["volumes", "create", "back", "-a", "shop", "--snapshot-id", &snapshot, "--json"];
-    let restored = cluster.run_json(&create);
+    let restored = cluster.skein_json(&create);
     assert_eq!((&restored["region"], &restored["name"]), (&json!("lhr"), &json!("back")));
-    let forked = cluster.run_json(&["volumes", "fork", &id, "-a", "shop", "--json"]);
+    let forked = cluster.skein_json(&["volumes", "fork", &id, "-a", "shop", "--json"]);
     for copy in [&restored, &forked] {
-        let copy = text(&copy["id"]);
+        let copy = json_string(&copy["id"]);
         let read = |file| fs::read_to_string(folder.join(&copy).join(file)).unwrap();
         let (a, b) = (read("a"), read("b"));
         // A file is briefly empty while it is being written.
@@ -88,7 +92,7 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let unknown = json!({"name": "data", "snapshot_id": "vs_00000000000000000000000000"}).to_string();
     assert_eq!(cluster.api("POST", "/v1/apps/shop/volumes").body(unknown).reply().status, 404);
 
-    cluster.skein(&["machines", "destroy", "--force", &text(&machine["id"])]).expect_success();
+    cluster.skein(&["machines", "destroy", "--force", &json_string(&machine["id"])]).expect_success();
     cluster.skein(&["apps", "destroy", "shop"]).expect_success();
     let files = cluster.data_dir("lhr-1").join("snapshots").join(&snapshot);
     eventually("snapshots are removed with their app", TIMEOUT, || {
@@ -101,12 +105,12 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
 fn snapshot_of_another_organization_is_not_found() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
-    let id = text(&volume["id"]);
-    let snapshot = cluster.run_json(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
+    let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
+    let id = json_string(&volume["id"]);
+    let snapshot = cluster.skein_json(&["volumes", "snapshots", "create", &id, "-a", "shop", "--json"]);
     cluster.skein(&["orgs", "create", "rivals"]).expect_success();
     cluster.skein(&["apps", "create", "copycat", "-o", "rivals"]).expect_success();
-    let token = text(&cluster.run_json(&["tokens", "create", "-o", "rivals", "--json"])["token"]);
+    let token = json_string(&cluster.skein_json(&["tokens", "create", "-o", "rivals", "--json"])["token"]);
     let create_as_other_org = |body: Value| {
         let api = cluster.up_output["api"]["url"].as_str().unwrap().trim_start_matches("http://");
         let request = Request::new("POST", api.parse().unwrap(), "/v1/apps/copycat/volumes");
@@ -122,12 +126,12 @@ fn snapshot_of_another_organization_is_not_found() {
 fn volume_can_be_mounted_where_the_host_has_no_directory() {
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
-    let volume = cluster.run_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
+    let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
     let script = "echo kept > /var/lib/skein-test/deep/file; ls /var/lib | wc -l; exec sleep 1000";
     let mounts = json!([{"volume": volume["id"], "path": "/var/lib/skein-test/deep"}]);
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}, "mounts": mounts}}).to_string();
     let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).expect_success().json();
-    let file = cluster.data_dir("iad-1").join("volumes").join(text(&volume["id"])).join("file");
+    let file = cluster.data_dir("iad-1").join("volumes").join(json_string(&volume["id"])).join("file");
     let content = eventually("the file is on the volume", TIMEOUT, || fs::read_to_string(&file));
     assert_eq!(content, "kept\n");
     assert!(!Path::new("/var/lib/skein-test").exists());
@@ -143,5 +147,5 @@ fn volume_can_be_mounted_where_the_host_has_no_directory() {
         visible_entries + 3 >= entries,
         "the Machine sees the entries of the host's directory: {visible_entries} of {entries}"
     );
-    cluster.skein(&["machines", "destroy", "--force", &text(&machine["id"])]).expect_success();
+    cluster.skein(&["machines", "destroy", "--force", &json_string(&machine["id"])]).expect_success();
 }

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::sync::{Barrier, Mutex};
 
-use crate::support::cluster::{SKEIN, text};
+use crate::support::cluster::{SKEIN, json_string};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, now};
 use crate::{explain, scale};
 
@@ -25,7 +25,7 @@ fn request_burst_starts_no_more_machines_than_needed() {
     // The load needs three Machines.
     let soft = requests * 2 / 5;
     let cluster = Cluster::up(&["--regions", "iad:5", "--no-demo", "--trace-sample", "0"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     // Autostop is off, so only the requests and the test start or stop Machines.
     let toml = format!(
         "app = \"herd\"\nprimary_region = \"iad\"\n[http_service]\n\
@@ -38,9 +38,11 @@ fn request_burst_starts_no_more_machines_than_needed() {
     cluster
         .skein(&["deploy", "-c", config, "--regions", &regions, "--", "sh", "-c", &command])
         .expect_success();
-    let ids: Vec<String> = cluster.machines("herd").iter().map(|machine| text(&machine["id"])).collect();
+    let ids: Vec<String> =
+        cluster.machines("herd").iter().map(|machine| json_string(&machine["id"])).collect();
     assert_eq!(ids.len(), MACHINES);
-    let edges: Vec<SocketAddr> = cluster.nodes().iter().map(|node| cluster.endpoint("herd", node)).collect();
+    let edges: Vec<SocketAddr> =
+        cluster.node_names().iter().map(|node| cluster.dedicated_endpoint("herd", node)).collect();
     for edge in &edges {
         eventually("each edge knows the app", TIMEOUT, || match Request::get(*edge, "/").send() {
             Ok(reply) if reply.status == 200 => Ok(()),

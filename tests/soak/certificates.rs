@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 
 use crate::scale;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, TIMEOUT, eventually, now};
 
 /// The number of handshakes at scale 1.
@@ -46,7 +46,7 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let certificate =
             CertificateParams::new([HOST.to_owned()]).unwrap().signed_by(&key, &self.issuer).unwrap();
-        let [chain, private] = ["chain.pem", "key.pem"].map(|name| cluster.home.path().join(name));
+        let [chain, private] = ["chain.pem", "key.pem"].map(|name| cluster.environment.path().join(name));
         fs::write(&chain, certificate.pem()).unwrap();
         fs::write(&private, key.serialize_pem()).unwrap();
         let [chain, private] = [&chain, &private].map(|path| path.to_str().unwrap());
@@ -128,14 +128,14 @@ impl HandshakeResults {
 fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
     let min_handshakes = (HANDSHAKES * scale()).ceil() as usize;
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
-    let status = cluster.run_json(&["status", "--json"]);
+    let status = cluster.skein_json(&["status", "--json"]);
     let leader = status["nodes"].as_array().unwrap().iter().find(|node| node["registry"] == "leader");
-    let leader = text(&leader.unwrap()["name"]);
-    assert_eq!(leader, cluster.nodes()[0], "the node that created the cluster leads the registry");
-    let others: Vec<String> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+    let leader = json_string(&leader.unwrap()["name"]);
+    assert_eq!(leader, cluster.node_names()[0], "the node that created the cluster leads the registry");
+    let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != leader).collect();
     let edge = |node: &String| {
-        let list = cluster.run_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
-        text(&list[0]["connect"]).parse::<SocketAddr>().unwrap()
+        let list = cluster.skein_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);
+        json_string(&list[0]["connect"]).parse::<SocketAddr>().unwrap()
     };
     let edges: Vec<SocketAddr> = others.iter().map(edge).collect();
     let authority = Authority::new();
@@ -186,6 +186,6 @@ fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
             Some(last.clone()),
             "{node} presents the newest certificate"
         );
-        assert_eq!(cluster.metric(node, "fly_edge_tls_handshake_errors{"), 0.0, "{node}");
+        assert_eq!(cluster.metric_sum(node, "fly_edge_tls_handshake_errors{"), 0.0, "{node}");
     }
 }

@@ -32,12 +32,12 @@ fn send_request(edge: SocketAddr) -> Result<Reply, String> {
 fn requests_are_relayed_around_a_cut_link_until_it_is_restored() {
     let rounds = (ROUNDS * scale()).ceil() as usize;
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--no-demo"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"far\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n\
                 auto_stop_machines = \"off\"\nauto_start_machines = false\n";
     std::fs::write(&config, toml).unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap()]).expect_success();
-    let edge = cluster.endpoint("far", "iad-1");
+    let edge = cluster.dedicated_endpoint("far", "iad-1");
     eventually("the Machine answers", TIMEOUT, || send_request(edge));
     assert!(!is_relayed(&cluster, &send_request(edge).unwrap()), "the direct link is used before the cut");
     for round in 0..rounds {
@@ -101,6 +101,6 @@ fn load(edge: SocketAddr, end: Instant) -> Vec<Answer> {
 /// Returns whether another node relayed the request, according to `skein explain`.
 fn is_relayed(cluster: &Cluster, reply: &Reply) -> bool {
     let id = reply.header("fly-request-id").expect("every response has a `fly-request-id`");
-    let explanation: Value = cluster.run_json(&["explain", id, "--json"]);
+    let explanation: Value = cluster.skein_json(&["explain", id, "--json"]);
     explanation["steps"].as_array().unwrap().iter().any(|step| step["step"] == "relayed")
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::browser::Browser;
 use crate::load::{Load, Traffic, rate};
 use crate::scale;
-use crate::support::cluster::text;
+use crate::support::cluster::json_string;
 use crate::support::process::memory;
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
@@ -47,8 +47,8 @@ impl Usage {
             heap: metric("JSHeapUsedSize"),
             elements: metric("Nodes"),
             listeners: metric("JSEventListeners"),
-            launcher: resident(cluster.launcher()),
-            nodes: cluster.nodes().iter().map(|node| resident(cluster.pid(node))).collect(),
+            launcher: resident(cluster.launcher_pid()),
+            nodes: cluster.node_names().iter().map(|node| resident(cluster.pid(node))).collect(),
         }
     }
 
@@ -84,8 +84,9 @@ fn open_page_needs_no_more_memory_with_time() {
         Err(reason) => return skipped("the dashboard under load", &reason),
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0.01"]);
-    let edges: Vec<SocketAddr> = cluster.nodes().iter().map(|node| cluster.endpoint("hello", node)).collect();
-    browser.open(&text(&cluster.up_output["dashboard"]));
+    let edges: Vec<SocketAddr> =
+        cluster.node_names().iter().map(|node| cluster.dedicated_endpoint("hello", node)).collect();
+    browser.open(&json_string(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
     let load = Load::start(&edges, rate(&edges, RATE), Traffic::Repeatable);
     let count = "return import('/dashboard/store.js').then(({ store }) => store.requests.length)";
@@ -156,7 +157,7 @@ fn page_of_a_large_busy_cluster_keeps_a_bounded_part() {
         Err(reason) => return skipped("the dashboard of a large cluster", &reason),
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
-    browser.open(&text(&cluster.up_output["dashboard"]));
+    browser.open(&json_string(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
     let rounds = (6.0 * scale()).ceil().max(3.0) as usize;
     let mut measured = Vec::new();
@@ -185,9 +186,10 @@ fn page_of_a_large_busy_cluster_keeps_a_bounded_part() {
 #[test]
 fn many_clients_can_watch_at_the_same_time() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let edges: Vec<SocketAddr> = cluster.nodes().iter().map(|node| cluster.endpoint("hello", node)).collect();
+    let edges: Vec<SocketAddr> =
+        cluster.node_names().iter().map(|node| cluster.dedicated_endpoint("hello", node)).collect();
     let resident =
-        || cluster.nodes().iter().map(|node| memory(cluster.pid(node)).resident).collect::<Vec<_>>();
+        || cluster.node_names().iter().map(|node| memory(cluster.pid(node)).resident).collect::<Vec<_>>();
     let load = Load::start(&edges, rate(&edges, RATE), Traffic::Repeatable);
     let before = resident();
     let mut streams: Vec<_> = (0..STREAMS).map(|_| watch(&cluster)).collect();
@@ -218,11 +220,11 @@ fn read_traffic(stream: &mut BufReader<TcpStream>) {
 
 /// Opens the stream of the dashboard.
 fn watch(cluster: &Cluster) -> BufReader<TcpStream> {
-    let url = text(&cluster.up_output["api"]["url"]);
+    let url = json_string(&cluster.up_output["api"]["url"]);
     let address = url.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let token = text(&cluster.up_output["api"]["token"]);
+    let token = json_string(&cluster.up_output["api"]["token"]);
     write!(
         stream,
         "GET /skein/v1/events HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {token}\r\n\r\n"

@@ -47,14 +47,14 @@ fn replays_to_a_dead_region_stay_within_the_retry_budget() {
     });
     sources.deploy(&cluster, "stormy", "iad", &json!({}));
     let nodes = ["iad-1", "nrt-1"];
-    let edges = nodes.map(|node| cluster.endpoint("stormy", node));
+    let edges = nodes.map(|node| cluster.dedicated_endpoint("stormy", node));
     for edge in edges {
         eventually("replays arrive", TIMEOUT, || match Request::get(edge, "/").send() {
             Ok(reply) if reply.text() == "done\n" => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
-    let other_app = cluster.endpoint("hello", "iad-1");
+    let other_app = cluster.dedicated_endpoint("hello", "iad-1");
     // The rate is measured without latency between regions. A replayed request costs as much as two requests.
     let rate = rate(&[other_app], 2.0 * RATE) / 2.0;
     cluster.skein(&["chaos", "inject", "kill", "lhr-1"]).expect_success();
@@ -63,7 +63,7 @@ fn replays_to_a_dead_region_stay_within_the_retry_budget() {
         let rate = rate / each as f64;
         let app_requests = || sources.counts().iter().map(|count| count.total()).sum::<usize>();
         let retries =
-            || nodes.map(|node| cluster.metric(node, "skein_edge_retries_count")).iter().sum::<f64>();
+            || nodes.map(|node| cluster.metric_sum(node, "skein_edge_retries_count")).iter().sum::<f64>();
         let before = (app_requests(), retries());
         let others = Load::start(&[other_app], OTHER_APP_RATE, Traffic::Repeatable);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::connection::{Connection, RequestError};
 use crate::scale;
-use crate::support::cluster::Home;
+use crate::support::cluster::TestEnvironment;
 use crate::support::disk::Disk;
 use crate::support::process::pids_with_env;
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
@@ -62,19 +62,20 @@ async fn client(
 
 #[test]
 fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
-    let home = Home::new();
-    let Some(disk) = Disk::new(&home.path().join("state"), 256) else {
+    let environment = TestEnvironment::new();
+    let Some(disk) = Disk::new(&environment.path().join("state"), 256) else {
         return skipped("full disks", "no file system can be mounted");
     };
-    let cluster = Cluster::up_as_user_in_home(
-        home,
+    let cluster = Cluster::up_as_user_in_environment(
+        environment,
         crate::support::cluster::User::Root,
         &["--regions", "iad,lhr,nrt", "--no-demo"],
     );
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     std::fs::write(&config, FLY_TOML).unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr"]).expect_success();
-    let edges = cluster.nodes().iter().map(|node| cluster.endpoint("hello", node)).collect::<Vec<_>>();
+    let edges =
+        cluster.node_names().iter().map(|node| cluster.dedicated_endpoint("hello", node)).collect::<Vec<_>>();
     // Other tests also have an app with this name, so the processes are found by Machine id.
     let ids = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)).concat();
     let machines = || ids.iter().flat_map(|id| pids_with_env("FLY_MACHINE_ID", id)).collect::<Vec<_>>();
@@ -120,7 +121,7 @@ fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
         if result.status.success() { Ok(()) } else { Err(result.stderr) }
     });
     eventually("all nodes are healthy", TIMEOUT, || {
-        let nodes = cluster.run_json(&["node", "list", "--json"]);
+        let nodes = cluster.skein_json(&["node", "list", "--json"]);
         let entries = nodes.as_array().unwrap().iter();
         let healthy = entries.clone().all(|node| node["alive"] == true && node["trouble"].is_null());
         if healthy { Ok(()) } else { Err(nodes) }

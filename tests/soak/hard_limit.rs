@@ -31,7 +31,8 @@ fn machine_filled_by_five_edges_stays_within_its_hard_limit() {
     let settings =
         json!({"concurrency": {"type": "requests", "soft_limit": HARD_LIMIT, "hard_limit": HARD_LIMIT}});
     servers.deploy(&cluster, "narrow", "iad", &settings);
-    let edges: Vec<_> = cluster.nodes().iter().map(|node| cluster.endpoint("narrow", node)).collect();
+    let edges: Vec<_> =
+        cluster.node_names().iter().map(|node| cluster.dedicated_endpoint("narrow", node)).collect();
     assert_eq!(edges.len(), EDGES);
     for edge in &edges {
         eventually("each edge knows the Machine", TIMEOUT, || match Request::get(*edge, "/").send() {
@@ -93,7 +94,7 @@ fn machine_filled_by_five_edges_stays_within_its_hard_limit() {
 fn assert_few_refusals(cluster: &Cluster, ids: &[String]) {
     let newest: Vec<_> = ids.iter().rev().take(EXPLAINED_REQUESTS).collect();
     let refused = newest.iter().map(|id| {
-        let explanation: Value = cluster.run_json(&["explain", id, "--json"]);
+        let explanation: Value = cluster.skein_json(&["explain", id, "--json"]);
         explanation["steps"].as_array().unwrap().iter().filter(|step| step["step"] == "failed").count()
     });
     let refused: Vec<usize> = refused.collect();

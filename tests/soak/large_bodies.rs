@@ -27,11 +27,11 @@ fn large_bodies_are_streamed_with_bounded_memory() {
     let length = (BODY * scale()) as u64;
     // Without simulated latency, because a stream's window limits the throughput of distant regions.
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo", "--latency", "none"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"bulk\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
     std::fs::write(&config, toml).unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "lhr"]).expect_success();
-    let edge = cluster.endpoint("bulk", "iad-1");
+    let edge = cluster.dedicated_endpoint("bulk", "iad-1");
     eventually("the Machine answers", TIMEOUT, || match Request::get(edge, "/").send() {
         Ok(reply) if reply.status == 200 && reply.field("region") == "lhr" => Ok(()),
         other => Err(format!("{other:?}")),

@@ -35,7 +35,8 @@ fn requests_are_spread_evenly_below_the_soft_limit() {
     let ids = servers.deploy(&cluster, "held", "iad", &settings);
     let stopped: Vec<&str> = ids[RUNNING..].iter().map(String::as_str).collect();
     cluster.skein(&[&["machines", "stop"], &stopped[..]].concat()).expect_success();
-    let edges: Vec<_> = cluster.nodes().iter().map(|node| cluster.endpoint("held", node)).collect();
+    let edges: Vec<_> =
+        cluster.node_names().iter().map(|node| cluster.dedicated_endpoint("held", node)).collect();
     for edge in &edges {
         eventually("each edge knows the app", TIMEOUT, || match Request::get(*edge, "/").send() {
             Ok(reply) if reply.status == 200 => Ok(()),

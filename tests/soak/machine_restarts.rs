@@ -18,10 +18,10 @@ const ROUNDS: f64 = 5.0;
 fn no_request_fails_while_machines_restart_or_are_cordoned_or_killed() {
     let rounds = (ROUNDS * scale()).ceil() as usize;
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
-    let nodes = cluster.nodes();
+    let nodes = cluster.node_names();
     let machines: Vec<String> =
         ["iad", "lhr", "nrt"].iter().map(|region| cluster.machines_in("hello", region)[0].clone()).collect();
-    let edges: Vec<SocketAddr> = nodes.iter().map(|node| cluster.endpoint("hello", node)).collect();
+    let edges: Vec<SocketAddr> = nodes.iter().map(|node| cluster.dedicated_endpoint("hello", node)).collect();
     let rate = rate(&edges, RATE);
     let began = now();
     let load = Load::start(&edges, rate, Traffic::Repeatable);

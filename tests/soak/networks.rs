@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::cluster::{User, text};
+use crate::support::cluster::{User, json_string};
 use crate::support::{Cluster, TIMEOUT, eventually, now, skipped};
-use crate::{for_both_users, scale};
+use crate::{as_root_and_as_nobody, scale};
 
-for_both_users! {
+as_root_and_as_nobody! {
     networks_stay_isolated_while_nodes_and_machines_change
 }
 
@@ -25,9 +25,9 @@ const DURATION: Duration = Duration::from_secs(10);
 
 /// Returns the private addresses of an app's Machines, by region.
 fn addresses(cluster: &Cluster, app: &str) -> BTreeMap<String, String> {
-    let machines = cluster.run_json(&["machines", "list", "-a", app, "--json"]);
+    let machines = cluster.skein_json(&["machines", "list", "-a", app, "--json"]);
     let machines = machines.as_array().unwrap().iter();
-    machines.map(|machine| (text(&machine["region"]), text(&machine["private_ip"]))).collect()
+    machines.map(|machine| (json_string(&machine["region"]), json_string(&machine["private_ip"]))).collect()
 }
 
 /// Calls every address and name from a Machine, with a timeout of 2 seconds. Returns the URL or name and the
@@ -46,8 +46,8 @@ fn call_all(cluster: &Cluster, machine: &str, addresses: &[String]) -> Vec<(Stri
             &format!("(echo \"{app} $(dig +short +time=2 +tries=1 AAAA {app}.internal | tr '\\n' ,)\") & ");
     }
     script += "wait";
-    let output = cluster.run_json(&["machines", "exec", machine, "--json", "--", "sh", "-c", &script]);
-    let lines = text(&output["stdout"]);
+    let output = cluster.skein_json(&["machines", "exec", machine, "--json", "--", "sh", "-c", &script]);
+    let lines = json_string(&output["stdout"]);
     lines
         .lines()
         .map(|line| line.split_once(' ').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap())
@@ -137,7 +137,7 @@ fn dns_answers_list_all_thirty_machines() {
         return skipped("thirty Machines", "it needs root");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--isolation", "netns"]);
-    let config = cluster.home.path().join("fly.toml");
+    let config = cluster.environment.path().join("fly.toml");
     fs::write(&config, "app = \"many\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n").unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).expect_success();
     thread::scope(|scope| {
@@ -147,17 +147,18 @@ fn dns_answers_list_all_thirty_machines() {
             scope.spawn(move || (0..9).for_each(|_| drop(cluster.skein(&run).expect_success())));
         }
     });
-    let machines = cluster.run_json(&["machines", "list", "-a", "many", "--json"]);
+    let machines = cluster.skein_json(&["machines", "list", "-a", "many", "--json"]);
     let machines: Vec<&Value> = machines.as_array().unwrap().iter().collect();
     assert_eq!(machines.len(), 30);
-    let values_of = |key: &str| machines.iter().map(|machine| text(&machine[key])).collect::<BTreeSet<_>>();
+    let values_of =
+        |key: &str| machines.iter().map(|machine| json_string(&machine[key])).collect::<BTreeSet<_>>();
     let (ids, addresses) = (values_of("id"), values_of("private_ip"));
     let caller = machines.iter().find(|machine| machine["region"] == "iad").unwrap();
     let dig = |question: &str| {
         let script = format!("dig +short {question}");
-        let id = text(&caller["id"]);
-        let output = cluster.run_json(&["machines", "exec", &id, "--json", "--", "sh", "-c", &script]);
-        text(&output["stdout"]).trim().to_owned()
+        let id = json_string(&caller["id"]);
+        let output = cluster.skein_json(&["machines", "exec", &id, "--json", "--", "sh", "-c", &script]);
+        json_string(&output["stdout"]).trim().to_owned()
     };
     // `dig` retries truncated answers by TCP. The strings of one TXT record join without a separator.
     let dig_txt = |question: &str| dig(question).replace("\" \"", "").trim_matches('"').to_owned();
@@ -179,22 +180,22 @@ fn dns_answers_list_all_thirty_machines() {
         ("lhr.many", 10),
         ("app.process.many", 30),
         ("top3.nearest.of.many", 3),
-        (&*format!("{}.vm.many", text(&caller["id"])), 1),
+        (&*format!("{}.vm.many", json_string(&caller["id"])), 1),
     ] {
         assert_eq!(dig(&format!("AAAA {name}.internal")).lines().count(), count, "{name}");
     }
 
     // Metadata is available as DNS names as soon as it is set.
-    let path = format!("/v1/apps/many/machines/{}/metadata/role", text(&caller["id"]));
+    let path = format!("/v1/apps/many/machines/{}/metadata/role", json_string(&caller["id"]));
     let set_role = format!(
         "curl -s -o /dev/null -w '%{{http_code}}' --unix-socket /.fly/api -d '{{\"value\":\"primary\"}}' http://flaps{path}"
     );
-    let id = text(&caller["id"]);
-    let output = cluster.run_json(&["machines", "exec", &id, "--json", "--", "sh", "-c", &set_role]);
+    let id = json_string(&caller["id"]);
+    let output = cluster.skein_json(&["machines", "exec", &id, "--json", "--", "sh", "-c", &set_role]);
     assert_eq!(output["stdout"], "204", "{output}");
     eventually("the Machine is found by its role", TIMEOUT, || {
         let found = dig("AAAA primary.role.kv._metadata.many.internal");
-        if found == text(&caller["private_ip"]) { Ok(()) } else { Err(found) }
+        if found == json_string(&caller["private_ip"]) { Ok(()) } else { Err(found) }
     });
 
     // The ten Machines of the region come first, then those of the next region by latency.
@@ -202,7 +203,7 @@ fn dns_answers_list_all_thirty_machines() {
         let found = dig("AAAA top11.nearest.of.many.internal");
         let last = found.lines().last().unwrap_or_default();
         let machine = machines.iter().find(|machine| machine["private_ip"] == last);
-        machine.map(|machine| text(&machine["region"])).unwrap_or(found.clone())
+        machine.map(|machine| json_string(&machine["region"])).unwrap_or(found.clone())
     };
     let wait_for_region = |region: &str| {
         eventually("the order follows the latency", TIMEOUT * 2, || {

@@ -15,10 +15,10 @@ const ROUNDS: f64 = 5.0;
 fn no_request_fails_while_nodes_and_machines_restart_one_after_the_other() {
     let rounds = (ROUNDS * scale()).ceil() as usize;
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
-    let nodes = cluster.nodes();
+    let nodes = cluster.node_names();
     let machines: Vec<String> =
         ["iad", "lhr", "nrt"].iter().map(|region| cluster.machines_in("hello", region)[0].clone()).collect();
-    let edges: Vec<SocketAddr> = nodes.iter().map(|node| cluster.endpoint("hello", node)).collect();
+    let edges: Vec<SocketAddr> = nodes.iter().map(|node| cluster.dedicated_endpoint("hello", node)).collect();
     let rate = rate(&edges, RATE);
     let began = now();
     let load = Load::start(&edges, rate, Traffic::All);

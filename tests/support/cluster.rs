@@ -19,9 +19,9 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// The path of the built program.
 pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
 
-/// The `SKEIN_HOME` of one test: a temporary folder for the state of clusters, and a cluster name that no other test
-/// uses. Dropping it stops the cluster.
-pub(crate) struct Home {
+/// The environment in which one test runs `skein`: a temporary folder that contains `SKEIN_HOME`, and a unique cluster
+/// name. Dropping it stops the cluster.
+pub(crate) struct TestEnvironment {
     pub(crate) folder: tempfile::TempDir,
     pub(crate) name: String,
     /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
@@ -31,7 +31,7 @@ pub(crate) struct Home {
     pub(crate) open_files_limit: Option<u32>,
 }
 
-impl Home {
+impl TestEnvironment {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -119,12 +119,12 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for TestEnvironment {
     fn drop(&mut self) {
         // Stop the cluster even if the test has panicked. `skein down` accepts an unknown name.
         let down = std::panic::catch_unwind(AssertUnwindSafe(|| self.run(&["down", "--name", &self.name])));
-        let ended = matches!(&down, Ok(result) if result.status.success());
-        if !ended && !std::thread::panicking() {
+        let down_succeeded = matches!(&down, Ok(result) if result.status.success());
+        if !down_succeeded && !std::thread::panicking() {
             panic!("skein down: {down:?}");
         }
     }
@@ -134,7 +134,7 @@ impl Drop for Home {
 pub(crate) fn allow_all_users(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::Permissions::from_mode(0o777);
-    std::fs::set_permissions(path, mode).expect("change the mode of a folder of our own");
+    std::fs::set_permissions(path, mode).expect("make the test's path accessible to all users");
 }
 
 /// The user that starts a cluster. Tests that choose a user must run as root.
@@ -148,7 +148,7 @@ pub(crate) enum User {
 
 /// Declares each test twice: with a cluster started by root and with one started by an ordinary user.
 #[macro_export]
-macro_rules! for_both_users {
+macro_rules! as_root_and_as_nobody {
     ($($test:ident)*) => {
         mod by_root {
             $(#[test] fn $test() { super::$test($crate::support::cluster::User::Root); })*
@@ -161,7 +161,7 @@ macro_rules! for_both_users {
 
 /// A running cluster.
 pub(crate) struct Cluster {
-    pub(crate) home: Home,
+    pub(crate) environment: TestEnvironment,
     /// The output of `skein up --detach --json`.
     pub(crate) up_output: Value,
 }
@@ -170,64 +170,72 @@ impl Cluster {
     /// Starts a cluster with these arguments for `skein up`.
     #[track_caller]
     pub(crate) fn up(args: &[&str]) -> Self {
-        Self::up_in_folder(Home::new(), Path::new("/"), args, &[])
+        Self::up_in_folder(TestEnvironment::new(), Path::new("/"), args, &[])
     }
 
     /// Starts a cluster as the given user, with `--isolation netns`: each Machine has its own network namespace.
     #[track_caller]
     pub(crate) fn up_as_user(user: User, args: &[&str]) -> Self {
-        Self::up_as_user_in_home(Home::new(), user, args)
+        Self::up_as_user_in_environment(TestEnvironment::new(), user, args)
     }
 
-    /// Like [`Self::up_as_user`], but uses the given `home`. [`Home::netns_pid`] applies only to [`User::Root`].
+    /// Like [`Self::up_as_user`], but uses the given `home`. [`TestEnvironment::netns_pid`] applies only to [`User::Root`].
     #[track_caller]
-    pub(crate) fn up_as_user_in_home(home: Home, user: User, args: &[&str]) -> Self {
+    pub(crate) fn up_as_user_in_environment(environment: TestEnvironment, user: User, args: &[&str]) -> Self {
         let mut up = match user {
-            User::Root => home.command(),
-            User::Nobody => home.command_as("nobody"),
-            User::WithSubordinateIds => home.command_as("games"),
+            User::Root => environment.command(),
+            User::Nobody => environment.command_as("nobody"),
+            User::WithSubordinateIds => environment.command_as("games"),
         };
-        up.current_dir("/").args(["up", "--name", &home.name, "--detach", "--json", "--isolation", "netns"]);
+        up.current_dir("/").args([
+            "up",
+            "--name",
+            &environment.name,
+            "--detach",
+            "--json",
+            "--isolation",
+            "netns",
+        ]);
         let out = run(up.args(args), COMMAND_TIMEOUT).expect_success();
         let up_output: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
         assert_eq!(up_output["isolation"], "netns");
-        Self { home, up_output }
+        Self { environment, up_output }
     }
 
     /// Starts a cluster by running `skein up` in `working_dir`. The Machines run `machine_command` if it is not empty.
     #[track_caller]
     pub(crate) fn up_in_folder(
-        home: Home,
+        environment: TestEnvironment,
         working_dir: &Path,
         args: &[&str],
         machine_command: &[&str],
     ) -> Self {
-        let out = home.up(working_dir, args, machine_command).expect_success();
+        let out = environment.up(working_dir, args, machine_command).expect_success();
         let up_output = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
-        Self { home, up_output }
+        Self { environment, up_output }
     }
 
     pub(crate) fn name(&self) -> &str {
-        &self.home.name
+        &self.environment.name
     }
 
     /// Runs `skein --cluster NAME` with these arguments until it exits.
     #[track_caller]
     pub(crate) fn skein(&self, args: &[&str]) -> CommandResult {
-        let mut command = self.home.command();
+        let mut command = self.environment.command();
         run(command.args(["--cluster", self.name()]).args(args), COMMAND_TIMEOUT)
     }
 
     /// Runs `skein` with these arguments and parses its output as JSON.
     #[track_caller]
-    pub(crate) fn run_json(&self, args: &[&str]) -> Value {
+    pub(crate) fn skein_json(&self, args: &[&str]) -> Value {
         let out = self.skein(args).expect_success();
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
     }
 
-    pub(crate) fn nodes(&self) -> Vec<String> {
+    pub(crate) fn node_names(&self) -> Vec<String> {
         let nodes = self.up_output["nodes"].as_array().expect("nodes");
-        nodes.iter().map(|node| text(&node["name"])).collect()
+        nodes.iter().map(|node| json_string(&node["name"])).collect()
     }
 
     /// Returns what `skein up` printed about a node.
@@ -244,8 +252,9 @@ impl Cluster {
 
     /// Returns the process id of the launcher, the parent of every node.
     #[track_caller]
-    pub(crate) fn launcher(&self) -> u32 {
-        process::parent(self.pid(&self.nodes()[0])).expect("the launcher lives")
+    pub(crate) fn launcher_pid(&self) -> u32 {
+        process::parent(self.pid(&self.node_names()[0]))
+            .expect("the first node should have a parent process (the launcher)")
     }
 
     /// Kills a node with SIGKILL, as a power failure would end it, and waits until its process is gone.
@@ -259,32 +268,32 @@ impl Cluster {
     /// Returns a local address at which `node` serves only this app, so the `Host` header does not matter. On a real
     /// server, this would be port 80 of the app's dedicated IPv6 address.
     #[track_caller]
-    pub(crate) fn endpoint(&self, app: &str, node: &str) -> SocketAddr {
-        local_address_for_dedicated_ipv6(&self.run_json(&["endpoint", app, "--node", node, "--json"]))
+    pub(crate) fn dedicated_endpoint(&self, app: &str, node: &str) -> SocketAddr {
+        local_address_for_dedicated_ipv6(&self.skein_json(&["endpoint", app, "--node", node, "--json"]))
     }
 
-    /// Like [`Self::endpoint`], for the app's shared IPv4 address. There the `Host` header selects the app.
+    /// Like [`Self::dedicated_endpoint`], for the app's shared IPv4 address. There the `Host` header selects the app.
     #[track_caller]
     pub(crate) fn shared_endpoint(&self, app: &str, node: &str) -> SocketAddr {
-        let list = self.run_json(&["endpoint", app, "--node", node, "--json"]);
+        let list = self.skein_json(&["endpoint", app, "--node", node, "--json"]);
         let first = &list.as_array().unwrap_or_else(|| panic!("{list}"))[0];
         assert!(
-            !text(&first["public"]).contains(':'),
+            !json_string(&first["public"]).contains(':'),
             "expected the first entry to be the shared IPv4 address: {list}"
         );
-        text(&first["connect"]).parse().expect("an address and port")
+        json_string(&first["connect"]).parse().expect("an address and port")
     }
 
     /// Sends `GET path` to an app through a node. Panics unless the status is 200.
     #[track_caller]
     pub(crate) fn get(&self, app: &str, node: &str, path: &str) -> Reply {
-        Request::get(self.endpoint(app, node), path).expect_success()
+        Request::get(self.dedicated_endpoint(app, node), path).expect_success()
     }
 
     /// Returns the Machines of an app, as the API shows them.
     #[track_caller]
     pub(crate) fn machines(&self, app: &str) -> Vec<Value> {
-        let list = self.run_json(&["machines", "list", "-a", app, "--json"]);
+        let list = self.skein_json(&["machines", "list", "-a", app, "--json"]);
         list.as_array().unwrap_or_else(|| panic!("{list}")).clone()
     }
 
@@ -292,21 +301,21 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn machines_in(&self, app: &str, region: &str) -> Vec<String> {
         let machines = self.machines(app);
-        machines.iter().filter(|m| m["region"] == region).map(|m| text(&m["id"])).collect()
+        machines.iter().filter(|m| m["region"] == region).map(|m| json_string(&m["id"])).collect()
     }
 
     /// Returns a request to the cluster's API with the operator's token.
     pub(crate) fn api(&self, method: &str, path: &str) -> Request {
-        let url = text(&self.up_output["api"]["url"]);
+        let url = json_string(&self.up_output["api"]["url"]);
         let address = url.trim_start_matches("http://").parse().expect("http://ip:port");
-        let token = text(&self.up_output["api"]["token"]);
+        let token = json_string(&self.up_output["api"]["token"]);
         Request::new(method, address, path).header("authorization", &format!("Bearer {token}"))
     }
 
     /// Returns a node's metrics page, which needs no token.
     #[track_caller]
-    pub(crate) fn metrics(&self, node: &str) -> String {
-        let url = text(&self.node(node)["metrics"]);
+    pub(crate) fn metrics_page(&self, node: &str) -> String {
+        let url = json_string(&self.node(node)["metrics"]);
         let address =
             url.trim_start_matches("http://").trim_end_matches("/metrics").parse().expect("http://ip:port");
         Request::get(address, "/metrics").expect_success().text()
@@ -314,8 +323,8 @@ impl Cluster {
 
     /// Returns the sum of a node's metrics whose name and labels start with `prefix`.
     #[track_caller]
-    pub(crate) fn metric(&self, node: &str, prefix: &str) -> f64 {
-        let page = self.metrics(node);
+    pub(crate) fn metric_sum(&self, node: &str, prefix: &str) -> f64 {
+        let page = self.metrics_page(node);
         let values = page.lines().filter(|line| line.starts_with(prefix));
         let value = |line: &str| line.rsplit(' ').next()?.parse::<f64>().ok();
         let values: Vec<f64> = values.map(|line| value(line).expect("name, labels and a number")).collect();
@@ -326,7 +335,7 @@ impl Cluster {
     /// Returns the data directory of a node.
     #[track_caller]
     pub(crate) fn data_dir(&self, node: &str) -> PathBuf {
-        text(&self.node(node)["data_dir"]).into()
+        json_string(&self.node(node)["data_dir"]).into()
     }
 }
 
@@ -335,12 +344,14 @@ impl Cluster {
 #[track_caller]
 pub(crate) fn local_address_for_dedicated_ipv6(list: &Value) -> SocketAddr {
     let mut entries = list.as_array().unwrap_or_else(|| panic!("{list}")).iter();
-    let ipv6 = entries.find(|entry| text(&entry["public"]).contains(':'));
-    text(&ipv6.unwrap_or_else(|| panic!("no IPv6: {list}"))["connect"]).parse().expect("an address and port")
+    let ipv6 = entries.find(|entry| json_string(&entry["public"]).contains(':'));
+    json_string(&ipv6.unwrap_or_else(|| panic!("no IPv6: {list}"))["connect"])
+        .parse()
+        .expect("an address and port")
 }
 
 /// Returns the string inside a JSON value. Panics if the value is not a string.
 #[track_caller]
-pub(crate) fn text(value: &Value) -> String {
+pub(crate) fn json_string(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("not a string: {value}")).to_owned()
 }

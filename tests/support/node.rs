@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use super::cluster::{Home, text};
+use super::cluster::{TestEnvironment, json_string};
 use super::process::{ChildGuard, run, signal};
 use super::{Request, TIMEOUT, eventually};
 
@@ -25,9 +25,9 @@ fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
 
 /// Runs a node that is expected to exit with an error, and returns the error.
 #[track_caller]
-pub(crate) fn refused(home: &Home, folder: &Path, extra_config: &str) -> String {
+pub(crate) fn refused(environment: &TestEnvironment, folder: &Path, extra_config: &str) -> String {
     let config = write_config(folder, "iad", extra_config);
-    run(home.command().args(["node", "run", "--config"]).arg(config), TIMEOUT).refused()
+    run(environment.command().args(["node", "run", "--config"]).arg(config), TIMEOUT).refused()
 }
 
 /// A running node with its own data directory.
@@ -42,20 +42,25 @@ impl Node {
     /// Starts a node. Its configuration and log are in `folder` and its data in `folder/data`. `extra_config`
     /// is appended to the configuration.
     #[track_caller]
-    pub(crate) fn start(home: &Home, folder: &Path, extra_config: &str) -> Self {
-        Self::start_in(home, folder, "iad", extra_config)
+    pub(crate) fn start(environment: &TestEnvironment, folder: &Path, extra_config: &str) -> Self {
+        Self::start_in(environment, folder, "iad", extra_config)
     }
 
     /// Like [`Self::start`], in another region. The node is named `<region>-1`.
     #[track_caller]
-    pub(crate) fn start_in(home: &Home, folder: &Path, region: &str, extra_config: &str) -> Self {
+    pub(crate) fn start_in(
+        environment: &TestEnvironment,
+        folder: &Path,
+        region: &str,
+        extra_config: &str,
+    ) -> Self {
         let config = write_config(folder, region, extra_config);
         let data = folder.join("data");
         let bound = data.join("bound.json");
         // This file holds the addresses of the node's previous run. It does not exist before the first run.
         let _removed = fs::remove_file(&bound);
         let log = fs::File::create(folder.join("node.log")).expect("make the log");
-        let mut node = home.command();
+        let mut node = environment.command();
         node.args(["node", "run", "--config"]).arg(&config);
         let process = ChildGuard::start(
             node.stdin(Stdio::null()).stdout(log.try_clone().expect("a second descriptor")).stderr(log),
@@ -66,7 +71,7 @@ impl Node {
                 .ok()
                 .and_then(|bytes| serde_json::from_slice(&bytes).ok())
                 .ok_or_else(log)?;
-            text(&bound["api"]).trim_start_matches("http://").parse::<SocketAddr>().map_err(|_| log())
+            json_string(&bound["api"]).trim_start_matches("http://").parse::<SocketAddr>().map_err(|_| log())
         });
         Self {
             process,

@@ -5,7 +5,8 @@
 //!
 //! The inputs of the simulation, such as requests and faults, are called [`Transition`]s. Each is scheduled as an
 //! event; all other events are their consequences. A trace is the list of these inputs with their times. The seed
-//! generates the full trace. To shrink a failing run, the simulator repeats it with some of the inputs left out.
+//! generates the full trace. To shrink a failing run, the simulator repeats it with a subset of the full trace, in which
+//! each transition keeps its original index.
 //!
 //! The registry is the state that the cluster replicates with Raft. A fold is the step in which a node merges changes
 //! from gossip and the registry into its snapshot of the cluster.
@@ -71,7 +72,7 @@ pub struct Setup {
     pub regions: &'static [&'static str],
     /// The time between two checks for idle Machines.
     pub autostop_interval: Micros,
-    /// The most Machines of one app that one idle check stops in one region.
+    /// The maximum number of Machines stopped per app and region in each autostop check.
     pub autostop_batch: usize,
     /// The limits of each edge's queue.
     pub queue_limits: Bounds,
@@ -98,7 +99,8 @@ impl Setup {
 
     fn region(&self, all_regions: &Regions, number: NodeNumber) -> RegionCode {
         let named = self.regions.get(number.0 as usize - 1).and_then(|region| region.parse().ok());
-        // Nodes without an entry in `self.regions` get the 5th, 10th, … of `all_regions`, to spread them widely.
+        // If node n has no entry in `self.regions`, it gets the (5n)th region of `all_regions` (counting from 1,
+        // wrapping around), to spread the nodes widely.
         let index = (number.0 as usize * 5 - 1) % all_regions.iter().count();
         named.unwrap_or_else(|| all_regions.iter().nth(index).expect("the index is in range").code)
     }
@@ -136,15 +138,15 @@ pub struct Counts {
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
 /// - `"attempt"`, for a failed attempt to send a request to a Machine;
-/// - `"skew"`, for a node that restarted with its clock set back. A node uses its start time as its gossip generation,
-///   which must grow with each restart, so such a node has to raise it.
+/// - `"skew"`, for a restart with the clock set back. A node's gossip generation is normally its start time, so the node
+///   must then raise it above the generation that its peers remember.
 pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FollowedLeader {
     /// The leader's node and its Raft term.
-    leader: (NodeNumber, u64),
+    node_and_term: (NodeNumber, u64),
     /// The time since which a majority of the voters has followed the leader.
     since: Micros,
     /// Set once every voter follows the leader. After that, the leader must not change.
@@ -171,25 +173,25 @@ pub struct World {
     reference: Reference,
     /// For each pair of nodes `(viewer, subject)`: when the viewer's copy of the subject's gossip state was last
     /// confirmed to be current. An invariant checks that this time never moves backwards.
-    confirmed: BTreeMap<(NodeNumber, NodeNumber), Micros>,
+    gossip_confirmed_at: BTreeMap<(NodeNumber, NodeNumber), Micros>,
     /// Transitions name a Machine by a small number, its slot. This maps each slot to the Machine's node and id.
     machines_by_slot: BTreeMap<u8, (NodeNumber, MachineId)>,
     /// The Machine configurations that each node has received but not yet merged into its snapshot.
     unfolded_machine_configs: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
-    /// The number of node starts so far, over all nodes. Each start takes the next value as its incarnation number.
-    incarnations: u64,
+    /// Each start of any node gets the next incarnation number. This is the last number given out.
+    last_incarnation: u64,
     /// Autostop checks and request admissions take their ids from one counter. This is the last id given out.
     last_autostop_or_admission_id: u64,
     /// The number of hints sent. A hint tells an edge that a Machine has room for another request.
-    hints: u64,
-    /// The number of client requests so far, which is also the id of the last one.
-    requests: u64,
+    hints_sent: u64,
+    /// The id of the last client request. Ids count up from 1.
+    last_request_id: u64,
     /// The time at which all faults were healed.
-    healed: Option<Micros>,
+    healed_at: Option<Micros>,
     /// The registry leader that a majority of the voters follows. Tracked only after all faults are healed.
     followed_leader: Option<FollowedLeader>,
     counts: Counts,
-    causes: IncidentCounts,
+    incidents: IncidentCounts,
     log: String,
     violation: Option<Violation>,
 }
@@ -230,17 +232,17 @@ impl World {
             node_regions,
             events_for_paused_nodes: BTreeMap::new(),
             reference: Reference::new(setup.queue_limits),
-            confirmed: BTreeMap::new(),
+            gossip_confirmed_at: BTreeMap::new(),
             machines_by_slot: BTreeMap::new(),
             unfolded_machine_configs: BTreeMap::new(),
-            incarnations: 0,
+            last_incarnation: 0,
             last_autostop_or_admission_id: 0,
-            hints: 0,
-            requests: 0,
-            healed: None,
+            hints_sent: 0,
+            last_request_id: 0,
+            healed_at: None,
             followed_leader: None,
             counts: Counts::default(),
-            causes: IncidentCounts::new(),
+            incidents: IncidentCounts::new(),
             log: String::new(),
             violation: None,
             trace,
@@ -291,7 +293,7 @@ impl World {
         let gossipers = self.node_regions.iter().filter_map(|(number, _)| self.gossip.gossiper(*number));
         let generation_raises = gossipers.map(|gossiper| gossiper.counts().generation_raises).sum();
         if generation_raises > 0 {
-            self.causes
+            self.incidents
                 .insert(("skew", "gossip generation raised after the clock was set back"), generation_raises);
         }
         self.counts.ended_at = self.now();
@@ -299,7 +301,7 @@ impl World {
         self.note(format_args!(
             "end: {requests} requests, {answered} answered, {failed} failed, {orphaned} orphaned, {decisions} decisions, {folds} folds"
         ));
-        (self.log, self.counts, self.causes, self.violation)
+        (self.log, self.counts, self.incidents, self.violation)
     }
 
     /// Returns the time at which all faults are healed.

@@ -188,8 +188,8 @@ pub struct Routing<S: Shared> {
 
     // Refusals, reset by each wait.
     /// Machines that refused the request before admission. The constraint excludes them, too.
-    all_refused_by: Vec<MachineId>,
-    /// The Machines in `all_refused_by` that may be able to serve soon.
+    ever_refused_by: Vec<MachineId>,
+    /// The Machines in `ever_refused_by` that may be able to serve soon.
     temporarily_refused_by: Vec<(MachineId, TemporaryRefusal)>,
     /// Number of refusals because the Machine was full.
     full_refusal_count: u32,
@@ -241,7 +241,7 @@ impl<S: Shared> Routing<S> {
             relay_state: RelayState::Allowed,
             must_charge_retry: false,
             wait_history: WaitHistory::default(),
-            all_refused_by: Vec::new(),
+            ever_refused_by: Vec::new(),
             temporarily_refused_by: Vec::new(),
             full_refusal_count: 0,
             queue_entry: None,
@@ -300,7 +300,7 @@ impl<S: Shared> Routing<S> {
 
     /// The Machines that the request can use while it waits.
     pub fn machine_filter(&self) -> MachineFilter {
-        MachineFilter::new(&self.constraint, &self.all_refused_by)
+        MachineFilter::new(&self.constraint, &self.ever_refused_by)
     }
 
     /// The deadline for admission by a worker.
@@ -364,7 +364,7 @@ impl<S: Shared> Routing<S> {
         (self.app, self.constraint, self.named) = (app, constraint, None);
         (self.has_tried, self.failures, self.stale_failures, self.failed_attempts_code) = (false, 0, 0, None);
         (self.relay_state, self.must_charge_retry) = (RelayState::Allowed, false);
-        self.all_refused_by.clear();
+        self.ever_refused_by.clear();
         self.temporarily_refused_by.clear();
         self.full_refusal_count = 0;
         self.stop_waiting();

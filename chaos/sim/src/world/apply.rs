@@ -312,9 +312,9 @@ impl World {
         else {
             return;
         };
-        self.requests += 1;
+        self.last_request_id += 1;
         self.counts.requests += 1;
-        let id = self.requests;
+        let id = self.last_request_id;
         let app = facts::app_id(1 + u128::from(app));
         let deadline = now + ADMISSION_TIMEOUT;
         let client = ClientRequest { id, app, post, takes, instruction, deadline };

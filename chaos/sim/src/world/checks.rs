@@ -23,7 +23,8 @@ impl World {
         let is_fault_free = self.reference.is_fault_free(now);
         let has_resumed = now > node.resumed + 2 * SECOND;
         for (of, age) in ages {
-            let before = self.confirmed.get(&(number, of)).map(|at| Duration::from_micros(now - at));
+            let before =
+                self.gossip_confirmed_at.get(&(number, of)).map(|at| Duration::from_micros(now - at));
             let verdict = invariants::ages_are_consistent(
                 number,
                 of,
@@ -35,7 +36,7 @@ impl World {
             if age < Duration::MAX {
                 // Ages are whole milliseconds, so this is the earliest time that the age can stand for.
                 let at = now.saturating_sub(micros(age) + MS);
-                self.confirmed.insert((number, of), at);
+                self.gossip_confirmed_at.insert((number, of), at);
             }
         }
     }
@@ -45,17 +46,22 @@ impl World {
     /// all voters follow the leader, another voter can replace it, and the wait starts again.
     pub(super) fn check_leader(&mut self) {
         let now = self.now();
-        let healed = self.healed.unwrap_or(now);
+        let healed = self.healed_at.unwrap_or(now);
         let (majority, all) = (self.registry.leader_of_majority(now), self.registry.leader_of_all(now));
-        let before = self.followed_leader.filter(|lead| majority.is_none_or(|now| now == lead.leader));
+        let before = self.followed_leader.filter(|lead| majority.is_none_or(|now| now == lead.node_and_term));
         if let Some(lost) = self.followed_leader.filter(|lead| lead.by_all && before.is_none()) {
-            self.check(invariants::leader_stays(lost.leader, majority));
+            self.check(invariants::leader_stays(lost.node_and_term, majority));
         }
-        let lead = before.or(majority.map(|leader| FollowedLeader { leader, since: now, by_all: false }));
-        let lead =
-            lead.map(|lead| FollowedLeader { by_all: lead.by_all || all == Some(lead.leader), ..lead });
+        let lead = before.or(majority.map(|node_and_term| FollowedLeader {
+            node_and_term,
+            since: now,
+            by_all: false,
+        }));
+        let lead = lead
+            .map(|lead| FollowedLeader { by_all: lead.by_all || all == Some(lead.node_and_term), ..lead });
         if lead != self.followed_leader {
-            let followed = lead.map(|lead| (lead.leader.0, if lead.by_all { "all" } else { "a majority" }));
+            let followed =
+                lead.map(|lead| (lead.node_and_term.0, if lead.by_all { "all" } else { "a majority" }));
             followed
                 .into_iter()
                 .for_each(|(leader, of)| self.note(format_args!("{of} of the voters follow {leader}")));

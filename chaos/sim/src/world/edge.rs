@@ -80,7 +80,7 @@ impl World {
     /// Counts a confirmed cause.
     fn count(&mut self, what: &'static str, confirmed: &Cause) {
         if let Ok(cause) = confirmed {
-            *self.causes.entry((what, *cause)).or_default() += 1;
+            *self.incidents.entry((what, *cause)).or_default() += 1;
         }
     }
 

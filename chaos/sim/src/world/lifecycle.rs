@@ -18,8 +18,8 @@ impl World {
     /// Starts a dead node.
     pub(super) fn start(&mut self, number: NodeNumber) {
         let now = self.now();
-        self.incarnations += 1;
-        let incarnation = self.incarnations;
+        self.last_incarnation += 1;
+        let incarnation = self.last_incarnation;
         let Some(node) = self.nodes.get_mut(&number).filter(|node| node.incarnation.is_none()) else {
             return;
         };
@@ -72,7 +72,7 @@ impl World {
         self.registry.kill(number);
         self.events_for_paused_nodes.remove(&number);
         self.unfolded_machine_configs.remove(&number);
-        self.confirmed.retain(|(viewer, _), _| *viewer != number);
+        self.gossip_confirmed_at.retain(|(viewer, _), _| *viewer != number);
         self.reference.set_node(now, number, NodeStatus { runs: false, answers: false, draining: false });
         for machine in machines {
             if let Some(node) = self.nodes.get_mut(&number) {
@@ -86,7 +86,7 @@ impl World {
     /// Heals all faults. From now on the views of all nodes must become equal.
     pub(super) fn heal_all(&mut self) {
         self.note(format_args!("all is healed"));
-        self.healed = Some(self.now());
+        self.healed_at = Some(self.now());
         self.heal();
         for (number, _) in self.node_regions.clone() {
             self.pause(number, false);

@@ -164,8 +164,8 @@ impl World {
             for edge in slots.offer(hard, self.clock.instant(now)) {
                 self.reference.record_reservation(now, id, edge);
                 if edge != number {
-                    self.hints += 1;
-                    let hint = self.hints;
+                    self.hints_sent += 1;
+                    let hint = self.hints_sent;
                     let room = Packet::SlotFree { hint, app, machine: id, load: slots.in_flight() };
                     self.send(number, edge, room, 0);
                     self.schedule.after(ANSWER_TIMEOUT, Event::HintTimeout(number, incarnation, hint));

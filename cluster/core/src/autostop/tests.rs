@@ -508,7 +508,7 @@ fn decide_after_refusals(
         port: 80,
         constraint,
         temporarily_refused_by: &temporarily_refused_by,
-        all_refused_by: &refused,
+        ever_refused_by: &refused,
         wait_history,
         has_preferred_machine: false,
     };

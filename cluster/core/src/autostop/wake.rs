@@ -115,7 +115,7 @@ pub struct WakeRequest<'a> {
     /// state yet.
     pub temporarily_refused_by: &'a [(MachineId, TemporaryRefusal)],
     /// Machines that refused the request for any reason. No part of the request reached them.
-    pub all_refused_by: &'a [MachineId],
+    pub ever_refused_by: &'a [MachineId],
     /// How the request has waited so far.
     pub wait_history: WaitHistory,
     /// Whether the Machine in the constraint is only preferred, not required.
@@ -175,7 +175,7 @@ fn can_serve_after_start(machine: MachineId, passed_over: PassedOver, request: W
         // The process may not listen yet if it was started a moment ago.
         PassedOver::Tried => {
             request.temporarily_refused_by.contains(&(machine, TemporaryRefusal::Stopped))
-                || (request.wait_history.waited_for_start && request.all_refused_by.contains(&machine))
+                || (request.wait_history.waited_for_start && request.ever_refused_by.contains(&machine))
         }
         PassedOver::Cordoned | PassedOver::Draining | PassedOver::NoService | PassedOver::NotAsked => false,
     }

@@ -58,11 +58,12 @@ impl<S: Shared> Routing<S> {
         }
         let candidates: SmallVec<[Candidate<'_>; 3]> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
-        // Pick a Machine. If there is none, the error is that of the earlier failed attempts, or else `no_machine_code`.
+        // Pick a Machine. If there is none, use the error code from earlier failed attempts; if no attempt has failed,
+        // use `error_code_when_no_machine`.
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
-            .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.no_machine_code(app)));
+            .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app)));
         let start_decision = match &picked {
-            // Fast path: a Machine was picked, no other can be started, and the request has not waited for a start.
+            // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a start.
             Ok(_) if !self.wait_history.waited_for_start && !wake::any_startable(&verdicts) => {
                 StartDecision::Nothing
             }
@@ -90,18 +91,19 @@ impl<S: Shared> Routing<S> {
             }
             // The picked Machine is full, or a better one is starting.
             Ok(_) => self.wait(start_decision, inputs),
-            Err(code) => self.choose_without_machine(code, start_decision, inputs),
+            Err(code) => self.wait_retry_or_fail(code, start_decision, inputs),
         }
     }
 
-    /// Whether to send the request to the picked Machine. The edge's view of the load may be stale, so a Machine that
-    /// seems full is still tried, until full Machines have refused the request [`queue::MAX_FULL_REFUSALS`] times.
+    /// Whether to send the request to the picked Machine. A Machine that seems to have room is always tried. One that
+    /// seems full is tried too, since the edge's view may be stale, until the request has had
+    /// [`queue::MAX_FULL_REFUSALS`] "full" refusals from any Machines.
     fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
         self.full_refusal_count < queue::MAX_FULL_REFUSALS || !pick.seems_full()
     }
 
     /// Decides what follows when no Machine is left to try. `code` says why there is none.
-    fn choose_without_machine(
+    fn wait_retry_or_fail(
         &mut self,
         code: ErrorCode,
         start_decision: StartDecision,
@@ -114,7 +116,7 @@ impl<S: Shared> Routing<S> {
         }
         // Before failing, look for another way to send the request. Use the first that applies:
         // - stop insisting on the client's preferred Machine;
-        // - retry the only Machine that the client allows;
+        // - retry the forced Machine (the only one that the client allows);
         // - if attempts through a relay node have failed, connect directly.
         let can_try_more = self.drop_preferred_machine(inputs)
             || self.retry_forced_machine(inputs.now)
@@ -169,7 +171,7 @@ impl<S: Shared> Routing<S> {
             port: self.port.number(),
             constraint: &self.constraint,
             temporarily_refused_by: &self.temporarily_refused_by,
-            all_refused_by: &self.all_refused_by,
+            ever_refused_by: &self.ever_refused_by,
             wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };
@@ -178,7 +180,7 @@ impl<S: Shared> Routing<S> {
     }
 
     /// The error code if no Machine can take the request: PR02 if the requested Machine does not exist, else PR01.
-    fn no_machine_code(&self, app: &AppView) -> ErrorCode {
+    fn error_code_when_no_machine(&self, app: &AppView) -> ErrorCode {
         let exists = |id: MachineId| app.machines.keys().any(|(machine, _)| *machine == id);
         match self.constraint.machine {
             Some(id) if !exists(id) => ErrorCode::PR02,

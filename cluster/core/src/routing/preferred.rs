@@ -156,7 +156,7 @@ impl<S: Shared> Routing<S> {
         let Some(next_pause) = next_pause else { return false };
         (*tries, *pause) = (*tries + 1, Some(*next_pause));
         self.constraint.exclude.clear();
-        self.all_refused_by.clear();
+        self.ever_refused_by.clear();
         self.temporarily_refused_by.clear();
         true
     }

@@ -119,7 +119,7 @@ impl<S: Shared> Routing<S> {
             let id = machine.record.id;
             self.constraint.exclude.push(id);
             if before_admission {
-                self.all_refused_by.push(id);
+                self.ever_refused_by.push(id);
             }
             if let Failure::Refused(reason) = failure {
                 self.temporarily_refused_by.extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
@@ -148,7 +148,7 @@ impl<S: Shared> Routing<S> {
 
     /// Allows Machines that only refused the request to be tried again.
     pub(super) fn readmit_refused(&mut self) {
-        let refused = std::mem::take(&mut self.all_refused_by);
+        let refused = std::mem::take(&mut self.ever_refused_by);
         self.constraint.exclude.retain(|machine| !refused.contains(machine));
         self.temporarily_refused_by.clear();
         self.full_refusal_count = 0;

@@ -184,7 +184,7 @@ fn auto_stop_accepts_booleans_and_strings() {
 #[test]
 fn invalid_concurrency_is_reported() {
     assert!(!read("[http_service]\nconcurrency = 20\n").is_valid());
-    // Each warning names the value that is used instead.
+    // The next two cases are only warnings, and each names the replacement value.
     assert!(
         diagnostic_messages("[http_service.concurrency]\nsoft_limit = 30\nhard_limit = 20\n")[0]
             .contains("20 is used")
@@ -220,7 +220,7 @@ fn an_omitted_protocol_stays_empty_and_ports_may_be_strings() {
 }
 
 #[test]
-fn a_port_without_a_number_has_no_effect() {
+fn a_ports_entry_without_a_port_or_range_is_reported_and_matches_no_port() {
     let port_without_number = "[[services]]\n[[services.ports]]\nhandlers = []\n";
     assert!(
         diagnostic_messages(port_without_number)[0].contains("has no effect")
@@ -255,13 +255,15 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
             read(&text).diagnostics.len(),
         )
     };
-    // The last column is the number of warnings. A `ttl_seconds` below 10 causes one; rounding causes none.
+    // The last column is the number of warnings. Rounding causes no warning; a `ttl_seconds` below 10 causes one
+    // warning.
     for option_name in ["idle_timeout", "headers_read_timeout"] {
         for (value, seconds, warnings) in [
             ("600", 600, 0),
             ("\"90s\"", 90, 0),
             ("\"1h\"", 3600, 0),
             ("10.0", 10, 0),
+            ("\"10500ms\"", 11, 0),
             ("\"1500ms\"", 2, 1),
             ("\"1ms\"", 1, 1),
             ("9", 9, 1),
@@ -292,14 +294,16 @@ fn a_top_level_check_takes_its_port_from_the_http_service_of_its_group() {
 
 #[test]
 fn a_top_level_check_without_a_processes_key_applies_only_to_the_default_group() {
-    let file_with_groups = |default: &str, other: &str| {
-        format!("[processes]\n{default} = \"\"\n{other} = \"\"\n[checks.a]\ntype = \"tcp\"\nport = 1\n")
+    let file_with_groups = |default_group: &str, other_group: &str| {
+        format!(
+            "[processes]\n{default_group} = \"\"\n{other_group} = \"\"\n[checks.a]\ntype = \"tcp\"\nport = 1\n"
+        )
     };
     // The default group is `app`. If no group is named `app`, it is the first group in alphabetical order.
-    for (default, other) in [("app", "zz"), ("app", "aa"), ("bb", "zz")] {
-        let file = file_with_groups(default, other);
-        assert_eq!(machine_for_group(&file, default).checks.len(), 1, "{default}");
-        assert!(machine_for_group(&file, other).checks.is_empty(), "{other}");
+    for (default_group, other_group) in [("app", "zz"), ("app", "aa"), ("bb", "zz")] {
+        let file = file_with_groups(default_group, other_group);
+        assert_eq!(machine_for_group(&file, default_group).checks.len(), 1, "{default_group}");
+        assert!(machine_for_group(&file, other_group).checks.is_empty(), "{other_group}");
     }
 }
 
@@ -332,13 +336,21 @@ fn processes_may_be_a_list_of_tables() {
     assert_eq!(machine_for_group(list, "web").init.cmd, ["./web"]);
     assert!(
         machine_for_group(list, "bare").init.cmd.is_empty(),
-        "an empty command means the image's command"
+        "without a `command`, `cmd` stays empty, so the image's command runs"
     );
-    let twice =
+    let duplicate_name =
         "[[processes]]\nname = \"a\"\ncommand = \"x\"\n[[processes]]\nname = \"a\"\ncommand = \"y\"\n";
-    assert_eq!(machine_for_group(twice, "a").init.cmd, ["y"]);
-    let number = "[[processes]]\nname = 7\ncommand = 8\n";
-    assert_eq!(machine_for_group(number, "7").init.cmd, ["8"], "numbers are converted to strings");
+    assert_eq!(
+        machine_for_group(duplicate_name, "a").init.cmd,
+        ["y"],
+        "if two entries have the same name, the last one wins"
+    );
+    let numeric_name_and_command = "[[processes]]\nname = 7\ncommand = 8\n";
+    assert_eq!(
+        machine_for_group(numeric_name_and_command, "7").init.cmd,
+        ["8"],
+        "numbers are converted to strings"
+    );
 }
 
 #[test]
@@ -421,7 +433,7 @@ fn empty_strings_and_zeros_count_as_absent() {
 
 proptest! {
     #[test]
-    fn a_mutated_file_gives_machines_or_errors(
+    fn a_mutated_file_yields_either_machine_configs_or_error_diagnostics(
         use_groups_file in any::<bool>(),
         edits in prop::collection::vec((0usize..2000, 0usize..40, "[\\[\\]{}=.,\"'#a-z0-9 \n_-]{0,12}"), 1..6),
     ) {
