@@ -42,7 +42,7 @@ fn replay_responses_of_remix_fly_ruby_and_openstatus_are_followed() {
     fs::copy(program, folder.join("frameworks.js")).unwrap();
 
     let args = ["--regions", "iad,lhr", "--config", "fly.toml"];
-    let cluster = Cluster::up_in_folder(environment, &folder, &args, &["node", "frameworks.js"]);
+    let cluster = Cluster::up_in_working_dir(environment, &folder, &args, &["node", "frameworks.js"]);
     let [primary, replica] = ["iad", "lhr"].map(|region| cluster.machines_in("notebook", region)[0].clone());
     let edge = cluster.dedicated_endpoint("notebook", "lhr-1");
     eventually("the replica serves", TIMEOUT, || match Request::get(edge, "/ruby").send() {

@@ -15,7 +15,7 @@ fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
         Err(reason) => return skipped("LiteFS", &reason),
     };
     let args = ["--regions", "iad,lhr", "--config", "fly.toml", "--trace-sample", "1"];
-    let cluster = Cluster::up_in_folder(environment, &folder, &args, &["node", "server.js"]);
+    let cluster = Cluster::up_in_working_dir(environment, &folder, &args, &["node", "server.js"]);
     let machines = cluster.machines("notebook");
     assert_eq!(machines.len(), 2, "one per node: {machines:?}");
     let (primary, replica) = (

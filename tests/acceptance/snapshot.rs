@@ -150,8 +150,12 @@ fn snapshot_contains_no_secrets() {
     fs::create_dir(&folder).unwrap();
     write_app(&folder);
     let args = ["--regions", "iad", "--trace-sample", "1", "--config", "fly.toml"];
-    let cluster =
-        Cluster::up_in_folder(environment, &folder, &[&args[..], &NO_RESOLVER].concat(), &["sh", "serve.sh"]);
+    let cluster = Cluster::up_in_working_dir(
+        environment,
+        &folder,
+        &[&args[..], &NO_RESOLVER].concat(),
+        &["sh", "serve.sh"],
+    );
     let path = |name: &str| cluster.environment.path().join(name).to_str().unwrap().to_owned();
 
     let secret = planted("secret");
@@ -212,7 +216,8 @@ fn snapshot_that_cannot_be_written_names_the_reason() {
     let without_cluster = environment.run(&["snapshot", &file]).refused();
     assert!(without_cluster.contains("skein up"), "{without_cluster}");
 
-    let cluster = Cluster::up_in_folder(environment, Path::new("/"), &["--regions", "iad", "--no-demo"], &[]);
+    let cluster =
+        Cluster::up_in_working_dir(environment, Path::new("/"), &["--regions", "iad", "--no-demo"], &[]);
     assert!(cluster.skein(&["snapshot", &file]).expect_success().contains("page.html: "));
     let exists = cluster.skein(&["snapshot", &file]).refused();
     assert!(exists.contains("--force"), "{exists}");

@@ -170,7 +170,7 @@ impl Cluster {
     /// Starts a cluster with these arguments for `skein up`.
     #[track_caller]
     pub(crate) fn up(args: &[&str]) -> Self {
-        Self::up_in_folder(TestEnvironment::new(), Path::new("/"), args, &[])
+        Self::up_in_working_dir(TestEnvironment::new(), Path::new("/"), args, &[])
     }
 
     /// Starts a cluster as the given user, with `--isolation netns`: each Machine has its own network namespace.
@@ -179,7 +179,7 @@ impl Cluster {
         Self::up_as_user_in_environment(TestEnvironment::new(), user, args)
     }
 
-    /// Like [`Self::up_as_user`], but uses the given `home`. [`TestEnvironment::netns_pid`] applies only to [`User::Root`].
+    /// Like [`Self::up_as_user`], but uses the given `environment`. [`TestEnvironment::netns_pid`] applies only to [`User::Root`].
     #[track_caller]
     pub(crate) fn up_as_user_in_environment(environment: TestEnvironment, user: User, args: &[&str]) -> Self {
         let mut up = match user {
@@ -204,7 +204,7 @@ impl Cluster {
 
     /// Starts a cluster by running `skein up` in `working_dir`. The Machines run `machine_command` if it is not empty.
     #[track_caller]
-    pub(crate) fn up_in_folder(
+    pub(crate) fn up_in_working_dir(
         environment: TestEnvironment,
         working_dir: &Path,
         args: &[&str],

@@ -138,8 +138,8 @@ pub struct Counts {
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
 /// - `"attempt"`, for a failed attempt to send a request to a Machine;
-/// - `"skew"`, for a restart with the clock set back. A node's gossip generation is normally its start time, so the node
-///   must then raise it above the generation that its peers remember.
+/// - `"skew"`, each time a node had to raise its gossip generation. The generation is the node's start time, so after a
+///   restart with the clock set back it is lower than the one that its peers remember.
 pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.
@@ -203,7 +203,8 @@ impl std::fmt::Debug for World {
 }
 
 impl World {
-    /// Starts all nodes and schedules `trace`. Each transition has its index in the full trace.
+    /// Starts all nodes and schedules `trace`. `trace` is the full trace or a subset of it; each entry is
+    /// `(index in the full trace, (time, transition))`.
     pub fn new(seed: &Seed, setup: Setup, trace: Vec<(usize, (Micros, Transition))>) -> Self {
         let regions: Arc<Regions> = Arc::default();
         let clock: Arc<Clock> = Arc::default();
@@ -253,7 +254,7 @@ impl World {
         for (position, (_, (at, _))) in world.trace.iter().enumerate() {
             world.schedule.at(*at, Event::Transition(position));
         }
-        let heal_at = world.healing_time();
+        let heal_at = world.heal_scheduled_at();
         world.schedule.at(heal_at, Event::HealAll);
         world
     }
@@ -261,8 +262,11 @@ impl World {
     /// Runs the simulation to its end or to the first violation. Returns the log, the totals, the incidents
     /// by cause, and the violation, if any.
     pub fn run(mut self) -> (String, Counts, IncidentCounts, Option<Violation>) {
-        let end =
-            self.healing_time() + ELECTION_LIMIT + 2 * CONVERGENCE_LIMIT + ADMISSION_TIMEOUT + 10 * SECOND;
+        let end = self.heal_scheduled_at()
+            + ELECTION_LIMIT
+            + 2 * CONVERGENCE_LIMIT
+            + ADMISSION_TIMEOUT
+            + 10 * SECOND;
         while self.violation.is_none() {
             let Some(event) = self.schedule.next(end) else { break };
             self.clock.set(self.schedule.now());
@@ -304,8 +308,8 @@ impl World {
         (self.log, self.counts, self.incidents, self.violation)
     }
 
-    /// Returns the time at which all faults are healed.
-    fn healing_time(&self) -> Micros {
+    /// Returns when `HealAll` is scheduled: one second after the last transition.
+    fn heal_scheduled_at(&self) -> Micros {
         self.trace.last().map_or(SECOND, |(_, (at, _))| *at) + SECOND
     }
 

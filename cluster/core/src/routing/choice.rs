@@ -50,7 +50,7 @@ impl<S: Shared> Routing<S> {
         let Some(app) = inputs.snapshot.apps.get(&self.app) else {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
-        let verdicts = self.evaluate(app, inputs);
+        let verdicts = self.machine_verdicts(app, inputs);
         // If this request is not queued yet and others are, it queues behind them, even if a Machine has room.
         if self.queue_entry.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
             let start_decision = self.decide_start(&verdicts, None, WaitHistory::default(), inputs);
@@ -96,8 +96,8 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Whether to send the request to the picked Machine. A Machine that seems to have room is always tried. One that
-    /// seems full is tried too, since the edge's view may be stale, until the request has had
-    /// [`queue::MAX_FULL_REFUSALS`] "full" refusals from any Machines.
+    /// seems full is tried too, since the edge's view may be stale, until full Machines have refused the request
+    /// [`queue::MAX_FULL_REFUSALS`] times in total.
     fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
         self.full_refusal_count < queue::MAX_FULL_REFUSALS || !pick.seems_full()
     }
@@ -132,8 +132,9 @@ impl<S: Shared> Routing<S> {
         ))
     }
 
-    /// Evaluates all Machines of the app.
-    fn evaluate<'a>(&self, app: &'a AppView, inputs: &RoutingInputs<'_, S>) -> balance::Verdicts<'a> {
+    /// Returns a verdict on each Machine of the app: either a candidate for this request, or the reason why the Machine
+    /// is passed over.
+    fn machine_verdicts<'a>(&self, app: &'a AppView, inputs: &RoutingInputs<'_, S>) -> balance::Verdicts<'a> {
         let RoutingInputs { snapshot, proximity, estimates, now_ms, .. } = *inputs;
         let mut verdicts =
             balance::verdicts(app, snapshot, self.port, &self.constraint, proximity, estimates, now_ms);
@@ -151,7 +152,7 @@ impl<S: Shared> Routing<S> {
     /// Whether any running Machine could take the request if it had a free slot.
     pub(super) fn has_candidate(&self, inputs: &RoutingInputs<'_, S>) -> bool {
         let app = inputs.snapshot.apps.get(&self.app);
-        app.is_some_and(|app| self.evaluate(app, inputs).iter().any(|(_, verdict)| verdict.is_ok()))
+        app.is_some_and(|app| self.machine_verdicts(app, inputs).iter().any(|(_, verdict)| verdict.is_ok()))
     }
 
     /// Decides whether to start a Machine, and whether the request waits for it. `pick` is the running Machine that the

@@ -37,7 +37,7 @@ headers = { X-Probe = 1 }
 "#;
 
 #[test]
-fn an_http_service_has_the_ports_80_and_443() {
+fn a_typical_web_app_converts_to_the_expected_machine_config() {
     let config = serde_json::to_value(machine_for_group(EXPRESS, "app")).unwrap();
     assert_eq!(
         config,
@@ -69,7 +69,7 @@ fn an_http_service_has_the_ports_80_and_443() {
 }
 
 #[test]
-fn http_service_is_first_in_the_output_and_its_options_do_not_reach_other_services() {
+fn http_service_is_the_first_service_and_its_options_apply_only_to_it() {
     let text = "[[services]]\n[[services.ports]]\nport = 22\n\
                 [http_service]\ninternal_port = 8080\n[http_service.http_options]\ncompress = true\n";
     let services = serde_json::to_value(machine_for_group(text, "app").services).unwrap();
@@ -184,7 +184,7 @@ fn auto_stop_accepts_booleans_and_strings() {
 #[test]
 fn invalid_concurrency_is_reported() {
     assert!(!read("[http_service]\nconcurrency = 20\n").is_valid());
-    // The next two cases are only warnings, and each names the replacement value.
+    // The next two cases only cause a warning, which says what value is used instead of the invalid one.
     assert!(
         diagnostic_messages("[http_service.concurrency]\nsoft_limit = 30\nhard_limit = 20\n")[0]
             .contains("20 is used")
