@@ -250,8 +250,8 @@ impl Identity {
         &self.stored.data_key
     }
 
-    /// Returns the authority's private key, encrypted with the data key. Only the node that created the cluster has this
-    /// copy, which it writes to the registry as `facts::Settings::authority_key`.
+    /// Returns the authority's private key, encrypted with the data key. Only the node that created the cluster has
+    /// this copy, which it writes to the registry as `facts::Settings::authority_key`.
     pub fn sealed_authority_key(&self) -> Option<&[u8]> {
         self.stored.sealed_authority_key.as_deref()
     }

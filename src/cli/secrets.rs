@@ -139,8 +139,8 @@ async fn apply(
     apply_to_machines(client, &app).await
 }
 
-/// Gives the Machines the current secrets. Running ones are restarted one after another, so that the others keep serving.
-/// Suspended ones are stopped, because their processes would continue with the old secrets.
+/// Gives the Machines the current secrets. Running ones are restarted one after another, so that the others keep
+/// serving. Suspended ones are stopped, because their processes would continue with the old secrets.
 async fn apply_to_machines(client: &Client, app: &AppName) -> anyhow::Result<()> {
     let mut unreachable = Vec::new();
     for machine in machines::list(client, app).await? {

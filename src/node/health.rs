@@ -1,7 +1,7 @@
 //! Informs the other nodes through gossip while this node can't follow the registry, or while its snapshot is stale.
 //!
-//! A node with a stale snapshot keeps serving, because all nodes may be stuck on the same change. It only asks its clients
-//! to connect again, so that they can reach another node.
+//! A node with a stale snapshot keeps serving, because all nodes may be stuck on the same change. It only asks its
+//! clients to connect again, so that they can reach another node.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Ends the process when a thread that handles requests is stuck, for example in a deadlock.
 //!
 //! Such a node keeps the connections of its clients open without answering, and its API still works. When the process
-//! ends, the clients connect again, and a service manager restarts the node. The checks also measure how long work waits
-//! for these threads, which shows an overloaded node.
+//! ends, the clients connect again, and a service manager restarts the node. The checks also measure how long work
+//! waits for these threads, which shows an overloaded node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

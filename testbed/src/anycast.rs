@@ -48,8 +48,8 @@ struct FrontKey {
 ///
 /// An edge gets no new connections from the moment at which its process ends or is paused. If it is draining,
 /// it gets none as soon as the nodes have noticed this, plus [`REPORT_LIFETIME`]. An edge that most other
-/// nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does not accept a connection, the next one is tried. Open
-/// connections end with their edge.
+/// nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does not accept a connection,
+/// the next one is tried. Open connections end with their edge.
 #[derive(Debug, Clone)]
 pub(crate) struct Anycast(Arc<Shared>);
 

@@ -118,7 +118,8 @@ impl Browser {
         self.call("POST", "/execute/sync", json!({ "script": script, "args": [] })).unwrap()
     }
 
-    /// Clicks the first element that a CSS selector selects, as a user does with the mouse. Waits until this is possible.
+    /// Clicks the first element that a CSS selector selects, as a user does with the mouse. Waits until this is
+    /// possible.
     #[track_caller]
     pub(crate) fn click(&self, selector: &str) {
         eventually(&format!("{selector} can be clicked"), TIMEOUT, || {

@@ -26,8 +26,8 @@ pub(crate) struct TestEnvironment {
     pub(crate) name: String,
     /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
     pub(crate) netns_pid: Option<u32>,
-    /// The hard limit of open files for `skein`; `None` inherits the limit of the test process. Ignored if `netns_pid` is
-    /// set.
+    /// The hard limit of open files for `skein`; `None` inherits the limit of the test process. Ignored if `netns_pid`
+    /// is set.
     pub(crate) open_files_limit: Option<u32>,
 }
 
@@ -68,7 +68,8 @@ impl TestEnvironment {
         command
     }
 
-    /// Points `SKEIN_HOME` at the temporary folder, and removes the inherited environment variables that affect `skein`.
+    /// Points `SKEIN_HOME` at the temporary folder, and removes the inherited environment variables that affect
+    /// `skein`.
     fn set_environment(&self, command: &mut Command) {
         for name in ["SKEIN_API_URL", "SKEIN_API_TOKEN", "FLY_FLAPS_BASE_URL", "FLY_API_TOKEN", "RUST_LOG"] {
             command.env_remove(name);
@@ -130,7 +131,7 @@ impl Drop for TestEnvironment {
     }
 }
 
-/// Allows all users to use a path: when the tests run as root, Machines run as the user `nobody`.
+/// Sets the mode of `path` to 0777. This is needed because Machines run as `nobody` when the tests run as root.
 pub(crate) fn allow_all_users(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::Permissions::from_mode(0o777);
@@ -179,7 +180,8 @@ impl Cluster {
         Self::up_as_user_in_environment(TestEnvironment::new(), user, args)
     }
 
-    /// Like [`Self::up_as_user`], but uses the given `environment`. [`TestEnvironment::netns_pid`] applies only to [`User::Root`].
+    /// Like [`Self::up_as_user`], but uses the given `environment`.
+    /// Unless `user` is `Root`, the environment's `netns_pid` and `open_files_limit` are ignored.
     #[track_caller]
     pub(crate) fn up_as_user_in_environment(environment: TestEnvironment, user: User, args: &[&str]) -> Self {
         let mut up = match user {
@@ -265,8 +267,8 @@ impl Cluster {
         eventually("the node is gone", TIMEOUT, || if process::alive(pid) { Err(pid) } else { Ok(()) });
     }
 
-    /// Returns a local address at which `node` serves only this app, so the `Host` header does not matter. On a real
-    /// server, this would be port 80 of the app's dedicated IPv6 address.
+    /// Returns a local address at which `node` serves only this app, so the `Host` header does not matter. The
+    /// address stands in for port 80 of the app's dedicated IPv6 address.
     #[track_caller]
     pub(crate) fn dedicated_endpoint(&self, app: &str, node: &str) -> SocketAddr {
         local_address_for_dedicated_ipv6(&self.skein_json(&["endpoint", app, "--node", node, "--json"]))

@@ -7,7 +7,7 @@ pub use skein_core::invariants::{
     Verdict, View, Violation, delivered_to_its_app, executed_at_most_once, views_are_equal, within_hard_limit,
 };
 use skein_core::invariants::{difference, ensure};
-use skein_core::queue::MAX_FULL_REFUSALS;
+use skein_core::queue::MAX_REFUSALS_BY_FULL_MACHINES;
 use skein_core::region::Regions;
 use skein_core::{AppId, MachineId, NodeNumber, RegionCode};
 
@@ -367,7 +367,7 @@ pub fn decision_follows_rules(decision: &RoutingDecision, regions: &Regions) -> 
         return ensure(false, NAME, || format!("request {}: {machine} could not take it", decision.request));
     };
     ensure(
-        !decision.should_send || decision.full < MAX_FULL_REFUSALS || pick.has_room(),
+        !decision.should_send || decision.full < MAX_REFUSALS_BY_FULL_MACHINES || pick.has_room(),
         "stale views cost at most two hops",
         || format!("request {} goes to {pick:?} after {} full ones", decision.request, decision.full),
     )?;

@@ -1,7 +1,7 @@
 //! A simulator that runs the production logic of `skein-core` and `skein-cluster` for many nodes on a
 //! virtual clock and a virtual network.
 //!
-//! A seed always produces the same run ([`run::Plan`]): events are data ([`transition`]), every random
+//! A seed always produces the same run ([`run::Plan`]): events are data ([`input`]), every random
 //! choice derives from the seed, and all iteration is ordered. After every event the [`invariants`] are
 //! checked, and a [`reference`](mod@reference) model confirms the cause of each failure. Models replace
 //! chitchat and openraft ([`gossip`], [`registry`]), and [`fit`] compares these models with the real
@@ -17,6 +17,7 @@ pub mod fit;
 pub mod gossip;
 pub mod gossip_cluster;
 pub mod gossipers;
+pub mod input;
 pub mod invariants;
 pub mod net;
 mod node;
@@ -27,7 +28,6 @@ pub mod registry;
 pub mod request;
 pub mod run;
 pub mod schedule;
-pub mod transition;
 pub mod world;
 
 pub use run::fuzz;

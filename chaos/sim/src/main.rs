@@ -26,10 +26,10 @@ enum Command {
         /// The number of nodes. By default 9, or 18 (one for each region) for every fifth seed.
         #[arg(long)]
         nodes: Option<u8>,
-        /// The number of transitions. By default 250.
+        /// The number of inputs. By default 250.
         #[arg(long)]
         steps: Option<usize>,
-        /// Runs only the transitions with these indexes.
+        /// Runs only the inputs with these indexes.
         #[arg(long, value_delimiter = ',')]
         keep: Option<Vec<usize>>,
         /// The maximum number of runs to find the shortest trace of a failure. 0 prints the full trace.
@@ -151,8 +151,8 @@ fn run(plan: &Plan, shrinking: usize) -> ExitCode {
     eprintln!("seed {}: {violation}", plan.seed);
     let shortest = shrink(plan, &violation, shrinking);
     eprintln!("the shortest trace that shows it:");
-    for (index, (at, transition)) in shortest.trace() {
-        eprintln!("  [{index}] {}.{:06} {transition}", at / 1_000_000, at % 1_000_000);
+    for (index, (at, input)) in shortest.trace() {
+        eprintln!("  [{index}] {}.{:06} {input}", at / 1_000_000, at % 1_000_000);
     }
     eprintln!("repeat it with: {}", shortest.command());
     ExitCode::FAILURE

@@ -33,12 +33,12 @@ use crate::async_bridge::poll;
 use crate::demand::Demands;
 use crate::facts::ulid;
 use crate::gossip_cluster::node_record;
+use crate::input::Auto;
 use crate::invariants::View;
 use crate::peers::{Clock, Peers};
 use crate::queue::Queue;
 use crate::request::{PORT, RoutedRequest};
 use crate::schedule::{MS, Micros};
-use crate::transition::Auto;
 use crate::world::Preamble;
 
 /// A Machine and its state on the node that runs it.

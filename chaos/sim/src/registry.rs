@@ -1,6 +1,6 @@
 //! A model of the registry: Raft as openraft 0.9 implements it, and the writes of
 //! `skein_cluster::registry`, over the virtual network. The replicated state is the production's [`State`].
-//! [`Registries`] describes how the model differs from the real implementation.
+//! [`RegistryReplicas`] describes how the model differs from the real implementation.
 
 mod cluster;
 mod handle;
@@ -100,7 +100,7 @@ struct Write {
 ///
 /// The free parameters are in [`Params`]. `skein-sim fit` compares the model with the real implementation.
 #[derive(Debug)]
-pub struct Registries {
+pub struct RegistryReplicas {
     params: Params,
     voters: BTreeSet<NodeNumber>,
     all: BTreeSet<NodeNumber>,
@@ -111,7 +111,7 @@ pub struct Registries {
     rng: Seed,
 }
 
-impl Registries {
+impl RegistryReplicas {
     /// Returns registries of `nodes` that start with the state that the commands in `initial_commands`
     /// produce. The `voters` nodes with the lowest numbers vote. No registry runs yet.
     pub fn new(

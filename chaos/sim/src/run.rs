@@ -2,9 +2,9 @@
 
 use skein_core::random::Seed;
 
+use crate::input::{Input, Trace, decode, generate};
 use crate::invariants::Violation;
 use crate::schedule::Micros;
-use crate::transition::{Trace, Transition, decode, generate};
 use crate::world::{Counts, IncidentCounts, Setup, World};
 
 /// Regions for a cluster in which several nodes share a region, and two regions are close to each other.
@@ -17,9 +17,9 @@ pub struct Plan {
     pub seed: u64,
     /// The number of nodes.
     pub nodes: u8,
-    /// The number of random transitions, in addition to those that set up the cluster.
+    /// The number of random inputs, in addition to those that set up the cluster.
     pub steps: usize,
-    /// The indexes of the transitions to run, or `None` for all of them.
+    /// The indexes of the inputs to run, or `None` for all of them.
     pub keep: Option<Vec<usize>>,
 }
 
@@ -60,8 +60,8 @@ impl Plan {
         generate(&Seed::new(self.seed), self.seed, self.nodes, self.steps)
     }
 
-    /// Returns the transitions to run, each with its index in the full trace.
-    pub fn trace(&self) -> Vec<(usize, (Micros, Transition))> {
+    /// Returns the inputs to run, each with its index in the full trace.
+    pub fn trace(&self) -> Vec<(usize, (Micros, Input))> {
         let full_trace = self.full_trace().into_iter().enumerate();
         match &self.keep {
             None => full_trace.collect(),
@@ -76,7 +76,7 @@ impl Plan {
 }
 
 /// Runs a trace.
-pub fn run_trace(seed: u64, setup: Setup, trace: Vec<(usize, (Micros, Transition))>) -> RunResult {
+pub fn run_trace(seed: u64, setup: Setup, trace: Vec<(usize, (Micros, Input))>) -> RunResult {
     let (log, counts, causes, violation) = World::new(&Seed::new(seed), setup, trace).run();
     RunResult { log, counts, causes, violation }
 }
@@ -94,7 +94,7 @@ pub struct RunResult {
     pub violation: Option<Violation>,
 }
 
-/// Returns the plan with as few transitions as possible that still breaks the same invariant. This is delta
+/// Returns the plan with as few inputs as possible that still breaks the same invariant. This is delta
 /// debugging over the trace, with at most `budget` runs.
 pub fn shrink(plan: &Plan, violation: &Violation, budget: usize) -> Plan {
     let mut indexes: Vec<usize> = plan.trace().into_iter().map(|(index, _)| index).collect();

@@ -3,10 +3,9 @@
 //! Every random choice derives from one seed and all iteration is ordered, so a seed always produces the
 //! same run. After each event the [`invariants`](crate::invariants) are checked.
 //!
-//! The inputs of the simulation, such as requests and faults, are called [`Transition`]s. Each is scheduled as an
-//! event; all other events are their consequences. A trace is the list of these inputs with their times. The seed
-//! generates the full trace. To shrink a failing run, the simulator repeats it with a subset of the full trace, in which
-//! each transition keeps its original index.
+//! An [`Input`], such as a request or a fault, is scheduled as an event; all other events are consequences of inputs.
+//! A trace is a list of inputs with their times. The seed generates the full trace. To shrink a failing run, the
+//! simulator repeats it with a subset of the full trace, in which each input keeps its original index.
 //!
 //! The registry is the state that the cluster replicates with Raft. A fold is the step in which a node merges changes
 //! from gossip and the registry into its snapshot of the cluster.
@@ -39,15 +38,15 @@ use skein_core::{ConfigHash, MachineId, NodeNumber, RegionCode};
 use crate::facts;
 use crate::gossip::Params;
 use crate::gossipers::Gossipers;
+use crate::input::Input;
 use crate::invariants::{Verdict, Violation};
 use crate::net::Network;
 use crate::node::Node;
 use crate::peers::{Clock, Peers};
 use crate::queue::BOUNDS;
 use crate::reference::Reference;
-use crate::registry::{self, Registries};
+use crate::registry::{self, RegistryReplicas};
 use crate::schedule::{Micros, SECOND, Schedule};
-use crate::transition::Transition;
 pub(crate) use event::Preamble;
 use event::{Event, Packet};
 
@@ -127,8 +126,8 @@ pub struct Counts {
     pub decisions: u64,
     /// Folds performed, on all nodes.
     pub folds: u64,
-    /// The index, in the full trace, of the last transition that was applied.
-    pub last_transition_index: usize,
+    /// The index, in the full trace, of the last input that was applied.
+    pub last_input_index: usize,
     /// The time at which the run ended.
     pub ended_at: Micros,
 }
@@ -138,8 +137,8 @@ pub struct Counts {
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;
 /// - `"attempt"`, for a failed attempt to send a request to a Machine;
-/// - `"skew"`, each time a node had to raise its gossip generation. The generation is the node's start time, so after a
-///   restart with the clock set back it is lower than the one that its peers remember.
+/// - `"skew"`, when a node restarts with its clock set back. A node's gossip generation is its start time, so the node
+///   must raise the new generation above the one that its peers remember.
 pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The registry leader that a majority of the voters follows after all faults are healed.
@@ -157,15 +156,15 @@ struct FollowedLeader {
 pub struct World {
     seed: Seed,
     setup: Setup,
-    /// The transitions of this run, each with its index in the full trace and its time.
-    trace: Vec<(usize, (Micros, Transition))>,
+    /// The inputs of this run, each with its index in the full trace and its time.
+    trace: Vec<(usize, (Micros, Input))>,
     schedule: Schedule<Event>,
     clock: Arc<Clock>,
     regions: Arc<Regions>,
     node_regions: Vec<(NodeNumber, RegionCode)>,
     network: Network,
     gossip: Gossipers,
-    registry: Registries,
+    registry: RegistryReplicas,
     nodes: BTreeMap<NodeNumber, Node>,
     /// The events that wait for paused nodes to resume.
     events_for_paused_nodes: BTreeMap<NodeNumber, VecDeque<Event>>,
@@ -174,8 +173,8 @@ pub struct World {
     /// For each pair of nodes `(viewer, subject)`: when the viewer's copy of the subject's gossip state was last
     /// confirmed to be current. An invariant checks that this time never moves backwards.
     gossip_confirmed_at: BTreeMap<(NodeNumber, NodeNumber), Micros>,
-    /// Transitions name a Machine by a small number, its slot. This maps each slot to the Machine's node and id.
-    machines_by_slot: BTreeMap<u8, (NodeNumber, MachineId)>,
+    /// Inputs name a Machine by a small number, its alias. This maps each alias to the Machine's node and id.
+    machines_by_alias: BTreeMap<u8, (NodeNumber, MachineId)>,
     /// The Machine configurations that each node has received but not yet merged into its snapshot.
     unfolded_machine_configs: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
     /// Each start of any node gets the next incarnation number. This is the last number given out.
@@ -204,8 +203,8 @@ impl std::fmt::Debug for World {
 
 impl World {
     /// Starts all nodes and schedules `trace`. `trace` is the full trace or a subset of it; each entry is
-    /// `(index in the full trace, (time, transition))`.
-    pub fn new(seed: &Seed, setup: Setup, trace: Vec<(usize, (Micros, Transition))>) -> Self {
+    /// `(index in the full trace, (time, input))`.
+    pub fn new(seed: &Seed, setup: Setup, trace: Vec<(usize, (Micros, Input))>) -> Self {
         let regions: Arc<Regions> = Arc::default();
         let clock: Arc<Clock> = Arc::default();
         let numbers = (1..=u32::from(setup.nodes)).map(NodeNumber);
@@ -213,8 +212,10 @@ impl World {
         let mut network = Network::new(Arc::clone(&regions), seed.child("network"));
         network.add(node_regions.iter().copied());
         let numbers = node_regions.iter().map(|(number, _)| *number);
-        let (initial_commands, raft) = (facts::initial_commands(&node_regions), registry::Params::default());
-        let registry = Registries::new(numbers, VOTERS, initial_commands, raft, seed.child("registry"));
+        let initial_commands = facts::initial_commands(&node_regions);
+        let raft_params = registry::Params::default();
+        let registry =
+            RegistryReplicas::new(numbers, VOTERS, initial_commands, raft_params, seed.child("registry"));
         let node = |(number, region): &(NodeNumber, RegionCode)| {
             let peers = Arc::new(Peers::new(*number, &node_regions, &regions, &clock));
             (*number, Node::new(*number, *region, setup.queue_limits, peers))
@@ -234,7 +235,7 @@ impl World {
             events_for_paused_nodes: BTreeMap::new(),
             reference: Reference::new(setup.queue_limits),
             gossip_confirmed_at: BTreeMap::new(),
-            machines_by_slot: BTreeMap::new(),
+            machines_by_alias: BTreeMap::new(),
             unfolded_machine_configs: BTreeMap::new(),
             last_incarnation: 0,
             last_autostop_or_admission_id: 0,
@@ -251,8 +252,8 @@ impl World {
         for (number, _) in world.node_regions.clone() {
             world.start(number);
         }
-        for (position, (_, (at, _))) in world.trace.iter().enumerate() {
-            world.schedule.at(*at, Event::Transition(position));
+        for (index_in_this_run, (_index_in_full_trace, (at, _))) in world.trace.iter().enumerate() {
+            world.schedule.at(*at, Event::Input(index_in_this_run));
         }
         let heal_at = world.heal_scheduled_at();
         world.schedule.at(heal_at, Event::HealAll);
@@ -308,7 +309,7 @@ impl World {
         (self.log, self.counts, self.incidents, self.violation)
     }
 
-    /// Returns when `HealAll` is scheduled: one second after the last transition.
+    /// Returns when `HealAll` is scheduled: one second after the last input.
     fn heal_scheduled_at(&self) -> Micros {
         self.trace.last().map_or(SECOND, |(_, (at, _))| *at) + SECOND
     }

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use skein_core::queue::Bounds;
+use skein_sim::input::{Auto, Change, Input, Reply};
 use skein_sim::run::{RunResult, run_trace};
 use skein_sim::schedule::{MS, SECOND};
-use skein_sim::transition::{Auto, Change, Reply, Transition};
 use skein_sim::world::Setup;
 
-type Step = (u64, Transition);
+type Step = (u64, Input);
 
 fn run(setup: Setup, steps: Vec<Step>) -> RunResult {
     let result = run_trace(1, setup, steps.into_iter().enumerate().collect());
@@ -19,31 +19,31 @@ fn run(setup: Setup, steps: Vec<Step>) -> RunResult {
 }
 
 /// Returns the steps that create an app and its Machines. Each Machine has a node, a soft limit, and the
-/// difference between its hard and soft limits. In a log, a Machine's id starts with its slot.
+/// difference between its hard and soft limits. In a log, a Machine's id starts with its alias.
 fn app(machines: &[(u8, u8, u8)], auto: Auto) -> Vec<Step> {
-    let mut steps = vec![(3 * SECOND, Transition::Create { app: 0, node: 0 })];
-    for (slot, (node, soft, room)) in (0..).zip(machines) {
+    let mut steps = vec![(3 * SECOND, Input::Create { app: 0, node: 0 })];
+    for (alias, (node, soft, room)) in (0..).zip(machines) {
         let (node, soft, room) = (*node, *soft, *room);
-        steps.push((5 * SECOND, Transition::Deploy { machine: slot, app: 0, node, soft, room, auto }));
+        steps.push((5 * SECOND, Input::Deploy { machine: alias, app: 0, node, soft, room, auto }));
     }
     steps
 }
 
 /// Sends `count` requests to the first `edges` nodes in turn, one every `gap` ms.
-fn load(edges: u8, count: u8, gap: u8, takes: u16) -> Transition {
-    Transition::Load { edge: 0, edges, app: 0, count, gap, takes }
+fn load(edges: u8, count: u8, gap: u8, takes: u16) -> Input {
+    Input::Load { edge: 0, edges, app: 0, count, gap, takes }
 }
 
-/// Returns the slot of a Machine from its id in a log.
-fn slot(id: &str) -> u8 {
+/// Returns the alias of a Machine from its id in a log.
+fn alias(id: &str) -> u8 {
     u8::from_str_radix(&id[..6], 16).unwrap()
 }
 
-/// Returns the requests that Machines admitted and the slots of these Machines, in the order of the log.
+/// Returns the requests that Machines admitted and the aliases of these Machines, in the order of the log.
 fn taken(log: &str) -> Vec<(u64, u8)> {
     let word = |line: &str, at: usize| line.split(' ').nth(at).unwrap().to_owned();
     let taken = log.lines().filter(|line| line.contains(" takes it, "));
-    taken.map(|line| (word(line, 2).parse().unwrap(), slot(&word(line, 5)))).collect()
+    taken.map(|line| (word(line, 2).parse().unwrap(), alias(&word(line, 5)))).collect()
 }
 
 fn line_of(log: &str, what: &str) -> usize {
@@ -56,8 +56,7 @@ fn line_of(log: &str, what: &str) -> usize {
 fn requests_fill_regions_by_distance_and_the_251st_waits() {
     const REGION: [usize; 10] = [0, 0, 0, 1, 1, 2, 2, 3, 3, 3];
     let mut steps = app(&REGION.map(|region| (region as u8, 20, 5)), Auto::Off);
-    let one =
-        |takes| Transition::Request { edge: 0, app: 0, post: false, count: 1, takes, reply: Reply::Plain };
+    let one = |takes| Input::Request { edge: 0, app: 0, post: false, count: 1, takes, reply: Reply::Plain };
     steps.push((8 * SECOND, one(6_000)));
     steps.push((8 * SECOND + 20 * MS, load(1, 249, 20, 30_000)));
     steps.push((13_500 * MS, one(30)));
@@ -68,10 +67,10 @@ fn requests_fill_regions_by_distance_and_the_251st_waits() {
     let ids: Vec<u64> = by_request.iter().map(|(request, _)| *request).collect();
     assert_eq!(ids, (1..=251).collect::<Vec<u64>>(), "each request is admitted once");
     let mut loads = [0u32; 10];
-    for (request, slot) in by_request.iter().take(250) {
-        loads[usize::from(*slot)] += 1;
+    for (request, alias) in by_request.iter().take(250) {
+        loads[usize::from(*alias)] += 1;
         let in_region = |region: usize| -> Vec<u32> {
-            (0..10).filter(|slot| REGION[*slot] == region).map(|slot| loads[slot]).collect()
+            (0..10).filter(|alias| REGION[*alias] == region).map(|alias| loads[alias]).collect()
         };
         let region = match request {
             ..=75 => 0,
@@ -80,7 +79,7 @@ fn requests_fill_regions_by_distance_and_the_251st_waits() {
             _ => 3,
         };
         assert_eq!(
-            REGION[usize::from(*slot)],
+            REGION[usize::from(*alias)],
             region,
             "request {request} goes to the nearest region with capacity"
         );
@@ -130,10 +129,10 @@ fn hard_limit_holds_for_five_edges_with_stale_views() {
 fn burst_starts_as_many_machines_as_needed_and_none_fails() {
     let mut steps = app(&[0, 1, 2, 3, 4].map(|node| (node, 250, 250)), Auto::Starts);
     for machine in 1..5 {
-        steps.push((8 * SECOND, Transition::Machine { machine, change: Change::Stop }));
+        steps.push((8 * SECOND, Input::Machine { machine, change: Change::Stop }));
     }
     for edge in 0..5 {
-        let load = Transition::Load { edge, edges: 1, app: 0, count: 200, gap: 0, takes: 1_000 };
+        let load = Input::Load { edge, edges: 1, app: 0, count: 200, gap: 0, takes: 1_000 };
         steps.push((14 * SECOND + u64::from(edge) * 20 * MS, load));
     }
     let bounds = Bounds { service: 1_000, all: 10_000 };
@@ -162,7 +161,7 @@ fn request_is_served_after_a_start_when_all_machines_are_stopped() {
 /// Hundreds of idle Machines in two regions, with a suitable interval and batch size.
 #[test]
 fn idle_machines_stop_within_a_minute_down_to_the_minimum() {
-    let machines: Vec<(u8, u8, u8)> = (0..250).map(|slot| (slot % 2, 2, 2)).collect();
+    let machines: Vec<(u8, u8, u8)> = (0..250).map(|alias| (alias % 2, 2, 2)).collect();
     let mut steps = app(&machines, Auto::Both(3));
     steps.push((70 * SECOND, load(1, 1, 1, 30)));
     let setup =

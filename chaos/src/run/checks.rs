@@ -20,8 +20,8 @@ use crate::scenario::{Load, Scenario};
 /// The timeout of a call.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Compares the writes that each app executed with those that it acknowledged. Returns the sum of all apps, or `None` if
-/// no app was asked, or if one does not list its writes. `explain` returns the record of a request as text.
+/// Compares the writes that each app executed with those that it acknowledged. Returns the sum of all apps, or `None`
+/// if no app was asked, or if one does not list its writes. `explain` returns the record of a request as text.
 pub(super) async fn check_writes(
     state: &mut RunState,
     at: Duration,

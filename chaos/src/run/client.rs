@@ -24,8 +24,8 @@ use crate::verdict::seconds;
 
 /// How often a client sends a request whose connection breaks, in all.
 const MAX_ATTEMPTS: u32 = 3;
-/// The pause before the second attempt; each further one waits this much longer. Without it, all attempts can use pooled
-/// connections to an edge that has just died.
+/// The pause before the second attempt; each further one waits this much longer. Without it, all attempts can use
+/// pooled connections to an edge that has just died.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The most TLS sessions that the clients of a load in one region can resume.
 const MAX_SESSIONS: usize = 256;

@@ -1,8 +1,8 @@
 //! Runs a scenario on a cluster: sends its load, injects its faults at their times, and observes.
 //!
 //! `state` holds what was observed, and changes it in synchronous functions. The other files observe and act: the main
-//! loop (`timeline`), the clients of the load (`client`, `load`), the nodes' reports (`observe`), the faults (`inject`),
-//! the commands (`step`), and the checks after the load (`checks`).
+//! loop (`timeline`), the clients of the load (`client`, `load`), the nodes' reports (`observe`), the faults
+//! (`inject`), the commands (`step`), and the checks after the load (`checks`).
 
 mod checks;
 mod client;

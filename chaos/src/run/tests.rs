@@ -465,8 +465,8 @@ fn acknowledged_writes_of_two_apps_are_kept_apart() {
     assert_eq!(traffic.acknowledged_by(&"shop".parse().unwrap()), ["a".to_owned()].into());
 }
 
-/// Checks the writes of a run with these `methods` and acknowledged writes. Each app lists the ids `listed`. Returns the
-/// sum of the writes, and what was seen of broken promises.
+/// Checks the writes of a run with these `methods` and acknowledged writes. Each app lists the ids `listed`. Returns
+/// the sum of the writes, and what was seen of broken promises.
 async fn checked_writes(
     methods: &[(&str, &str)],
     acknowledged: &[(&str, &str)],

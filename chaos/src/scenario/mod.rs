@@ -301,8 +301,8 @@ impl Scenario {
     }
 }
 
-/// Puts the app `name` in the place of the sample app in a word of a fault or command: the app's name, an option such as
-/// `--app=hello`, or a host name such as `hello.localhost`.
+/// Puts the app `name` in the place of the sample app in a word of a fault or command: the app's name, an option such
+/// as `--app=hello`, or a host name such as `hello.localhost`.
 fn replace_sample_app(word: &mut String, name: &AppName) {
     for domain in ["", ".localhost", ".flycast", ".internal"] {
         let before = word.strip_suffix(domain).and_then(|rest| rest.strip_suffix(SAMPLE_APP));

@@ -21,7 +21,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many full Machines may refuse a request before it waits instead of trying another one that seems full. The
 /// edge's view may be stale once or twice; further attempts cost the workers more than they help.
-pub const MAX_FULL_REFUSALS: u32 = 2;
+pub const MAX_REFUSALS_BY_FULL_MACHINES: u32 = 2;
 
 /// The maximum number of waiting requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -188,11 +188,11 @@ pub struct Routing<S: Shared> {
 
     // Refusals, reset by each wait.
     /// Machines that refused the request before admission. The constraint excludes them, too.
-    ever_refused_by: Vec<MachineId>,
-    /// The Machines in `ever_refused_by` that may be able to serve soon.
-    temporarily_refused_by: Vec<(MachineId, TemporaryRefusal)>,
+    all_refusers: Vec<MachineId>,
+    /// The Machines in `all_refusers` that may be able to serve soon.
+    refusers_available_soon: Vec<(MachineId, TemporaryRefusal)>,
     /// Number of refusals because the Machine was full.
-    full_refusal_count: u32,
+    refusals_by_full_machines: u32,
 
     queue_entry: Option<Box<queueing::Queued<S::Place>>>,
     /// The start of a Machine that the request waits for.
@@ -241,9 +241,9 @@ impl<S: Shared> Routing<S> {
             relay_state: RelayState::Allowed,
             must_charge_retry: false,
             wait_history: WaitHistory::default(),
-            ever_refused_by: Vec::new(),
-            temporarily_refused_by: Vec::new(),
-            full_refusal_count: 0,
+            all_refusers: Vec::new(),
+            refusers_available_soon: Vec::new(),
+            refusals_by_full_machines: 0,
             queue_entry: None,
             awaited_start: None,
             log: Steps::default(),
@@ -300,7 +300,7 @@ impl<S: Shared> Routing<S> {
 
     /// The Machines that the request can use while it waits.
     pub fn machine_filter(&self) -> MachineFilter {
-        MachineFilter::new(&self.constraint, &self.ever_refused_by)
+        MachineFilter::new(&self.constraint, &self.all_refusers)
     }
 
     /// The deadline for admission by a worker.
@@ -364,9 +364,9 @@ impl<S: Shared> Routing<S> {
         (self.app, self.constraint, self.named) = (app, constraint, None);
         (self.has_tried, self.failures, self.stale_failures, self.failed_attempts_code) = (false, 0, 0, None);
         (self.relay_state, self.must_charge_retry) = (RelayState::Allowed, false);
-        self.ever_refused_by.clear();
-        self.temporarily_refused_by.clear();
-        self.full_refusal_count = 0;
+        self.all_refusers.clear();
+        self.refusers_available_soon.clear();
+        self.refusals_by_full_machines = 0;
         self.stop_waiting();
     }
 

@@ -113,8 +113,8 @@ impl Key {
         };
         match self {
             Self::Hmac { .. } => {
-                // Compares HMACs of the given and the expected signature, so that the duration of the comparison does not
-                // reveal where the signatures differ.
+                // Compares HMACs of the given and the expected signature, so that the duration of the comparison does
+                // not reveal where the signatures differ.
                 let comparison_key = hmac::Key::new(hmac::HMAC_SHA256, &entropy::secret::<32>());
                 Ok(hmac::verify(
                     &comparison_key,

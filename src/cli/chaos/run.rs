@@ -1,5 +1,5 @@
-//! `skein chaos run`: runs scenarios and reports two verdicts for each, whether the faults happened, and whether the app
-//! survived them.
+//! `skein chaos run`: runs scenarios and reports two verdicts for each, whether the faults happened, and whether the
+//! app survived them.
 
 pub(crate) mod api;
 mod display;

@@ -2,7 +2,7 @@
 
 use skein_core::code::ErrorCode;
 use skein_core::estimate::WORKER_COUNT_VALID_MS;
-use skein_core::queue::{MAX_FULL_REFUSALS, POLL_INTERVAL};
+use skein_core::queue::{MAX_REFUSALS_BY_FULL_MACHINES, POLL_INTERVAL};
 use skein_core::region::Regions;
 use skein_core::retry::{Failure, MAX_ATTEMPTS, refusal_code};
 use skein_core::routing;
@@ -336,7 +336,8 @@ impl Reference {
         // The bound has two parts. A request tries at most this many Machines before it waits again. And an
         // offer may expire twice in a row, at edges whose requests found capacity elsewhere in the
         // meantime.
-        let limit = micros(RESERVATION * 2 + POLL_INTERVAL) + Micros::from(MAX_FULL_REFUSALS + 1) * rtt;
+        let limit =
+            micros(RESERVATION * 2 + POLL_INTERVAL) + Micros::from(MAX_REFUSALS_BY_FULL_MACHINES + 1) * rtt;
         if free <= limit {
             return Ok(());
         }

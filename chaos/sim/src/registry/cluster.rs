@@ -11,7 +11,7 @@ use skein_core::random::Seed;
 use skein_core::region::Regions;
 use ulid::Ulid;
 
-use super::{Answer, Event, FutureEvents, Params, Registries, RegistryHandle};
+use super::{Answer, Event, FutureEvents, Params, RegistryHandle, RegistryReplicas};
 use crate::async_bridge::poll;
 use crate::facts;
 use crate::gossip_cluster::region_of;
@@ -23,7 +23,7 @@ use crate::schedule::{MS, Micros, SECOND, Schedule};
 pub struct RegistryCluster {
     schedule: Schedule<Event>,
     network: Network,
-    registries: Registries,
+    registries: RegistryReplicas,
     handles: BTreeMap<NodeNumber, RegistryHandle>,
     /// The number of the last app that was created.
     last_app: u128,
@@ -39,7 +39,7 @@ impl RegistryCluster {
         network.add(nodes.iter().copied());
         let (numbers, initial_commands) =
             (nodes.iter().map(|(number, _)| *number), facts::initial_commands(&nodes));
-        let registries = Registries::new(numbers, voters, initial_commands, params, seed.child("raft"));
+        let registries = RegistryReplicas::new(numbers, voters, initial_commands, params, seed.child("raft"));
         Self { schedule: Schedule::default(), network, registries, handles: BTreeMap::new(), last_app: 1_000 }
     }
 
@@ -54,7 +54,7 @@ impl RegistryCluster {
     }
 
     /// Returns the registries of all nodes.
-    pub fn registries(&self) -> &Registries {
+    pub fn registries(&self) -> &RegistryReplicas {
         &self.registries
     }
 

@@ -13,7 +13,7 @@ use super::message::Answer;
 use crate::async_bridge::{PendingNodes, lock};
 
 /// The registry handle of one node, for one incarnation of the node. Clones share their state.
-/// [`Registries`](super::Registries) carries out the submitted writes.
+/// [`RegistryReplicas`](super::RegistryReplicas) carries out the submitted writes.
 #[derive(Debug, Clone)]
 pub struct RegistryHandle {
     number: NodeNumber,

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use skein_core::NodeNumber;
 
-use super::Registries;
+use super::RegistryReplicas;
 use super::message::{Entry, FutureEvents, Kind};
 use super::replica::{Follower, LeaderState, Role, next_term};
 use crate::net::Network;
 use crate::schedule::Micros;
 
-impl Registries {
+impl RegistryReplicas {
     pub(super) fn tick(
         &mut self,
         now: Micros,

@@ -9,11 +9,11 @@ use tokio::sync::oneshot;
 use ulid::Ulid;
 
 use super::message::{Answer, Event, FutureEvents, Kind};
-use super::{Registries, Write};
+use super::{RegistryReplicas, Write};
 use crate::net::Network;
 use crate::schedule::Micros;
 
-impl Registries {
+impl RegistryReplicas {
     /// Starts a write through a node. If the node dies, the write gets no answer.
     pub(super) fn propose(
         &mut self,

@@ -1,4 +1,4 @@
-//! Applies the transitions of a run to the world: requests, faults, and changes of Machines and apps.
+//! Applies the inputs of a run to the world: requests, faults, and changes of Machines and apps.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use ulid::Ulid;
 
 use super::{ADMISSION_TIMEOUT, Event, Packet, World};
 use crate::facts;
+use crate::input::{APPS, Auto, Change, Input, MACHINES, Reply};
 use crate::node::{Machine, OpenRequest, config};
 use crate::reference::{NodeStatus, Status};
 use crate::request::{ClientRequest, Edge, RoutedRequest};
 use crate::schedule::MS;
-use crate::transition::{APPS, Auto, Change, MACHINES, Reply, Transition};
 
 /// The time that a Machine's process takes to start.
 const START_TIME: u64 = 200 * MS;
@@ -29,23 +29,23 @@ impl World {
         NodeNumber(1 + u32::from(node) % self.node_regions.len() as u32)
     }
 
-    pub(super) fn apply(&mut self, index: usize, transition: Transition) {
-        if !matches!(transition, Transition::Request { .. } | Transition::Load { .. }) {
+    pub(super) fn apply(&mut self, index: usize, input: Input) {
+        if !matches!(input, Input::Request { .. } | Input::Load { .. }) {
             self.reference.record_manual_change(self.schedule.now());
         }
-        match transition {
-            Transition::Create { app, node } => self.create(index, app % APPS, self.number(node)),
-            Transition::Deploy { machine, app, node, soft, room, auto } => {
+        match input {
+            Input::Create { app, node } => self.create(index, app % APPS, self.number(node)),
+            Input::Deploy { machine, app, node, soft, room, auto } => {
                 let limits = (u32::from(soft.max(1)), u32::from(soft.max(1)) + u32::from(room));
                 self.deploy(index, machine % MACHINES, app % APPS, self.number(node), limits, auto);
             }
-            Transition::Machine { machine, change } => self.change(machine % MACHINES, change),
-            Transition::Request { edge, app, post, count, takes, reply } => {
+            Input::Machine { machine, change } => self.change(machine % MACHINES, change),
+            Input::Request { edge, app, post, count, takes, reply } => {
                 for _ in 0..count {
                     self.request(self.number(edge), app % APPS, post, u64::from(takes) * MS, reply);
                 }
             }
-            Transition::Load { edge, edges, app, count, gap, takes } => {
+            Input::Load { edge, edges, app, count, gap, takes } => {
                 for number in 0..count {
                     let edge = self.number(edge.wrapping_add(number % edges.max(1)));
                     let (post, takes) = (number % 4 == 3, u64::from(takes) * MS);
@@ -53,23 +53,23 @@ impl World {
                     self.schedule.after(after, Event::ClientRequest { edge, app: app % APPS, post, takes });
                 }
             }
-            Transition::Drain { node, on } => self.drain(self.number(node), on),
-            Transition::Kill { node } => self.kill(self.number(node)),
-            Transition::Restart { node } => {
+            Input::Drain { node, on } => self.drain(self.number(node), on),
+            Input::Kill { node } => self.kill(self.number(node)),
+            Input::Restart { node } => {
                 self.start(self.number(node));
                 self.update_fault_state();
             }
-            Transition::Pause { node, on } => {
+            Input::Pause { node, on } => {
                 self.pause(self.number(node), on);
                 self.update_fault_state();
             }
-            Transition::Skew { node, ms } => {
+            Input::Skew { node, ms } => {
                 let number = self.number(node);
                 if let Some(node) = self.nodes.get_mut(&number) {
                     node.skew = ms.into();
                 }
             }
-            Transition::Partition { at, one_way } => {
+            Input::Partition { at, one_way } => {
                 let cut = LinkRule { cut: true, ..LinkRule::default() };
                 let first = self.number(at).0;
                 for (from, _) in self.node_regions.clone() {
@@ -82,7 +82,7 @@ impl World {
                 }
                 self.update_fault_state();
             }
-            Transition::Degrade { from, to, loss, duplicate, delay } => {
+            Input::Degrade { from, to, loss, duplicate, delay } => {
                 let share = |percent: u8| f64::from(percent.min(100)) / 100.0;
                 let rule = LinkRule {
                     loss: share(loss),
@@ -93,13 +93,11 @@ impl World {
                 self.fault(self.number(from), self.number(to), rule);
                 self.update_fault_state();
             }
-            Transition::Heal => {
+            Input::Heal => {
                 self.heal();
                 self.update_fault_state();
             }
-            Transition::FalseLoad { node, load } => {
-                self.set_false_load(self.number(node), load.map(u32::from))
-            }
+            Input::FalseLoad { node, load } => self.set_false_load(self.number(node), load.map(u32::from)),
         }
     }
 
@@ -120,7 +118,7 @@ impl World {
     fn deploy(
         &mut self,
         index: usize,
-        slot: u8,
+        alias: u8,
         app: u8,
         on: NodeNumber,
         (soft, hard): (u32, u32),
@@ -131,10 +129,10 @@ impl World {
         else {
             return;
         };
-        if self.machines_by_slot.contains_key(&slot) || !node.snapshot.apps.contains_key(&app) {
+        if self.machines_by_alias.contains_key(&alias) || !node.snapshot.apps.contains_key(&app) {
             return;
         }
-        let id = MachineId::from_bits((u64::from(slot) << 32) | (0x10_000 + index as u64));
+        let id = MachineId::from_bits((u64::from(alias) << 32) | (0x10_000 + index as u64));
         let mut hash = [0; 16];
         hash[..4].copy_from_slice(&soft.to_be_bytes());
         hash[4..8].copy_from_slice(&hard.to_be_bytes());
@@ -163,7 +161,7 @@ impl World {
         };
         let region = node.region;
         node.machines.insert(id, machine);
-        self.machines_by_slot.insert(slot, (on, id));
+        self.machines_by_alias.insert(alias, (on, id));
         self.reference.add_machine(id, app, on, region, Some(hard));
         self.reference.set_limits(id, soft, auto != Auto::Off);
         self.boot(on, id);
@@ -213,9 +211,9 @@ impl World {
         }
     }
 
-    fn change(&mut self, slot: u8, change: Change) {
+    fn change(&mut self, alias: u8, change: Change) {
         let now = self.now();
-        let Some((number, id)) = self.machines_by_slot.get(&slot).copied() else { return };
+        let Some((number, id)) = self.machines_by_alias.get(&alias).copied() else { return };
         let Some(node) =
             self.nodes.get_mut(&number).filter(|node| node.incarnation.is_some() && !node.paused)
         else {
@@ -251,7 +249,7 @@ impl World {
             Change::Crash => {}
             Change::Destroy => {
                 node.machines.remove(&id);
-                self.machines_by_slot.remove(&slot);
+                self.machines_by_alias.remove(&alias);
                 self.publish_state(number, id);
                 self.fail_requests(number, id);
                 return;
@@ -297,8 +295,8 @@ impl World {
         let instruction = match reply {
             Reply::Plain => None,
             Reply::Region(node) => region(node).map(|region| format!("region={region}")),
-            Reply::Instance(slot) => {
-                let id = self.machines_by_slot.get(&slot).map(|(_, id)| *id);
+            Reply::Instance(alias) => {
+                let id = self.machines_by_alias.get(&alias).map(|(_, id)| *id);
                 Some(format!("instance={}", id.unwrap_or(MachineId::from_bits(0xdead))))
             }
             Reply::App(app) => Some(format!("app=app-{}", app % APPS)),

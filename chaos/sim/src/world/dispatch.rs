@@ -6,19 +6,19 @@ use skein_core::NodeNumber;
 use skein_core::suspicion::Proximity as _;
 
 use super::{Event, Packet, World};
+use crate::input::Reply;
 use crate::peers::PROBE_INTERVAL;
 use crate::schedule::SECOND;
-use crate::transition::Reply;
 use crate::{gossipers, registry};
 
 impl World {
     pub(super) fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Transition(position) => {
-                if let Some((index, (_, transition))) = self.trace.get(position).copied() {
-                    self.note(format_args!("[{index}] {transition}"));
-                    self.counts.last_transition_index = index;
-                    self.apply(index, transition);
+            Event::Input(position) => {
+                if let Some((index, (_, input))) = self.trace.get(position).copied() {
+                    self.note(format_args!("[{index}] {input}"));
+                    self.counts.last_input_index = index;
+                    self.apply(index, input);
                 }
             }
             Event::ClientRequest { edge, app, post, takes } => {

@@ -115,8 +115,8 @@ pub(crate) struct Preamble {
 /// otherwise. An event of an earlier incarnation is ignored.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
-    Transition(usize),
-    /// A request of a [`Transition::Load`](crate::transition::Transition::Load) arrives at its edge.
+    Input(usize),
+    /// A request of an [`Input::Load`](crate::input::Input::Load) arrives at its edge.
     ClientRequest {
         edge: NodeNumber,
         app: u8,
@@ -199,7 +199,7 @@ impl Event {
     /// Returns the node that must not be paused when the event is handled.
     pub(super) fn node(&self) -> Option<NodeNumber> {
         match self {
-            Self::Transition(_) | Self::HealAll | Self::CompareViews | Self::CheckLeader => None,
+            Self::Input(_) | Self::HealAll | Self::CompareViews | Self::CheckLeader => None,
             Self::Gossip(event) => Some(event.node()),
             Self::Registry(event) => Some(event.node()),
             Self::ClientRequest { edge, .. } => Some(*edge),

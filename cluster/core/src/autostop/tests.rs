@@ -501,14 +501,14 @@ fn decide_after_refusals(
     let pick = balance::pick(&usable, constraint, &regions, &mut Seed::new(1));
     let refusals =
         |ids: &[u64], refusal| ids.iter().map(|id| (MachineId::from_bits(*id), refusal)).collect::<Vec<_>>();
-    let temporarily_refused_by =
+    let refusers_available_soon =
         [refusals(stopped, TemporaryRefusal::Stopped), refusals(unready, TemporaryRefusal::Unready)].concat();
-    let refused: Vec<_> = temporarily_refused_by.iter().map(|(machine, _)| *machine).collect();
+    let refused: Vec<_> = refusers_available_soon.iter().map(|(machine, _)| *machine).collect();
     let request = WakeRequest {
         port: 80,
         constraint,
-        temporarily_refused_by: &temporarily_refused_by,
-        ever_refused_by: &refused,
+        refusers_available_soon: &refusers_available_soon,
+        all_refusers: &refused,
         wait_history,
         has_preferred_machine: false,
     };

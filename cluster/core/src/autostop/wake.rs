@@ -113,9 +113,9 @@ pub struct WakeRequest<'a> {
     pub constraint: &'a Constraint,
     /// Machines that refused the request and may be able to serve soon. Gossip may not have reported their
     /// state yet.
-    pub temporarily_refused_by: &'a [(MachineId, TemporaryRefusal)],
+    pub refusers_available_soon: &'a [(MachineId, TemporaryRefusal)],
     /// Machines that refused the request for any reason. No part of the request reached them.
-    pub ever_refused_by: &'a [MachineId],
+    pub all_refusers: &'a [MachineId],
     /// How the request has waited so far.
     pub wait_history: WaitHistory,
     /// Whether the Machine in the constraint is only preferred, not required.
@@ -174,8 +174,8 @@ fn can_serve_after_start(machine: MachineId, passed_over: PassedOver, request: W
         PassedOver::Unhealthy | PassedOver::Unconfigured => request.wait_history.waited_for_start,
         // The process may not listen yet if it was started a moment ago.
         PassedOver::Tried => {
-            request.temporarily_refused_by.contains(&(machine, TemporaryRefusal::Stopped))
-                || (request.wait_history.waited_for_start && request.ever_refused_by.contains(&machine))
+            request.refusers_available_soon.contains(&(machine, TemporaryRefusal::Stopped))
+                || (request.wait_history.waited_for_start && request.all_refusers.contains(&machine))
         }
         PassedOver::Cordoned | PassedOver::Draining | PassedOver::NoService | PassedOver::NotAsked => false,
     }
@@ -319,7 +319,7 @@ fn will_be_ready(
         }
         // The refusal is newer than gossip, which reported the Machine as healthy a moment ago.
         PassedOver::Tried => {
-            request.temporarily_refused_by.contains(&(machine.record.id, TemporaryRefusal::Unready))
+            request.refusers_available_soon.contains(&(machine.record.id, TemporaryRefusal::Unready))
                 && !request.has_preferred_machine
         }
         PassedOver::Cordoned | PassedOver::Draining | PassedOver::NoService | PassedOver::NotAsked => false,
@@ -343,7 +343,7 @@ fn will_return(
         }
         // A refusal reports the drain earlier than gossip does.
         PassedOver::Tried => {
-            request.temporarily_refused_by.contains(&(machine.record.id, TemporaryRefusal::Leaving))
+            request.refusers_available_soon.contains(&(machine.record.id, TemporaryRefusal::Leaving))
         }
         PassedOver::Cordoned | PassedOver::NoService | PassedOver::NotAsked => false,
     };

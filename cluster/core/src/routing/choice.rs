@@ -53,6 +53,8 @@ impl<S: Shared> Routing<S> {
         let verdicts = self.machine_verdicts(app, inputs);
         // If this request is not queued yet and others are, it queues behind them, even if a Machine has room.
         if self.queue_entry.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
+            // The empty history is intended: until its turn, the request asks only for the starts that a new request
+            // would ask for.
             let start_decision = self.decide_start(&verdicts, None, WaitHistory::default(), inputs);
             return self.wait(start_decision, inputs);
         }
@@ -63,7 +65,8 @@ impl<S: Shared> Routing<S> {
         let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
             .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app)));
         let start_decision = match &picked {
-            // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a start.
+            // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a
+            // start.
             Ok(_) if !self.wait_history.waited_for_start && !wake::any_startable(&verdicts) => {
                 StartDecision::Nothing
             }
@@ -97,9 +100,9 @@ impl<S: Shared> Routing<S> {
 
     /// Whether to send the request to the picked Machine. A Machine that seems to have room is always tried. One that
     /// seems full is tried too, since the edge's view may be stale, until full Machines have refused the request
-    /// [`queue::MAX_FULL_REFUSALS`] times in total.
+    /// [`queue::MAX_REFUSALS_BY_FULL_MACHINES`] times in total.
     fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
-        self.full_refusal_count < queue::MAX_FULL_REFUSALS || !pick.seems_full()
+        self.refusals_by_full_machines < queue::MAX_REFUSALS_BY_FULL_MACHINES || !pick.seems_full()
     }
 
     /// Decides what follows when no Machine is left to try. `code` says why there is none.
@@ -115,7 +118,7 @@ impl<S: Shared> Routing<S> {
             return self.wait(start_decision, inputs);
         }
         // Before failing, look for another way to send the request. Use the first that applies:
-        // - stop insisting on the client's preferred Machine;
+        // - drop the client's preference, so that other Machines can be tried;
         // - retry the forced Machine (the only one that the client allows);
         // - if attempts through a relay node have failed, connect directly.
         let can_try_more = self.drop_preferred_machine(inputs)
@@ -156,8 +159,8 @@ impl<S: Shared> Routing<S> {
     }
 
     /// Decides whether to start a Machine, and whether the request waits for it. `pick` is the running Machine that the
-    /// balancer selected, or `None` if there is none or other requests are queued first. `wait_history` tells whether the
-    /// request already waited for a start.
+    /// balancer selected, or `None` if there is none or other requests are queued first. `wait_history` tells whether
+    /// the request already waited for a start.
     fn decide_start(
         &self,
         verdicts: &[Verdict<'_>],
@@ -171,8 +174,8 @@ impl<S: Shared> Routing<S> {
         let request = WakeRequest {
             port: self.port.number(),
             constraint: &self.constraint,
-            temporarily_refused_by: &self.temporarily_refused_by,
-            ever_refused_by: &self.ever_refused_by,
+            refusers_available_soon: &self.refusers_available_soon,
+            all_refusers: &self.all_refusers,
             wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };

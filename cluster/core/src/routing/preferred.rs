@@ -120,7 +120,7 @@ impl<S: Shared> Routing<S> {
             named.unavailable = machine.map(|machine| machine.to_string().into());
         }
         named.choice = MachineChoice::Require;
-        (self.relay_state, self.full_refusal_count) = (RelayState::Allowed, 0);
+        (self.relay_state, self.refusals_by_full_machines) = (RelayState::Allowed, 0);
         self.log_preferred_unavailable(inputs);
         self.stop_waiting();
         true
@@ -156,8 +156,8 @@ impl<S: Shared> Routing<S> {
         let Some(next_pause) = next_pause else { return false };
         (*tries, *pause) = (*tries + 1, Some(*next_pause));
         self.constraint.exclude.clear();
-        self.ever_refused_by.clear();
-        self.temporarily_refused_by.clear();
+        self.all_refusers.clear();
+        self.refusers_available_soon.clear();
         true
     }
 

@@ -119,13 +119,14 @@ impl<S: Shared> Routing<S> {
             let id = machine.record.id;
             self.constraint.exclude.push(id);
             if before_admission {
-                self.ever_refused_by.push(id);
+                self.all_refusers.push(id);
             }
             if let Failure::Refused(reason) = failure {
-                self.temporarily_refused_by.extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
+                self.refusers_available_soon
+                    .extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
             }
         }
-        self.full_refusal_count += u32::from(failure == Failure::Refused(RefuseReason::Full));
+        self.refusals_by_full_machines += u32::from(failure == Failure::Refused(RefuseReason::Full));
         self.failed_attempts_code = Some(match (failure, self.failed_attempts_code) {
             // A full Machine takes precedence over later reasons, since it may soon have a free slot.
             (Failure::Refused(RefuseReason::Full), _) | (_, Some(ErrorCode::PR04)) => ErrorCode::PR04,
@@ -148,9 +149,9 @@ impl<S: Shared> Routing<S> {
 
     /// Allows Machines that only refused the request to be tried again.
     pub(super) fn readmit_refused(&mut self) {
-        let refused = std::mem::take(&mut self.ever_refused_by);
+        let refused = std::mem::take(&mut self.all_refusers);
         self.constraint.exclude.retain(|machine| !refused.contains(machine));
-        self.temporarily_refused_by.clear();
-        self.full_refusal_count = 0;
+        self.refusers_available_soon.clear();
+        self.refusals_by_full_machines = 0;
     }
 }

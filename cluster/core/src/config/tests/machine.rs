@@ -69,7 +69,7 @@ fn a_typical_web_app_converts_to_the_expected_machine_config() {
 }
 
 #[test]
-fn http_service_is_the_first_service_and_its_options_apply_only_to_it() {
+fn http_service_comes_first_and_other_services_do_not_get_its_options() {
     let text = "[[services]]\n[[services.ports]]\nport = 22\n\
                 [http_service]\ninternal_port = 8080\n[http_service.http_options]\ncompress = true\n";
     let services = serde_json::to_value(machine_for_group(text, "app").services).unwrap();
@@ -211,20 +211,26 @@ fn unknown_concurrency_type_becomes_connections() {
 }
 
 #[test]
-fn an_omitted_protocol_stays_empty_and_ports_may_be_strings() {
+fn an_omitted_protocol_stays_empty() {
+    let text = "[[services]]\n[[services.ports]]\nport = 80\n";
+    assert_eq!(machine_for_group(text, "app").services[0].protocol, "");
+}
+
+#[test]
+fn ports_may_be_strings() {
     let text = "[[services]]\ninternal_port = \"8080\"\n[[services.ports]]\nport = \"80\"\n\
                 [[services.ports]]\nstart_port = \"90\"\nend_port = \"95\"\n";
     let service = machine_for_group(text, "app").services.remove(0);
-    assert_eq!((service.protocol.as_str(), service.internal_port), ("", 8080));
+    assert_eq!(service.internal_port, 8080);
     assert_eq!((service.ports[0].range(), service.ports[1].range()), (80..=80, 90..=95));
 }
 
 #[test]
 fn a_ports_entry_without_a_port_or_range_is_reported_and_matches_no_port() {
-    let port_without_number = "[[services]]\n[[services.ports]]\nhandlers = []\n";
+    let text = "[[services]]\n[[services.ports]]\nhandlers = []\n";
     assert!(
-        diagnostic_messages(port_without_number)[0].contains("has no effect")
-            && machine_for_group(port_without_number, "app").services[0].ports[0].range().is_empty()
+        diagnostic_messages(text)[0].contains("has no effect")
+            && machine_for_group(text, "app").services[0].ports[0].range().is_empty()
     );
 }
 
@@ -240,8 +246,8 @@ fn missing_bounds_of_a_port_range_default_to_0_and_65535() {
 
 #[test]
 fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
-    // Sets both the HTTP option `option_name` and a `replay_cache` entry's `ttl_seconds` to `value`. Returns the two
-    // results in seconds, and the number of warnings.
+    // Sets `option_name` and `ttl_seconds` to `value`. Returns the option in seconds, the TTL in seconds, and the
+    // number of warnings. Only a TTL below 10 seconds causes a warning.
     let convert = |option_name: &str, value: &str| {
         let text = format!(
             "[http_service]\n[http_service.http_options]\n{option_name} = {value}\n\
@@ -255,8 +261,7 @@ fn durations_in_http_options_are_rounded_up_to_whole_seconds() {
             read(&text).diagnostics.len(),
         )
     };
-    // The last column is the number of warnings. Rounding causes no warning; a `ttl_seconds` below 10 causes one
-    // warning.
+    // The last column is the number of warnings.
     for option_name in ["idle_timeout", "headers_read_timeout"] {
         for (value, seconds, warnings) in [
             ("600", 600, 0),
@@ -395,7 +400,7 @@ fn vm_size_selects_a_flyctl_preset_and_explicit_keys_override_it() {
 }
 
 #[test]
-fn last_vm_section_that_names_the_group_is_used() {
+fn a_group_uses_the_last_vm_section_that_names_it_or_else_the_one_without_processes() {
     let text = "[processes]\na = \"\"\nb = \"\"\n[[vm]]\ncpus = 1\n[[vm]]\ncpus = 2\nprocesses = [\"a\"]\n\
                 [[vm]]\ncpus = 3\nprocesses = [\"a\"]\n";
     assert_eq!(machine_for_group(text, "a").guest.unwrap().cpus, Some(3));
@@ -428,7 +433,11 @@ fn empty_strings_and_zeros_count_as_absent() {
     let machine = machine_config(&config, "app").unwrap();
     assert_eq!(machine.restart.max_retries, None, "`retries = 0` counts as unset, so the default applies");
     let limits = machine.services[0].limits();
-    assert_eq!((limits.soft, limits.hard), (20, None));
+    assert_eq!(
+        (limits.soft, limits.hard),
+        (20, None),
+        "the default soft limit is 20; there is no default hard limit"
+    );
 }
 
 proptest! {

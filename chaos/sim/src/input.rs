@@ -1,8 +1,8 @@
 //! The events of a simulated run, as data. A trace is generated from a seed or decoded from arbitrary
 //! bytes, and can be printed and shortened.
 //!
-//! Nodes, apps and Machines are named by slot numbers, so that the rest of a trace keeps its meaning when
-//! some transitions are removed. A transition that names an empty slot does nothing.
+//! Nodes, apps and Machines are named by small numbers, their aliases, so that the rest of a trace keeps its meaning
+//! when some inputs are removed. An input that names an unused alias does nothing.
 
 use std::fmt;
 
@@ -11,12 +11,12 @@ use skein_core::random::Seed;
 
 use crate::schedule::{MS, Micros};
 
-/// The number of slots for apps.
+/// The number of aliases for apps.
 pub const APPS: u8 = 4;
-/// The number of slots for Machines.
+/// The number of aliases for Machines.
 pub const MACHINES: u8 = 250;
-/// The number of Machine slots that random traces use.
-const SLOTS: usize = 24;
+/// The number of Machine aliases that random traces use.
+const ALIASES: usize = 24;
 
 /// The response of an app.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,9 +25,9 @@ pub enum Reply {
     Plain,
     /// `fly-replay: region=`, with the region of the node with this number.
     Region(u8),
-    /// `fly-replay: instance=`, with the Machine in this slot.
+    /// `fly-replay: instance=`, with the Machine of this alias.
     Instance(u8),
-    /// `fly-replay: app=`, with the app in this slot.
+    /// `fly-replay: app=`, with the app of this alias.
     App(u8),
     /// `fly-replay: elsewhere=true`.
     Elsewhere,
@@ -60,19 +60,19 @@ pub enum Change {
 
 /// One event. Node numbers start at 0 and wrap around.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transition {
+pub enum Input {
     /// Creates an app.
     Create {
-        /// The slot of the app.
+        /// The alias of the app.
         app: u8,
         /// The node that receives the API call.
         node: u8,
     },
     /// Creates a Machine.
     Deploy {
-        /// The slot of the Machine.
+        /// The alias of the Machine.
         machine: u8,
-        /// The slot of its app.
+        /// The alias of its app.
         app: u8,
         /// The node that runs it.
         node: u8,
@@ -85,7 +85,7 @@ pub enum Transition {
     },
     /// Changes a Machine.
     Machine {
-        /// The slot of the Machine.
+        /// The alias of the Machine.
         machine: u8,
         /// The change.
         change: Change,
@@ -94,7 +94,7 @@ pub enum Transition {
     Request {
         /// The node whose edge receives them.
         edge: u8,
-        /// The slot of the app.
+        /// The alias of the app.
         app: u8,
         /// Whether the method is POST. Otherwise it is GET.
         post: bool,
@@ -111,7 +111,7 @@ pub enum Transition {
         edge: u8,
         /// The number of edges.
         edges: u8,
-        /// The slot of the app.
+        /// The alias of the app.
         app: u8,
         /// The number of requests.
         count: u8,
@@ -183,7 +183,7 @@ pub enum Transition {
     },
 }
 
-impl Transition {
+impl Input {
     /// Whether this is a fault or the end of a fault.
     pub fn is_fault(&self) -> bool {
         matches!(
@@ -200,7 +200,7 @@ impl Transition {
     }
 }
 
-impl fmt::Display for Transition {
+impl fmt::Display for Input {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Create { app, node } => write!(f, "create app {app} through node {node}"),
@@ -235,8 +235,8 @@ impl fmt::Display for Transition {
     }
 }
 
-/// The transitions of a run, with their times.
-pub type Trace = Vec<(Micros, Transition)>;
+/// The inputs of a run, with their times.
+pub type Trace = Vec<(Micros, Input)>;
 
 /// The relative frequency of each kind. Faults come last.
 const WEIGHTS: [(Kind, usize); 14] = [
@@ -276,7 +276,7 @@ enum Kind {
     FalseLoad,
 }
 
-/// Returns the setup of the cluster followed by up to `steps` random transitions. Every third seed has no
+/// Returns the setup of the cluster followed by up to `steps` random inputs. Every third seed has no
 /// faults: there the reference model applies its strictest rules.
 pub fn generate(seed: &Seed, number: u64, nodes: u8, steps: usize) -> Trace {
     let mut rng = seed.child("transitions");
@@ -284,7 +284,7 @@ pub fn generate(seed: &Seed, number: u64, nodes: u8, steps: usize) -> Trace {
     let mut trace = Vec::new();
     let mut at = 3_000 * MS;
     for app in 0..3 {
-        trace.push((at, Transition::Create { app, node: rng.below(nodes.into()) as u8 }));
+        trace.push((at, Input::Create { app, node: rng.below(nodes.into()) as u8 }));
     }
     at += 2_000 * MS;
     for machine in 0..12 {
@@ -301,14 +301,14 @@ pub fn generate(seed: &Seed, number: u64, nodes: u8, steps: usize) -> Trace {
             hit
         });
         if let Some((kind, _)) = kind {
-            trace.push((at, random_transition(&mut rng, *kind, nodes)));
+            trace.push((at, random_input(&mut rng, *kind, nodes)));
         }
     }
     trace
 }
 
-fn deploy(rng: &mut impl Random, machine: u8, nodes: u8) -> Transition {
-    Transition::Deploy {
+fn deploy(rng: &mut impl Random, machine: u8, nodes: u8) -> Input {
+    Input::Deploy {
         machine,
         app: rng.below(3) as u8,
         node: rng.below(nodes.into()) as u8,
@@ -318,10 +318,10 @@ fn deploy(rng: &mut impl Random, machine: u8, nodes: u8) -> Transition {
     }
 }
 
-fn random_transition(rng: &mut impl Random, kind: Kind, nodes: u8) -> Transition {
+fn random_input(rng: &mut impl Random, kind: Kind, nodes: u8) -> Input {
     let node = rng.below(nodes.into()) as u8;
     match kind {
-        Kind::Request => Transition::Request {
+        Kind::Request => Input::Request {
             edge: node,
             app: rng.below(3) as u8,
             post: rng.below(3) == 0,
@@ -335,7 +335,7 @@ fn random_transition(rng: &mut impl Random, kind: Kind, nodes: u8) -> Transition
                 _ => Reply::Plain,
             },
         },
-        Kind::Load => Transition::Load {
+        Kind::Load => Input::Load {
             edge: node,
             edges: 1 + rng.below(4) as u8,
             app: rng.below(3) as u8,
@@ -348,31 +348,29 @@ fn random_transition(rng: &mut impl Random, kind: Kind, nodes: u8) -> Transition
             let change = [
                 Start, Start, Start, Stop, Cordon, Uncordon, Uncordon, Fail, Recover, Recover, Crash, Destroy,
             ][rng.below(12)];
-            Transition::Machine { machine: rng.below(16) as u8, change }
+            Input::Machine { machine: rng.below(16) as u8, change }
         }
         Kind::Deploy => {
-            let machine = rng.below(SLOTS) as u8;
+            let machine = rng.below(ALIASES) as u8;
             deploy(rng, machine, nodes)
         }
-        Kind::Create => Transition::Create { app: rng.below(APPS.into()) as u8, node },
-        Kind::Drain => Transition::Drain { node, on: rng.below(2) == 0 },
-        Kind::Kill => Transition::Kill { node },
-        Kind::Restart => Transition::Restart { node },
-        Kind::Pause => Transition::Pause { node, on: rng.below(2) == 0 },
-        Kind::Skew => Transition::Skew { node, ms: (rng.below(60_000) as i32 - 30_000) as i16 },
-        Kind::Partition => Transition::Partition { at: 1 + node, one_way: rng.below(3) == 0 },
-        Kind::Degrade => Transition::Degrade {
+        Kind::Create => Input::Create { app: rng.below(APPS.into()) as u8, node },
+        Kind::Drain => Input::Drain { node, on: rng.below(2) == 0 },
+        Kind::Kill => Input::Kill { node },
+        Kind::Restart => Input::Restart { node },
+        Kind::Pause => Input::Pause { node, on: rng.below(2) == 0 },
+        Kind::Skew => Input::Skew { node, ms: (rng.below(60_000) as i32 - 30_000) as i16 },
+        Kind::Partition => Input::Partition { at: 1 + node, one_way: rng.below(3) == 0 },
+        Kind::Degrade => Input::Degrade {
             from: node,
             to: rng.below(nodes.into()) as u8,
             loss: rng.below(40) as u8,
             duplicate: rng.below(30) as u8,
             delay: rng.below(200) as u8,
         },
-        Kind::Heal => Transition::Heal,
+        Kind::Heal => Input::Heal,
         // A load below the true one, a load above every limit, and the true load.
-        Kind::FalseLoad => {
-            Transition::FalseLoad { node, load: [Some(0), Some(0), Some(200), None][rng.below(4)] }
-        }
+        Kind::FalseLoad => Input::FalseLoad { node, load: [Some(0), Some(0), Some(200), None][rng.below(4)] },
     }
 }
 
@@ -388,21 +386,21 @@ impl Random for Bytes<'_> {
 }
 
 /// Decodes a trace from arbitrary bytes. Each random choice consumes one byte or more. A trace has at most
-/// 64 transitions.
+/// 64 inputs.
 pub fn decode(bytes: &[u8], nodes: u8) -> Trace {
     let mut source = Bytes(bytes.iter());
     let mut at = 3_000 * MS;
-    let mut trace = vec![(at, Transition::Create { app: 0, node: 0 })];
+    let mut trace = vec![(at, Input::Create { app: 0, node: 0 })];
     at += 2_000 * MS;
     for machine in 0..3 {
         let node = machine % nodes.max(1);
-        trace.push((at, Transition::Deploy { machine, app: 0, node, soft: 1, room: 1, auto: Auto::Off }));
+        trace.push((at, Input::Deploy { machine, app: 0, node, soft: 1, room: 1, auto: Auto::Off }));
     }
     at += 1_000 * MS;
     while source.0.len() > 0 && trace.len() < 64 {
         at += (source.fraction() * 1_000.0 * MS as f64) as Micros;
         let kind = WEIGHTS[source.below(WEIGHTS.len())].0;
-        trace.push((at, random_transition(&mut source, kind, nodes)));
+        trace.push((at, random_input(&mut source, kind, nodes)));
     }
     trace
 }
@@ -417,8 +415,8 @@ mod tests {
         let trace = generate(&Seed::new(4), 4, 9, 300);
         assert_eq!(trace, generate(&Seed::new(4), 4, 9, 300));
         assert_ne!(trace, generate(&Seed::new(5), 5, 9, 300));
-        assert!(trace.iter().any(|(_, transition)| transition.is_fault()));
-        assert!(!generate(&Seed::new(6), 6, 9, 300).iter().any(|(_, transition)| transition.is_fault()));
+        assert!(trace.iter().any(|(_, input)| input.is_fault()));
+        assert!(!generate(&Seed::new(6), 6, 9, 300).iter().any(|(_, input)| input.is_fault()));
         assert!(trace.is_sorted_by_key(|(at, _)| *at));
     }
 
