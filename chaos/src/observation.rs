@@ -22,6 +22,8 @@ pub(crate) struct Observation {
 /// The report of one node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct NodeReport {
+    /// The id of the node's process, which changes with each restart.
+    pub(crate) pid: u32,
     /// The nodes, as this node sees them.
     pub(crate) peers: Vec<NodeJson>,
     /// The Machines, as this node sees them.
@@ -47,12 +49,6 @@ impl Observation {
     pub(crate) fn viewers(&self, node: &str, condition: impl Fn(&NodeJson) -> bool) -> Vec<&str> {
         let others = self.nodes.keys().map(NodeName::as_str).filter(|viewer| *viewer != node);
         others.filter(|viewer| self.peer(viewer, node).is_some_and(&condition)).collect()
-    }
-
-    /// The nodes that at least one other node considers dead.
-    pub(crate) fn lost_nodes(&self) -> Vec<&str> {
-        let nodes = self.nodes.keys().map(NodeName::as_str);
-        nodes.filter(|node| !self.viewers(node, |peer| !peer.alive).is_empty()).collect()
     }
 
     /// The number of packets from `sender` to `receiver` with this `result` of a link rule, such as

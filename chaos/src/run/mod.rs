@@ -10,6 +10,7 @@ mod counts;
 mod explain;
 mod inject;
 mod load;
+mod lost_nodes;
 mod observe;
 mod registry;
 mod resources;

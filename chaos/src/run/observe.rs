@@ -48,9 +48,9 @@ pub(super) async fn observe_once(
     began: Instant,
 ) -> Observation {
     let mut reports = JoinSet::new();
-    for RunningNodeJson { name, api, metrics, .. } in nodes.iter().cloned() {
+    for RunningNodeJson { name, pid, api, metrics, .. } in nodes.iter().cloned() {
         let client = client.clone();
-        reports.spawn(async move { (name, report(&client, &api, &metrics, began).await) });
+        reports.spawn(async move { (name, report(&client, pid, &api, &metrics, began).await) });
     }
     let mut observation = Observation { at: began.elapsed(), ..Observation::default() };
     while let Some(reported) = reports.join_next().await {
@@ -61,11 +61,17 @@ pub(super) async fn observe_once(
     observation
 }
 
-async fn report(client: &NodeClient, api: &str, metrics_url: &str, began: Instant) -> Option<NodeReport> {
+async fn report(
+    client: &NodeClient,
+    pid: u32,
+    api: &str,
+    metrics_url: &str,
+    began: Instant,
+) -> Option<NodeReport> {
     let machines_url = format!("{api}/skein/v1/machines");
     let page = async { (client.text(metrics_url, TIMEOUT).await, began.elapsed()) };
     let (peers, machines, (page, read_at)) =
         tokio::join!(client.nodes(api, TIMEOUT), client.get(&machines_url, TIMEOUT), page);
     let metrics = NodeMetrics::read(&page.ok()?);
-    Some(NodeReport { peers: peers.ok()?, machines: machines.ok()?, metrics, read_at })
+    Some(NodeReport { pid, peers: peers.ok()?, machines: machines.ok()?, metrics, read_at })
 }

@@ -1,7 +1,7 @@
 //! The state of a run. Each observation is applied by a synchronous function, which returns the entries of the
 //! time line that follow from it. The tasks that observe are in the other files of this folder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skein_core::code::ErrorCode;
@@ -11,6 +11,7 @@ use skein_core::{AppName, MachineId, NodeName};
 use skein_testbed::{NodeSpec, TestbedError};
 
 use super::counts::MetricRises;
+use super::lost_nodes::LostNodes;
 use super::traffic::{Explained, FailureRef, Finished, TrafficLog};
 use crate::confirm;
 use crate::fault::Fault;
@@ -29,6 +30,7 @@ pub(super) struct RunState {
     agree_within: Duration,
     /// The most nodes that others may consider dead; `None` means any number.
     most_lost_nodes: Option<u32>,
+    lost_nodes: LostNodes,
     hard_limits: BTreeMap<MachineId, Option<u32>>,
     /// The apps that get requests.
     apps: Vec<AppName>,
@@ -72,6 +74,7 @@ impl RunState {
             nodes,
             agree_within: expect.agree_within,
             most_lost_nodes: expect.lost_nodes,
+            lost_nodes: LostNodes::default(),
             hard_limits,
             apps,
             answers: BTreeMap::new(),
@@ -97,6 +100,7 @@ impl RunState {
         let begin = self.timeline.len();
         let at_ms = millis(observation.at);
         self.metric_rises.on_observation(&observation);
+        let lost_nodes = self.lost_nodes.on_observation(&observation);
         let Some(before) = self.last_observation.take() else {
             self.machines_at_start = running_machines(&observation);
             self.last_observation = Some(observation);
@@ -127,7 +131,7 @@ impl RunState {
         for text in confirmed {
             self.note(observation.at, TimelineEntryKind::Seen, text);
         }
-        self.check(observation.at, self.check_lost_nodes(&observation));
+        self.check(observation.at, self.check_lost_nodes(&lost_nodes));
         self.count_answers(&before, &observation);
         self.compare_views(&observation);
         self.last_observation = Some(observation);
@@ -135,9 +139,9 @@ impl RunState {
     }
 
     /// Checks that others consider no more nodes dead than the scenario expects.
-    fn check_lost_nodes(&self, observation: &Observation) -> Verdict {
+    fn check_lost_nodes(&self, lost: &BTreeSet<NodeName>) -> Verdict {
         let Some(most) = self.most_lost_nodes else { return Ok(()) };
-        let lost = observation.lost_nodes();
+        let lost: Vec<&str> = lost.iter().map(NodeName::as_str).collect();
         invariants::ensure(lost.len() <= most as usize, "no other node is considered dead", || {
             format!("{}, and {most} were expected", lost.join(", "))
         })

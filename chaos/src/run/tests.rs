@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_core::api::{NodeJson, SeenMachineJson};
 use skein_core::region::Regions;
-use skein_core::{MachineId, NodeNumber};
+use skein_core::{MachineId, NodeName, NodeNumber};
 use tokio::task::JoinSet;
 
 use super::checks::check_writes;
@@ -58,8 +58,13 @@ fn healthy_cluster(at_ms: u64) -> Observation {
         configured: true,
     };
     let machines: Vec<SeenMachineJson> = peers.iter().map(machine).collect();
-    let report =
-        NodeReport { peers: peers.clone(), machines, metrics: NodeMetrics::default(), read_at: at(at_ms) };
+    let report = NodeReport {
+        pid: 1,
+        peers: peers.clone(),
+        machines,
+        metrics: NodeMetrics::default(),
+        read_at: at(at_ms),
+    };
     Observation {
         at: at(at_ms),
         nodes: peers.iter().map(|peer| (peer.name.clone(), Some(report.clone()))).collect(),
@@ -339,6 +344,20 @@ fn invariants_hold_without_being_listed() {
     let names: Vec<&str> = record.violations.iter().map(|violation| violation.invariant.as_str()).collect();
     assert_eq!(names, ["never over hard_limit", "each error of the proxy has a code and an explanation"]);
     assert_eq!(record.violations[0].times, 3);
+}
+
+#[test]
+fn node_that_starts_and_has_not_heard_from_the_others_does_not_make_them_lost() {
+    let mut observed = Observed::new("[expect]\nlost_nodes = 0\n");
+    let restarted: NodeName = "nrt-1".parse().unwrap();
+    let mut starting = healthy_cluster(1_000);
+    let report = starting.nodes.get_mut(&restarted).unwrap().as_mut().unwrap();
+    report.pid += 1;
+    report.peers.iter_mut().for_each(|peer| peer.alive = false);
+
+    observed.state.on_observation(starting);
+
+    assert_eq!(observed.state.violations, []);
 }
 
 #[test]

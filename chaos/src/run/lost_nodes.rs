@@ -1,0 +1,31 @@
+//! Finds the nodes that others consider dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skein_core::NodeName;
+
+use crate::observation::Observation;
+
+/// For each process of a node, by name and process id: the other nodes that it has reported as alive. A node that starts
+/// lists all others as dead until it hears from them, which says nothing about them.
+#[derive(Debug, Default)]
+pub(super) struct LostNodes(BTreeMap<(NodeName, u32), BTreeSet<NodeName>>);
+
+impl LostNodes {
+    /// Returns the nodes that another node has seen alive, and now considers dead.
+    pub(super) fn on_observation(&mut self, observation: &Observation) -> BTreeSet<NodeName> {
+        let mut lost = BTreeSet::new();
+        for (viewer, report) in &observation.nodes {
+            let Some(report) = report else { continue };
+            let seen_alive = self.0.entry((viewer.clone(), report.pid)).or_default();
+            for peer in report.peers.iter().filter(|peer| peer.name != *viewer) {
+                if peer.alive {
+                    seen_alive.insert(peer.name.clone());
+                } else if seen_alive.contains(&peer.name) {
+                    lost.insert(peer.name.clone());
+                }
+            }
+        }
+        lost
+    }
+}
