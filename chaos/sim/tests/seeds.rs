@@ -25,6 +25,12 @@ fn fixed_seeds_hold() {
     (1..=10).chain([5146, 5171]).for_each(check_seed);
 }
 
+/// In this run, a request has to start a stopped Machine instead of waiting for a node that stays drained.
+#[test]
+fn drained_node_does_not_keep_a_request_from_starting_another_machine() {
+    check_seed(3_899_794_142);
+}
+
 #[test]
 fn new_seed_breaks_no_invariant() {
     let seed = Entropy::default().next_u64() >> 32;

@@ -582,6 +582,11 @@ fn request_waits_for_a_restarting_node_if_no_other_machine_can_serve() {
         "lhr serves now"
     );
     assert_eq!(
+        decide(&[draining(Started, 99_000), machine(2, "lhr", Stopped)]),
+        StartDecision::Wait(region("lhr")),
+        "lhr can be started"
+    );
+    assert_eq!(
         decide(&[draining(Started, 60_000)]),
         StartDecision::Nothing,
         "draining for 40 s is not a restart"

@@ -191,8 +191,10 @@ struct RegionState<'a> {
     running: Vec<&'a Candidate<'a>>,
     /// Machines that can serve after a start.
     stopped: Vec<&'a MachineView>,
-    /// Machines that will be ready soon without a start by this request; see [`will_be_ready`] and [`will_return`].
+    /// Machines that will be ready soon without a start by this request; see [`will_be_ready`].
     starting_up: Vec<&'a MachineView>,
+    /// Machines whose node is probably restarting; see [`will_return`].
+    returning: Vec<&'a MachineView>,
     /// Whether the request has tried a Machine of this region, which it cannot use again.
     tried: bool,
 }
@@ -217,7 +219,7 @@ pub fn decide_start(
         match verdict {
             Ok(candidate) if candidate.alive && !candidate.suspect => state.running.push(candidate),
             Err(why) if alternative.is_none() && will_return(machine, *why, request, context) => {
-                state.starting_up.push(machine);
+                state.returning.push(machine);
             }
             Err(why) if can_serve_after_start(machine.record.id, *why, request) => {
                 state.stopped.extend(may_start(machine, request, context).then_some(&***machine));
@@ -228,6 +230,10 @@ pub fn decide_start(
             Err(PassedOver::Tried) => state.tried = true,
             Ok(_) | Err(_) => {}
         }
+    }
+    // A drained node may never return, so the request waits for it only if it can wait for no other Machine.
+    if region_states.values().all(|state| state.stopped.is_empty() && state.starting_up.is_empty()) {
+        region_states.values_mut().for_each(|state| state.starting_up.append(&mut state.returning));
     }
     let mut order: Vec<(RegionCode, RegionState<'_>)> = region_states.into_iter().collect();
     order.sort_by_key(|(region, state)| (state.rank, state.rtt, *region));
