@@ -208,9 +208,9 @@ pub enum NodeFault {
     },
     /// The node's view of the cluster is not updated: the thread that applies changes is blocked.
     Freeze,
-    /// The certificates of all nodes appear older to the node than they are.
+    /// The node checks the certificates of all nodes as if more time had passed.
     Age {
-        /// By how many days.
+        /// The additional time, in days.
         days: u32,
     },
 }

@@ -46,11 +46,11 @@ pub fn unix_us() -> u64 {
     unix_us.saturating_add_signed(AHEAD_US.load(Ordering::Relaxed))
 }
 
-/// How many milliseconds older than they are the certificates of nodes appear. It is 0 except while `skein chaos`
-/// injects old certificates.
+/// The milliseconds that are added to the clock when the certificates of nodes are checked. The value is 0 except while
+/// `skein chaos` injects old certificates.
 static NODE_CERTIFICATE_AGE_MS: AtomicU64 = AtomicU64::new(0);
 
-/// Sets how many days older than they are the certificates of nodes appear to this process.
+/// Makes this process check the certificates of nodes as if `days` more days had passed.
 pub fn set_node_certificate_age_days(days: u32) {
     NODE_CERTIFICATE_AGE_MS.store(u64::from(days) * 24 * 3600 * 1000, Ordering::Relaxed);
 }

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The interval between checks of the certificates of host names.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval between comparisons of the clock with the time of the last check of the node's certificate.
+/// How often the clock is read to find out whether the daily check of the node's certificate is due.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// A day in milliseconds. Also the interval between warnings about one certificate.
 const DAY_MS: u64 = 24 * 3600 * 1000;

@@ -131,7 +131,7 @@ impl Drop for TestEnvironment {
     }
 }
 
-/// Sets the mode of `path` to 0777. This is needed because Machines run as `nobody` when the tests run as root.
+/// Sets the mode of `path` to 0777, because Machines run as `nobody` when the tests run as root.
 pub(crate) fn allow_all_users(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::Permissions::from_mode(0o777);

@@ -6,8 +6,8 @@ use skein_core::NodeName;
 
 use crate::observation::Observation;
 
-/// For each process of a node, by name and process id: the other nodes that it has reported as alive. A node that starts
-/// lists all others as dead until it hears from them, which says nothing about them.
+/// The other nodes that each node process has reported as alive, by the node's name and process id. A node that starts
+/// lists all others as dead until it hears from them, so such reports do not count.
 #[derive(Debug, Default)]
 pub(super) struct LostNodes(BTreeMap<(NodeName, u32), BTreeSet<NodeName>>);
 

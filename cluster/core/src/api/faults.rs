@@ -38,7 +38,7 @@ pub struct NodeFaults {
     /// Whether the update of the node's snapshot is blocked.
     #[serde(skip_serializing_if = "is_default")]
     pub frozen: bool,
-    /// How many days older than they are the certificates of all nodes appear to this node.
+    /// The node checks the certificates of all nodes as if this many more days had passed.
     #[serde(skip_serializing_if = "is_default")]
     pub certificate_age_days: u32,
 }
