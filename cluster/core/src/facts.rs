@@ -21,6 +21,7 @@ mod policies;
 mod pools;
 mod replay_settings;
 mod secrets;
+mod tenancy;
 mod volumes;
 
 use std::collections::BTreeSet;
@@ -44,6 +45,7 @@ pub use peers::{NewPeer, Peer};
 pub use pools::{InvalidPools, Pools};
 pub use replay_settings::{MAX_REPLAY_SOURCES, ReplayDenied, ReplaySettings};
 pub use secrets::{KeyKind, MAX_SECRET, MAX_SECRETS, Secret};
+pub use tenancy::{OperatorSecrets, TENANCY_LEVEL};
 use ulid::Ulid;
 pub use volumes::{MAX_VOLUMES, Volume};
 
@@ -101,6 +103,9 @@ pub struct State {
     last_peer: u32,
     deferred: OrdMap<MachineId, Arc<Deferred>>,
     secrets: OrdMap<(AppId, SecretName), Arc<Secret>>,
+    operator_secrets: OrdMap<AppId, Arc<OperatorSecrets>>,
+    /// The organizations of which a token that could change apps was revoked.
+    former_tenants: OrdSet<OrgId>,
     volumes: OrdMap<VolumeId, Arc<Volume>>,
     tokens: OrdMap<TokenId, Arc<Token>>,
     join_tokens: OrdMap<TokenId, Arc<JoinToken>>,
@@ -321,7 +326,8 @@ impl State {
                 Ok(Outcome::Done)
             }
             Command::RevokeToken { id } => {
-                self.tokens.remove(id).ok_or_else(|| Refusal::NotFound("token".into()))?;
+                let token = self.tokens.remove(id).ok_or_else(|| Refusal::NotFound("token".into()))?;
+                self.remember_tenant(&token, changed);
                 changed.insert(FactKey::Token(*id));
                 Ok(Outcome::Done)
             }
@@ -414,6 +420,9 @@ impl State {
                 Ok(Outcome::Done)
             }
             Command::ChangeSecrets { app, set, unset } => self.change_secrets(*app, set, unset, changed),
+            Command::ChangeSecretsAsOperator { app, set, unset } => {
+                self.change_secrets_as_operator(*app, set, unset, changed)
+            }
             Command::PutVolume { volume } => self.put_volume(volume, changed),
             Command::EndVolume { id } => self.end_volume(id, changed),
             Command::AllocateFlycast { app, network, region } => {
@@ -562,6 +571,12 @@ impl State {
             FactKey::LastPeer => Fact::LastPeer(Some(self.last_peer).filter(|last| *last > 0)?),
             FactKey::Level => Fact::Level(Some(self.level).filter(|level| *level > 0)?),
             FactKey::Deferred(machine) => Fact::Deferred(self.deferred.get(machine)?.as_ref().clone()),
+            FactKey::OperatorSecrets(app) => {
+                Fact::OperatorSecrets(self.operator_secrets.get(app)?.as_ref().clone())
+            }
+            FactKey::FormerTenant(org) => {
+                self.former_tenants.contains(org).then_some(Fact::FormerTenant(*org))?
+            }
             FactKey::Secret(app, name) => {
                 Fact::Secret(self.secrets.get(&(*app, name.clone()))?.as_ref().clone())
             }
@@ -605,6 +620,8 @@ impl State {
             .chain([FactKey::LastPeer, FactKey::Level])
             .chain(self.deferred.keys().map(|machine| FactKey::Deferred(*machine)))
             .chain(self.secrets.keys().map(|(app, name)| FactKey::Secret(*app, name.clone())))
+            .chain(self.operator_secrets.keys().map(|app| FactKey::OperatorSecrets(*app)))
+            .chain(self.former_tenants.iter().map(|org| FactKey::FormerTenant(*org)))
             .chain(self.volumes.keys().map(|id| FactKey::Volume(id.clone())))
             .chain(self.flycast.keys().map(|(network, number)| FactKey::Flycast(*network, *number)))
             .chain([FactKey::LastFlycast, FactKey::PrivateAuthority])
@@ -669,6 +686,10 @@ impl State {
                 Fact::Secret(secret) => {
                     state.secrets.insert((secret.app, secret.name.clone()), Arc::new(secret));
                 }
+                Fact::OperatorSecrets(secrets) => {
+                    drop(state.operator_secrets.insert(secrets.app, Arc::new(secrets)))
+                }
+                Fact::FormerTenant(org) => drop(state.former_tenants.insert(org)),
                 Fact::Volume(volume) => drop(state.volumes.insert(volume.id.clone(), Arc::new(volume))),
                 Fact::Flycast(address) => {
                     state.flycast.insert((address.network, address.number), Arc::new(address));

@@ -302,6 +302,12 @@ pub enum Command {
     EndEgress {
         machines: BTreeSet<MachineId>,
     },
+    /// As [`Self::ChangeSecrets`], and records that the operator made the change.
+    ChangeSecretsAsOperator {
+        app: AppId,
+        set: Vec<Secret>,
+        unset: BTreeSet<SecretName>,
+    },
 }
 
 crate::formats! { Command: "command", }

@@ -18,6 +18,7 @@ use super::peers::Peer;
 use super::pools::Pools;
 use super::replay_settings::ReplaySettings;
 use super::secrets::Secret;
+use super::tenancy::OperatorSecrets;
 use super::volumes::Volume;
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NetworkName, NodeName, NodeNumber, OrgId, OrgSlug,
@@ -218,6 +219,8 @@ pub enum FactKey {
     Policy(AppId, PolicyId),
     Egress(Ipv4Addr),
     EgressAssignment(MachineId),
+    OperatorSecrets(AppId),
+    FormerTenant(OrgId),
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -263,6 +266,9 @@ pub enum Fact {
     Policy(NetworkPolicy),
     Egress(EgressPair),
     EgressAssignment(EgressAssignment),
+    OperatorSecrets(OperatorSecrets),
+    /// An organization of which a token that could change apps was revoked.
+    FormerTenant(OrgId),
 }
 
 crate::formats! {
@@ -309,6 +315,8 @@ impl Fact {
             Self::Policy(policy) => FactKey::Policy(policy.app, policy.id),
             Self::Egress(pair) => FactKey::Egress(pair.addresses.v4),
             Self::EgressAssignment(assignment) => FactKey::EgressAssignment(assignment.machine),
+            Self::OperatorSecrets(secrets) => FactKey::OperatorSecrets(secrets.app),
+            Self::FormerTenant(org) => FactKey::FormerTenant(*org),
         }
     }
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use super::State;
 use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
+use super::tenancy::TENANCY_LEVEL;
 
 /// The newest level that this program can read.
 pub const NEWEST_LEVEL: u32 = 2;
@@ -71,6 +72,7 @@ impl Command {
             | Self::MoveEgress { .. }
             | Self::AssignEgress { .. }
             | Self::EndEgress { .. } => 2,
+            Self::ChangeSecretsAsOperator { .. } => TENANCY_LEVEL,
         }
     }
 }
@@ -87,6 +89,9 @@ impl State {
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
         if level > self.level() {
+            if self.level() < TENANCY_LEVEL && level >= TENANCY_LEVEL {
+                self.record_operator_secrets(changed);
+            }
             self.level = level;
             changed.insert(FactKey::Level);
         }

@@ -1,7 +1,7 @@
 //! Secrets of apps: environment variables for Machines, and keys for signing and encryption through the API.
 //! The API never returns their values.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -108,6 +108,7 @@ impl State {
 
     /// Removes the secrets of a destroyed app.
     pub(super) fn remove_secrets_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
+        self.set_operator_digests(app, BTreeMap::new(), changed);
         let names: Vec<SecretName> = self.all_secrets_of(app).map(|secret| secret.name.clone()).collect();
         for name in names {
             self.secrets.remove(&(app, name.clone()));
