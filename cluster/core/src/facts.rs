@@ -209,6 +209,10 @@ impl State {
     pub fn token(&self, id: TokenId) -> Option<&Arc<Token>> {
         self.tokens.get(&id)
     }
+    /// All join tokens, by id, including those that are used up or expired.
+    pub fn join_tokens(&self) -> impl Iterator<Item = &Arc<JoinToken>> {
+        self.join_tokens.values()
+    }
 
     /// Returns the outcome that this command would have now, without applying it. A node can thus refuse a
     /// command before it is written to the log.
@@ -334,6 +338,11 @@ impl State {
             Command::CreateJoinToken { token } => {
                 self.join_tokens.insert(token.id, Arc::new(token.clone()));
                 changed.insert(FactKey::JoinToken(token.id));
+                Ok(Outcome::Done)
+            }
+            Command::RevokeJoinToken { id } => {
+                self.join_tokens.remove(id).ok_or_else(|| Refusal::NotFound("join token".into()))?;
+                changed.insert(FactKey::JoinToken(*id));
                 Ok(Outcome::Done)
             }
             Command::AddNode { token, secret_hash, name, region, key, backhaul } => {

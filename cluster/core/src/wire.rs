@@ -30,7 +30,7 @@ use crate::replay::cache::invalidation::Invalidation;
 pub const ALPN: &[u8] = b"skein/1";
 /// The ALPN protocols for joining the cluster, used by nodes without a certificate. Each number is the newest
 /// [format level](crate::facts::NEWEST_LEVEL) that the joining program reads. The newest comes first.
-pub const JOIN_ALPNS: [(u32, &[u8]); 2] = [(2, b"skein-join/2"), (1, b"skein-join/1")];
+pub const JOIN_ALPNS: [(u32, &[u8]); 3] = [(3, b"skein-join/3"), (2, b"skein-join/2"), (1, b"skein-join/1")];
 /// The maximum payload of a frame, in bytes. A longer frame ends the stream with an error.
 pub const MAX_FRAME: usize = 16 << 20;
 /// The maximum payload of a `Data` frame that this build sends, in bytes.

@@ -308,6 +308,10 @@ pub enum Command {
         set: Vec<Secret>,
         unset: BTreeSet<SecretName>,
     },
+    /// Removes a join token. Nodes that have joined with it stay.
+    RevokeJoinToken {
+        id: TokenId,
+    },
 }
 
 crate::formats! { Command: "command", }
@@ -345,7 +349,7 @@ pub enum Refusal {
     /// The pool has no free address or number.
     #[error("no {0} is left in the pool")]
     PoolEmpty(String),
-    /// The join token does not exist, or its secret is wrong.
+    /// The join token does not exist or was revoked, or its secret is wrong.
     #[error("the join token is not valid; create a new one with `skein node token`")]
     JoinTokenInvalid,
     /// The join token has expired.

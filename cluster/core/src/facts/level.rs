@@ -16,7 +16,7 @@ use super::fact::FactKey;
 use super::tenancy::TENANCY_LEVEL;
 
 /// The newest level that this program can read.
-pub const NEWEST_LEVEL: u32 = 2;
+pub const NEWEST_LEVEL: u32 = 3;
 
 impl Command {
     /// The lowest level at which the registry accepts this kind of command.
@@ -73,6 +73,7 @@ impl Command {
             | Self::AssignEgress { .. }
             | Self::EndEgress { .. } => 2,
             Self::ChangeSecretsAsOperator { .. } => TENANCY_LEVEL,
+            Self::RevokeJoinToken { .. } => 3,
         }
     }
 }

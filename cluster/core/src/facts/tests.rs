@@ -112,6 +112,18 @@ fn join_token_is_limited_in_uses_and_time() {
     assert_eq!(f.join(2_000, 9, 3), Err(Refusal::JoinTokenUsed));
 }
 
+#[test]
+fn revoked_join_token_admits_no_node() {
+    let mut f = Fixture::new();
+    f.allow_joins(2);
+    f.join(2_000, 9, 1).unwrap();
+    let revoke = Command::RevokeJoinToken { id: TokenId(Ulid(5)) };
+    assert_eq!((revoke.level(), f.apply(revoke.clone())), (3, Ok(Outcome::Done)));
+    assert_eq!(f.join(2_000, 9, 2), Err(Refusal::JoinTokenInvalid));
+    assert_eq!((f.state.join_tokens().count(), f.state.nodes().count()), (0, 1));
+    assert_eq!(f.apply(revoke), Err(Refusal::NotFound("join token".into())));
+}
+
 /// A node that received no response joins again and remains the same node.
 #[test]
 fn repeated_join_keeps_the_node_and_uses_no_token() {
