@@ -12,6 +12,7 @@ use serde_json::Value;
 /// The crates of the workspace that each crate may depend on, and the reason why no others are allowed.
 const MAY_USE: &[(&str, &[&str], &str)] = &[
     ("fly-toml", &[], "other projects can use it without Skein"),
+    ("folder-tree", &["skein-core"], "nodes and the launcher both use it; only its tests use skein-core"),
     (
         "skein-core",
         &["fly-toml"],
@@ -31,7 +32,7 @@ const MAY_USE: &[(&str, &[&str], &str)] = &[
     ),
     (
         "skein-machine",
-        &["skein-cluster", "skein-core", "skein-supervise"],
+        &["folder-tree", "skein-cluster", "skein-core", "skein-supervise"],
         "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
     ),
     (
@@ -47,7 +48,7 @@ const MAY_USE: &[(&str, &[&str], &str)] = &[
     ("skein-dashboard", &[], "it only serves files, which use the API like any other client"),
     (
         "skein-testbed",
-        &["skein-core", "skein-dashboard"],
+        &["folder-tree", "skein-core", "skein-dashboard"],
         "it starts the built program and uses only its API; the dashboard must load while no node lives",
     ),
     (

@@ -226,7 +226,8 @@ impl ClusterDir {
     pub fn clear(&self, _held: &Lock) -> io::Result<()> {
         ignore_not_found(fs::remove_file(self.cluster_json()))?;
         ignore_not_found(fs::remove_file(self.ca_pem()))?;
-        ignore_not_found(fs::remove_dir_all(self.path.join("nodes")))
+        // Machines decide what is in their volumes, which may be read-only or very deep.
+        folder_tree::remove(&self.path.join("nodes"))
     }
 
     /// Removes the directory. The lock file is removed last.

@@ -1,0 +1,282 @@
+use std::cell::Cell;
+use std::ffi::OsStr;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, chown, symlink};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::fs::{CWD, FileType, Gid, Mode, RenameFlags, Uid, XattrFlags};
+use skein_core::testing::skipped;
+
+use super::*;
+
+/// A temporary folder with a `volume`, a folder `outside` with a file `secret`, and a place for a `copy`.
+struct Folders {
+    volume: PathBuf,
+    outside: PathBuf,
+    copy: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+fn folders() -> Folders {
+    let dir = tempfile::tempdir().unwrap();
+    let [volume, outside, copy] = ["volume", "outside", "copy"].map(|name| dir.path().join(name));
+    fs::create_dir(&volume).unwrap();
+    fs::create_dir(&outside).unwrap();
+    fs::write(outside.join("secret"), "secret").unwrap();
+    Folders { volume, outside, copy, _dir: dir }
+}
+
+fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+    copy(from, to, || false)?.finish()
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+/// Runs `test` in a thread without privileges.
+fn as_ordinary_user(test: impl FnOnce() + Send) {
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            if is_root() {
+                rustix::thread::set_thread_gid(Gid::from_raw(65534)).unwrap();
+                rustix::thread::set_thread_uid(Uid::from_raw(65534)).unwrap();
+            }
+            test();
+        });
+    });
+}
+
+#[test]
+fn copy_keeps_content_links_holes_special_files_and_metadata() {
+    let Folders { volume, outside, copy, _dir } = folders();
+    fs::create_dir(volume.join("sub")).unwrap();
+    let sparse = File::create(volume.join("sub/sparse")).unwrap();
+    sparse.write_all_at(b"middle", 32 << 20).unwrap();
+    sparse.set_len(64 << 20).unwrap();
+    let large: Vec<u8> = (0..9 << 20).map(|index| (index % 251) as u8).collect();
+    fs::write(volume.join("large"), &large).unwrap();
+    for name in ["second", "sub/third"] {
+        fs::hard_link(volume.join("large"), volume.join(name)).unwrap();
+    }
+    symlink(&outside, volume.join("link")).unwrap();
+    rustix::fs::mknodat(CWD, volume.join("fifo"), FileType::Fifo, Mode::RUSR, 0).unwrap();
+    let has_attributes =
+        rustix::fs::setxattr(volume.join("large"), "user.a", b"b", XattrFlags::empty()).is_ok();
+    set_mode(&volume.join("large"), 0o440);
+    set_mode(&volume.join("sub"), 0o2750);
+    let outside_time = fs::metadata(&outside).unwrap().modified().unwrap();
+
+    copy_all(&volume, &copy).unwrap();
+
+    let of = |root: &Path, name: &str| fs::symlink_metadata(root.join(name)).unwrap();
+    for name in ["", "sub", "sub/sparse", "large", "link", "fifo"] {
+        let [original, copied] = [&volume, &copy].map(|root| {
+            let file = of(root, name);
+            (file.mode(), file.uid(), file.nlink(), file.modified().unwrap())
+        });
+        assert_eq!(original, copied, "{name}");
+    }
+    assert!(fs::read(copy.join("large")).unwrap() == large);
+    assert!(fs::read(copy.join("sub/sparse")).unwrap() == fs::read(volume.join("sub/sparse")).unwrap());
+    assert_eq!(of(&copy, "large").ino(), of(&copy, "sub/third").ino());
+    assert_eq!(fs::read_link(copy.join("link")).unwrap(), outside);
+    assert_eq!(fs::metadata(&outside).unwrap().modified().unwrap(), outside_time);
+    assert!(of(&copy, "fifo").file_type().is_fifo());
+    assert_eq!(rustix::fs::getxattr(copy.join("large"), "user.a", &mut [0u8; 8]).is_ok(), has_attributes);
+    assert!(size(&copy).unwrap() < 12 << 20, "holes stay holes, and a file with three names counts once");
+    assert!(!unfinished_name(&copy).exists());
+}
+
+#[test]
+fn missing_folder_is_an_error_that_names_it() {
+    let Folders { volume, copy, _dir, .. } = folders();
+    let missing = volume.join("missing");
+    for error in [copy_all(&missing, &copy).unwrap_err(), size(&missing).unwrap_err()] {
+        assert!(error.to_string().contains(missing.to_str().unwrap()), "{error}");
+    }
+    assert!(!copy.exists());
+}
+
+#[test]
+fn cancelled_copy_does_not_get_its_name() {
+    let Folders { volume, copy: to, _dir, .. } = folders();
+    assert!(copy(&volume, &to, || true).is_err());
+    assert!(!to.exists());
+}
+
+/// The number of a file's pages that are not on the disk yet; `None` before Linux 6.5.
+fn dirty_pages(path: &Path) -> Option<u64> {
+    const SYS_CACHESTAT: libc::c_long = 451;
+    let (file, whole_file, mut counts) = (File::open(path).unwrap(), [0u64; 2], [0u64; 5]);
+    #[allow(unsafe_code, reason = "both arrays have the layout of the structs that `cachestat` takes")]
+    let result = unsafe {
+        libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), whole_file.as_ptr(), counts.as_mut_ptr(), 0)
+    };
+    let [_cached, dirty, being_written, ..] = counts;
+    (result == 0).then_some(dirty + being_written)
+}
+
+#[test]
+fn finished_copy_is_on_the_disk() {
+    let Folders { volume, copy, _dir, .. } = folders();
+    fs::write(volume.join("db"), vec![1; 1 << 20]).unwrap();
+    if dirty_pages(&volume.join("db")).is_none_or(|pages| pages == 0) {
+        return skipped("copy on the disk", "the temporary folder does not report unwritten pages");
+    }
+    copy_all(&volume, &copy).unwrap();
+    assert_eq!(dirty_pages(&copy.join("db")), Some(0));
+}
+
+#[test]
+fn depth_is_not_limited_by_paths_descriptors_or_the_stack() {
+    const DEPTH: usize = 3_000;
+    let Folders { volume, copy, _dir, .. } = folders();
+    fs::write(volume.join("file"), "x").unwrap();
+    let mut folder = File::open(&volume).unwrap();
+    for _ in 0..DEPTH {
+        rustix::fs::mkdirat(&folder, "deeper", Mode::RWXU).unwrap();
+        folder = walk::open_handle(&folder, OsStr::new("deeper")).unwrap();
+    }
+    fs::hard_link(volume.join("file"), walk::proc_path(&folder).join("link")).unwrap();
+    drop(folder);
+    let test = move || {
+        copy_all(&volume, &copy).unwrap();
+        assert_eq!(fs::metadata(copy.join("file")).unwrap().nlink(), 2);
+        size(&copy).unwrap();
+        for tree in [volume, copy] {
+            remove(&tree).unwrap();
+            assert!(!tree.exists());
+        }
+    };
+    std::thread::Builder::new().stack_size(128 << 10).spawn(test).unwrap().join().unwrap();
+}
+
+#[test]
+fn ordinary_user_copies_and_removes_read_only_folders() {
+    as_ordinary_user(|| {
+        let Folders { volume, copy, _dir, .. } = folders();
+        fs::create_dir_all(volume.join("modules/closed")).unwrap();
+        fs::write(volume.join("modules/closed/file"), "x").unwrap();
+        set_mode(&volume.join("modules"), 0o555);
+        set_mode(&volume, 0o555);
+        copy_all(&volume, &copy).unwrap();
+        set_mode(&volume.join("modules/closed"), 0);
+        for tree in [volume, copy] {
+            remove(&tree).unwrap();
+            assert!(!tree.exists());
+        }
+    });
+}
+
+#[test]
+fn set_user_id_bit_is_kept_only_with_the_owner() {
+    if !is_root() {
+        return skipped("set-user-id files", "not root");
+    }
+    let Folders { volume, outside, copy, _dir: dir } = folders();
+    fs::write(volume.join("program"), "x").unwrap();
+    chown(volume.join("program"), Some(1234), Some(1234)).unwrap();
+    set_mode(&volume.join("program"), 0o6755);
+    let program = |root: &Path| {
+        let file = fs::metadata(root.join("program")).unwrap();
+        (file.uid(), file.mode() & 0o7777)
+    };
+    copy_all(&volume, &copy).unwrap();
+    assert_eq!(program(&copy), (1234, 0o6755));
+    change_owner(&copy, 0, 0).unwrap();
+    assert_eq!(program(&copy), (0, 0o755));
+
+    set_mode(dir.path(), 0o755);
+    set_mode(&volume, 0o755);
+    set_mode(&outside, 0o777);
+    as_ordinary_user(|| copy_all(&volume, &outside.join("copy")).unwrap());
+    assert_eq!(program(&outside.join("copy")), (65534, 0o755));
+}
+
+#[test]
+fn owner_is_changed_inside_the_folder_only() {
+    if !is_root() {
+        return skipped("owner of a folder's files", "not root");
+    }
+    let Folders { volume, outside, _dir, .. } = folders();
+    fs::create_dir(volume.join("sub")).unwrap();
+    fs::write(volume.join("sub/file"), "x").unwrap();
+    fs::hard_link(volume.join("sub/file"), volume.join("second")).unwrap();
+    fs::hard_link(outside.join("secret"), volume.join("hard")).unwrap();
+    symlink(&outside, volume.join("soft")).unwrap();
+    change_owner(&volume, 1234, 1235).unwrap();
+    let owner = |path: PathBuf| fs::symlink_metadata(path).map(|file| (file.uid(), file.gid())).unwrap();
+    for name in ["", "sub", "sub/file", "soft"] {
+        assert_eq!(owner(volume.join(name)), (1234, 1235), "{name}");
+    }
+    assert_eq!([owner(outside.join("secret")), owner(outside)], [(0, 0); 2]);
+}
+
+#[test]
+fn folder_that_becomes_a_link_during_the_copy_is_not_followed() {
+    // The copy asks before each step whether it is cancelled. Each round swaps the folder at another step.
+    for swap_at in 0..5 {
+        let Folders { volume, outside, copy: to, _dir } = folders();
+        fs::create_dir(volume.join("sub")).unwrap();
+        fs::write(volume.join("sub/secret"), "own").unwrap();
+        let step = Cell::new(0);
+        let swap = || {
+            if step.replace(step.get() + 1) == swap_at {
+                fs::rename(volume.join("sub"), volume.join("moved")).unwrap();
+                symlink(&outside, volume.join("sub")).unwrap();
+            }
+            false
+        };
+        copy(&volume, &to, swap).unwrap().finish().unwrap();
+        let copied = if to.join("sub").is_symlink() { "moved/secret" } else { "sub/secret" };
+        assert_eq!(fs::read_to_string(to.join(copied)).unwrap(), "own", "step {swap_at}");
+    }
+}
+
+#[test]
+fn walk_does_not_continue_above_a_folder_that_was_moved_out() {
+    let Folders { volume, outside, _dir, .. } = folders();
+    fs::create_dir(volume.join("sub")).unwrap();
+    let result = walk(&volume, |step| match step {
+        Step::Enter(entry) if entry.name == "sub" => fs::rename(volume.join("sub"), outside.join("sub")),
+        Step::Enter(_) | Step::File(_) | Step::Leave(_) => Ok(()),
+    });
+    assert!(result.unwrap_err().to_string().contains("was moved"));
+}
+
+#[test]
+fn nothing_outside_is_changed_while_folders_and_links_are_swapped() {
+    let Folders { volume, outside, _dir, .. } = folders();
+    let owner = || fs::metadata(outside.join("secret")).map(|file| file.uid()).ok();
+    let before = owner();
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                // Fails while the tree is removed.
+                let _ = rustix::fs::renameat_with(
+                    CWD,
+                    volume.join("a"),
+                    CWD,
+                    volume.join("b"),
+                    RenameFlags::EXCHANGE,
+                );
+            }
+        });
+        for _ in 0..500 {
+            // Each of these may fail, since the tree changes.
+            let _ = fs::create_dir_all(volume.join("a"));
+            let _ = symlink(&outside, volume.join("b"));
+            let _ = change_owner(&volume, 1234, 1234);
+            let _ = remove(&volume);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert_eq!(owner(), before);
+}

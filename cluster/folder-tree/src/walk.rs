@@ -1,0 +1,165 @@
+//! Visits all entries of a tree by descriptors.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags, openat};
+
+use crate::at;
+
+/// The number of folders that an error names. Deeper ones are left out.
+const MAX_NAMED_DEPTH: usize = 16;
+
+/// An entry of a folder. `handle` and `metadata` belong to the same file, whatever has the name by now.
+pub(crate) struct Entry<'a> {
+    pub(crate) parent: &'a File,
+    pub(crate) name: &'a OsStr,
+    /// Opened with `O_PATH`, which neither waits for a FIFO nor opens a device.
+    pub(crate) handle: &'a File,
+    pub(crate) metadata: Metadata,
+}
+
+impl Entry<'_> {
+    /// A path that leads to this file, for calls that do not accept `O_PATH` descriptors.
+    pub(crate) fn proc_path(&self) -> PathBuf {
+        proc_path(self.handle)
+    }
+}
+
+pub(crate) enum Step<'a> {
+    /// A folder, before its content is listed.
+    Enter(Entry<'a>),
+    /// Anything but a folder.
+    File(Entry<'a>),
+    /// A folder, after its content.
+    Leave(Entry<'a>),
+}
+
+/// A position in a tree. It holds one descriptor at any depth.
+pub(crate) struct Cursor {
+    folder: File,
+    /// The device and inode of each folder above.
+    ancestors: Vec<(u64, u64)>,
+}
+
+impl Cursor {
+    pub(crate) fn new(folder: File) -> Self {
+        Self { folder, ancestors: Vec::new() }
+    }
+
+    pub(crate) fn folder(&self) -> &File {
+        &self.folder
+    }
+
+    pub(crate) fn descend(&mut self, child: File) -> io::Result<()> {
+        self.ancestors.push(identity(&self.folder)?);
+        self.folder = child;
+        Ok(())
+    }
+
+    /// Goes back to the folder above, and returns the folder that was left.
+    pub(crate) fn ascend(&mut self) -> io::Result<File> {
+        let parent = open_handle(&self.folder, OsStr::new(".."))?;
+        // The parent of a folder that was moved can be outside of the tree.
+        if self.ancestors.pop() != Some(identity(&parent)?) {
+            return Err(io::Error::other("the folder was moved while it was read"));
+        }
+        Ok(std::mem::replace(&mut self.folder, parent))
+    }
+}
+
+/// Opens an entry of a folder with `O_PATH`. For a symbolic link, that is the link itself.
+pub(crate) fn open_handle(folder: &File, name: &OsStr) -> io::Result<File> {
+    Ok(openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+pub(crate) fn proc_path(handle: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", handle.as_raw_fd()).into()
+}
+
+fn identity(file: &File) -> io::Result<(u64, u64)> {
+    file.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+/// Opens the folder that contains a trusted path, and returns it with the last name of the path.
+pub(crate) fn open_parent(path: &Path) -> io::Result<(File, &OsStr)> {
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path does not end with a name"));
+    };
+    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok((rustix::fs::open(parent, flags, Mode::empty())?.into(), name))
+}
+
+/// Visits `root` and everything below it, until the first error. Entries that are removed in the meantime are
+/// left out.
+pub(crate) fn walk(root: &Path, mut visit: impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
+    let (parent, name) = open_parent(root).map_err(|error| at(root, &error))?;
+    let mut walk = Walk { cursor: Cursor::new(parent), folders: Vec::new() };
+    walk.visit(name, &mut visit).map_err(|error| at(root, &error))?;
+    while let Some(folder) = walk.folders.last_mut() {
+        let name = folder.remaining.pop();
+        let result = match &name {
+            Some(name) => walk.visit(name, &mut visit),
+            None => walk.leave(&mut visit),
+        };
+        result.map_err(|error| at(&walk.path(root, name), &error))?;
+    }
+    Ok(())
+}
+
+struct Walk {
+    cursor: Cursor,
+    /// The folders from the root to the cursor.
+    folders: Vec<OpenFolder>,
+}
+
+struct OpenFolder {
+    name: OsString,
+    /// The entries that were not visited yet.
+    remaining: Vec<OsString>,
+}
+
+impl Walk {
+    fn visit(&mut self, name: &OsStr, visit: &mut impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
+        let parent = self.cursor.folder();
+        let handle = match open_handle(parent, name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.folders.is_empty() => {
+                return Ok(());
+            }
+            handle => handle?,
+        };
+        let entry = Entry { parent, name, handle: &handle, metadata: handle.metadata()? };
+        if !entry.metadata.is_dir() {
+            return visit(Step::File(entry));
+        }
+        visit(Step::Enter(entry))?;
+        let names = fs::read_dir(proc_path(&handle))?.map(|entry| Ok(entry?.file_name()));
+        let remaining = names.collect::<io::Result<_>>()?;
+        self.cursor.descend(handle)?;
+        self.folders.push(OpenFolder { name: name.to_owned(), remaining });
+        Ok(())
+    }
+
+    fn leave(&mut self, visit: &mut impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
+        let Some(OpenFolder { name, .. }) = self.folders.last() else { return Ok(()) };
+        let handle = self.cursor.ascend()?;
+        let metadata = handle.metadata()?;
+        visit(Step::Leave(Entry { parent: self.cursor.folder(), name, handle: &handle, metadata }))?;
+        self.folders.pop();
+        Ok(())
+    }
+
+    /// The path of the current folder, or of an entry in it, for an error.
+    fn path(&self, root: &Path, name: Option<OsString>) -> PathBuf {
+        let mut path = root.to_owned();
+        path.extend(self.folders.iter().skip(1).take(MAX_NAMED_DEPTH).map(|folder| &folder.name));
+        path.extend((self.folders.len() > MAX_NAMED_DEPTH + 1).then_some("…"));
+        path.extend(name);
+        path
+    }
+}
