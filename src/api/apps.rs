@@ -126,7 +126,9 @@ async fn create(
         None => NetworkName::default_network(),
     };
     let org = caller.org(&state.facts(), non_empty(body.org_slug).as_deref())?.id;
-    let id = AppId::generate(clock::unix_ms(), &mut Entropy::default());
+    // Nodes take an app that is older than the cluster for one of another cluster, and never destroy its Machines.
+    let cluster_ms = state.facts().settings().map_or(0, |settings| settings.cluster.timestamp_ms());
+    let id = AppId::generate(clock::unix_ms().max(cluster_ms), &mut Entropy::default());
     let Outcome::App(app) =
         state.propose(Command::CreateApp { id, name, org, network: network.clone() }).await?
     else {

@@ -17,8 +17,8 @@ use skein_core::codec;
 use skein_core::wire::{ApiAnswer, ApiCall, Query};
 use tokio::task::JoinSet;
 
-use super::ApiState;
 use super::error::ApiError;
+use super::{ApiState, silence};
 
 /// Marks a call that another node forwarded: the receiver must answer it itself.
 const FORWARDED: HeaderName = HeaderName::from_static("skein-forwarded");
@@ -132,6 +132,40 @@ pub(crate) async fn ask(
     let answer = state.node().backhaul.ask(to, Query::Api(call), timeout).await;
     let answer = answer.map_err(|error| no_answer(error.to_string()))?;
     codec::decode(&answer).map_err(|error| no_answer(error.to_string()))
+}
+
+/// Sends a call that changes something to a node, and stops waiting for the response when gossip finds the node dead.
+///
+/// # Errors
+/// 503 that names the node.
+pub(crate) async fn ask_unless_dead(
+    state: &ApiState,
+    to: NodeNumber,
+    call: ApiCall,
+) -> Result<ApiAnswer, ApiError> {
+    let dead = async {
+        // Gossip may not have noticed yet that the node is back.
+        tokio::time::sleep(READ_TIMEOUT).await;
+        wait_until_dead(state, to).await;
+    };
+    tokio::select! {
+        answer = ask(state, to, call, WRITE_TIMEOUT) => answer,
+        () = dead => {
+            let name = silence::names(state, &[to]);
+            Err(ApiError::unavailable(format!("{name} does not answer; see `skein status`")))
+        }
+    }
+}
+
+/// Returns once the node is considered dead.
+pub(crate) async fn wait_until_dead(state: &ApiState, node: NodeNumber) {
+    let reader = &state.node().reader;
+    let mut versions = reader.watch();
+    while reader.load().nodes.get(&node).is_some_and(|node| node.alive) {
+        if versions.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
 }
 
 /// Sends a `GET` call to several nodes concurrently and returns their responses. Nodes that fail are left out and

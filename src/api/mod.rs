@@ -20,6 +20,7 @@ mod policies;
 mod routes;
 mod secret_keys;
 mod secrets;
+mod silence;
 mod skein;
 #[cfg(test)]
 mod test_nodes;
@@ -47,6 +48,7 @@ pub(crate) use auth::machine::token as machine_token;
 use error::ApiError;
 use lease::Leases;
 pub(crate) use secrets::environment as secrets_environment;
+pub(crate) use silence::UNKNOWN_NODES;
 pub(crate) use skein::{STREAM_PROTOCOL, SecretFilter, SnapshotJson, select, snapshot_html};
 use validate::InvalidConfig;
 pub(crate) use volumes::VOLUME_COPY_TIMEOUT;

@@ -241,7 +241,8 @@ async fn explain_packet(
     })?;
     let machine: MachineId = machine.parse().map_err(|_| ApiError::not_found("machine"))?;
     let known = snapshot.machine(machine).filter(|machine| machine.record.app == app);
-    let explanation = known.and_then(|_| explain(&snapshot, machine, protocol, to));
+    known.ok_or_else(|| super::silence::machine_not_in_snapshot(&state))?;
+    let explanation = explain(&snapshot, machine, protocol, to);
     Ok(super::body::complete::ok(&explanation.ok_or_else(|| ApiError::not_found("machine"))?))
 }
 

@@ -7,8 +7,9 @@ mod snapshots;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
@@ -16,12 +17,13 @@ use skein_core::facts::{Command, State as Facts, Volume};
 use skein_core::machine::{MachineConfig, MachineState};
 use skein_core::snapshot::Snapshot;
 use skein_core::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId, VolumeName};
+use skein_machine::VolumeCopy;
 
 use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, ok};
 use super::error::ApiError;
-use super::forward::{self, Forwarded};
+use super::forward;
 use super::placement::choose_node;
 use super::routes::{Access, Route, delete, get, post, put};
 use snapshots::Source;
@@ -70,7 +72,7 @@ struct VolumeJson {
     app_name: String,
 }
 
-/// The Machine that mounts a volume.
+/// The Machine that mounts a volume, as far as gossip has told. Only the node of the volume knows for certain.
 fn attached_machine(snapshot: &Snapshot, app: AppId, volume: &VolumeId) -> Option<MachineId> {
     let machines = snapshot.apps.get(&app)?.machines.values();
     let uses = |config: &MachineConfig| config.mounts.iter().any(|mount| mount.volume == volume.as_str());
@@ -145,6 +147,16 @@ fn size(requested: Option<u32>) -> Result<u32, ApiError> {
     Ok(size)
 }
 
+/// The number of days for which snapshots are kept.
+fn retention(requested: Option<u32>, default: u32) -> Result<u32, ApiError> {
+    if requested == Some(0) {
+        return Err(ApiError::unprocessable(
+            "snapshot_retention is 0, but snapshots are kept for at least 1 day",
+        ));
+    }
+    Ok(requested.unwrap_or(default))
+}
+
 /// Refuses a volume without a file system (`raw`), and unknown kinds. Clients ask for `ext4` by default.
 fn check_file_system(fstype: Option<&str>) -> Result<(), ApiError> {
     match fstype {
@@ -157,7 +169,6 @@ async fn create(
     State(state): State<ApiState>,
     caller: Caller,
     Path(app): Path<String>,
-    Forwarded(forwarded): Forwarded,
     uri: Uri,
     headers: HeaderMap,
     JsonBody(body): JsonBody<CreateVolume>,
@@ -165,13 +176,14 @@ async fn create(
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.id;
     check_file_system(body.fstype.as_deref())?;
+    let snapshot_retention = retention(body.snapshot_retention, DEFAULT_RETENTION_DAYS)?;
     let source = Source::named(body.snapshot_id.as_deref(), body.source_volume_id.as_deref())?;
     let name = body
         .name
         .parse()
         .map_err(|error: skein_core::id::InvalidId| ApiError::bad_request(error.to_string()))?;
     let node = node_for_new_volume(&state, &facts, &body, source.as_ref())?;
-    if source.is_some() && node != state.node().number && !forwarded {
+    if source.is_some() && node != state.node().number {
         let body = serde_json::to_vec(&body).map_err(|error| ApiError::internal(error.to_string()))?;
         let call = forward::call(&state, &headers, "POST", uri.path(), body.into());
         return forward::ask(&state, node, call, VOLUME_COPY_TIMEOUT).await.map(forward::response);
@@ -182,7 +194,7 @@ async fn create(
         node,
         name,
         size_gb: size(body.size_gb)?,
-        snapshot_retention: body.snapshot_retention.unwrap_or(DEFAULT_RETENTION_DAYS),
+        snapshot_retention,
         auto_backup: body.auto_backup_enabled.unwrap_or(true),
         created_ms: clock::unix_ms(),
         is_destroyed: false,
@@ -190,10 +202,25 @@ async fn create(
     let Some(source) = source else { return put_volume(&state, volume).await };
     let copy_state = state.clone();
     snapshots::run_to_completion(&state, async move {
-        source.copy(&copy_state, caller, &volume).await?;
-        put_volume(&copy_state, volume).await
+        let copy = source.copy(&copy_state, caller, &volume).await?;
+        register_copy(&copy_state, volume, copy).await
     })
     .await?
+}
+
+/// Adds a volume whose files were copied to the registry. If that has no clear result, the cleanup of volumes
+/// decides about the files later.
+async fn register_copy(state: &ApiState, volume: Volume, copy: VolumeCopy) -> Result<Response, ApiError> {
+    let response = put_volume(state, volume).await;
+    let decided = match &response {
+        Ok(_) => copy.keep().await,
+        Err(error) if error.status.is_client_error() => copy.discard().await,
+        Err(_) => Ok(()),
+    };
+    if let Err(error) = decided {
+        tracing::warn!(%error, "the files of a new volume are left to the cleanup of volumes");
+    }
+    response
 }
 
 /// Chooses the node for a new volume: the node of the files that are copied to it, else the requested node, else a
@@ -268,7 +295,7 @@ async fn update(
 ) -> Result<Response, ApiError> {
     let volume = find(&state.facts(), caller, &app, &volume)?;
     let changed = Volume {
-        snapshot_retention: body.snapshot_retention.unwrap_or(volume.snapshot_retention),
+        snapshot_retention: retention(body.snapshot_retention, volume.snapshot_retention)?,
         auto_backup: body.auto_backup_enabled.unwrap_or(volume.auto_backup),
         ..Volume::clone(&volume)
     };
@@ -301,23 +328,46 @@ async fn extend(
     Ok(ok(&serde_json::json!({ "needs_restart": false, "volume": volume })))
 }
 
+/// Destroys a volume on its own node, because no other node can know that no Machine has it.
 async fn destroy(
     State(state): State<ApiState>,
     caller: Caller,
     Path((app, volume)): Path<(String, String)>,
+    uri: Uri,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let volume = find(&state.facts(), caller, &app, &volume)?;
-    if let Some(machine) = attached_machine(&state.node().reader.load(), volume.app, &volume.id) {
-        let error =
-            format!("volume {} is attached to machine {machine}; destroy the machine first", volume.id);
-        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, error));
+    if volume.node != state.node().number {
+        let call =
+            forward::call(&state, &headers, Method::DELETE.as_str(), forward::target(&uri), Bytes::new());
+        return forward::ask_unless_dead(&state, volume.node, call).await.map(forward::response).map_err(
+            |error| {
+                ApiError::unavailable(format!(
+                    "volume {} can only be destroyed by its node, and {}",
+                    volume.id, error.message
+                ))
+            },
+        );
     }
-    put_volume(&state, Volume { is_destroyed: true, ..Volume::clone(&volume) }).await
+    let unused = state.node().machines.lock_unused_volume(&volume.id).await?;
+    let task_state = state.clone();
+    // A client that disconnects must not release the lock while the registry decides.
+    snapshots::run_to_completion(&state, async move {
+        let _unused = unused;
+        put_volume(&task_state, Volume { is_destroyed: true, ..Volume::clone(&volume) }).await
+    })
+    .await?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn snapshot_retention_of_zero_is_refused() {
+        assert_eq!((retention(None, 5), retention(Some(1), 5)), (Ok(5), Ok(1)));
+        assert_eq!(retention(Some(0), 5).unwrap_err().status, 422);
+    }
 
     #[test]
     fn requests_of_flyctl_are_accepted_and_raw_volumes_are_refused() {

@@ -75,6 +75,12 @@ pub enum CallError {
     },
 }
 
+fn parse<T: DeserializeOwned>(path: &str, body: &[u8]) -> Result<T, CallError> {
+    // Some calls respond without a body.
+    let body = if body.trim_ascii().is_empty() { b"null" } else { body };
+    serde_json::from_slice(body).map_err(|source| CallError::Unreadable { path: path.to_owned(), source })
+}
+
 fn hint(status: u16, error: &str) -> &'static str {
     match status {
         // A testbed accepts only the operator's token, so its message needs no hint about tokens.
@@ -201,11 +207,22 @@ impl Client {
         path: &str,
         body: Option<&impl Serialize>,
     ) -> Result<T, CallError> {
-        let bytes = self.send(method, path, body).await?;
-        // Some calls respond without a body.
-        let bytes: &[u8] = if bytes.trim_ascii().is_empty() { b"null" } else { &bytes };
-        serde_json::from_slice(bytes)
-            .map_err(|source| CallError::Unreadable { path: path.to_owned(), source })
+        parse(path, self.send(method, path, body).await?.body())
+    }
+
+    /// Sends a GET request. Returns the parsed response, and the value of one of its headers.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn get_with_header<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        header: HeaderName,
+    ) -> Result<(T, Option<String>), CallError> {
+        let response = self.send(Method::GET, path, None::<&()>).await?;
+        let value =
+            response.headers().get(header).map(|value| String::from_utf8_lossy(value.as_bytes()).into());
+        Ok((parse(path, response.body())?, value))
     }
 
     fn unreachable(&self, source: ClientError) -> CallError {
@@ -240,19 +257,19 @@ impl Client {
         method: Method,
         path: &str,
         body: Option<&impl Serialize>,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<Response<Bytes>, CallError> {
         let exchange = async {
             let response = self.request(method, path, body, &[]).await?;
-            let status = response.status();
-            Ok((status, response.into_body().collect().await?.to_bytes()))
+            let (head, body) = response.into_parts();
+            Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
         };
         let result = tokio::time::timeout(self.timeout, exchange).await;
         let result = result.unwrap_or(Err(ClientError::Late(self.timeout)));
-        let (status, bytes) = result.map_err(|source| self.unreachable(source))?;
-        if status.is_success() {
-            return Ok(bytes);
+        let response = result.map_err(|source| self.unreachable(source))?;
+        if response.status().is_success() {
+            return Ok(response);
         }
-        let error = refusal(status.as_u16(), &bytes);
+        let error = refusal(response.status().as_u16(), response.body());
         let app = path.strip_prefix("/skein").unwrap_or(path).strip_prefix("/v1/apps/");
         Err(match app.and_then(|rest| rest.split(['/', '?']).next()) {
             Some(app) => error.about(app),

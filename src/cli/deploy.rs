@@ -155,11 +155,15 @@ pub async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Deployed>
         let file = deploy.config.display();
         out::note(&format!("the command given is not used: {file} says what the app runs"));
     }
-    let existing: Option<Vec<MachineJson>> =
-        client.find(&format!("/v1/apps/{}/machines", segment(app.as_str()))).await?;
+    let machines::Listing { machines: existing, unknown_nodes } = match machines::listing(client, &app).await
+    {
+        Err(CallError::Refused { status: 404, .. }) => machines::Listing::default(),
+        listing => listing?,
+    };
     let (release_machines, existing): (Vec<_>, Vec<_>) =
-        existing.unwrap_or_default().into_iter().partition(release::is_release_machine);
-    let is_first_deploy = existing.is_empty();
+        existing.into_iter().partition(release::is_release_machine);
+    // An app that was made private must not get public addresses because its Machines are out of sight.
+    let is_first_deploy = existing.is_empty() && unknown_nodes.is_empty();
     if let Some(line) = ignored_keys_note {
         out::note(&line);
     }
@@ -174,6 +178,13 @@ pub async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Deployed>
     };
     let actions = changes(&configs, &existing, &regions, is_default_region);
     check_regions(&actions, &accepting_regions().collect())?;
+    for node in nodes.iter().filter(|node| unknown_nodes.iter().any(|name| name == node.name.as_str())) {
+        plan::check_no_duplicates(&actions, is_default_region, &node.name, node.region)?;
+        out::note(&format!(
+            "warning: this deploy does not reach {}; deploy again when it is back",
+            node.name
+        ));
+    }
     let addresses = ips::find(client, &app).await?;
     let new_addresses = match deploy.flycast {
         true => plan::private_addresses(configs.values(), &addresses),

@@ -202,7 +202,29 @@ pub(crate) async fn wait(
 
 /// Lists the Machines of an app.
 pub(crate) async fn list(client: &Client, app: &AppName) -> Result<Vec<MachineJson>, CallError> {
-    client.get(&format!("/v1/apps/{}/machines", segment(app.as_str()))).await
+    Ok(listing(client, app).await?.machines)
+}
+
+/// The Machines of an app, as far as the API knows them.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub(crate) machines: Vec<MachineJson>,
+    /// The names of the nodes that may have further Machines.
+    pub(crate) unknown_nodes: Vec<String>,
+}
+
+/// Lists the Machines of an app. Prints a warning for the first list of a command that may be incomplete.
+pub(crate) async fn listing(client: &Client, app: &AppName) -> Result<Listing, CallError> {
+    static WARNING: std::sync::Once = std::sync::Once::new();
+    let path = format!("/v1/apps/{}/machines", segment(app.as_str()));
+    let (machines, names) = client.get_with_header(&path, crate::api::UNKNOWN_NODES).await?;
+    if let Some(names) = &names {
+        WARNING.call_once(|| {
+            out::note(&format!("warning: no answer from {names}; any Machines there are left out"));
+        });
+    }
+    let unknown_nodes = names.iter().flat_map(|names| names.split(',')).map(|name| name.trim().to_owned());
+    Ok(Listing { machines, unknown_nodes: unknown_nodes.collect() })
 }
 
 /// Lists the Machines of an app, or of all apps, each with its app.

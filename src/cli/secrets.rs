@@ -142,8 +142,9 @@ async fn apply(
 /// Gives the Machines the current secrets. Running ones are restarted one after another, so that the others keep
 /// serving. Suspended ones are stopped, because their processes would continue with the old secrets.
 async fn apply_to_machines(client: &Client, app: &AppName) -> anyhow::Result<()> {
-    let mut unreachable = Vec::new();
-    for machine in machines::list(client, app).await? {
+    let listing = machines::listing(client, app).await?;
+    let mut unreachable: Vec<_> = listing.unknown_nodes.iter().map(|node| format!("any on {node}")).collect();
+    for machine in listing.machines {
         let MachineJson { id, region, state, .. } = machine;
         let path = machines::path(app, &id.to_string());
         if !matches!(state, MachineState::Started | MachineState::Suspended) {

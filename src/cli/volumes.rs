@@ -94,6 +94,9 @@ pub(crate) struct VolumeRow {
     /// The Machine that mounts the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) attached_machine_id: Option<MachineId>,
+    /// `unreachable` if the volume's node does not answer.
+    #[serde(default, skip_serializing)]
+    pub(crate) host_status: String,
     /// The time of the creation, in RFC 3339 format.
     #[serde(default)]
     pub(crate) created_at: String,
@@ -178,7 +181,11 @@ fn table(volumes: &[VolumeRow]) -> Table {
             format!("{} GB", volume.size_gb),
             volume.region.clone(),
             volume.zone.clone(),
-            volume.attached_machine_id.map(|id| id.to_string()).unwrap_or_default(),
+            match volume.attached_machine_id {
+                Some(machine) => machine.to_string(),
+                None if volume.host_status == super::machines::UNREACHABLE => "unknown".to_owned(),
+                None => String::new(),
+            },
             volume.created_at.clone(),
         ]);
     }

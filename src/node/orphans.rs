@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use skein_cluster::registry::{RaftRegistry, Registry as _};
 use skein_core::MachineId;
+use skein_core::facts::State as Facts;
 use skein_core::orphan::is_orphan;
+use skein_core::record::MachineRecord;
 use skein_machine::Machines;
 use tokio_util::sync::CancellationToken;
 
@@ -27,12 +29,12 @@ pub(super) async fn destroy(machines: Machines, registry: RaftRegistry, cancel: 
         // The records are read first: registry state that is read later is at least as new.
         let current = records.borrow_and_update().clone();
         let (_, state) = states.borrow_and_update().clone();
-        let orphans: Vec<MachineId> =
-            current.values().filter(|record| is_orphan(record, &state)).map(|record| record.id).collect();
+        let orphans: Vec<&MachineRecord> =
+            current.values().filter(|record| is_orphan(record, &state)).collect();
         let retry = if orphans.is_empty() {
             false
         } else if caught_up {
-            !destroy_all(&machines, &orphans).await
+            !destroy_own(&machines, &orphans, &state).await
         } else {
             match registry.catch_up().await {
                 Ok(()) => {
@@ -52,6 +54,19 @@ pub(super) async fn destroy(machines: Machines, registry: RaftRegistry, cancel: 
             changed = records.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Destroys the orphans that belong to this cluster. Returns `false` if that has to be retried.
+async fn destroy_own(machines: &Machines, orphans: &[&MachineRecord], facts: &Facts) -> bool {
+    let foreign = match machines.foreign_apps(facts).await {
+        Ok(foreign) => foreign,
+        Err(error) => {
+            tracing::warn!(%error, "Machines of unknown apps are kept until the node knows their cluster");
+            return false;
+        }
+    };
+    let own = orphans.iter().filter(|record| !foreign.contains(&record.app));
+    destroy_all(machines, &own.map(|record| record.id).collect::<Vec<_>>()).await
 }
 
 /// Destroys all of this node's Machines, because the cluster has removed the node and its Machines. Then waits until

@@ -39,4 +39,5 @@ mod suspend_and_checks;
 mod tls;
 mod top;
 mod udp;
+mod unheard_nodes;
 mod volumes;

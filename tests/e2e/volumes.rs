@@ -100,6 +100,28 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     });
 }
 
+#[test]
+fn snapshot_survives_a_clock_that_is_ahead() {
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    let create_snapshot = |app: &str| {
+        cluster.skein(&["apps", "create", app]).expect_success();
+        let volume =
+            json_string(&cluster.skein_json(&["volumes", "create", "data", "-a", app, "--json"])["id"]);
+        let snapshot = cluster.skein_json(&["volumes", "snapshots", "create", &volume, "-a", app, "--json"]);
+        cluster.data_dir("iad-1").join("snapshots").join(json_string(&snapshot["id"]))
+    };
+    let (kept, of_destroyed_app) = (create_snapshot("shop"), create_snapshot("other"));
+    let fault = json!({"clock_ahead_ms": 6 * 24 * 3_600_000}).to_string();
+    cluster.api("PUT", "/skein/v1/faults").body(fault).expect_success();
+
+    // The removal of the newer snapshot shows that the node has looked at both.
+    cluster.skein(&["apps", "destroy", "other"]).expect_success();
+    eventually("the snapshot of the destroyed app is removed", TIMEOUT, || {
+        if of_destroyed_app.exists() { Err(&of_destroyed_app) } else { Ok(()) }
+    });
+    assert!(kept.exists());
+}
+
 /// Only tokens with access to a snapshot's app can read the snapshot's files.
 #[test]
 fn snapshot_of_another_organization_is_not_found() {

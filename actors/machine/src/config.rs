@@ -9,6 +9,6 @@ mod request;
 
 pub use self::node::{
     ApiSocketFolder, ApiSockets, AppSecrets, EgressAddresses, InitProgram, MachinesConfig, OWN_PROGRAM,
-    ProxyUrls, StartError,
+    ProxyUrls, StartError, VolumeApps,
 };
 pub use self::request::{Create, Update};

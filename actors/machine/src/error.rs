@@ -25,6 +25,9 @@ pub enum MachineError {
     /// The Machine, its volume or its node is in a state that does not allow the caller's request (412).
     #[error("failed_precondition: {0}")]
     Precondition(String),
+    /// The volume can't be destroyed, because a Machine has it or it is being copied (412).
+    #[error("{0}")]
+    VolumeInUse(String),
     /// The app has static egress addresses, and the Machine can't get any of them (412).
     #[error("{0}")]
     NoEgressAddress(String),
@@ -73,7 +76,10 @@ impl MachineError {
             Self::NotFound(_) => 404,
             Self::Invalid(_) | Self::Argument(_) | Self::Command(_) => 400,
             Self::Denied(_) => 403,
-            Self::Precondition(_) | Self::NoEgressAddress(_) | Self::Unreachable { .. } => 412,
+            Self::Precondition(_)
+            | Self::VolumeInUse(_)
+            | Self::NoEgressAddress(_)
+            | Self::Unreachable { .. } => 412,
             Self::Version { .. } => 409,
             Self::Deadline { .. } | Self::ExecDeadline(_) => 408,
             Self::Unavailable(_) => 503,

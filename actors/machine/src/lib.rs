@@ -39,18 +39,16 @@ mod volumes;
 
 pub use config::{
     ApiSocketFolder, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
-    OWN_PROGRAM, ProxyUrls, StartError, Update, plan, privileged,
+    OWN_PROGRAM, ProxyUrls, StartError, Update, VolumeApps, plan, privileged,
 };
 pub use error::MachineError;
 pub use init::machine_init_main;
 pub use life::signal_number;
 pub use log::{KEPT_BYTES, KEPT_LINES, LogLine};
-pub use machines::{MAX_SNAPSHOTS, Machines, VolumeSnapshot, WaitFor};
+pub use machines::{MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy, VolumeSnapshot, WaitFor};
 pub use processes::commands::{
     CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT, MAX_TIMEOUT as MAX_EXEC_TIMEOUT,
 };
 pub use processes::isolation;
 pub use processes::listing::{ListenSocket, ProcessStat};
 pub use state::stored::KEPT_EVENTS;
-pub use volumes::VOLUMES;
-pub use volumes::copy::incomplete_copy;

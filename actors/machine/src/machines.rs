@@ -1,8 +1,10 @@
 //! The handle to all Machines of a node: startup and shutdown, the calls of the API, and queries.
 
 mod calls;
+mod copies;
 mod create;
 mod handle;
+mod origin;
 mod queries;
 mod random_name;
 mod snapshots;
@@ -10,6 +12,8 @@ mod startup;
 mod volumes;
 mod wait;
 
+pub use self::copies::VolumeCopy;
 pub use self::handle::Machines;
 pub use self::snapshots::{MAX_SNAPSHOTS, VolumeSnapshot};
+pub use self::volumes::UnusedVolume;
 pub use self::wait::WaitFor;

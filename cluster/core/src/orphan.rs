@@ -1,6 +1,7 @@
 //! Detects Machines whose app was destroyed.
 
 use crate::facts::State;
+use crate::id::AppId;
 use crate::machine::MachineState;
 use crate::record::MachineRecord;
 
@@ -8,14 +9,17 @@ use crate::record::MachineRecord;
 ///
 /// `facts` must be at least as new as the Machine, since its app may otherwise be missing from them.
 pub fn is_orphan(machine: &MachineRecord, facts: &State) -> bool {
-    if matches!(machine.state, MachineState::Destroying | MachineState::Destroyed) {
-        return false;
-    }
+    !matches!(machine.state, MachineState::Destroying | MachineState::Destroyed)
+        && is_destroyed_app(machine.app, facts)
+}
+
+/// Whether an app was destroyed. `facts` must be at least as new as the caller's knowledge of the app.
+pub fn is_destroyed_app(app: AppId, facts: &State) -> bool {
     // An app that is older than the cluster was never in this registry. The cluster was created again on a
     // disk that still had Machines of the old cluster, and these may be the only copy of their data.
     let created_ms = facts.settings().map(|settings| settings.cluster.timestamp_ms());
-    let of_this_cluster = created_ms.is_some_and(|created| created <= machine.app.0.timestamp_ms());
-    of_this_cluster && facts.app(machine.app).is_none()
+    let of_this_cluster = created_ms.is_some_and(|created| created <= app.0.timestamp_ms());
+    of_this_cluster && facts.app(app).is_none()
 }
 
 #[cfg(test)]
@@ -23,7 +27,6 @@ mod tests {
     use ulid::Ulid;
 
     use super::*;
-    use crate::AppId;
     use crate::facts::{Command, Fact, Proposal};
     use crate::testing;
 

@@ -18,6 +18,7 @@ use crate::api::ApiState;
 use crate::api::auth::Caller;
 use crate::api::body::{Params, json, ok_true, parse};
 use crate::api::error::ApiError;
+use crate::api::volumes::mounts::node_of_volumes;
 
 /// A call that can wait until the Machine's node is back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +61,9 @@ impl Deferrable {
             Self::Update => {
                 let config = parse::<UpdateMachine>(body)?.take_config()?;
                 check_ports_fit_shared_ipv4(state, app.id, &config)?;
+                if node_of_volumes(state, app, &config, Some(machine))?.is_some_and(|other| other != node) {
+                    return Err(ApiError::unprocessable("a volume of this configuration is on another node"));
+                }
                 let config =
                     serde_json::to_vec(&config).map_err(|error| ApiError::internal(error.to_string()))?;
                 if config.len() > MAX_DEFERRED_CONFIG {

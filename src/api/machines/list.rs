@@ -1,10 +1,11 @@
 //! Lists the Machines of an app. The call is forwarded to every live node that has some of them. The Machines of
-//! nodes that do not answer are taken from this node's snapshot.
+//! nodes that do not answer are taken from this node's snapshot. If that has nothing of such a node, a header of the
+//! response says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{OriginalUri, Path, State};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use serde::Serialize;
 use skein_cluster::clock;
@@ -19,6 +20,7 @@ use crate::api::auth::Caller;
 use crate::api::body::{Params, ok};
 use crate::api::error::ApiError;
 use crate::api::forward::{self, Forwarded};
+use crate::api::silence::{self, OtherNodes, UNKNOWN_NODES};
 
 /// The filter of a list, from the query parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -67,19 +69,28 @@ pub(super) async fn list(
     let app = caller.accessible_app(&facts, &app)?;
     let filter = Filter::parse(&params)?;
     let mut machines = state.node().machines.list(Some(app.id));
+    let mut unknown_nodes = Vec::new();
     if !forwarded {
-        let target = forward::target(&uri);
-        machines.extend(remote_machines(&state, app, &headers, &target).await);
+        let remote = remote_machines(&state, app, &headers, &forward::target(&uri)).await;
+        machines.extend(remote.current.into_iter().chain(remote.last_known));
+        unknown_nodes = remote.unknown_nodes;
     }
     machines.retain(|machine| filter.matches(machine) && !facts.is_destroyed(machine.id));
     // As in the Machines API, the newest Machine comes first.
     let creation = |machine: &MachineJson| (clock::sort_key(&machine.created_at).to_owned(), machine.id);
     machines.sort_by_cached_key(|machine| std::cmp::Reverse(creation(machine)));
     // A node that forwarded the call needs complete Machines. It shortens them for its client.
-    if params.flag("summary") && !forwarded {
-        return Ok(ok(&machines.iter().map(Summary::of).collect::<Vec<_>>()));
+    let mut response = if params.flag("summary") && !forwarded {
+        ok(&machines.iter().map(Summary::of).collect::<Vec<_>>())
+    } else {
+        ok(&machines)
+    };
+    if !unknown_nodes.is_empty() {
+        let names = HeaderValue::try_from(silence::names(&state, &unknown_nodes));
+        let names = names.map_err(|error| ApiError::internal(error.to_string()))?;
+        response.headers_mut().insert(UNKNOWN_NODES, names);
     }
-    Ok(ok(&machines))
+    Ok(response)
 }
 
 /// A Machine without its configuration, checks and events.
@@ -112,29 +123,37 @@ impl<'a> Summary<'a> {
     }
 }
 
-/// The app's Machines on other nodes.
+/// What is known of an app's Machines on other nodes.
+pub(super) struct RemoteMachines {
+    /// The Machines of the nodes that have answered.
+    pub(super) current: Vec<MachineJson>,
+    /// The Machines of the other nodes, from the snapshot. They have no names.
+    pub(super) last_known: Vec<MachineJson>,
+    /// The nodes that have not answered and are not in the snapshot. They may have further Machines.
+    pub(super) unknown_nodes: Vec<NodeNumber>,
+}
+
+/// Asks the other nodes that have Machines of the app, or may have some because gossip has nothing of them.
 pub(super) async fn remote_machines(
     state: &ApiState,
     app: &App,
     headers: &HeaderMap,
     target: &str,
-) -> Vec<MachineJson> {
+) -> RemoteMachines {
+    let OtherNodes { mut alive, mut unheard, .. } = OtherNodes::of(state);
     let snapshot = state.node().reader.load();
-    let Some(view) = snapshot.apps.get(&app.id) else { return Vec::new() };
-    let own = state.node().number;
-    let nodes: BTreeSet<NodeNumber> =
-        view.machines.keys().map(|(_, node)| *node).filter(|node| *node != own).collect();
-    let alive = |node: &NodeNumber| snapshot.nodes.get(node).is_some_and(|node| node.alive);
-    let nodes = nodes.into_iter().filter(alive);
+    let known = || snapshot.apps.get(&app.id).into_iter().flat_map(|view| view.machines.values());
+    let with_machines: BTreeSet<NodeNumber> = known().map(|machine| machine.node).collect();
+    alive.retain(|node| with_machines.contains(node));
     let answers: BTreeMap<NodeNumber, Vec<MachineJson>> =
-        forward::ask_all(state, nodes, headers, target).await;
-    let unanswered =
-        view.machines.iter().filter(|((_, node), _)| *node != own && !answers.contains_key(node));
-    let unanswered = unanswered
-        .filter_map(|((_, node), machine)| Some(from_snapshot(app, machine, snapshot.nodes.get(node)?)));
-    let mut machines: Vec<MachineJson> = unanswered.collect();
-    machines.extend(answers.into_values().flatten());
-    machines
+        forward::ask_all(state, alive.into_iter().chain(unheard.clone()), headers, target).await;
+    let is_silent = |node: &NodeNumber| *node != state.node().number && !answers.contains_key(node);
+    unheard.retain(is_silent);
+    let last_known = known()
+        .filter(|machine| is_silent(&machine.node))
+        .filter_map(|machine| Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?)))
+        .collect();
+    RemoteMachines { current: answers.into_values().flatten().collect(), last_known, unknown_nodes: unheard }
 }
 
 #[cfg(test)]

@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::HeaderMap;
 use skein_core::facts::App;
+use skein_core::machine::MachineJson;
 use skein_core::{AppId, NodeNumber};
 use tokio::sync::OwnedMutexGuard;
 
 use super::list::remote_machines;
-use crate::api::ApiState;
 use crate::api::error::ApiError;
+use crate::api::{ApiState, silence};
 
 /// Locked while a Machine with the name is created.
 type Lock = Arc<tokio::sync::Mutex<()>>;
@@ -46,7 +47,7 @@ pub(super) fn naming_leader(state: &ApiState) -> Option<NodeNumber> {
 /// Reserves a name that no Machine of the app has, for as long as the guard lives.
 ///
 /// # Errors
-/// 409 that names the Machine that has it.
+/// 409 that names the Machine that has it, or 503 if it may be the name of a Machine whose node does not answer.
 pub(super) async fn reserve(
     state: &ApiState,
     app: &App,
@@ -56,14 +57,26 @@ pub(super) async fn reserve(
     let guard = state.name_locks.lock(app.id, name).await;
     let target = format!("/v1/apps/{}/machines", app.name);
     let mut machines = state.node().machines.list(Some(app.id));
-    machines.extend(remote_machines(state, app, headers, &target).await);
-    match machines.iter().find(|machine| machine.name == name && !machine.state.is_final()) {
-        None => Ok(guard),
-        Some(existing) => Err(ApiError::conflict(format!(
+    let remote = remote_machines(state, app, headers, &target).await;
+    machines.extend(remote.current);
+    let facts = state.facts();
+    let exists = |machine: &&MachineJson| !machine.state.is_final() && !facts.is_destroyed(machine.id);
+    if let Some(existing) = machines.iter().filter(exists).find(|machine| machine.name == name) {
+        return Err(ApiError::conflict(format!(
             "unique machine name violation, machine ID {} already exists with name \"{name}\"",
             existing.id
-        ))),
+        )));
     }
+    let holder = match remote.last_known.iter().find(exists) {
+        Some(machine) => format!("machine {}, whose node does not answer", machine.id),
+        None if remote.unknown_nodes.is_empty() => return Ok(guard),
+        None => {
+            format!("a machine on {}, which does not answer", silence::names(state, &remote.unknown_nodes))
+        }
+    };
+    Err(ApiError::unavailable(format!(
+        "the name \"{name}\" may belong to {holder}; leave the name out, or try again when the node is back or removed"
+    )))
 }
 
 #[cfg(test)]

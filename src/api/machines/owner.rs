@@ -21,6 +21,7 @@ use crate::api::auth::Caller;
 use crate::api::body::{Params, ok};
 use crate::api::error::ApiError;
 use crate::api::forward::{self, Forwarded};
+use crate::api::silence::{OtherNodes, unknown_machine};
 
 /// The greatest size of the body of a call that is forwarded to the Machine's node, in bytes.
 const MAX_BODY: usize = 2 << 20;
@@ -95,7 +96,7 @@ pub(crate) async fn at_owner(
         answer = forward::ask(&state, owner, call, timeout) => answer,
         // The node may have carried out the call before it died. Deferring the call is still safe, because the
         // operation is not repeated: see `Work`.
-        () = wait_until_dead(&state, owner), if deferrable.is_some() => Err(ApiError::unavailable("its node died")),
+        () = forward::wait_until_dead(&state, owner), if deferrable.is_some() => Err(ApiError::unavailable("its node died")),
     };
     match (answer, deferrable) {
         (Ok(answer), _) => Ok(forward::response(answer)),
@@ -115,17 +116,6 @@ pub(crate) async fn at_owner(
     }
 }
 
-/// Returns once the node is considered dead.
-async fn wait_until_dead(state: &ApiState, node: NodeNumber) {
-    let reader = &state.node().reader;
-    let mut versions = reader.watch();
-    while reader.load().nodes.get(&node).is_some_and(|node| node.alive) {
-        if versions.changed().await.is_err() {
-            return std::future::pending().await;
-        }
-    }
-}
-
 fn known_owner(state: &ApiState, app: AppId, id: MachineId) -> Option<NodeNumber> {
     let snapshot = state.node().reader.load();
     let view = snapshot.apps.get(&app)?;
@@ -134,31 +124,31 @@ fn known_owner(state: &ApiState, app: AppId, id: MachineId) -> Option<NodeNumber
     claims().find(alive).or_else(|| claims().next())
 }
 
-/// Asks every live node for a Machine that is missing from the snapshot: it may be so new that gossip has not delivered
-/// it yet.
+/// Asks the other nodes for a Machine that is missing from the snapshot: gossip may not have delivered it.
 ///
 /// # Errors
-/// As [`first_owner`].
+/// 404 when no node has the Machine, and 503 when that is unknown because a node is dead or did not answer.
 async fn find_owner_by_query(
     state: &ApiState,
     headers: &HeaderMap,
     app: &App,
     id: MachineId,
 ) -> Result<NodeNumber, ApiError> {
-    let snapshot = state.node().reader.load();
-    let own = state.node().number;
-    let others = snapshot.nodes.iter().filter(|(number, node)| **number != own && node.alive);
+    let OtherNodes { alive, dead, unheard } = OtherNodes::of(state);
     let mut queries = JoinSet::new();
-    for (number, _) in others {
+    for number in alive.into_iter().chain(unheard) {
         let target = format!("/v1/apps/{}/machines/{id}", app.name);
         let call = forward::call(state, headers, "GET", target, Bytes::new());
-        let (state, number) = (state.clone(), *number);
+        let state = state.clone();
         queries.spawn(async move {
             let answer = forward::ask(&state, number, call, forward::READ_TIMEOUT).await;
             (number, answer.and_then(|answer| forward::parse_json::<IgnoredAny>(&answer)))
         });
     }
-    first_owner(queries).await
+    first_owner(queries).await.map_err(|error| match error.status {
+        StatusCode::NOT_FOUND => unknown_machine(state, &dead),
+        _ => error,
+    })
 }
 
 /// The first node that returns the Machine.

@@ -24,6 +24,7 @@ use crate::api::body::complete::{json, ok};
 use crate::api::body::{JsonBody, no_content};
 use crate::api::error::ApiError;
 use crate::api::machines::TargetMachine;
+use crate::api::silence::machine_not_in_snapshot;
 use crate::node::egress::PORTABLE_HAS_NO_EGRESS;
 
 /// How long a node may take to say which addresses it offers.
@@ -81,7 +82,7 @@ pub(super) async fn allocate(
         (None, Some(machine)) => {
             let snapshot = state.node().reader.load();
             let found = snapshot.machine(machine).filter(|machine| machine.record.app == app);
-            let found = found.ok_or_else(|| ApiError::not_found("machine"))?;
+            let found = found.ok_or_else(|| machine_not_in_snapshot(&state))?;
             (found.region, Some((machine, found.node)))
         }
     };

@@ -16,6 +16,7 @@ use crate::api::body::complete::ok;
 use crate::api::body::ok_true;
 use crate::api::error::ApiError;
 use crate::api::forward::{self, Forwarded};
+use crate::api::silence;
 use crate::node::config::EdgeLimits;
 
 /// The timeout of a drain.
@@ -108,6 +109,12 @@ pub(super) async fn remove(
         return Err(ApiError::conflict(format!(
             "{name} is alive: drain it first with `skein node drain {name}`; if its server was just lost, try again in \
              a few seconds"
+        )));
+    }
+    if alive.is_none() && number != this_node.number && silence::answers(&state, number).await {
+        return Err(ApiError::conflict(format!(
+            "{name} is alive, although gossip has not brought news of it to this node; try again in a few seconds, or \
+             stop {name} first"
         )));
     }
     let registry = this_node.registry.status();

@@ -19,6 +19,7 @@ use crate::api::ApiState;
 use crate::api::auth::Caller;
 use crate::api::body::Params;
 use crate::api::error::ApiError;
+use crate::api::silence::machine_not_in_snapshot;
 
 /// The protocol name for the `Upgrade` header.
 pub(crate) const STREAM_PROTOCOL: &str = "skein-stream";
@@ -119,7 +120,7 @@ pub(super) async fn terminal(
     let id: MachineId = machine.parse().map_err(|_| not_found())?;
     let facts = state.facts();
     let snapshot = state.node().reader.load();
-    let view = snapshot.machine(id).ok_or_else(not_found)?;
+    let view = snapshot.machine(id).ok_or_else(|| machine_not_in_snapshot(&state))?;
     let app = facts.app(view.record.app).ok_or_else(not_found)?;
     caller.accessible_app(&facts, app.name.as_str()).map_err(|_| not_found())?;
     let connection = upgrade(&mut request)?;

@@ -13,7 +13,7 @@ use serde::Serialize;
 use skein_cluster::clock;
 use skein_core::facts::{State as Facts, Volume};
 use skein_core::{NodeNumber, SnapshotId, VolumeId};
-use skein_machine::VolumeSnapshot;
+use skein_machine::{VolumeCopy, VolumeSnapshot};
 
 use super::find;
 use crate::api::ApiState;
@@ -163,7 +163,12 @@ impl Source {
     ///
     /// # Errors
     /// 404 when the caller cannot access the app that the files belong to.
-    pub(super) async fn copy(self, state: &ApiState, caller: Caller, to: &Volume) -> Result<(), ApiError> {
+    pub(super) async fn copy(
+        self,
+        state: &ApiState,
+        caller: Caller,
+        to: &Volume,
+    ) -> Result<VolumeCopy, ApiError> {
         let machines = &state.node().machines;
         let facts = state.facts();
         let can_access =
@@ -177,7 +182,7 @@ impl Source {
             Self::Volume(id) => {
                 let found = facts.volume(&id).filter(|volume| can_access(volume.app));
                 found.ok_or_else(|| ApiError::not_found("source volume"))?;
-                Ok(machines.copy_volume(&id, &to.id).await?)
+                Ok(machines.fork_volume(&id, &to.id).await?)
             }
         }
     }

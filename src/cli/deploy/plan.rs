@@ -10,7 +10,7 @@ use skein_core::facts::AddressKind;
 use skein_core::machine::{CheckStatus, EXTERNAL_KEY, Init, MachineConfig, MachineJson, MachineState};
 use skein_core::region::Regions;
 use skein_core::service::HandlerChain;
-use skein_core::{MachineId, ProcessGroup, RegionCode};
+use skein_core::{MachineId, NodeName, ProcessGroup, RegionCode};
 
 use super::Configs;
 use crate::cli::ips::{self, IpRow};
@@ -158,6 +158,31 @@ pub(super) fn check_addresses(configs: &Configs, existing: &[IpRow], planned: &[
     };
     let kinds: Vec<AddressKind> = kinds.filter_map(kind).collect();
     Ok(address_check::check(&kinds, configs.values())?)
+}
+
+/// Refuses to create a Machine that `node` may have already, because the Machines of that node are unknown.
+///
+/// # Errors
+/// Unless the user has named other regions than that of the node for all new Machines.
+pub(super) fn check_no_duplicates(
+    actions: &[Action],
+    is_default_region: bool,
+    node: &NodeName,
+    node_region: RegionCode,
+) -> anyhow::Result<()> {
+    let is_elsewhere =
+        |region: &str| !is_default_region && !region.eq_ignore_ascii_case(node_region.as_str());
+    for action in actions {
+        if let Action::Create { group, region, .. } = action
+            && !region.as_deref().is_some_and(is_elsewhere)
+        {
+            bail!(
+                "{node} does not answer, and may have a Machine of group {group} already; deploy when it is back or \
+                 removed, or name other regions than {node_region} with --regions"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns the steps from the `existing` Machines to the planned ones. Every Machine that a deploy created is updated,

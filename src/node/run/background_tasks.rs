@@ -1,7 +1,6 @@
 //! Starts the background tasks that follow the registry, gossip and the Machines. They run under the supervisor until
 //! the node ends. `serve.rs` starts the others.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use ractor::ActorRef;
@@ -22,7 +21,6 @@ pub(super) async fn start(
     node: &NodeHandle,
     record: watch::Receiver<NodeRecord>,
     outputs: configs::Outputs,
-    volumes: PathBuf,
 ) -> anyhow::Result<()> {
     let this = node.clone();
     supervised_task::add(root, "nodes", move |cancel| {
@@ -59,7 +57,7 @@ pub(super) async fn start(
     let this = node.clone();
     supervised_task::add(root, "destroyed volumes", move |cancel| {
         let (machines, registry) = (this.machines.clone(), this.registry.clone());
-        Box::pin(volume_cleanup::run(volumes.clone(), machines, registry, this.number, cancel))
+        Box::pin(volume_cleanup::run(machines, registry, this.number, cancel))
     })
     .await?;
     let this = node.clone();

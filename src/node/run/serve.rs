@@ -13,7 +13,6 @@ use skein_cluster::registry::Registry as _;
 use skein_cluster::{SnapshotPublisher, SnapshotReader, publish};
 use skein_core::api::RunningNodeJson;
 use skein_core::key::NodeRecord;
-use skein_machine::VOLUMES;
 use skein_supervise::TaskGroup;
 use tokio::sync::{mpsc, watch};
 
@@ -124,7 +123,7 @@ pub(super) async fn serve(
     let inbound = NodeInbound { node: node.clone(), router: router.clone() };
     backhaul.serve(Arc::new(inbound), Arc::new(admission));
 
-    background_tasks::start(root, &node, record_changes, outputs, data_dir.join(VOLUMES)).await?;
+    background_tasks::start(root, &node, record_changes, outputs).await?;
     let (this, dir) = (node.clone(), data_dir.clone());
     supervised_task::add(root, "health", move |cancel| {
         Box::pin(health::run(this.clone(), dir.clone(), cancel))

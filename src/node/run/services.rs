@@ -12,7 +12,9 @@ use skein_dns::Dns;
 use skein_edge::{Edge, EdgeConfig, Sampling, TicketSecret};
 use skein_machine::autostop::{AutostopConfig, DemandReceiver, LocalAutostop};
 use skein_machine::isolation::ChosenIsolation;
-use skein_machine::{ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls};
+use skein_machine::{
+    ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, VolumeApps,
+};
 use skein_supervise::TaskGroup;
 
 use super::cluster::Cluster;
@@ -96,9 +98,14 @@ impl Services {
         }
         let (facts, data_key) = (registry.clone(), identity.data_key().clone());
         let app_secrets = move |app| api::secrets_environment(&data_key, facts.state().secrets_of(app));
+        let facts = registry.clone();
+        let volume_app = move |id| {
+            facts.state().volume(&id).filter(|volume| volume.node == number).map(|volume| volume.app)
+        };
         let machines = Machines::start(
             MachinesConfig {
                 secrets: AppSecrets(Arc::new(app_secrets)),
+                volume_apps: Some(VolumeApps(Arc::new(volume_app))),
                 exe: init,
                 isolation,
                 egress: Some(Arc::new(egress)),

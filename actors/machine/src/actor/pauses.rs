@@ -17,6 +17,15 @@ pub(super) struct Pauses {
     current: Option<CurrentPause>,
 }
 
+impl Drop for Pauses {
+    /// The next actor of the Machine knows nothing of the pause, and starts or resumes the processes.
+    fn drop(&mut self) {
+        if let Some(pause) = &self.current {
+            pause.resumed.cancel();
+        }
+    }
+}
+
 struct CurrentPause {
     /// Cancelled when the pause ends early.
     resumed: CancellationToken,

@@ -10,7 +10,7 @@ use skein_cluster::BoxFuture;
 use skein_cluster::interface::{DropRouter, Router};
 use skein_cluster::store::{Store, StoreError};
 use skein_core::isolation::Isolation;
-use skein_core::{AppId, MachineId, NodeName, NodeNumber, RegionCode};
+use skein_core::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId};
 
 /// The running program, even if its file was replaced or removed.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -44,6 +44,8 @@ pub struct MachinesConfig {
     pub router: Arc<dyn Router>,
     /// The secrets of apps, which are environment variables of their Machines.
     pub secrets: AppSecrets,
+    /// Decides which volumes a Machine can get; `None` if there is no registry, and it can get any.
+    pub volume_apps: Option<VolumeApps>,
     /// The addresses from which Machines connect to other computers; `None` if the node has none for them.
     pub egress: Option<Arc<dyn EgressAddresses>>,
     /// Creates the sockets by which Machines with a network of their own reach the API, at `/.fly/api`.
@@ -86,6 +88,7 @@ impl MachinesConfig {
             isolation: Isolation::Portable,
             router: Arc::new(DropRouter),
             secrets: AppSecrets(Arc::new(|_| BTreeMap::new())),
+            volume_apps: None,
             egress: None,
             api: None,
             proxy: None,
@@ -140,6 +143,16 @@ pub struct AppSecrets(pub Arc<dyn Fn(AppId) -> BTreeMap<String, String> + Send +
 impl std::fmt::Debug for AppSecrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("AppSecrets")
+    }
+}
+
+/// The app of a volume; `None` unless the volume exists and is on this node.
+#[derive(Clone)]
+pub struct VolumeApps(pub Arc<dyn Fn(VolumeId) -> Option<AppId> + Send + Sync>);
+
+impl std::fmt::Debug for VolumeApps {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("VolumeApps")
     }
 }
 

@@ -8,6 +8,7 @@ use skein_cluster::descriptors::DescriptorUse;
 use skein_core::MachineId;
 use skein_core::api::faults::MachineFaults;
 use skein_core::machine::{MachineJson, MachineState};
+use tokio::sync::OwnedMutexGuard;
 
 use super::handle::Machines;
 use super::volumes;
@@ -17,6 +18,9 @@ use crate::error::MachineError;
 use crate::life::{MAX_KILL_TIMEOUT, Source, StopOptions, signal_number};
 use crate::processes::commands::{CommandSession, Exec, Executed};
 use crate::state::message::{Call, Message};
+
+/// How long a command waits for the end of a pause. Nodes that forward a command wait 10 s for its start.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Checks that the node has enough file descriptors for one more process.
 pub(super) fn check_capacity() -> Result<(), MachineError> {
@@ -32,7 +36,8 @@ impl Machines {
     /// # Errors
     /// [`MachineError`]; the configuration is then as before.
     pub async fn update(&self, id: MachineId, update: Update) -> Result<MachineJson, MachineError> {
-        let _volume_locks = volumes::reserve(&self.shared, &update.config, Some(id)).await?;
+        let (app, _) = self.app_of(id).ok_or(MachineError::NotFound(id))?;
+        let _volume_locks = volumes::reserve(&self.shared, app, &update.config, Some(id)).await?;
         self.call(id, Call::Update(Box::new(update))).await?;
         self.get(id)
     }
@@ -177,8 +182,9 @@ impl Machines {
     /// # Errors
     /// [`MachineError`]: the Machine does not run, the command can't be started, or it took too long.
     pub async fn exec(&self, id: MachineId, exec: Exec) -> Result<Executed, MachineError> {
+        let no_pause = self.wait_for_end_of_pause(id).await?;
         let commands = self.ask(id, Message::CommandRunner).await?;
-        commands.run(exec).await
+        commands.run(exec, no_pause).await
     }
 
     /// Starts this program with `args` in a Machine, and connects its input and output.
@@ -191,8 +197,18 @@ impl Machines {
         args: Vec<String>,
         author: Author,
     ) -> Result<CommandSession, MachineError> {
+        let _no_pause = self.wait_for_end_of_pause(id).await?;
         let commands = self.ask(id, Message::CommandRunner).await?;
         commands.open(args, author).await
+    }
+
+    /// Waits until the Machine is not paused for a copy of a volume. No pause begins until the guard is dropped.
+    async fn wait_for_end_of_pause(&self, id: MachineId) -> Result<OwnedMutexGuard<()>, MachineError> {
+        tokio::time::timeout(PAUSE_TIMEOUT, self.shared.command_locks.lock(id)).await.map_err(|_| {
+            MachineError::Unavailable(format!(
+                "machine {id} is paused while its volume is copied, or does not respond; try again later"
+            ))
+        })
     }
 }
 

@@ -29,7 +29,7 @@ impl Machines {
         if !create.skip_launch {
             calls::check_capacity()?;
         }
-        let _volume_locks = volumes::reserve(&self.shared, &create.config, None).await?;
+        let _volume_locks = volumes::reserve(&self.shared, create.app, &create.config, None).await?;
         let id = self.shared.new_id();
         if let Some(egress) = &self.shared.config.egress {
             // Before the process starts, so that none of its connections leaves from another address.

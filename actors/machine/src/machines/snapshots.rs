@@ -1,28 +1,29 @@
 //! Snapshots of volumes: copies of a volume's files, on the node of the volume.
 //!
-//! The store has a row for each snapshot, and the folder `snapshots` has the files. The processes of the
-//! Machine that uses the volume are paused while the files are copied, so that a snapshot shows one point in
-//! time.
+//! The store has a row for each snapshot, and the folder `snapshots` has the files.
+//!
+//! A clock that is ahead must not make a snapshot expire. The node therefore also counts for how long it has run
+//! since each snapshot was made, in small steps of the monotonic clock.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_cluster::store::StoreError;
 use skein_core::facts::Volume;
 use skein_core::{AppId, SnapshotId, VolumeId};
-use tokio_util::sync::CancellationToken;
 
+use super::copies::copy_error;
 use super::handle::Machines;
-use super::volumes::machine_with_volume;
 use crate::error::MachineError;
-use crate::state::message::Message;
 use crate::state::shared::Shared;
-use crate::volumes::copy::{copy, incomplete_copy, size};
+use crate::volumes::files;
+use crate::volumes::records::store_error;
 
 const TABLE: &str = "volume_snapshots";
+/// The counted age of each snapshot, in seconds.
+const AGES: &str = "volume_snapshot_ages";
 
 /// The maximum number of snapshots of a volume.
 pub const MAX_SNAPSHOTS: usize = 100;
@@ -53,21 +54,18 @@ skein_core::formats! {
 }
 
 impl VolumeSnapshot {
-    fn is_expired(&self, now_ms: u64) -> bool {
-        now_ms >= self.created_ms + u64::from(self.retention_days) * DAY_MS
+    /// Whether the retention has passed both by the wall clock and by the age that the node has counted.
+    fn is_expired(&self, now_ms: u64, counted_age: Duration) -> bool {
+        // Older releases accepted a retention of 0.
+        let retention_ms = u64::from(self.retention_days.max(1)) * DAY_MS;
+        // A snapshot from the future was made with a wrong clock, so only the count is of use.
+        let is_old = now_ms.checked_sub(self.created_ms).is_none_or(|age_ms| age_ms >= retention_ms);
+        is_old && counted_age >= Duration::from_millis(retention_ms)
     }
 }
 
-fn store_error(error: StoreError) -> MachineError {
-    MachineError::Unavailable(format!("the node's store can't be used: {error}"))
-}
-
-fn copy_error(error: impl std::fmt::Display) -> MachineError {
-    MachineError::Unavailable(format!("the files of the volume were not copied: {error}"))
-}
-
 impl Machines {
-    /// Copies the files of a volume of this node to a new snapshot.
+    /// Copies the files of a volume of this node to a new snapshot. They are on the disk when this returns.
     ///
     /// # Errors
     /// [`MachineError`]; no snapshot is kept then.
@@ -89,18 +87,24 @@ impl Machines {
             created_ms: now,
             size: None,
         };
-        self.shared.config.store.put(TABLE, snapshot.id.as_str(), &snapshot).await.map_err(store_error)?;
-        let folder = self.shared.snapshots.join(snapshot.id.as_str());
-        let size = match copy_and_measure(self, &volume.id, folder).await {
-            Ok(size) => size,
-            Err(error) => {
-                remove(&self.shared, &snapshot.id).await?;
-                return Err(error);
-            }
+        let (store, id) = (&self.shared.config.store, snapshot.id.clone());
+        let _lock = self.shared.snapshot_locks.lock(id.to_string()).await;
+        store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
+        let complete = async {
+            let folder = self.shared.snapshots.join(id.as_str());
+            self.copy_volume(&volume.id, &folder).await?;
+            let size = files::size(&folder).await.map_err(copy_error)?;
+            let snapshot = VolumeSnapshot { size: Some(size), ..snapshot };
+            store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
+            Ok(snapshot)
         };
-        let snapshot = VolumeSnapshot { size: Some(size), ..snapshot };
-        self.shared.config.store.put(TABLE, snapshot.id.as_str(), &snapshot).await.map_err(store_error)?;
-        Ok(snapshot)
+        let result = complete.await;
+        if result.is_err()
+            && let Err(error) = remove(&self.shared, &id).await
+        {
+            tracing::warn!(snapshot = %id, %error, "a failed snapshot could not be removed; the removal is retried");
+        }
+        result
     }
 
     /// The snapshots of a volume, the oldest first.
@@ -122,115 +126,111 @@ impl Machines {
         Ok(found.filter(|snapshot| snapshot.size.is_some()))
     }
 
-    /// Copies the files of a snapshot to the folder of a new volume.
+    /// Adds `elapsed`, for which the node has run since the last call, to the counted age of the snapshots.
     ///
     /// # Errors
-    /// [`MachineError::Unavailable`]
-    pub async fn restore_snapshot(&self, id: &SnapshotId, to: &VolumeId) -> Result<(), MachineError> {
-        let (from, to) = (self.shared.snapshots.join(id.as_str()), self.shared.volumes.join(to.as_str()));
-        copy(&from, &to, &CancellationToken::new()).await.map_err(copy_error)
-    }
-
-    /// Copies the files of a volume of this node to the folder of a new volume.
-    ///
-    /// # Errors
-    /// [`MachineError`]
-    pub async fn copy_volume(&self, from: &VolumeId, to: &VolumeId) -> Result<(), MachineError> {
-        copy_volume(self, from, &self.shared.volumes.join(to.as_str())).await
-    }
-
-    /// Removes expired snapshots, and those of apps for which `is_known` returns `false`.
-    ///
-    /// # Errors
-    /// [`MachineError::Unavailable`] names what could not be removed.
-    pub async fn remove_old_snapshots(&self, is_known: impl Fn(AppId) -> bool) -> Result<(), MachineError> {
-        let now = clock::unix_ms();
+    /// [`MachineError::Unavailable`] when the store can't be used.
+    pub async fn count_snapshot_age(&self, elapsed: Duration) -> Result<(), MachineError> {
+        let elapsed = u32::try_from(elapsed.as_secs()).unwrap_or(u32::MAX);
+        let mut before = ages(&self.shared).await?;
+        let mut counted = Vec::new();
         for snapshot in all_snapshots(&self.shared).await? {
-            if snapshot.is_expired(now) || !is_known(snapshot.app) {
-                remove(&self.shared, &snapshot.id).await?;
-                tracing::info!(snapshot = %snapshot.id, volume = %snapshot.volume, "a snapshot was removed");
+            // A snapshot without a count may have been made a moment ago.
+            let age = before.remove(snapshot.id.as_str()).map_or(0, |age| age.saturating_add(elapsed));
+            counted.push((snapshot.id.to_string(), age));
+        }
+        if counted.is_empty() && before.is_empty() {
+            return Ok(());
+        }
+        let removed = before.into_keys().collect();
+        self.shared.config.store.update(AGES, &counted, removed).await.map_err(store_error)
+    }
+
+    /// Removes the snapshots that have expired, that were never completed, or whose app `is_destroyed`. That
+    /// function is called after the snapshots were read, so the registry that it reads is not older than they are.
+    ///
+    /// # Errors
+    /// [`MachineError::Unavailable`] names one that could not be removed. The others are removed.
+    pub async fn remove_old_snapshots(
+        &self,
+        is_destroyed: impl Fn(AppId) -> bool,
+    ) -> Result<(), MachineError> {
+        let (ages, now_ms) = (ages(&self.shared).await?, clock::unix_ms());
+        let mut result = Ok(());
+        for snapshot in all_snapshots(&self.shared).await? {
+            let (id, volume) = (&snapshot.id, &snapshot.volume);
+            let age = Duration::from_secs(ages.get(id.as_str()).copied().unwrap_or_default().into());
+            let is_old = snapshot.is_expired(now_ms, age) || is_destroyed(snapshot.app);
+            if !is_old && snapshot.size.is_some() {
+                continue;
+            }
+            // The snapshot is being made or restored while it is locked.
+            let Some(_lock) = self.shared.snapshot_locks.try_lock(id.to_string()) else { continue };
+            // It may have been completed since the table was read.
+            if !is_old && self.snapshot(id).await?.is_some() {
+                continue;
+            }
+            match remove(&self.shared, id).await {
+                Ok(()) => tracing::info!(snapshot = %id, %volume, "a snapshot was removed"),
+                Err(error) => result = Err(error),
             }
         }
-        Ok(())
+        result
     }
 }
 
-/// Removes the snapshots that an earlier process of this node did not complete.
-pub(super) async fn remove_incomplete(shared: &Shared) -> Result<(), MachineError> {
-    for snapshot in all_snapshots(shared).await? {
-        if snapshot.size.is_none() {
-            remove(shared, &snapshot.id).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn all_snapshots(shared: &Shared) -> Result<Vec<VolumeSnapshot>, MachineError> {
+pub(super) async fn all_snapshots(shared: &Shared) -> Result<Vec<VolumeSnapshot>, MachineError> {
     let listing = shared.config.store.list::<VolumeSnapshot>(TABLE).await.map_err(store_error)?;
     Ok(listing.rows.into_iter().map(|(_, snapshot)| snapshot).collect())
 }
 
+async fn ages(shared: &Shared) -> Result<BTreeMap<String, u32>, MachineError> {
+    Ok(shared.config.store.list(AGES).await.map_err(store_error)?.rows.into_iter().collect())
+}
+
 /// Removes a snapshot. The row goes last, so that a snapshot whose files could not be removed is tried again.
 async fn remove(shared: &Shared, id: &SnapshotId) -> Result<(), MachineError> {
-    let folder = shared.snapshots.join(id.as_str());
-    // A node that was killed during a copy left an incomplete one.
-    for folder in [incomplete_copy(&folder), folder] {
-        match tokio::fs::remove_dir_all(&folder).await {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                let text = format!("{} can't be removed: {error}", folder.display());
-                return Err(MachineError::Unavailable(text));
-            }
-            Ok(()) | Err(_) => {}
-        }
-    }
+    files::remove(&shared.snapshots.join(id.as_str()))
+        .await
+        .map_err(|error| MachineError::Unavailable(format!("snapshot {id} can't be removed: {error}")))?;
     shared.config.store.delete(TABLE, id.as_str()).await.map_err(store_error).map(drop)
-}
-
-/// Copies the files of a volume to `folder`, and returns the disk space of the copy in bytes.
-async fn copy_and_measure(
-    machines: &Machines,
-    volume: &VolumeId,
-    folder: PathBuf,
-) -> Result<u64, MachineError> {
-    copy_volume(machines, volume, &folder).await?;
-    tokio::task::spawn_blocking(move || size(&folder)).await.map_err(copy_error)?.map_err(copy_error)
-}
-
-/// Copies the files of a volume while no process changes them.
-async fn copy_volume(machines: &Machines, volume: &VolumeId, to: &Path) -> Result<(), MachineError> {
-    let from = machines.shared.volumes.join(volume.as_str());
-    // If no Machine has the volume, its lock is held during the copy, so that none gets it in the meantime.
-    let locked = machines.shared.volume_locks.lock([volume.as_str()].into()).await;
-    let Some(machine) = machine_with_volume(&machines.shared, volume.as_str(), None) else {
-        return copy(&from, to, &CancellationToken::new()).await.map_err(copy_error);
-    };
-    drop(locked);
-    let pause = machines.ask(machine, Message::Pause).await?;
-    let copied = copy(&from, to, &pause.resumed).await.map_err(copy_error);
-    if pause.resumed.is_cancelled() && copied.is_err() {
-        return Err(MachineError::Precondition(format!(
-            "machine {machine} was started or stopped while its volume was copied; try again"
-        )));
-    }
-    copied
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn snapshot_is_kept_for_its_days() {
+    const CREATED_DAY: u64 = 100;
+
+    fn is_expired(retention_days: u32, clock_day: u64, counted_days: u64) -> bool {
         let snapshot = VolumeSnapshot {
             id: "vs_01macyhjtkm2ptxgx90qxmmjht3".parse().unwrap(),
             app: AppId(ulid::Ulid(1)),
             volume: "vol_000000000001".parse().unwrap(),
             volume_size_gb: 1,
-            retention_days: 2,
-            created_ms: 1_000,
+            retention_days,
+            created_ms: CREATED_DAY * DAY_MS,
             size: Some(1),
         };
-        assert!(!snapshot.is_expired(999 + 2 * DAY_MS));
-        assert!(snapshot.is_expired(1_000 + 2 * DAY_MS));
+        snapshot.is_expired(clock_day * DAY_MS, Duration::from_millis(counted_days * DAY_MS))
+    }
+
+    #[test]
+    fn snapshot_expires_only_when_the_clock_and_the_counted_age_agree() {
+        assert!(is_expired(2, CREATED_DAY + 2, 2));
+        assert!(!is_expired(2, CREATED_DAY + 1_000, 1), "the clock is ahead");
+        assert!(!is_expired(2, CREATED_DAY + 1, 1_000), "the count is ahead");
+    }
+
+    #[test]
+    fn snapshot_from_the_future_expires_by_the_counted_age() {
+        assert!(!is_expired(2, CREATED_DAY - 50, 1));
+        assert!(is_expired(2, CREATED_DAY - 50, 2));
+    }
+
+    #[test]
+    fn stored_retention_of_zero_keeps_a_snapshot_for_a_day() {
+        assert!(!is_expired(0, CREATED_DAY, 0));
+        assert!(is_expired(0, CREATED_DAY + 1, 1));
     }
 }

@@ -7,7 +7,7 @@ use skein_cluster::{LocalPublisher, clock};
 use skein_supervise::TaskGroup;
 
 use super::handle::Machines;
-use super::snapshots;
+use super::volumes;
 use crate::config::{MachinesConfig, StartError};
 use crate::processes::orphans;
 use crate::state::load;
@@ -44,8 +44,8 @@ impl Machines {
         if let Ok(count @ 1..) = killed {
             tracing::warn!(count, "processes of the node's previous run were killed");
         }
-        if let Err(error) = snapshots::remove_incomplete(&machines.shared).await {
-            tracing::warn!(%error, "incomplete snapshots of volumes were not removed");
+        if let Err(error) = volumes::record_folders(&machines.shared, &rows).await {
+            tracing::warn!(%error, "the folders of volumes were not recorded; the next start does that");
         }
         for (key, row) in rows {
             let outcome = match StoredMachine::from_row(row) {

@@ -1,33 +1,131 @@
-//! Finds out which Machine has a volume, and gives each volume to one Machine only.
+//! Decides who may have a volume of this node: one Machine of its app at a time. Other nodes know of Machines
+//! only through gossip, so they leave these decisions to this node.
 
-use skein_core::MachineId;
-use skein_core::machine::{MachineConfig, MachineState};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skein_core::machine::{EXTERNAL_KEY, MachineConfig, MachineState};
+use skein_core::{AppId, MachineId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
 
+use super::handle::Machines;
+use crate::config::VolumeApps;
 use crate::error::MachineError;
+use crate::state::row::Row;
 use crate::state::shared::Shared;
+use crate::state::stored::StoredMachine;
+use crate::volumes::files;
+use crate::volumes::records::{self, FolderRecord, store_error};
 
-/// Checks that no other Machine has the volumes of `config`. No other Machine can get them until the guards
-/// are dropped.
+/// How long [`Machines::lock_unused_volume`] waits for the end of a copy, and of a Machine that is being
+/// destroyed.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A volume that no Machine has. Until this is dropped, no Machine gets it and it is not copied.
+#[derive(Debug)]
+pub struct UnusedVolume {
+    id: VolumeId,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl Machines {
+    /// Locks a volume in order to destroy it.
+    ///
+    /// # Errors
+    /// [`MachineError::VolumeInUse`].
+    pub async fn lock_unused_volume(&self, id: &VolumeId) -> Result<UnusedVolume, MachineError> {
+        let check_unused = || match machine_with_volume(&self.shared, id.as_str(), None) {
+            None => Ok(()),
+            Some(machine) => Err(MachineError::VolumeInUse(format!(
+                "volume {id} is attached to machine {machine}; destroy the machine first"
+            ))),
+        };
+        let machine = machine_with_volume(&self.shared, id.as_str(), None);
+        if let Some(entry) = machine.and_then(|machine| self.shared.table.entry(machine)) {
+            let mut views = entry.view.subscribe();
+            let destroyed = views.wait_for(|view| view.stored.state != MachineState::Destroying);
+            // After the timeout the Machine still has the volume, which is reported below.
+            drop(tokio::time::timeout(RELEASE_TIMEOUT, destroyed).await);
+        }
+        check_unused()?;
+        let lock = tokio::time::timeout(RELEASE_TIMEOUT, self.shared.volume_locks.lock(id.to_string())).await;
+        let lock = lock.map_err(|_| {
+            MachineError::VolumeInUse(format!(
+                "volume {id} is being copied; try again when the copy is complete"
+            ))
+        })?;
+        check_unused()?;
+        Ok(UnusedVolume { id: id.clone(), _lock: lock })
+    }
+
+    /// Deletes the files of a volume.
+    ///
+    /// # Errors
+    /// [`MachineError::Unavailable`] names what could not be removed.
+    pub async fn remove_volume(&self, volume: UnusedVolume) -> Result<(), MachineError> {
+        remove(&self.shared, &volume.id).await
+    }
+}
+
+/// Deletes the files of a volume and their record. The caller holds the volume's lock.
+pub(super) async fn remove(shared: &Shared, id: &VolumeId) -> Result<(), MachineError> {
+    files::remove(&shared.volumes.join(id.as_str())).await.map_err(|error| {
+        MachineError::Unavailable(format!("the files of volume {id} can't be removed: {error}"))
+    })?;
+    shared.config.store.delete(records::TABLE, id.as_str()).await.map_err(store_error).map(drop)
+}
+
+/// Checks that a Machine of `app` may have the volumes of `config`, and creates the folders of those that were
+/// never used. Until the guards are dropped, no other Machine gets them and they can't be destroyed.
 ///
 /// # Errors
-/// [`MachineError::Invalid`] names the Machine that has a volume.
+/// [`MachineError`] names the volume, and the Machine that has it.
 pub(super) async fn reserve(
     shared: &Shared,
+    app: AppId,
     config: &MachineConfig,
     machine: Option<MachineId>,
 ) -> Result<Vec<OwnedMutexGuard<()>>, MachineError> {
-    let volumes = config.mounts.iter().map(|mount| mount.volume.as_str()).collect();
-    let guards = shared.volume_locks.lock(volumes).await;
-    for mount in &config.mounts {
-        if let Some(other) = machine_with_volume(shared, &mount.volume, machine) {
-            return Err(MachineError::Invalid(format!("volume {} belongs to machine {other}", mount.volume)));
+    let mut added: BTreeSet<&str> = config.mounts.iter().map(|mount| mount.volume.as_str()).collect();
+    let mut guards = Vec::new();
+    if let Some(machine) = machine {
+        // The volumes that the Machine keeps are not locked, so that an update does not wait for a snapshot.
+        // This lock keeps another update from giving them up in the meantime.
+        guards.push(shared.update_locks.lock(machine).await);
+        let current = shared.table.entry(machine).ok_or(MachineError::NotFound(machine))?;
+        for mount in &current.view.borrow().stored.config.mounts {
+            added.remove(mount.volume.as_str());
         }
+    }
+    // In the order of their ids, so that two callers never wait for each other.
+    for volume in added {
+        // Before the lock too, which is held for long while the volume is copied.
+        check_available(shared, app, volume, machine)?;
+        guards.push(shared.volume_locks.lock(volume.to_owned()).await);
+        check_available(shared, app, volume, machine)?;
+        records::create_or_check(&shared.config.store, &shared.volumes.join(volume), volume).await?;
     }
     Ok(guards)
 }
 
-/// The Machine that has a volume, other than `except`.
+fn check_available(
+    shared: &Shared,
+    app: AppId,
+    volume: &str,
+    machine: Option<MachineId>,
+) -> Result<(), MachineError> {
+    let is_of_app = |VolumeApps(app_of): &VolumeApps| volume.parse().is_ok_and(|id| app_of(id) == Some(app));
+    if !shared.config.volume_apps.as_ref().is_none_or(is_of_app) {
+        let node = &shared.config.node_name;
+        return Err(MachineError::Invalid(format!("the app has no volume {volume:?} on node {node}")));
+    }
+    match machine_with_volume(shared, volume, machine) {
+        Some(other) => Err(MachineError::Invalid(format!("volume {volume} belongs to machine {other}"))),
+        None => Ok(()),
+    }
+}
+
+/// The Machine, other than `except`, that has a volume in its configuration or in its process.
 pub(super) fn machine_with_volume(
     shared: &Shared,
     volume: &str,
@@ -40,5 +138,40 @@ pub(super) fn machine_with_volume(
         let mut mounts = stored.config.mounts.iter();
         stored.state != MachineState::Destroyed && mounts.any(|mount| mount.volume == volume)
     });
-    found.map(|(id, _)| *id)
+    found.map(|(id, _)| *id).or_else(|| shared.mounted.machine(volume).filter(|id| Some(*id) != except))
+}
+
+/// Adds the records that the store lacks because an older release wrote it, or because it was replaced. Older
+/// releases create the folder of a volume only when a process starts with it.
+pub(super) async fn record_folders(shared: &Shared, rows: &[(String, Row)]) -> Result<(), MachineError> {
+    let store = &shared.config.store;
+    let listing = files::list(&shared.volumes).await.map_err(|error| {
+        MachineError::Unavailable(format!("{} can't be read: {error}", shared.volumes.display()))
+    })?;
+    let (mut used, mut unused) = (BTreeSet::from_iter(listing.finished), BTreeSet::new());
+    // The caller reports the rows that can't be read.
+    for stored in rows.iter().filter_map(|(_, row)| StoredMachine::from_row(row.clone()).ok()) {
+        let volumes = if has_run(&stored) { &mut used } else { &mut unused };
+        volumes.extend(stored.config.mounts.iter().map(|mount| mount.volume.clone()));
+    }
+    for (volume, _) in store.list::<FolderRecord>(records::TABLE).await.map_err(store_error)?.rows {
+        used.remove(&volume);
+        unused.remove(&volume);
+    }
+    for volume in unused.difference(&used).filter(|volume| volume.parse::<VolumeId>().is_ok()) {
+        records::create_or_check(store, &shared.volumes.join(volume), volume).await?;
+    }
+    let added: Vec<_> = used.into_iter().map(|volume| (volume, FolderRecord::Expected)).collect();
+    if added.is_empty() {
+        return Ok(());
+    }
+    store.update(records::TABLE, &added, Vec::new()).await.map_err(store_error)
+}
+
+/// Whether a process has run with the current configuration of a Machine.
+fn has_run(stored: &StoredMachine) -> bool {
+    let since_ms = stored.version.0.timestamp_ms();
+    let mut events = stored.events.iter().filter(|event| event.timestamp >= since_ms);
+    !stored.config.metadata.contains_key(EXTERNAL_KEY)
+        && events.any(|event| event.status == MachineState::Started.to_string())
 }

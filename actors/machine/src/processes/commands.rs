@@ -140,8 +140,8 @@ impl Drop for KillOnDrop {
 }
 
 impl CommandRunner {
-    /// Runs a command and waits for its end.
-    pub(crate) async fn run(&self, exec: Exec) -> Result<Executed, MachineError> {
+    /// Runs a command and waits for its end. `until_started` is dropped once the command runs.
+    pub(crate) async fn run(&self, exec: Exec, until_started: impl Send) -> Result<Executed, MachineError> {
         let Some((name, args)) = exec.command.split_first().filter(|(name, _)| !name.is_empty()) else {
             return Err(MachineError::Command("command is empty; name a program".into()));
         };
@@ -151,6 +151,7 @@ impl CommandRunner {
         let working = async {
             let (_guard, pipes, end) =
                 self.start(Program::Named(name.clone()), args.to_vec(), exec.author).await?;
+            drop(until_started);
             collect_output(pipes, &exec.stdin, end).await.map_err(|_| machine_ended())
         };
         let timeout = exec.timeout.min(MAX_TIMEOUT);

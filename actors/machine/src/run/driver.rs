@@ -1,6 +1,7 @@
 //! The two kinds of runs: a process of this node, or an external server, which the node does not start.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use skein_cluster::{BoxFuture, Upstream};
 use tokio::sync::watch;
@@ -10,6 +11,7 @@ use crate::checks::Addresses;
 use crate::processes::commands::CommandRunner;
 use crate::processes::ports::ReservedPort;
 use crate::state::row::Adoptable;
+use crate::volumes::mounted::Mounts;
 
 pub(super) enum Driver {
     Process {
@@ -22,6 +24,7 @@ pub(super) enum Driver {
         /// The loopback ports of the process, by internal port. Empty for a Machine with a network of its
         /// own.
         _ports: Vec<(u16, ReservedPort)>,
+        _mounts: Arc<Mounts>,
     },
     /// The address of the server, once it is known.
     External(watch::Receiver<Option<SocketAddr>>),

@@ -148,7 +148,14 @@ pub(super) fn prepare(
         supervise::launch(spawner, machine, launch, orders, &log, report).await;
     });
     let (_, addresses) = watch::channel(Some(upstream.clone()));
-    let driver = Driver::Process { command_runner, suspension, kill, upstream, _ports: reserved };
+    let driver = Driver::Process {
+        command_runner,
+        suspension,
+        kill,
+        upstream,
+        _ports: reserved,
+        _mounts: shared.mounted.add(stored.id, &stored.config),
+    };
     Ok(Prepared { driver, adoptable, task, addresses })
 }
 

@@ -15,11 +15,13 @@ use crate::config::{MachinesConfig, StartError};
 use crate::error::MachineError;
 use crate::faults::FaultTable;
 use crate::processes::spawner::Spawner;
-use crate::volumes::VOLUMES;
-use crate::volumes::locks::VolumeLocks;
+use crate::volumes::locks::Locks;
+use crate::volumes::mounted::MountedVolumes;
+use crate::volumes::{SNAPSHOTS, VOLUMES};
 
-/// The table of node-wide values. Its only row is the last number that a Machine got.
-const META: &str = "machine_meta";
+/// The table of node-wide values.
+pub(crate) const META: &str = "machine_meta";
+/// The key of the last number that a Machine got.
 const LAST_NUMBER: &str = "last_number";
 
 /// The state that the actors of all Machines of a node share.
@@ -33,9 +35,16 @@ pub(crate) struct Shared {
     pub(crate) volumes: PathBuf,
     /// The folders of volumes' snapshots, by their ids.
     pub(crate) snapshots: PathBuf,
-    /// Locked while a Machine gets volumes, so that two Machines never get the same one, and while the files
-    /// of a volume that no Machine has are copied.
-    pub(crate) volume_locks: VolumeLocks,
+    /// A volume is locked while a Machine gets it, and while it is copied or destroyed.
+    pub(crate) volume_locks: Locks<String>,
+    /// A snapshot is locked while it is made, restored or removed.
+    pub(crate) snapshot_locks: Locks<String>,
+    /// A Machine is locked here during an update, which may change its volumes.
+    pub(crate) update_locks: Locks<MachineId>,
+    /// A Machine is locked here while a command is started in it, and while it is paused for a copy. A command
+    /// that starts during a pause would not be paused.
+    pub(crate) command_locks: Locks<MachineId>,
+    pub(crate) mounted: MountedVolumes,
     /// The injected faults of Machines.
     pub(crate) faults: FaultTable,
     last_number: Mutex<u32>,
@@ -55,8 +64,12 @@ impl Shared {
             table: Arc::new(MachineTable::new(publisher)),
             adopt_dir,
             volumes: config.data_dir.join(VOLUMES),
-            snapshots: config.data_dir.join("snapshots"),
-            volume_locks: VolumeLocks::default(),
+            snapshots: config.data_dir.join(SNAPSHOTS),
+            volume_locks: Locks::default(),
+            snapshot_locks: Locks::default(),
+            update_locks: Locks::default(),
+            command_locks: Locks::default(),
+            mounted: MountedVolumes::default(),
             faults: FaultTable::default(),
             last_number: Mutex::new(last_number),
             config,

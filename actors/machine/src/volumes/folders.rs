@@ -2,15 +2,16 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use skein_core::machine::MachineConfig;
 
+use super::records;
 use crate::protocol::RunAs;
 
-/// Creates the folders of a Machine's volumes where they are missing, gives them to its user, and returns
-/// each with the path at which the Machine sees it. `volumes` is the folder of all volumes.
+/// Gives the folders of a Machine's volumes to its user, and returns each with the path at which the Machine
+/// sees it. `volumes` is the folder of all volumes. The folders were created when the Machine got the volumes.
 ///
 /// # Errors
 /// A message for the Machine's events.
@@ -22,9 +23,8 @@ pub(crate) fn prepare(
     let mut mounts = Vec::new();
     for mount in &config.mounts {
         let (folder, mount_path) = (volumes.join(&mount.volume), PathBuf::from(&mount.path));
-        let result = fs::create_dir_all(&folder)
-            .and_then(|()| user.map_or(Ok(()), |user| change_owner(&folder, user)));
-        result.map_err(|error| {
+        records::check_exists(&folder, &mount.volume)?;
+        user.map_or(Ok(()), |user| change_owner(&folder, user)).map_err(|error| {
             format!("the folder {} of volume {} can't be used: {error}", folder.display(), mount.volume)
         })?;
         mounts.push((folder, mount_path));
@@ -34,20 +34,11 @@ pub(crate) fn prepare(
 
 /// Changes the owner of a folder and of its content, unless the folder belongs to the user already.
 fn change_owner(folder: &Path, user: RunAs) -> io::Result<()> {
-    let owner = fs::symlink_metadata(folder)?;
+    let owner = fs::metadata(folder)?;
     if (owner.uid(), owner.gid()) == (user.uid, user.gid) {
         return Ok(());
     }
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            change_owner(&entry.path(), user)?;
-        } else {
-            lchown(entry.path(), Some(user.uid), Some(user.gid))?;
-        }
-    }
-    // Last, so that an interrupted change is repeated.
-    lchown(folder, Some(user.uid), Some(user.gid))
+    folder_tree::change_owner(folder, user.uid, user.gid)
 }
 
 /// Checks that a Machine without a file system of its own can enter the folders of its volumes, which are

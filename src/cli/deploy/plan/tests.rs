@@ -258,3 +258,15 @@ fn port_that_no_address_leads_to_is_an_error() {
     assert!(error.contains("port 5432 cannot be reached") && error.contains("allocate-v6"), "{error}");
     assert!(check_addresses(&mixed, &[ip("shared_v4"), ip("other")], &[]).is_err());
 }
+
+#[test]
+fn machine_is_not_created_if_a_node_with_unknown_machines_may_have_it() {
+    let configs = configs(&file(GROUPS), &Process::Configured).unwrap();
+    let is_allowed = |region: Option<&str>, is_default_region| {
+        let actions = changes(&configs, &[], &[region.map(str::to_owned)], is_default_region);
+        let (node, node_region) = ("lhr-1".parse().unwrap(), "lhr".parse().unwrap());
+        super::check_no_duplicates(&actions, is_default_region, &node, node_region).is_ok()
+    };
+    assert!(!is_allowed(None, true) && !is_allowed(Some("iad"), true) && !is_allowed(Some("lhr"), false));
+    assert!(is_allowed(Some("iad"), false));
+}

@@ -1,0 +1,67 @@
+//! Records which volumes have a folder on this node. The folder of a new volume is created at its first use,
+//! and only the record tells a volume that was never used from one whose files are lost.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use skein_cluster::store::{Store, StoreError};
+
+use super::files;
+use crate::error::MachineError;
+
+/// The table of the records, by the ids of their volumes.
+pub(crate) const TABLE: &str = "volume_folders";
+
+/// The record of a volume's folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FolderRecord {
+    /// The folder was created, and has to exist.
+    Expected,
+    /// The folder is a copy for a new volume that may not be in the registry.
+    Unregistered,
+}
+
+skein_core::formats! {
+    FolderRecord: "folder of a volume",
+}
+
+pub(crate) fn store_error(error: StoreError) -> MachineError {
+    MachineError::Unavailable(format!("the node's store can't be used: {error}"))
+}
+
+/// Checks that the folder of a volume that has been used exists.
+///
+/// # Errors
+/// A message with the remedy.
+pub(crate) fn check_exists(folder: &Path, volume: &str) -> Result<(), String> {
+    match folder.try_exists() {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!(
+            "the files of volume {volume} are missing: its node has no folder {}; put a copy there, or an empty \
+             folder to go on without the files",
+            folder.display()
+        )),
+        Err(error) => {
+            Err(format!("the folder {} of volume {volume} can't be used: {error}", folder.display()))
+        }
+    }
+}
+
+/// Creates the folder of a volume at its first use. The caller holds the volume's lock.
+///
+/// # Errors
+/// [`MachineError::Precondition`] if the volume has been used and its folder is missing.
+pub(crate) async fn create_or_check(store: &Store, folder: &Path, volume: &str) -> Result<(), MachineError> {
+    let record = store.get::<FolderRecord>(TABLE, volume).await.map_err(store_error)?;
+    if record.is_some() {
+        check_exists(folder, volume).map_err(MachineError::Precondition)?;
+    } else {
+        files::create(folder).await.map_err(|error| {
+            MachineError::Unavailable(format!("the folder of volume {volume} can't be created: {error}"))
+        })?;
+    }
+    if record == Some(FolderRecord::Expected) {
+        return Ok(());
+    }
+    store.put(TABLE, volume, &FolderRecord::Expected).await.map_err(store_error)
+}

@@ -1,0 +1,280 @@
+//! Tests of volumes and snapshots on one node: who gets them, and what happens when files are missing or a copy
+//! is interrupted.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
+
+mod common;
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use common::{
+    Node, TEST_TIMEOUT, create_request, eventually, make_readable_by_all_users, settings, update_request,
+};
+use serde_json::{Value, json};
+use skein_cluster::store::Store;
+use skein_core::facts::{Fact, Settings, State, Volume};
+use skein_core::machine::MachineState;
+use skein_core::{AppId, NodeNumber, VolumeId, testing};
+use skein_machine::privileged::Author;
+use skein_machine::{Exec, MachineError, MachinesConfig, VolumeApps};
+use ulid::Ulid;
+
+/// The app of [`create_request`].
+const APP: AppId = AppId(Ulid(7));
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn id(number: u8) -> VolumeId {
+    format!("vol_{number:012}").parse().unwrap()
+}
+
+fn volume(number: u8) -> Volume {
+    Volume {
+        id: id(number),
+        app: APP,
+        node: NodeNumber(1),
+        name: "data".parse().unwrap(),
+        size_gb: 1,
+        snapshot_retention: 1,
+        auto_backup: false,
+        created_ms: 0,
+        is_destroyed: false,
+    }
+}
+
+fn folder(node: &Node, number: u8) -> PathBuf {
+    node.dir.path().join("volumes").join(id(number).as_str())
+}
+
+fn config(script: &str, volume: u8) -> Value {
+    json!({"init": {"exec": ["/bin/sh", "-c", script]}, "mounts": [{"volume": id(volume), "path": "/data"}]})
+}
+
+/// A node whose Machines can reach their volumes.
+async fn node() -> Node {
+    let node = Node::new().await;
+    make_readable_by_all_users(node.dir.path());
+    node
+}
+
+#[tokio::test]
+async fn missing_files_are_an_error_and_never_an_empty_folder() {
+    let node = node().await;
+    let machine = node.create(config("exec sleep 1000", 1)).await.id;
+    node.wait_for_state(machine, MachineState::Started).await;
+    let snapshot = node.machines.create_snapshot(&volume(1)).await.unwrap().id;
+    node.machines.stop(machine, None, None).await.unwrap();
+    node.wait_for_state(machine, MachineState::Stopped).await;
+    fs::remove_dir(folder(&node, 1)).unwrap();
+    fs::remove_dir(node.dir.path().join("snapshots").join(snapshot.as_str())).unwrap();
+    let node = Node::on(node.end().await).await;
+
+    let assert_missing = |error: MachineError, name: &str| {
+        assert!(error.to_string().contains(&format!("{name} are missing")), "{error}");
+    };
+    assert_missing(node.machines.create_snapshot(&volume(1)).await.unwrap_err(), id(1).as_str());
+    assert_missing(node.machines.fork_volume(&id(1), &id(2)).await.unwrap_err(), id(1).as_str());
+    assert_missing(node.machines.restore_snapshot(&snapshot, &id(2)).await.unwrap_err(), snapshot.as_str());
+    node.machines.start_machine(machine).await.unwrap();
+    assert_missing(
+        node.machines.wait(machine, MachineState::Started, TEST_TIMEOUT).await.unwrap_err(),
+        id(1).as_str(),
+    );
+    assert!(!folder(&node, 1).exists() && !folder(&node, 2).exists());
+
+    // The operator gives up the files.
+    fs::create_dir(folder(&node, 1)).unwrap();
+    node.machines.start_machine(machine).await.unwrap();
+    node.wait_for_state(machine, MachineState::Started).await;
+    node.end().await;
+}
+
+#[tokio::test]
+async fn store_of_an_older_release_tells_unused_volumes_from_lost_ones() {
+    let node = node().await;
+    let has_run = node.create(config("true", 1)).await.id;
+    node.wait_for_state(has_run, MachineState::Stopped).await;
+    let never_started = skein_machine::Create { skip_launch: true, ..create_request(config("true", 2)) };
+    node.machines.create(never_started).await.unwrap();
+    node.machines.create_snapshot(&volume(3)).await.unwrap();
+    for number in [1, 2] {
+        fs::remove_dir(folder(&node, number)).unwrap();
+    }
+    let dir = node.end().await;
+    let store = Store::open(&dir.path().join("machines.redb")).unwrap();
+    for number in [1, 2, 3] {
+        assert!(store.delete("volume_folders", id(number).as_str()).await.unwrap());
+    }
+    drop(store);
+
+    let node = Node::on(dir).await;
+    fs::remove_dir(folder(&node, 3)).unwrap();
+    for (number, is_lost) in [(1, true), (2, false), (3, true)] {
+        assert_eq!(node.machines.create_snapshot(&volume(number)).await.is_err(), is_lost, "volume {number}");
+    }
+    node.end().await;
+}
+
+#[tokio::test]
+async fn machine_gets_only_the_volumes_of_its_app() {
+    let dir = tempfile::tempdir().unwrap();
+    let apps = [(id(1), APP), (id(2), AppId(Ulid(8)))];
+    let app_of = move |volume| apps.iter().find(|(id, _)| *id == volume).map(|(_, app)| *app);
+    let settings = MachinesConfig { volume_apps: Some(VolumeApps(Arc::new(app_of))), ..settings(dir.path()) };
+    let node = Node::start(dir, settings).await;
+    let machine = node.create(config("true", 1)).await.id;
+    for number in [2, 3] {
+        let request = create_request(config("true", number));
+        let updated = node.machines.update(machine, update_request(request.config.clone())).await;
+        for error in [updated.unwrap_err(), node.machines.create(request).await.unwrap_err()] {
+            assert!(error.to_string().contains("the app has no volume"), "{error}");
+        }
+    }
+    node.end().await;
+}
+
+#[tokio::test]
+async fn volume_is_in_use_until_the_process_that_has_it_has_ended() {
+    let node = node().await;
+    let mut stubborn = config("trap '' INT TERM; echo ready; exec sleep 1000", 1);
+    stubborn["stop_config"] = json!({"timeout": "120s"});
+    let machine = node.create(stubborn.clone()).await.id;
+    node.wait_for_output(machine, "ready").await;
+    node.wait_for_state(machine, MachineState::Started).await;
+    stubborn["mounts"] = json!([]);
+    node.machines.update(machine, update_request(create_request(stubborn).config)).await.unwrap();
+
+    assert_eq!(node.machines.lock_unused_volume(&id(1)).await.unwrap_err().status(), 412);
+    let refused = node.machines.create(create_request(config("true", 1))).await.unwrap_err();
+    assert!(refused.to_string().contains(&machine.to_string()), "{refused}");
+
+    node.machines.destroy(machine, true).await.unwrap();
+    node.wait_for_state(machine, MachineState::Destroyed).await;
+    let unused = node.machines.lock_unused_volume(&id(1)).await.unwrap();
+    node.machines.remove_volume(unused).await.unwrap();
+    assert!(!folder(&node, 1).exists());
+    node.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_does_not_run_while_the_volume_is_copied() {
+    let node = node().await;
+    let machine = node.create(config("exec sleep 1000", 1)).await.id;
+    node.wait_for_state(machine, MachineState::Started).await;
+    // The copy takes a while, and the command is sent once it has begun.
+    let files: Vec<String> = (0..3_000).map(|number| format!("file{number}")).collect();
+    for file in &files {
+        fs::write(folder(&node, 1).join(file), "").unwrap();
+    }
+    let (original, copy) = (id(1), id(2));
+    let command = async {
+        let begun = || folder(&node, 2).with_extension("part").exists() || folder(&node, 2).exists();
+        eventually(|| if begun() { Ok(()) } else { Err("the copy has not begun".into()) }).await;
+        let command = ["/bin/sh", "-c", "rm $SKEIN_MOUNT_DATA/file*"].map(str::to_owned).into();
+        let exec = Exec { command, stdin: Vec::new(), timeout: TEST_TIMEOUT, author: Author::Operator };
+        // On a busy computer the copy takes longer than a command waits.
+        while let Err(error) = node.machines.exec(machine, exec.clone()).await {
+            assert!(error.to_string().contains("is paused"), "{error}");
+        }
+    };
+    let (copy, ()) = tokio::join!(node.machines.fork_volume(&original, &copy), command);
+    copy.unwrap().keep().await.unwrap();
+    let count = |number| fs::read_dir(folder(&node, number)).unwrap().count();
+    assert_eq!((count(1), count(2)), (0, files.len()));
+    node.end().await;
+}
+
+#[tokio::test]
+async fn leftovers_of_interrupted_copies_are_found_after_a_restart() {
+    let node = node().await;
+    node.machines.fork_volume(&id(1), &id(2)).await.unwrap().keep().await.unwrap();
+    let undecided = node.machines.fork_volume(&id(1), &id(3)).await.unwrap();
+    assert!(node.machines.abandoned_copies().await.unwrap().is_empty(), "its call still works on it");
+    drop(undecided);
+    fs::create_dir_all(folder(&node, 4).with_extension("part").join("half")).unwrap();
+    let node = Node::on(node.end().await).await;
+
+    node.machines.remove_unfinished_copies().await.unwrap();
+    for copy in node.machines.abandoned_copies().await.unwrap() {
+        copy.discard().await.unwrap();
+    }
+    let entries = fs::read_dir(node.dir.path().join("volumes")).unwrap();
+    let mut left: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    left.sort();
+    assert_eq!(left, [folder(&node, 1), folder(&node, 2)]);
+    node.end().await;
+}
+
+#[tokio::test]
+async fn snapshot_that_cannot_be_removed_does_not_keep_the_others() {
+    let node = node().await;
+    let mut folders = Vec::new();
+    for _ in 0..3 {
+        node.machines.create_snapshot(&volume(1)).await.unwrap();
+    }
+    for snapshot in node.machines.snapshots(&id(1)).await.unwrap() {
+        folders.push(node.dir.path().join("snapshots").join(snapshot.id.as_str()));
+    }
+    let Some(_obstacle) = Immutable::new(folders[0].clone()) else {
+        return testing::skipped("snapshot that can't be removed", "chattr +i does not work here");
+    };
+    let error = node.machines.remove_old_snapshots(|_| true).await.unwrap_err();
+    assert!(error.to_string().contains(folders[0].file_name().unwrap().to_str().unwrap()), "{error}");
+    assert_eq!(node.machines.snapshots(&id(1)).await.unwrap().len(), 1);
+    assert!(!folders[1].exists() && !folders[2].exists());
+}
+
+/// A folder that not even root can remove, until this is dropped.
+struct Immutable(PathBuf);
+
+impl Immutable {
+    fn new(folder: PathBuf) -> Option<Self> {
+        let folder = Self(folder);
+        folder.chattr("+i").then_some(folder)
+    }
+
+    fn chattr(&self, change: &str) -> bool {
+        let output = std::process::Command::new("chattr").arg(change).arg(&self.0).output();
+        output.is_ok_and(|output| output.status.success())
+    }
+}
+
+impl Drop for Immutable {
+    fn drop(&mut self) {
+        self.chattr("-i");
+    }
+}
+
+/// This is the only test of this program that depends on the wall clock, which it changes for all.
+#[tokio::test]
+async fn counted_age_of_a_snapshot_survives_a_restart() {
+    let node = node().await;
+    node.machines.create_snapshot(&volume(1)).await.unwrap();
+    skein_cluster::clock::set_ahead_ms(2 * DAY.as_millis() as i64);
+    let count_after = async |node: &Node, elapsed| {
+        node.machines.count_snapshot_age(elapsed).await.unwrap();
+        node.machines.remove_old_snapshots(|_| false).await.unwrap();
+        node.machines.snapshots(&id(1)).await.unwrap().len()
+    };
+    assert_eq!(count_after(&node, DAY).await, 1, "the time before the snapshot does not count");
+    assert_eq!(count_after(&node, DAY / 2).await, 1);
+    let node = Node::on(node.end().await).await;
+    assert_eq!(count_after(&node, DAY / 2).await, 0);
+    node.end().await;
+}
+
+#[tokio::test]
+async fn apps_of_a_store_from_another_cluster_do_not_count_as_destroyed() {
+    let cluster =
+        |id| State::from_facts([Fact::Settings(Settings { cluster: Ulid(id), ..testing::settings() })]);
+    let node = node().await;
+    node.machines.create_snapshot(&volume(1)).await.unwrap();
+    assert!(node.machines.foreign_apps(&cluster(1)).await.unwrap().is_empty());
+    let node = Node::on(node.end().await).await;
+    assert_eq!(node.machines.foreign_apps(&cluster(2)).await.unwrap(), [APP].into());
+    node.machines.create_snapshot(&Volume { app: AppId(Ulid(8)), ..volume(2) }).await.unwrap();
+    assert_eq!(node.machines.foreign_apps(&cluster(2)).await.unwrap(), [APP].into());
+    node.end().await;
+}
