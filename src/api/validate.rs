@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 use axum::http::{HeaderName, HeaderValue};
 use serde_json::Value;
@@ -197,7 +198,9 @@ fn check_udp_port(service: &Service, port: &Port, at: &str) -> Result<(), Invali
 }
 
 /// Directories of a Machine on which no volume can be mounted.
-const RESERVED_FOLDERS: [&str; 5] = ["/", "/.fly", "/dev", "/proc", "/sys"];
+const RESERVED_FOLDERS: [&str; 2] = ["/", "/dev"];
+/// Directories in which no volume can be mounted either. machine-init checks where a path really leads.
+const RESERVED_TREES: [&str; 3] = ["/.fly", "/proc", "/sys"];
 
 fn check_mount(mount: &MachineMount, at: &str) -> Result<(), InvalidConfig> {
     if mount.volume.is_empty() {
@@ -211,6 +214,7 @@ fn check_mount(mount: &MachineMount, at: &str) -> Result<(), InvalidConfig> {
     if !path.starts_with('/')
         || !is_normalized(path)
         || RESERVED_FOLDERS.contains(&path)
+        || RESERVED_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
         || path.contains('\0')
     {
         let problem =

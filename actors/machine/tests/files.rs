@@ -8,6 +8,7 @@
 mod common;
 
 use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use skein_core::isolation::Isolation;
 use skein_core::machine::MachineState::Started;
 use skein_machine::privileged::Author;
 use skein_machine::{Exec, MachinesConfig};
+use tempfile::TempDir;
 
 /// A node whose Machines have their own namespaces; `None` without root.
 async fn node() -> Option<Node> {
@@ -173,4 +175,90 @@ async fn programs_of_a_machine_cannot_gain_privileges() {
         }
         node.end().await;
     }
+}
+
+/// Creates the folders of volumes, and returns a configuration that mounts them at `paths`.
+fn mounting(node: &Node, paths: &[&Path]) -> Value {
+    let mount = |(number, path)| {
+        let volume = format!("vol_{number}");
+        fs::create_dir_all(node.dir.path().join("volumes").join(&volume)).unwrap();
+        json!({"volume": volume, "path": path})
+    };
+    json!({"mounts": paths.iter().enumerate().map(mount).collect::<Vec<_>>()})
+}
+
+/// The reason why a Machine with this configuration does not start.
+async fn launch_error(node: &Node, config: Value) -> String {
+    let id = node.script("exec tail -f /dev/null", config).await.id;
+    let error = node.machines.wait(id, Started, TEST_TIMEOUT).await.unwrap_err().to_string();
+    node.machines.destroy(id, true).await.unwrap();
+    error
+}
+
+/// A folder in `parent` that every user may read.
+fn public_folder(parent: &str) -> TempDir {
+    let folder = tempfile::tempdir_in(parent).unwrap();
+    make_readable_by_all_users(folder.path());
+    folder
+}
+
+#[tokio::test]
+async fn volume_is_not_mounted_where_machine_init_uses_files() {
+    let Some(node) = node().await else { return };
+    for path in ["/.fly", "/proc/self/root/.fly", "/dev/fd/../root/.fly", "/etc/../dev", "/sys/kernel"] {
+        let error = launch_error(&node, mounting(&node, &[Path::new(path)])).await;
+        assert!(error.contains("Skein or the kernel uses"), "{path}: {error}");
+    }
+    node.end().await;
+}
+
+#[tokio::test]
+async fn mount_path_does_not_lead_through_a_link_that_a_machine_can_make() {
+    let Some(node) = node().await else { return };
+    let (shared, target) = (public_folder("/var/tmp"), public_folder("/var/tmp"));
+    let in_shared_folder = shared.path().join("link/new");
+    for paths in [&[in_shared_folder.as_path()][..], &[Path::new("/data"), Path::new("/data/link/new")]] {
+        let config = mounting(&node, paths);
+        for folder in [shared.path(), &node.dir.path().join("volumes").join("vol_0")] {
+            if !folder.join("link").is_symlink() {
+                symlink(target.path(), folder.join("link")).unwrap();
+            }
+        }
+        let error = launch_error(&node, config).await;
+        assert!(error.contains("\"link\" is a symbolic link"), "{paths:?}: {error}");
+    }
+    assert!(!target.path().join("new").exists());
+    node.end().await;
+}
+
+#[tokio::test]
+async fn mount_points_are_created_in_the_machine_or_in_its_volumes_only() {
+    let Some(node) = node().await else { return };
+    let hosts = [public_folder("/tmp"), public_folder("/var/tmp")];
+    let [in_tmp, in_var] = hosts.each_ref().map(|folder| folder.path().join("new/data"));
+    // `/var/run` is a link of the system on most computers.
+    let paths = [Path::new("/data/a/b"), Path::new("/data"), Path::new("/var/run/data"), &in_tmp, &in_var];
+    let id = machine(&node, mounting(&node, &paths)).await;
+    for (number, path) in paths.iter().enumerate() {
+        assert_eq!(run(&node, id, &format!("touch {}/file", path.display())).await, "");
+        assert!(node.dir.path().join("volumes").join(format!("vol_{number}/file")).exists(), "{path:?}");
+    }
+    assert_eq!(run(&node, id, "touch /data/a/file").await, "");
+    assert!(hosts.iter().all(|folder| !folder.path().join("new").exists()));
+    node.end().await;
+}
+
+#[tokio::test]
+async fn mount_point_in_a_closed_folder_does_not_reveal_its_files() {
+    let Some(node) = node().await else { return };
+    let (open, closed) = (public_folder("/var/tmp"), public_folder("/var/tmp"));
+    fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
+    let paths = [&open, &closed].map(|folder| {
+        fs::write(folder.path().join("file"), "").unwrap();
+        folder.path().join("data")
+    });
+    let id = machine(&node, mounting(&node, &[&paths[0], &paths[1]])).await;
+    assert_eq!(run(&node, id, &format!("ls {}", open.path().display())).await, "data\nfile\n");
+    assert_eq!(run(&node, id, &format!("ls {}", closed.path().display())).await, "data\n");
+    node.end().await;
 }

@@ -199,3 +199,16 @@ proptest! {
         prop_assert_eq!(validate(service(serde_json::json!([range(a, more_a), range(b, more_b)]))).is_ok(), !overlap);
     }
 }
+
+#[test]
+fn volume_cannot_be_mounted_in_the_folders_of_skein_and_the_kernel() {
+    let mount = |path| {
+        validate(serde_json::json!({"image": "skein/hello", "mounts": [{"volume": "v", "path": path}]}))
+    };
+    for path in ["/", "/dev", "/.fly/node", "/proc/self/root/.fly", "/sys/fs"] {
+        assert!(mount(path).unwrap_err().contains("can't be the path of a volume"), "{path}");
+    }
+    for path in ["/data", "/dev/shm", "/system"] {
+        mount(path).unwrap();
+    }
+}

@@ -85,9 +85,11 @@ fn before_exec(dir: &CString, init: Pid, keeps_groups: bool) -> io::Result<()> {
     // like do nothing.
     prctl::set_no_new_privs()?;
     // A node in a user namespace of its own has capabilities, which machine-init inherits. The Machine's
-    // processes must not have them. This clears the ambient ones, too.
-    let sets = capabilities(None)?;
-    set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..sets })?;
+    // processes must not have them. This clears the ambient ones, too. The kernel clears the effective ones
+    // only when root changes its user, and they would apply to the paths of the folder and the program.
+    let (sets, none) = (capabilities(None)?, CapabilitySet::empty());
+    let effective = if unistd::geteuid().is_root() { sets.effective } else { none };
+    set_capabilities(None, CapabilitySets { inheritable: none, effective, ..sets })?;
     // The node disables transparent huge pages for itself, which is inherited and would slow a database or a
     // JVM down. If the call is forbidden, it was forbidden for the node, too, and there is nothing to undo.
     prctl::set_thp_disable(false).ok();

@@ -6,9 +6,11 @@
 
 mod hidden;
 mod link;
+mod mount_points;
 mod mounts;
 mod own_folders;
 mod root;
+mod volumes;
 
 use std::fs;
 use std::io;
@@ -25,6 +27,9 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{self, ForkResult, Pid};
 use skein_core::sixpn;
 
+use self::mount_points::MountPoints;
+use self::root::WorkingDir;
+use self::volumes::{VolumeError, Volumes};
 use crate::protocol::{NamespaceError, NamespaceSettings, NamespaceStep, Process};
 use crate::user_namespace;
 
@@ -47,6 +52,21 @@ const CAPABILITIES: [libc::c_ulong; 12] = [
 
 /// An operation of `keyctl`, from `linux/keyctl.h`.
 const JOIN_SESSION_KEYRING: libc::c_int = 1;
+
+/// Why the inside of the namespaces could not be set up.
+#[derive(Debug)]
+pub(super) enum SetUpError {
+    /// This computer does not permit a step.
+    Step(NamespaceError),
+    /// The Machine's configuration names a volume or a path that can't be used.
+    Volume(VolumeError),
+}
+
+impl From<NamespaceError> for SetUpError {
+    fn from(error: NamespaceError) -> Self {
+        Self::Step(error)
+    }
+}
 
 /// Names the step that an error belongs to.
 trait StepContext<T> {
@@ -112,34 +132,48 @@ pub(super) fn forward_signals(child: Pid, caught: &SigSet) -> ExitCode {
 /// Runs in the namespaces: makes the file system and the network of the Machine. Returns the descriptor of
 /// its interface, whose packets the node reads. `process` is `None` for a node that only tries whether
 /// namespaces work.
-pub(super) fn set_up(
-    settings: &NamespaceSettings,
-    process: Option<&Process>,
-) -> Result<OwnedFd, NamespaceError> {
+pub(super) fn set_up(settings: &NamespaceSettings, process: Option<&Process>) -> Result<OwnedFd, SetUpError> {
     // First, because this fails most often. The device belongs to the network namespace in which it was
     // opened.
     let device = link::open_device().at(NamespaceStep::Device)?;
-    root::make().at(NamespaceStep::Root)?;
-    root::mount_proc().at(NamespaceStep::Proc)?;
-    if let Some(process) = process {
-        root::bind_working_dir(&process.dir).at(NamespaceStep::Root)?;
-    }
-    root::bind_volumes(&settings.mounts).at(NamespaceStep::Root)?;
-    root::leave_host().at(NamespaceStep::Root)?;
-    root::write_files(&hosts(settings), &resolver(), settings.api.as_deref()).at(NamespaceStep::Files)?;
-    // After the API's socket, which is in one of these folders.
-    hidden::hide(&settings.hidden).at(NamespaceStep::Files)?;
+    let user = process.and_then(|process| process.run_as);
+    root::make_private().at(NamespaceStep::Root)?;
+    let volumes = Volumes::open(&settings.mounts).map_err(SetUpError::Volume)?;
+    let mut points = make_file_system(settings, process)?;
     unistd::sethostname(&settings.hostname).at(NamespaceStep::Hostname)?;
     link::make_interface(&device).at(NamespaceStep::Interface)?;
     link::configure(settings.address, sixpn::GLOBAL_SERVICES).at(NamespaceStep::Addresses)?;
-    allow_all_ports_and_ping(process.and_then(|process| process.run_as).map(|user| user.gid));
+    allow_all_ports_and_ping(user.map(|user| user.gid));
     reuse_closed_ports();
-    if process.and_then(|process| process.run_as).is_some_and(|user| user.uid == 0) {
+    if user.is_some_and(|user| user.uid == 0) {
         own_folders::protect_kernel_settings().at(NamespaceStep::Proc)?;
     }
+    // After every step that uses a path.
+    volumes.mount(&mut points).map_err(SetUpError::Volume)?;
     start_new_keyring();
     limit_capabilities();
     Ok(device)
+}
+
+/// Makes the Machine's file system, except for its volumes.
+fn make_file_system(
+    settings: &NamespaceSettings,
+    process: Option<&Process>,
+) -> Result<MountPoints, NamespaceError> {
+    let open = |folder| mounts::clone_tree(&mounts::open_path(folder)?);
+    let api = settings.api.as_deref().map(open).transpose().at(NamespaceStep::Files)?;
+    let working_dir = process.map_or(Ok(None), |process| WorkingDir::open(&process.dir));
+    let working_dir = working_dir.at(NamespaceStep::Root)?;
+    root::make().at(NamespaceStep::Root)?;
+    root::mount_proc().at(NamespaceStep::Proc)?;
+    root::leave_host().at(NamespaceStep::Root)?;
+    let mut points = MountPoints::new(process.and_then(|process| process.run_as)).at(NamespaceStep::Root)?;
+    if let Some(working_dir) = working_dir {
+        working_dir.mount(&mut points).at(NamespaceStep::Root)?;
+    }
+    root::write_files(&hosts(settings), &resolver(), api).at(NamespaceStep::Files)?;
+    hidden::hide(&settings.hidden, &mut points).at(NamespaceStep::Files)?;
+    Ok(points)
 }
 
 /// Lets programs of any user bind all ports and send echo requests, because the network belongs to the

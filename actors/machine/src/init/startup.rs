@@ -14,6 +14,7 @@ use nix::unistd;
 
 use super::adopt::AdoptionSocket;
 use super::control::Control;
+use super::namespaces::SetUpError;
 use super::run::Supervisor;
 use super::{app, namespaces};
 use crate::protocol::{self, FromInit, ToInit};
@@ -67,7 +68,10 @@ fn start() -> io::Result<ExitCode> {
     let process = launch.as_ref().map(|launch| &launch.process);
     let interface = match inside.as_ref().map(|inside| namespaces::set_up(inside, process)) {
         Some(Ok(interface)) => Some(interface),
-        Some(Err(error)) => return finish(stream, &FromInit::NamespacesFailed(error)),
+        Some(Err(SetUpError::Step(error))) => return finish(stream, &FromInit::NamespacesFailed(error)),
+        Some(Err(SetUpError::Volume(error))) => {
+            return finish(stream, &FromInit::Refused { errno: None, text: error.to_string() });
+        }
         None => None,
     };
     let signals = SignalFd::with_flags(&caught, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;

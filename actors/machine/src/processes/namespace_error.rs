@@ -46,7 +46,7 @@ pub(super) fn remedy(NamespaceError { step, errno }: NamespaceError) -> &'static
         (NamespaceStep::Files, libc::ENOENT) => {
             "create the files /etc/hosts and /etc/resolv.conf; they may be empty"
         }
-        (NamespaceStep::Files, libc::ENOSYS) => "Linux 5.2 or later is required",
+        (NamespaceStep::Root | NamespaceStep::Files, libc::ENOSYS) => "Linux 5.2 or later is required",
         (NamespaceStep::Interface, libc::EPERM) => {
             "run Skein as root, or the container with --cap-add NET_ADMIN"
         }

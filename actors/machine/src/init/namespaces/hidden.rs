@@ -3,18 +3,21 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MsFlags, mount};
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::mounts::bind;
+use super::mount_points::MountPoints;
+use super::mounts::{bind, open_path};
 
 /// An empty file without permissions, which takes the place of hidden files.
 const EMPTY_FILE: &str = "/.fly/nothing";
 
 /// Mounts an empty folder or file over each path, after following links. A path that does not exist in the
 /// Machine is skipped.
-pub(super) fn hide(paths: &[PathBuf]) -> io::Result<()> {
+pub(super) fn hide(paths: &[PathBuf], points: &mut MountPoints) -> io::Result<()> {
     let mut found = Vec::new();
     for path in paths {
         match path.canonicalize() {
@@ -26,16 +29,36 @@ pub(super) fn hide(paths: &[PathBuf]) -> io::Result<()> {
     // A folder is sorted before its contents, which are hidden with it.
     found.sort_unstable();
     found.dedup_by(|inner, outer| inner.starts_with(outer));
-    found.iter().try_for_each(|path| mount_over(path))
+    found.iter().try_for_each(|path| mount_over(path, points))
 }
 
-fn mount_over(path: &Path) -> io::Result<()> {
+fn mount_over(path: &Path, points: &mut MountPoints) -> io::Result<()> {
     if path.is_dir() {
         // The folder has no permissions, so a process with this working directory starts in `/` instead.
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         return Ok(mount(Some("hidden"), path, Some("tmpfs"), flags, Some("mode=0000,size=4k"))?);
     }
-    fs::write(EMPTY_FILE, "")?;
-    fs::set_permissions(EMPTY_FILE, std::os::unix::fs::PermissionsExt::from_mode(0o000))?;
+    separate_from_host(path, points)?;
+    fs::OpenOptions::new().append(true).create(true).mode(0o000).open(EMPTY_FILE)?;
     bind(Path::new(EMPTY_FILE), path)
+}
+
+/// Replaces the name of a file by one in the Machine's own file system. A mount over this computer's file would
+/// end when an editor puts a new version in its place.
+///
+/// A folder to which the Machine's user can add files stays this computer's, because new files would be lost.
+fn separate_from_host(file: &Path, points: &mut MountPoints) -> io::Result<()> {
+    let folder = open_path(file.parent().unwrap_or(file))?;
+    let metadata = folder.metadata()?;
+    if !points.is_own(&metadata) {
+        if !points.is_read_only(&metadata) {
+            return Ok(());
+        }
+        points.replace_by_copy(&folder)?;
+    }
+    match umount2(file, MntFlags::MNT_DETACH) {
+        // Without a mount, the file is the Machine's own already.
+        Ok(()) | Err(Errno::EINVAL) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -1,11 +1,17 @@
 //! Mounts files and folders of this computer in the Machine's file system.
 
-use std::fs;
+use std::ffi::{CStr, CString, OsStr};
+use std::fs::{self, File};
 use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::Path;
 
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, OFlag, open, openat};
 use nix::mount::{MsFlags, mount};
+use nix::sys::stat::Mode;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 /// Where this computer's file system is until everything is mounted.
@@ -16,18 +22,67 @@ pub(super) const NONE: Option<&str> = None;
 /// Bind-mounts an entry of this computer's file system at `to`. A symbolic link is copied. Sockets, pipes and
 /// devices are left out.
 pub(super) fn bind_entry(entry: &fs::DirEntry, to: &Path) -> io::Result<()> {
-    let (from, kind) = (entry.path(), entry.file_type()?);
+    let (from, mut kind) = (entry.path(), entry.file_type()?);
+    if kind.is_symlink() {
+        // A file may be mounted over the link.
+        kind = fs::symlink_metadata(&from)?.file_type();
+    }
     if kind.is_symlink() {
         return symlink(fs::read_link(&from)?, to);
     }
     if kind.is_dir() {
         create_dir(to)?;
     } else if kind.is_file() {
-        fs::File::create(to)?;
+        File::create(to)?;
     } else {
         return Ok(());
     }
-    bind(&from, to)
+    // Another user may have replaced the entry by a link since it was listed.
+    let tree = open_tree(libc::AT_FDCWD, &c_path(&from)?, libc::AT_SYMLINK_NOFOLLOW)?;
+    attach_at(&tree, to)
+}
+
+/// Opens a file or folder as a location only. The path must be one that no Machine can change.
+pub(super) fn open_path(path: &Path) -> io::Result<File> {
+    Ok(open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?.into())
+}
+
+/// Opens an entry of a folder as a location only. A symbolic link is opened itself.
+pub(super) fn open_entry(folder: impl AsFd, name: &OsStr) -> io::Result<File> {
+    Ok(openat(folder, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?.into())
+}
+
+/// Makes a bind mount of a file or folder, with all mounts below it. It is not attached anywhere yet.
+pub(super) fn clone_tree(source: &File) -> io::Result<OwnedFd> {
+    open_tree(source.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
+}
+
+fn open_tree(folder: RawFd, path: &CStr, flags: libc::c_int) -> io::Result<OwnedFd> {
+    let flags = libc::OPEN_TREE_CLONE | (libc::O_CLOEXEC | libc::AT_RECURSIVE | flags) as libc::c_uint;
+    #[allow(unsafe_code, reason = "the path ends with a zero and outlives the call; the result is ours")]
+    unsafe {
+        let fd = Errno::result(libc::syscall(libc::SYS_open_tree, folder, path.as_ptr(), flags))?;
+        Ok(OwnedFd::from_raw_fd(fd as RawFd))
+    }
+}
+
+/// Moves a mount over an open file or folder.
+pub(super) fn attach(tree: impl AsFd, target: &File) -> io::Result<()> {
+    let (tree, target, empty) = (tree.as_fd().as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
+    let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
+    #[allow(unsafe_code, reason = "the only pointers are to a static string")]
+    let moved = unsafe { libc::syscall(libc::SYS_move_mount, tree, empty, target, empty, flags) };
+    Ok(Errno::result(moved).map(drop)?)
+}
+
+/// Moves a mount over a path. That may be a broken symbolic link, as `/etc/resolv.conf` often is: the link
+/// itself is covered.
+pub(super) fn attach_at(tree: impl AsFd, at: &Path) -> io::Result<()> {
+    attach(tree, &open_entry(AT_FDCWD, at.as_os_str())?)
+}
+
+fn c_path(path: &Path) -> io::Result<CString> {
+    CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
 /// Bind-mounts a file or folder, with all mounts below it, at an existing path.

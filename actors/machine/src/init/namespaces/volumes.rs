@@ -1,0 +1,41 @@
+//! Mounts the volumes of a Machine.
+//!
+//! The folders are opened before the Machine's file system exists, and mounted when everything else is in
+//! place. No path that machine-init uses can therefore lead through the files of a volume.
+
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use super::mount_points::{MountError, MountPoints};
+use super::mounts::{clone_tree, open_path};
+
+/// Why a volume could not be mounted.
+#[derive(Debug, thiserror::Error)]
+#[error("the volume can't be mounted at {}: {cause}; check the volume, or choose another path", path.display())]
+pub(crate) struct VolumeError {
+    path: PathBuf,
+    cause: MountError,
+}
+
+/// The open folders of volumes, with their paths in the Machine.
+pub(super) struct Volumes(Vec<(OwnedFd, PathBuf)>);
+
+impl Volumes {
+    /// Opens the folders, which are in the node's data directory.
+    pub(super) fn open(mounts: &[(PathBuf, PathBuf)]) -> Result<Self, VolumeError> {
+        let open = |folder: &Path, path: &Path| match open_path(folder).and_then(|folder| clone_tree(&folder))
+        {
+            Ok(tree) => Ok((tree, path.to_owned())),
+            Err(error) => Err(VolumeError { path: path.to_owned(), cause: error.into() }),
+        };
+        mounts.iter().map(|(folder, path)| open(folder, path)).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Mounts the volumes, each before those that are inside it.
+    pub(super) fn mount(mut self, points: &mut MountPoints) -> Result<(), VolumeError> {
+        self.0.sort_by(|(_, one), (_, other)| one.cmp(other));
+        self.0.into_iter().try_for_each(|(tree, path)| {
+            points.mount_volume(tree, &path).map_err(|cause| VolumeError { path, cause })
+        })
+    }
+}
