@@ -1,5 +1,6 @@
 //! The configuration file of a node, `node.toml`.
 
+mod app_ports;
 mod dns;
 mod edge;
 mod egress;
@@ -11,6 +12,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::Context as _;
+pub use app_ports::AppPorts;
 pub use dns::DnsSettings;
 pub use edge::EdgeLimits;
 pub use egress::EgressPool;
@@ -58,6 +60,10 @@ pub struct NodeConfig {
     /// instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_bind: Option<IpAddr>,
+    /// The ports that this node opens for apps at `public_bind`, such as `[80, 443, "1024-65535"]`. By default all, but
+    /// for organizations with a token none of the usual ports of a server's own services.
+    #[serde(default, skip_serializing_if = "AppPorts::is_default")]
+    pub app_ports: AppPorts,
     /// The number of threads that handle requests; one per core by default. With 1 the whole node runs on one thread,
     /// which costs least where many nodes share a computer: a testbed of more than 10 nodes sets this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,8 +107,8 @@ pub struct NodeConfig {
     /// `auto`, the default: `netns` where the system supports namespaces.
     #[serde(default)]
     pub isolation: IsolationChoice,
-    /// Directories and files of this computer that are hidden from Machines in `netns`, besides `data_dir`. A testbed
-    /// names its state directory.
+    /// Directories and files of this computer that are hidden from Machines in `netns`, besides `data_dir`, this
+    /// file and `acme.root`. A testbed names its state directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hide_from_machines: Vec<PathBuf>,
     /// The addresses of this server from which apps can have their Machines connect to other computers, as IPv4 and
@@ -332,6 +338,16 @@ impl NodeConfig {
         let pools = config.addresses.pools();
         pools.check().with_context(|| format!("{}: `addresses`", path.display()))?;
         Ok(config)
+    }
+
+    /// Adds `file`, from which this configuration was read, and the files that it names to
+    /// [`Self::hide_from_machines`]. The configuration contains the join token and the key of the ACME account.
+    pub fn hiding_own_files(mut self, file: &Path) -> Self {
+        // A link may be in a folder that Machines do not have, and `/dev/stdin` is no file at all.
+        let files = [file].into_iter().chain(self.acme.root.as_deref());
+        let files = files.filter_map(|file| file.canonicalize().ok()).filter(|file| file.is_file());
+        self.hide_from_machines.extend(files);
+        self
     }
 
     /// The base domain for a new cluster, in lower case and without a final dot. It is not checked when the file is

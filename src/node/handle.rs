@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::activity::ActivityFeed;
 use super::autostop::Autostop;
+use super::config::AppPorts;
 use super::egress::Egress;
 use super::faults::InjectedFaults;
 use super::links::LinkRules;
@@ -59,6 +60,8 @@ pub struct NodeHandle {
     pub publish_status: Arc<PublishStatus>,
     /// The edge proxy.
     pub edge: Edge,
+    /// The ports that this node opens for apps; `None` without `public_bind`.
+    pub app_ports: Option<AppPorts>,
     /// The DNS server.
     pub dns: Dns,
     /// The router of the Machines' private network.

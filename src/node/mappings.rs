@@ -62,7 +62,8 @@ impl Mappings {
         let [path, udp_path] = ["mappings.json", "udp_mappings.json"].map(|name| data_dir.join(name));
         let (saved, saved_udp) = (read(&path)?, read(&udp_path)?);
         let mappings = Self { edge, path, udp_path, tcp: Mutex::default(), udp: Mutex::default() };
-        for (public, connect) in saved_udp {
+        // Earlier releases also saved public sockets, which must only be open while an app has the port.
+        for (public, connect) in saved_udp.into_iter().filter(|(public, connect)| public != connect) {
             let bound = match mappings.edge.map_udp(public, Some(connect)).await {
                 Ok(bound) => bound,
                 Err(error) => {
@@ -109,7 +110,10 @@ impl Mappings {
             return Ok(*connect);
         }
         let connect = self.edge.map_udp(public, None).await?;
-        save(&self.udp_path, &mut mappings, public, connect)?;
+        // A socket at the public address itself is no mapping: it is closed when the app gives the port up.
+        if connect != public {
+            save(&self.udp_path, &mut mappings, public, connect)?;
+        }
         Ok(connect)
     }
 

@@ -1,23 +1,25 @@
 //! Decides when the edge begins to serve clients, and, with `public_bind`, which ports it listens on: every port of an
-//! app that has a public address. Datagrams are received at the app's own addresses only, since a datagram to a shared
-//! address names no app.
+//! app that has a public address, as far as `app_ports` allows it. Datagrams are received at the app's own addresses
+//! only, since a datagram to a shared address names no app.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::SnapshotReader;
 use skein_cluster::startup::{self, StartupPeers};
-use skein_core::NodeNumber;
-use skein_core::facts::AddressKind;
+use skein_core::facts::{Address, AddressKind};
+use skein_core::machine::Service;
 use skein_core::snapshot::Snapshot;
+use skein_core::{AppName, NodeNumber, OrgId};
 use skein_edge::Edge;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The maximum number of ports that are opened for TCP, and as many for UDP. If apps have more, only the lowest ones
-/// are opened.
+use super::config::AppPorts;
+
+/// The maximum number of ports that are opened for TCP, and as many for UDP.
 const MAX_PORTS: usize = 1_000;
 /// The longest pause before a port that could not be opened is retried. A new snapshot ends the pause early.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -47,60 +49,44 @@ pub(super) async fn accept_clients_after_startup(
     edge.accept_clients();
 }
 
-/// Opens ports as apps get them, until cancelled. A port whose service is gone stays open, and its connections are
-/// closed at once.
-pub(super) async fn listen(bind: IpAddr, edge: Edge, reader: SnapshotReader, cancel: CancellationToken) {
-    let (mut versions, mut open, mut failed) = (reader.watch(), BTreeSet::new(), BTreeSet::new());
-    let (mut open_udp, mut failed_udp) = (BTreeSet::new(), BTreeSet::new());
-    // The first ports beyond the maximum, as they were logged last.
-    let (mut logged_tcp, mut logged_udp) = (None, None);
+/// Opens ports as apps get them, and closes those that no app has any more, until cancelled.
+pub(super) async fn listen(
+    bind: IpAddr,
+    allowed: AppPorts,
+    edge: Edge,
+    reader: SnapshotReader,
+    cancel: CancellationToken,
+) {
+    let mut versions = reader.watch();
+    let mut logged = BTreeSet::new();
     loop {
+        if edge.is_shutting_down().await {
+            return cancel.cancelled().await;
+        }
         versions.mark_unchanged();
-        let (app_ports, first_closed) = tcp_ports(&reader.load());
-        if std::mem::replace(&mut logged_tcp, first_closed) != first_closed
-            && let Some(port) = first_closed
-        {
-            tracing::warn!(
-                "apps have more than {MAX_PORTS} public TCP ports; from {port} on no client can connect"
+        let mut problems = BTreeSet::new();
+        let (tcp, udp) = {
+            let snapshot = reader.load();
+            let mut ports = |protocol| ports_to_open(&snapshot, protocol, &allowed, &mut problems);
+            (ports(Protocol::Tcp(bind)), ports(Protocol::Udp))
+        };
+        for address in edge.retain_listeners(|address| tcp.contains(&address)).await {
+            tracing::info!(%address, "a public TCP port is closed");
+        }
+        for address in edge.retain_public_udp(|address| udp.contains(&address)).await {
+            tracing::info!(%address, "a public UDP port is closed");
+        }
+        for address in tcp {
+            problems.extend(
+                edge.listen(address).await.err().map(|error| Problem::Bind("TCP", error.to_string())),
             );
         }
-        for port in app_ports.difference(&open).copied().collect::<Vec<_>>() {
-            match edge.listen(SocketAddr::new(bind, port)).await {
-                Ok(()) => {
-                    tracing::info!(%bind, port, "public ports accept connections");
-                    open.insert(port);
-                }
-                Err(error) if failed.insert(port) => tracing::error!(
-                    %error,
-                    "no client can connect to port {port}: is another program there? Below 1024 a node that is not root \
-                     needs CAP_NET_BIND_SERVICE"
-                ),
-                Err(_) => {}
-            }
+        for address in udp {
+            let error = edge.map_udp(address, Some(address)).await.err();
+            problems.extend(error.map(|error| Problem::Bind("UDP", error.to_string())));
         }
-        let (app_ports, first_closed) = udp_ports(&reader.load());
-        if std::mem::replace(&mut logged_udp, first_closed) != first_closed
-            && let Some((port, ip)) = first_closed
-        {
-            tracing::warn!(
-                "apps have more than {MAX_PORTS} public UDP ports; from port {port} of {ip} on no datagram is received"
-            );
-        }
-        for (port, ip) in app_ports {
-            let public = SocketAddr::new(ip, port);
-            if open_udp.contains(&public) {
-                continue;
-            }
-            match edge.map_udp(public, Some(public)).await {
-                Ok(_) => drop(open_udp.insert(public)),
-                Err(error) if failed_udp.insert(public) => tracing::error!(
-                    %error,
-                    "no client can send datagrams to {public}: is another program there? Below 1024 a node that is not root \
-                     needs CAP_NET_BIND_SERVICE"
-                ),
-                Err(_) => {}
-            }
-        }
+        problems.difference(&logged).for_each(|problem| tracing::error!("{problem}"));
+        logged = problems;
         let changed = tokio::time::timeout(RETRY_INTERVAL, versions.changed());
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -109,62 +95,127 @@ pub(super) async fn listen(bind: IpAddr, edge: Edge, reader: SnapshotReader, can
     }
 }
 
-/// A UDP port at an app's own address.
-type UdpPort = (u16, IpAddr);
-
-/// The UDP ports of all apps at the apps' own addresses, as [`lowest`] returns them.
-fn udp_ports(snapshot: &Snapshot) -> (BTreeSet<UdpPort>, Option<UdpPort>) {
-    let addresses = snapshot.registry.addresses().filter(|address| address.kind != AddressKind::SharedV4);
-    lowest(addresses.flat_map(|address| {
-        let machines = snapshot.apps.get(&address.app).into_iter().flat_map(|app| app.machines.values());
-        let services =
-            machines.filter_map(|machine| machine.last_config()).flat_map(|config| &config.services);
-        let ports = services.filter(|service| service.is_udp()).flat_map(|service| &service.ports);
-        ports.flat_map(|port| port.range()).map(|port| (port, address.ip))
-    }))
+/// Why clients can't reach a port of an app.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+enum Problem {
+    #[error(
+        "no client can reach a {0} port: {1}; is another program there? Below 1024 a node that is not root needs \
+         CAP_NET_BIND_SERVICE"
+    )]
+    Bind(&'static str, String),
+    #[error("port {1} of app {0} stays closed; list it in `app_ports` of node.toml to open it")]
+    NotAllowed(AppName, u16),
+    #[error("apps have more than {MAX_PORTS} public ports of one protocol; {0} and further ones stay closed")]
+    TooMany(SocketAddr),
 }
 
-/// The TCP ports of all apps that have a public address, as [`lowest`] returns them.
-fn tcp_ports(snapshot: &Snapshot) -> (BTreeSet<u16>, Option<u16>) {
-    let apps: BTreeSet<_> = snapshot.registry.addresses().map(|address| address.app).collect();
-    let machines = apps.iter().filter_map(|app| snapshot.apps.get(app)).flat_map(|app| app.machines.values());
-    let services = machines.filter_map(|machine| machine.last_config()).flat_map(|config| &config.services);
-    let ports = services.filter(|service| service.is_tcp()).flat_map(|service| &service.ports);
-    lowest(ports.flat_map(|port| port.range()))
+#[derive(Debug, Clone, Copy)]
+enum Protocol {
+    /// TCP, with one listener at this address for all apps.
+    Tcp(IpAddr),
+    Udp,
 }
 
-/// The [`MAX_PORTS`] lowest ports, and the first one beyond them, which stays closed.
-fn lowest<P: Ord>(ports: impl Iterator<Item = P>) -> (BTreeSet<P>, Option<P>) {
-    let mut lowest = BTreeSet::new();
-    for port in ports {
-        lowest.insert(port);
-        if lowest.len() > MAX_PORTS + 1 {
-            lowest.pop_last();
+impl Protocol {
+    /// The address at which the node listens for a public address; `None` if it can't.
+    fn local_ip(self, public: &Address) -> Option<IpAddr> {
+        match self {
+            Self::Tcp(bind) => Some(bind),
+            Self::Udp => (public.kind != AddressKind::SharedV4).then_some(public.ip),
         }
     }
-    let first_closed = if lowest.len() > MAX_PORTS { lowest.pop_last() } else { None };
-    (lowest, first_closed)
+
+    fn is_used_by(self, service: &Service) -> bool {
+        match self {
+            Self::Tcp(_) => service.is_tcp(),
+            Self::Udp => service.is_udp(),
+        }
+    }
+}
+
+/// The ports of each organization with their local addresses, the lowest port first.
+type PortsByOrg = BTreeMap<OrgId, BTreeSet<(u16, IpAddr)>>;
+
+/// The local addresses and ports that apps have and may have. Adds the reasons for which others stay closed to
+/// `problems`.
+fn ports_to_open(
+    snapshot: &Snapshot,
+    protocol: Protocol,
+    allowed: &AppPorts,
+    problems: &mut BTreeSet<Problem>,
+) -> BTreeSet<SocketAddr> {
+    let registry = &snapshot.registry;
+    let apps: BTreeSet<_> =
+        registry.addresses().filter_map(|address| Some((address.app, protocol.local_ip(address)?))).collect();
+    let (mut by_org, mut tenants) = (PortsByOrg::new(), BTreeMap::new());
+    for (view, ip) in apps.into_iter().filter_map(|(app, ip)| Some((snapshot.apps.get(&app)?, ip))) {
+        let org = view.app.org;
+        let is_tenant = *tenants.entry(org).or_insert_with(|| registry.is_tenant(org));
+        let configs = view.machines.values().filter_map(|machine| machine.last_config());
+        let services =
+            configs.flat_map(|config| &config.services).filter(|service| protocol.is_used_by(service));
+        // The Machines of an app usually have the same ports.
+        let ranges: BTreeSet<_> =
+            services.flat_map(|service| &service.ports).map(|port| port.range().into_inner()).collect();
+        let ports = || ranges.iter().flat_map(|(first, last)| *first..=*last);
+        if let Some(port) = ports().find(|port| !allowed.allows(*port, is_tenant)) {
+            problems.insert(Problem::NotAllowed(view.app.name.clone(), port));
+        }
+        let of_org = by_org.entry(org).or_default();
+        for port in ports().filter(|port| allowed.allows(*port, is_tenant)) {
+            of_org.insert((port, ip));
+            // One more than can be opened shows that there are too many.
+            if of_org.len() > MAX_PORTS + 1 {
+                of_org.pop_last();
+            }
+        }
+    }
+    let (open, first_closed) = share(&by_org);
+    problems.extend(first_closed.map(Problem::TooMany));
+    open
+}
+
+/// Chooses at most [`MAX_PORTS`] ports, and returns them with the first one that stays closed. The organizations take
+/// turns, each with its lowest port, so that one with many ports closes none of one with few.
+fn share(by_org: &PortsByOrg) -> (BTreeSet<SocketAddr>, Option<SocketAddr>) {
+    let turns: BTreeSet<_> = by_org.values().flat_map(|ports| ports.iter().enumerate()).collect();
+    let mut open = BTreeSet::new();
+    for address in turns.into_iter().map(|(_, (port, ip))| SocketAddr::new(*ip, *port)) {
+        if open.len() == MAX_PORTS && !open.contains(&address) {
+            return (open, Some(address));
+        }
+        open.insert(address);
+    }
+    (open, None)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+    use std::ops::RangeInclusive;
+
     use super::*;
 
+    /// The open ports and the first closed one, if each organization has one of the ranges.
+    fn shared(ranges: &[RangeInclusive<u16>]) -> (Vec<u16>, Option<u16>) {
+        let ports = |range: &RangeInclusive<u16>| {
+            range.clone().map(|port| (port, Ipv4Addr::LOCALHOST.into())).collect()
+        };
+        let by_org = (1..).zip(ranges).map(|(org, range)| (OrgId(ulid::Ulid(org)), ports(range))).collect();
+        let (open, first_closed) = share(&by_org);
+        (open.iter().map(SocketAddr::port).collect(), first_closed.map(|address| address.port()))
+    }
+
     #[test]
-    fn lowest_ports_are_opened() {
-        let [low, high] = ["203.0.113.1", "203.0.113.2"].map(|ip| ip.parse::<IpAddr>().unwrap());
-        // Twice as many ports as are opened: those from 1 to 1,000 at two addresses.
-        let ports =
-            || [low, high].into_iter().flat_map(|ip| (1..=1_000_u16).rev().map(move |port| (port, ip)));
-        let (open, first_closed) = lowest(ports());
-        let expected: BTreeSet<_> = ports().filter(|(port, _)| *port <= 500).collect();
-        assert_eq!(open, expected);
-        assert_eq!(first_closed, Some((501, low)));
+    fn organization_with_too_many_ports_closes_only_its_own() {
+        let (open, first_closed) = shared(&[1..=1_001, 5_432..=5_432]);
+        assert_eq!(open, (1..=999).chain([5_432]).collect::<Vec<_>>());
+        assert_eq!(first_closed, Some(1_000));
     }
 
     #[test]
     fn no_port_is_closed_up_to_the_maximum() {
-        let (open, first_closed) = lowest((1..=1_000_u16).chain(1..=1_000));
+        let (open, first_closed) = shared(&[1..=1_000, 1..=1_000]);
         assert_eq!((open.len(), first_closed), (MAX_PORTS, None));
     }
 }

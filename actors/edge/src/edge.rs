@@ -5,7 +5,8 @@ mod activity;
 mod datagrams;
 mod listener;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use tokio::sync::{Mutex, OnceCell, Semaphore};
 
 use crate::client::accept::{AcceptTask, Connections, PublicAddress, accept};
 use crate::client::config_wait;
-use crate::edge::listener::{ListenerArguments, ListenerTask, StartTask};
+use crate::edge::listener::{ListenerArguments, ListenerHandle, ListenerTask, StartTask};
 use crate::peer::serve;
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;
@@ -84,10 +85,10 @@ struct Shared {
     mapped_with_header: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     udp: Arc<UdpServices>,
     /// As `mapped`, for UDP.
-    mapped_udp: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
+    mapped_udp: Mutex<BTreeMap<SocketAddr, (SocketAddr, ListenerHandle)>>,
     /// Addresses opened by [`Edge::listen`], where a connection's own destination is its public address.
     /// `None` after shutdown.
-    open: Mutex<Option<BTreeSet<SocketAddr>>>,
+    open: Mutex<Option<BTreeMap<SocketAddr, ListenerHandle>>>,
     /// Set by [`Edge::disable_keep_alive`].
     is_keep_alive_disabled: AtomicBool,
 }
@@ -110,7 +111,7 @@ impl Edge {
             supervisor: OnceCell::new(),
             mapped: Mutex::default(),
             mapped_with_header: Mutex::default(),
-            open: Mutex::new(Some(BTreeSet::new())),
+            open: Mutex::new(Some(BTreeMap::new())),
             is_keep_alive_disabled: AtomicBool::new(false),
         }))
     }
@@ -180,18 +181,32 @@ impl Edge {
     pub async fn listen(&self, bind: SocketAddr) -> Result<(), MapError> {
         let mut open = self.0.open.lock().await;
         let Some(open) = open.as_mut() else { return Err(MapError::Closing) };
-        if !open.contains(&bind) {
+        if let Entry::Vacant(entry) = open.entry(bind) {
             let socket = listen(bind).map_err(|error| MapError::Bind { bind, reason: error.to_string() })?;
-            self.start_tcp_listener(PublicAddress::Destination, bind, socket, false).await?;
-            open.insert(bind);
+            entry.insert(self.start_tcp_listener(PublicAddress::Destination, bind, socket, false).await?);
+            tracing::info!(%bind, "a public port accepts connections");
         }
         Ok(())
+    }
+
+    /// Closes the listeners of [`Edge::listen`] for which `keep` is false, and returns their addresses.
+    /// Connections that they have accepted stay open.
+    pub async fn retain_listeners(&self, keep: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
+        let mut open = self.0.open.lock().await;
+        let Some(open) = open.as_mut() else { return Vec::new() };
+        let unused: Vec<SocketAddr> = open.keys().copied().filter(|address| !keep(*address)).collect();
+        for address in &unused {
+            if let Some(listener) = open.remove(address) {
+                listener.close().await;
+            }
+        }
+        unused
     }
 
     /// The address on which [`Edge::listen`] has opened this port, if it has.
     pub async fn listening(&self, port: u16) -> Option<SocketAddr> {
         let open = self.0.open.lock().await;
-        open.iter().flatten().find(|address| address.port() == port).copied()
+        open.iter().flat_map(BTreeMap::keys).find(|address| address.port() == port).copied()
     }
 
     /// Connects a program inside the cluster to a public address and port, as if `client` had connected from
@@ -224,7 +239,7 @@ impl Edge {
         address: SocketAddr,
         socket: std::net::TcpListener,
         has_proxy_header: bool,
-    ) -> Result<(), MapError> {
+    ) -> Result<ListenerHandle, MapError> {
         let state = &self.0.state;
         let runtimes = match state.config.cores.as_slice() {
             [] => vec![Handle::current()],
@@ -257,18 +272,23 @@ impl Edge {
     }
 
     /// Starts the actor that owns the tasks of a listener.
-    async fn start_listener(&self, name: String, tasks: Vec<ListenerTask>) -> Result<(), MapError> {
+    async fn start_listener(
+        &self,
+        name: String,
+        tasks: Vec<ListenerTask>,
+    ) -> Result<ListenerHandle, MapError> {
         let supervisor = self
             .0
             .supervisor
             .get_or_try_init(|| skein_supervise::spawn(clock::now, None))
             .await
             .map_err(|_| MapError::Closing)?;
-        let arguments = ListenerArguments { closing: self.0.state.listeners.closing.clone(), tasks };
+        let (arguments, handle) = ListenerArguments::new(self.0.state.listeners.closing.clone(), tasks);
         skein_supervise::add(supervisor, listener::child(name, arguments)).await.map_err(|error| {
             tracing::error!(%error, "an actor of the edge did not start");
             MapError::Closing
-        })
+        })?;
+        Ok(handle)
     }
 
     /// Starts to accept client connections, which wait in the kernel if [`EdgeConfig::hold_clients`] is set.
@@ -340,6 +360,11 @@ impl Edge {
     /// Whether the listeners accept clients. A node that starts holds them until it knows the cluster.
     pub fn accepts_clients(&self) -> bool {
         *self.0.state.accepting.borrow()
+    }
+
+    /// Whether [`Self::shutdown`] has begun.
+    pub async fn is_shutting_down(&self) -> bool {
+        self.0.open.lock().await.is_none()
     }
 
     /// Drains, closes the listeners, and serves the connections that were accepted before that.

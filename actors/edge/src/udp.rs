@@ -83,6 +83,15 @@ impl UdpServices {
         Ok(())
     }
 
+    /// Closes the socket of a public address and port. [`Self::receive`] must have ended for it.
+    pub(crate) fn remove(&self, public: SocketAddr) {
+        self.sockets.rcu(|sockets| {
+            let mut sockets = BTreeMap::clone(sockets);
+            sockets.remove(&public);
+            sockets
+        });
+    }
+
     /// Handles a message of another node: a datagram for a Machine of this node, or a response for a client.
     pub(crate) fn on_message(self: &Arc<Self>, peer: NodeNumber, message: Bytes) {
         match ServiceDatagram::decode(message) {

@@ -96,6 +96,7 @@ pub(super) async fn serve(
         thread_delays: cluster.cores.delays(),
         publish_status,
         edge: edge.clone(),
+        app_ports: config.public_bind.map(|_| config.app_ports.clone()),
         dns,
         packet_router: private.router.clone(),
         egress: outside.egress.clone(),
@@ -144,9 +145,9 @@ pub(super) async fn serve(
     listeners.dns.serve(root, &node.dns, registry).await?;
     private.serve(root, &reader).await?;
     if let Some(bind) = config.public_bind {
-        let reader = reader.clone();
+        let (reader, allowed) = (reader.clone(), config.app_ports.clone());
         supervised_task::add(root, "public ports", move |cancel| {
-            Box::pin(public::listen(bind, edge.clone(), reader.clone(), cancel))
+            Box::pin(public::listen(bind, allowed.clone(), edge.clone(), reader.clone(), cancel))
         })
         .await?;
     }

@@ -43,7 +43,7 @@ impl Edge {
         bind: Option<SocketAddr>,
     ) -> Result<SocketAddr, MapError> {
         let mut mapped = self.0.mapped_udp.lock().await;
-        if let Some(bound) = mapped.get(&public) {
+        if let Some((bound, _)) = mapped.get(&public) {
             return Ok(*bound);
         }
         let (v4, v6): (SocketAddr, SocketAddr) =
@@ -71,10 +71,26 @@ impl Edge {
         }
         let udp = Arc::clone(&self.0.udp);
         let start: StartTask = Arc::new(move || Box::pin(Arc::clone(&udp).receive(public)));
-        self.start_listener(format!("UDP {public}"), vec![ListenerTask { runtime, start }]).await?;
-        mapped.insert(public, bound);
+        let listener =
+            self.start_listener(format!("UDP {public}"), vec![ListenerTask { runtime, start }]).await?;
+        mapped.insert(public, (bound, listener));
         tracing::info!(%public, %bound, "datagrams are received");
         Ok(bound)
+    }
+
+    /// Closes the sockets that are bound to their public address and for which `keep` is false, and returns these
+    /// addresses. Their flows end.
+    pub async fn retain_public_udp(&self, keep: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
+        let mut mapped = self.0.mapped_udp.lock().await;
+        let public = mapped.iter().filter(|(public, (bound, _))| *public == bound).map(|(public, _)| *public);
+        let unused: Vec<SocketAddr> = public.filter(|public| !keep(*public)).collect();
+        for public in &unused {
+            if let Some((_, listener)) = mapped.remove(public) {
+                listener.close().await;
+                self.0.udp.remove(*public);
+            }
+        }
+        unused
     }
 
     /// The local address that a program of this node uses to reach a public address and port.

@@ -24,8 +24,37 @@ pub(crate) struct ListenerTask {
 #[derive(Clone)]
 pub(crate) struct ListenerArguments {
     /// Cancelled when the edge shuts down. The tasks then end by themselves.
-    pub(crate) closing: CancellationToken,
-    pub(crate) tasks: Vec<ListenerTask>,
+    closing: CancellationToken,
+    /// Cancelled to close only this listener.
+    close: CancellationToken,
+    tasks: Vec<ListenerTask>,
+    /// Dropped with the last clone of the arguments, after `tasks` and the socket that they hold.
+    _closed: Arc<DropGuard>,
+}
+
+impl ListenerArguments {
+    /// The arguments of a new listener, and the handle that closes it.
+    pub(crate) fn new(closing: CancellationToken, tasks: Vec<ListenerTask>) -> (Self, ListenerHandle) {
+        let (close, closed) = (CancellationToken::new(), CancellationToken::new());
+        let arguments =
+            Self { closing, close: close.clone(), tasks, _closed: Arc::new(closed.clone().drop_guard()) };
+        (arguments, ListenerHandle { close, closed })
+    }
+}
+
+/// Closes one listener. If the handle is dropped, the listener runs until the edge shuts down.
+#[derive(Debug)]
+pub(crate) struct ListenerHandle {
+    close: CancellationToken,
+    closed: CancellationToken,
+}
+
+impl ListenerHandle {
+    /// Ends the listener, and waits until its supervisor has removed it. Accepted connections stay open.
+    pub(crate) async fn close(&self) {
+        self.close.cancel();
+        self.closed.cancelled().await;
+    }
 }
 
 /// The listener as a child of the edge's supervisor.
@@ -39,7 +68,7 @@ pub(crate) fn child(name: String, arguments: ListenerArguments) -> Child {
     });
     Child {
         name,
-        restart_policy: RestartPolicy::Permanent,
+        restart_policy: RestartPolicy::Transient,
         // Without a limit, because nothing else would serve the address again before the node restarts.
         restart_limit: RestartLimit { restarts: u32::MAX, ..RestartLimit::default() },
         on_restart_limit: OnRestartLimit::Abandon,
@@ -102,6 +131,11 @@ impl Actor for Listener {
             };
             state.tasks.spawn_on(task, &runtime);
         }
+        let (close, stop) = (arguments.close, state.stop.clone());
+        state.tasks.spawn(stop.run_until_cancelled_owned(async move {
+            close.cancelled().await;
+            actor.stop(None);
+        }));
         Ok(state)
     }
 
@@ -156,7 +190,7 @@ mod tests {
             })
         };
         let tasks = [failing, working].map(|start| ListenerTask { runtime: Handle::current(), start });
-        let arguments = ListenerArguments { closing: CancellationToken::new(), tasks: tasks.into() };
+        let (arguments, _handle) = ListenerArguments::new(CancellationToken::new(), tasks.into());
         let supervisor = skein_supervise::spawn(clock::now, None).await.unwrap();
         skein_supervise::add(&supervisor, child("listener".to_owned(), arguments)).await.unwrap();
         // More failures than the default limit permits.
