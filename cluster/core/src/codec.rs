@@ -139,6 +139,19 @@ pub fn decode<T: Encoded + DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecErr
     T::FORMAT.decode(bytes)
 }
 
+/// For `#[serde(with)]` on a large `Vec<u8>`, which serde would otherwise handle byte by byte. The encoding is the same.
+pub(crate) mod byte_string {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        bytes::Bytes::deserialize(deserializer).map(Vec::from)
+    }
+}
+
 /// Declares the formats of types that have only had one version.
 #[macro_export]
 macro_rules! formats {
@@ -173,6 +186,17 @@ mod tests {
         let unknown = CodecError::Version { format: "number", found: 9, newest: 1 };
         assert_eq!(decode::<u32>(&bytes), Err(unknown));
         assert_eq!(decode::<u32>(&[]), Err(CodecError::Empty));
+    }
+
+    #[test]
+    fn byte_string_is_encoded_like_a_list_of_bytes() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Blob(#[serde(with = "byte_string")] Vec<u8>);
+        const BLOB: Format<Blob> = Format::new("blob");
+        let bytes: Vec<u8> = (0..=255).cycle().take(300).collect();
+        let as_list = Format::<Vec<u8>>::new("blob").encode(&bytes);
+        assert_eq!(BLOB.encode(&Blob(bytes.clone())), as_list);
+        assert_eq!(BLOB.decode(&as_list), Ok(Blob(bytes)));
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -260,7 +260,7 @@ pub enum Query {
     /// The configuration with this hash, as JSON. The answer is empty if the hash is unknown.
     Config(ConfigHash),
     /// A Raft message or a proposal for the Raft leader, in the registry's own encoding.
-    Registry(Vec<u8>),
+    Registry(#[serde(with = "codec::byte_string")] Vec<u8>),
     /// The receiving node's gossip version and applied registry index. The answer is a [`NodeVersions`].
     Version,
     /// The node answers when it has seen all these versions, or after a timeout.

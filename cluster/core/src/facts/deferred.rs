@@ -40,6 +40,7 @@ pub enum Work {
         /// the node leaves the Machine unchanged.
         version: VersionId,
         /// The new configuration, as JSON of at most [`MAX_DEFERRED_CONFIG`] bytes.
+        #[serde(with = "crate::codec::byte_string")]
         config: Vec<u8>,
         /// Whether the cluster's operator made the change.
         by_operator: bool,

@@ -46,6 +46,7 @@ pub struct Secret {
     /// The secret's name. For an environment variable, it is the name of the variable.
     pub name: SecretName,
     /// The value, encrypted with the cluster's data key.
+    #[serde(with = "crate::codec::byte_string")]
     pub sealed: Vec<u8>,
     /// A keyed hash of the value. Clients use it to detect changes.
     pub digest: String,
