@@ -34,8 +34,10 @@ pub const MAX_IN_FLIGHT: usize = 16;
 /// The maximum length of a configuration, in bytes of JSON.
 pub const MAX_CONFIG: usize = 1 << 20;
 
-/// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of the first request for a configuration.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest timeout. It is enough for [`MAX_CONFIG`] bytes at 64 kbit/s.
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(128);
 /// The pause after the first failure. It doubles with each further failure.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause. It is also the time that a received configuration may take to reach the
@@ -46,8 +48,13 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// `Query::Config`.
 pub trait ConfigSource: Send + Sync + 'static {
     /// Fetches the JSON with this hash from a node. `None` if the node does not have it or does not
-    /// answer.
-    fn fetch(&self, node: NodeNumber, hash: ConfigHash) -> BoxFuture<'static, Option<Bytes>>;
+    /// answer within `timeout`.
+    fn fetch(
+        &self,
+        node: NodeNumber,
+        hash: ConfigHash,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<Bytes>>;
 }
 
 /// Returns the hash of a configuration: the first 16 bytes of the SHA-256 of its canonical JSON.
@@ -163,6 +170,9 @@ struct MissingConfig {
     retry: ConfigRetry,
     in_flight: bool,
     not_before: Instant,
+    asked_at: Instant,
+    /// Doubles whenever a request takes this long: the size of the configuration is not known in advance.
+    timeout: Duration,
 }
 
 /// The receivers of fetched configurations.
@@ -193,7 +203,13 @@ pub async fn run(
         let missing = missing_by_hash(&reader.load());
         states.retain(|hash, state| state.in_flight || missing.contains_key(hash));
         for (hash, owners) in &missing {
-            let new = || MissingConfig { retry: ConfigRetry::default(), in_flight: false, not_before: now };
+            let new = || MissingConfig {
+                retry: ConfigRetry::default(),
+                in_flight: false,
+                not_before: now,
+                asked_at: now,
+                timeout: FIRST_TIMEOUT,
+            };
             let state = states.entry(*hash).or_insert_with(new);
             if state.in_flight || in_flight.len() >= MAX_IN_FLIGHT {
                 continue;
@@ -202,8 +218,11 @@ pub async fn run(
             state.in_flight = true;
             let hash = *hash;
             let source = Arc::clone(&source);
+            let is_alive = owners.contains(&(node, true));
+            let timeout = if is_alive { state.timeout } else { FIRST_TIMEOUT };
+            state.asked_at = now;
             let request = async move {
-                (node, time::timeout(REQUEST_TIMEOUT, source.fetch(node, hash)).await.ok().flatten())
+                (node, time::timeout(timeout, source.fetch(node, hash, timeout)).await.ok().flatten())
             };
             requests.insert(in_flight.spawn(request).id(), (hash, node));
         }
@@ -223,6 +242,9 @@ pub async fn run(
                 let config = check_answer(hash, answer, &counters);
                 if let Some(state) = states.get_mut(&hash) {
                     state.in_flight = false;
+                    if state.asked_at.elapsed() >= state.timeout {
+                        state.timeout = (state.timeout * 2).min(LONGEST_TIMEOUT);
+                    }
                     let failures = if config.is_some() {
                         state.retry.record_arrival();
                         0

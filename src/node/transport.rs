@@ -16,9 +16,6 @@ use skein_core::{ConfigHash, NodeNumber, codec};
 use skein_machine::Machines;
 use tokio::time::Instant;
 
-/// The timeout for fetching a Machine's configuration from its node.
-const CONFIG_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The backhaul, as gossip, the registry and barriers use it.
 #[derive(Clone)]
 pub(super) struct BackhaulTransport(pub(super) Backhaul);
@@ -59,14 +56,19 @@ pub(super) struct ConfigFetcher {
 }
 
 impl ConfigSource for ConfigFetcher {
-    fn fetch(&self, node: NodeNumber, hash: ConfigHash) -> BoxFuture<'static, Option<Bytes>> {
+    fn fetch(
+        &self,
+        node: NodeNumber,
+        hash: ConfigHash,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<Bytes>> {
         if node == self.own {
             let config = self.machines.config_json(hash);
             return Box::pin(async { config });
         }
         let backhaul = self.backhaul.clone();
         Box::pin(async move {
-            match backhaul.ask(node, Query::Config(hash), CONFIG_TIMEOUT).await {
+            match backhaul.ask(node, Query::Config(hash), timeout).await {
                 Ok(json) => (!json.is_empty()).then_some(json),
                 Err(error) => {
                     tracing::debug!(%node, %hash, %error, "the configuration could not be requested");

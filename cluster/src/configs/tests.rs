@@ -16,7 +16,7 @@ struct Script {
 }
 
 impl ConfigSource for Script {
-    fn fetch(&self, node: NodeNumber, hash: ConfigHash) -> BoxFuture<'static, Option<Bytes>> {
+    fn fetch(&self, node: NodeNumber, hash: ConfigHash, _: Duration) -> BoxFuture<'static, Option<Bytes>> {
         self.requests.lock().unwrap().push((node, hash));
         assert_ne!(node, NodeNumber(13), "node 13 panics");
         let answer = self.answers.lock().unwrap().entry(node).or_default().pop_front().flatten();
@@ -41,14 +41,14 @@ type FetchedConfigs = mpsc::Receiver<(ConfigHash, Arc<MachineConfig>)>;
 
 fn start(
     snapshot: Snapshot,
-    script: &Arc<Script>,
+    source: &Arc<impl ConfigSource>,
 ) -> (JoinSet<()>, SnapshotPublisher, FetchedConfigs, Arc<ConfigCounters>) {
     let (publisher, reader) = published_snapshot::channel(snapshot);
     let (snapshot_configs, fetched) = mpsc::channel(4);
     let outputs = Outputs { snapshot: snapshot_configs, cache: mpsc::channel(1).0 };
     let counters = Arc::new(ConfigCounters::default());
     let mut tasks = JoinSet::new();
-    let source: Arc<dyn ConfigSource> = Arc::<Script>::clone(script);
+    let source: Arc<dyn ConfigSource> = Arc::clone(source) as Arc<_>;
     tasks.spawn(run(reader, source, outputs, Arc::clone(&counters), CancellationToken::new()));
     (tasks, publisher, fetched, counters)
 }
@@ -184,4 +184,26 @@ proptest! {
         let pause = pause(failures, &mut rng);
         prop_assert!(pause <= MAX_PAUSE && pause >= MIN_PAUSE.mul_f64(0.9));
     }
+}
+
+/// Answers after ten seconds, as a node does whose large configuration crosses a slow link.
+struct SlowLink(Bytes);
+
+impl ConfigSource for SlowLink {
+    fn fetch(&self, _: NodeNumber, _: ConfigHash, _: Duration) -> BoxFuture<'static, Option<Bytes>> {
+        let json = self.0.clone();
+        Box::pin(async move {
+            time::sleep(Duration::from_secs(10)).await;
+            Some(json)
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn configuration_arrives_although_it_takes_longer_than_the_first_timeout() {
+    let good = json("skein/hello");
+    let hash = hash_of(&good);
+    let (_tasks, _publisher, mut fetched, _) =
+        start(snapshot_using(&[(1, true)], hash), &Arc::new(SlowLink(good)));
+    assert_eq!(time::timeout(Duration::from_secs(600), fetched.recv()).await.unwrap().unwrap().0, hash);
 }
