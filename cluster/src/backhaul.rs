@@ -276,6 +276,11 @@ impl Backhaul {
         }
     }
 
+    /// Returns once [`Self::serve`] was called.
+    pub async fn until_serving(&self) {
+        self.0.handlers().await;
+    }
+
     /// Replaces the set of members: new members are dialled, and connections with removed members
     /// are closed. The set may contain this node.
     pub fn set_peers(&self, peers: &OrdMap<NodeNumber, PeerRecord>) {

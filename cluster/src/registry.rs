@@ -6,7 +6,7 @@
 //!
 //! Invariants: an accepted fact is on the disks of a majority. The local state only moves forward
 //! and is readable without a leader. A write ends within its own timeout, even if Raft gives no
-//! answer.
+//! answer. A node whose log is older than what it has confirmed adds no entry and elects no node that lacks one.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +14,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{Config, SnapshotPolicy};
 use skein_core::api::faults::DiskFaults;
 use skein_core::facts::{Outcome, Proposal, State};
-use skein_core::{NodeNumber, Random, codec};
+use skein_core::{NodeNumber, codec};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use ulid::Ulid;
@@ -31,31 +31,45 @@ use crate::metrics::Durations;
 use crate::supervision::TaskSupervisor;
 
 mod absence;
+mod appends;
 mod candidacy;
+mod comparison;
+mod digest;
 mod disk;
+mod file;
+mod link;
 mod log;
+mod mark;
 mod members;
 mod message;
 mod network;
 mod propose;
 mod recover;
+mod snapshots;
+mod standing;
 mod state_machine;
+mod transfer;
 mod trouble;
 mod types;
+mod view;
 
 pub use candidacy::{CHECK_INTERVAL, ElectionGuard};
-pub use network::RaftTransport;
+pub use link::RaftTransport;
 pub use propose::{BootstrapError, ProposeError};
 pub use recover::Recovery;
+pub use standing::{Divergence, Outdated};
 pub use trouble::Trouble;
 
-use disk::{Disk, DiskError, Meta};
-use log::Log;
-use members::RaftView;
+use comparison::Comparison;
+use disk::Disk;
+use link::Links;
 use message::{Request, Response};
-use network::{Network, SnapshotReceiver};
-use state_machine::{Published, StateMachine};
-use types::Raft;
+use snapshots::SnapshotReceiver;
+use standing::Standing;
+use state_machine::Published;
+use transfer::transfer_time;
+use types::{Raft, Types};
+use view::RaftView;
 
 /// How long the other nodes may take to elect a leader and replace the votes of a node that leaves.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,15 +100,17 @@ pub struct RegistryConfig {
     /// Whether to create a missing file. Set it only for a node that has just joined or that starts
     /// a cluster: a node that lost its file has lost its votes and must join again.
     pub create: bool,
-    /// The interval of the leader's heartbeats. openraft also uses it as the timeout of each
-    /// message, so it must exceed the longest round trip plus the time of a follower's disk write.
+    /// The interval of the leader's heartbeats. openraft also repeats a message after this time, so it should exceed
+    /// the longest round trip plus the time of a follower's disk write.
     pub heartbeat: Duration,
     /// The range of the random election timeout. A follower becomes a candidate after the upper
     /// bound plus a random time from this range without a message from a leader. Both bounds must
     /// exceed `heartbeat`.
     pub election: (Duration, Duration),
-    /// The timeout of [`RaftRegistry::propose`].
+    /// The timeout of [`RaftRegistry::propose`]. A large command gets more time.
     pub write_timeout: Duration,
+    /// How long this node's facts are trusted after it was last known to have all changes.
+    pub trust_for: Duration,
     /// The number of voters once the cluster has that many nodes: 3 or 5.
     pub voters: usize,
     /// How long a voter may be unreachable or far behind before a learner replaces it.
@@ -117,6 +133,7 @@ impl RegistryConfig {
             heartbeat: Duration::from_millis(400),
             election: (Duration::from_millis(600), Duration::from_millis(1_200)),
             write_timeout: Duration::from_secs(5),
+            trust_for: Duration::from_secs(15),
             voters: 3,
             replace_after: Duration::from_secs(300),
             snapshot_after: 2_000,
@@ -137,6 +154,8 @@ impl RegistryConfig {
             heartbeat_interval: ms(self.heartbeat),
             election_timeout_min: ms(self.election.0),
             election_timeout_max: ms(self.election.1),
+            // The membership task enables elections when they are safe.
+            enable_elect: false,
             max_payload_entries: 64,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             max_in_snapshot_log_to_keep: self.keep,
@@ -176,6 +195,19 @@ pub enum RegistryError {
         path: PathBuf,
         /// The number of this node.
         node: NodeNumber,
+    },
+    /// The file is an older copy, and no other node exists that could have the missing entries.
+    #[error(
+        "the registry {path} is an older copy: it ends with entry {stored}, and this node has confirmed entry \
+         {confirmed}; put a newer copy back, or give up the later changes with `skein node recover --accept-copy`"
+    )]
+    Restored {
+        /// The path of the file.
+        path: PathBuf,
+        /// The index of the file's last entry.
+        stored: u64,
+        /// The index of the last entry that the node had.
+        confirmed: u64,
     },
     /// The file belongs to a node with another number.
     #[error("the registry {path} belongs to node {owner}, this is node {node}")]
@@ -230,6 +262,7 @@ struct Inner {
     _publisher: watch::Sender<Published>,
     snapshot_receiver: SnapshotReceiver,
     disk: Arc<Disk>,
+    comparison: Comparison,
     /// The id that the registry's file got when it was created.
     file_id: Ulid,
     /// The number of append requests accepted from leaders.
@@ -269,15 +302,23 @@ impl RaftRegistry {
         if !config.create && !database::exists(&path) {
             return Err(RegistryError::Missing { path, node });
         }
-        let opened = tokio::task::spawn_blocking(move || open_file(path, node)).await;
-        let (disk, state_machine) = opened.map_err(|error| RegistryError::Start(error.to_string()))??;
-        let file_id = init_file(&disk, &config).await?;
+        let (log, state_machine) = file::open(path.clone(), node).await?;
+        let (disk, end) = (Arc::clone(&log.disk), log.mark.end());
+        if end.is_restored() && end.confirmed.alone {
+            disk.close().await;
+            let [stored, confirmed] =
+                [end.stored, end.confirmed.last].map(|last| last.map_or(0, |last| last.index));
+            return Err(RegistryError::Restored { path, stored, confirmed });
+        }
         let (published, publisher) = (state_machine.watch(), state_machine.publisher());
-        let network = Network::new(Arc::clone(&transport));
-        let log = Log(Arc::clone(&disk));
-        let raft = Raft::new(config.node.0, Arc::new(raft_config), network, log, state_machine)
+        let links = Links::new(Arc::clone(&transport), node.0, config.heartbeat);
+        let raft = Raft::new(node.0, Arc::new(raft_config), links.clone(), log.clone(), state_machine)
             .await
             .map_err(|error| RegistryError::Start(error.to_string()))?;
+        // The metrics are empty until Raft has handled its first message.
+        raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
+        let standing = watch::Sender::new(Standing::new(clock::now()));
+        let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
         let (stop, leader_messages) = (CancellationToken::new(), Arc::<AtomicU64>::default());
         let running = Arc::new(tokio::sync::Mutex::new(()));
         let leaving = watch::Sender::new(false);
@@ -290,6 +331,7 @@ impl RaftRegistry {
             leaving: leaving.subscribe(),
             leader_messages: Arc::clone(&leader_messages),
             candidacy: ElectionGuard::new(config.election.1),
+            comparison: comparison.clone(),
             stop: stop.clone(),
             running: Arc::clone(&running),
         };
@@ -305,7 +347,8 @@ impl RaftRegistry {
             _publisher: publisher,
             snapshot_receiver: SnapshotReceiver::default(),
             disk,
-            file_id,
+            comparison,
+            file_id: end.confirmed.file,
             leader_messages,
             leaving,
             entropy: Mutex::default(),
@@ -376,28 +419,42 @@ impl RaftRegistry {
             return Err(format!("node {from} was removed from the cluster"));
         }
         // openraft would block on this message, and on all later ones, until the disk has room.
-        if self.0.disk.disk_space.is_full() && !matches!(request, Request::Propose { .. }) {
+        if self.0.disk.disk_space.is_full() && !matches!(request, Request::Propose { .. } | Request::Report) {
             return Err(Trouble::DiskFull.to_string());
         }
-        let raft = &self.0.raft;
+        let (raft, comparison) = (&self.0.raft, &self.0.comparison);
         let response = match request {
-            Request::Append(request) => {
-                let answer = raft.append_entries(request).await.map_err(|error| error.to_string())?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                    self.0.leader_messages.fetch_add(1, Ordering::Relaxed);
-                }
-                Response::Append(answer, self.0.file_id)
-            }
+            Request::Append(request) => self.append(request).await?,
             Request::Vote(request) => {
+                // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
+                let (last, own) = (request.last_log_id, comparison.log.mark.end());
+                if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
+                    return Err("the candidate may lack entries that this node has confirmed".to_owned());
+                }
                 Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)
             }
             Request::Snapshot(part) => self.0.snapshot_receiver.receive(raft, from.0, part).await?,
             Request::Propose { proposal, hops, patience_ms } => {
-                let timeout = Duration::from_millis(patience_ms.into()).min(self.0.config.write_timeout);
+                let longest = self.0.config.write_timeout + transfer_time(message.len());
+                let timeout = Duration::from_millis(patience_ms.into()).min(longest);
                 Response::Propose(self.attempt(&proposal, hops, timeout).await)
             }
+            Request::Report => Response::Report(Box::new(comparison.report(from.0))),
+            Request::Lend(vote) => comparison.lend(from.0, vote).await.map(|()| Response::Lent)?,
         };
         Ok(codec::encode(&response).into())
+    }
+
+    async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<Response, String> {
+        let Inner { raft, comparison, leader_messages, file_id, .. } = &*self.0;
+        let committed = request.leader_commit;
+        comparison.check_append(&request).map_err(|diverged| diverged.to_string())?;
+        let answer = raft.append_entries(request).await.map_err(|error| error.to_string())?;
+        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+            leader_messages.fetch_add(1, Ordering::Relaxed);
+            comparison.on_append(committed);
+        }
+        Ok(Response::Append(answer, *file_id))
     }
 
     /// Replaces the injected faults of the disk.
@@ -420,6 +477,7 @@ impl RaftRegistry {
         if let Err(error) = self.0.raft.shutdown().await {
             tracing::warn!(%error, "the registry's Raft instance ended with an error");
         }
+        self.0.comparison.log.mark.sync().await;
         self.0.disk.close().await;
     }
 
@@ -436,49 +494,6 @@ impl Registry for RaftRegistry {
     fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
         Box::pin(self.carry_out(proposal))
     }
-}
-
-fn open_file(path: PathBuf, node: NodeNumber) -> Result<(Arc<Disk>, StateMachine), RegistryError> {
-    let failed = |reason: String| RegistryError::Open { path: path.clone(), reason };
-    let disk = Disk::open(&path).map_err(|error| {
-        if matches!(error, redb::Error::DatabaseAlreadyOpen) {
-            RegistryError::InUse(path.clone())
-        } else {
-            failed(error.to_string())
-        }
-    });
-    let disk = Arc::new(disk?);
-    let owner: Option<u32> = disk.meta(&OWNER).map_err(|error| failed(error.to_string()))?;
-    match owner {
-        Some(owner) if owner != node.0 => {
-            return Err(RegistryError::OtherNode { path, owner: NodeNumber(owner), node });
-        }
-        _ => {}
-    }
-    let state_machine = StateMachine::load(Arc::clone(&disk)).map_err(|error| failed(error.to_string()))?;
-    Ok((disk, state_machine))
-}
-
-/// The number of the node that the file belongs to.
-const OWNER: Meta<u32> = Meta::new("node");
-/// The file's id.
-const FILE_ID: Meta<Ulid> = Meta::new("file");
-
-/// Writes this node's number and a new file id into a new file, and returns the file's id.
-async fn init_file(disk: &Disk, config: &RegistryConfig) -> Result<Ulid, RegistryError> {
-    let failed =
-        |error: DiskError| RegistryError::Open { path: config.path.clone(), reason: error.to_string() };
-    if let Some(file_id) = disk.meta(&FILE_ID).map_err(failed)? {
-        return Ok(file_id);
-    }
-    let owner = config.node.0;
-    let file_id = Ulid::from_parts(clock::unix_ms(), u128::from(Entropy::default().next_u64()));
-    let written = disk.write_synced(move |transaction| {
-        disk::set_meta(transaction, &OWNER, &owner)?;
-        disk::set_meta(transaction, &FILE_ID, &file_id)
-    });
-    written.await.map_err(failed)?;
-    Ok(file_id)
 }
 
 #[cfg(test)]

@@ -180,6 +180,17 @@ groups:
             It routes requests without that change, and its log names the cause. If the other nodes are not
             affected, restart it.
 
+      - alert: SkeinRegistryOutdated
+        expr: skein_registry_outdated == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.host }} can't trust its registry and refuses the tokens of organizations.
+          description: >-
+            It is cut off, behind, restored, or differs from the leader. `skein node list` names the reason, and its
+            log the next step.
+
       - alert: SkeinNodeOverloaded
         expr: rate(skein_edge_thread_delay_seconds_sum[5m]) / rate(skein_edge_thread_delay_seconds_count[5m]) > 0.05
         for: 5m

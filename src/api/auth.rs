@@ -89,12 +89,6 @@ impl Caller {
     /// Machine.
     pub(crate) fn authenticate(state: &ApiState, headers: &HeaderMap) -> Result<Self, ApiError> {
         let (facts, data_key) = (state.facts(), state.node().identity.data_key());
-        // A single-node cluster is never behind other nodes, so it can always decide by itself.
-        if let Some(trouble) = state.node().registry.trouble().filter(|_| facts.nodes().nth(1).is_some()) {
-            return Err(ApiError::unavailable(format!(
-                "this node can't tell which tokens and apps still exist: {trouble}; ask another node"
-            )));
-        }
         let machine_app = bearer(headers).and_then(|text| machine::app(data_key, text, clock::unix_ms()));
         match machine_app {
             Some(app) => {
@@ -174,6 +168,11 @@ impl Caller {
     pub(crate) fn accessible_app<'a>(&self, state: &'a State, name: &str) -> Result<&'a App, ApiError> {
         self.app(state, name).map_err(|_| ApiError::not_found("app"))
     }
+}
+
+/// Whether the request carries a token, valid or not.
+pub(crate) fn has_token(headers: &HeaderMap) -> bool {
+    bearer(headers).is_some()
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {

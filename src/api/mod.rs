@@ -1,9 +1,10 @@
 //! The HTTP API that every node serves: the Machines API under `/v1`, and Skein's own calls under `/skein/v1`.
 //!
-//! `routes` declares the access rule of each route and checks it before a handler runs. Handlers make no decisions
+//! `routes` declares the access rule of each route, and `admission` checks it. Handlers make no decisions
 //! about routing or Machines: they find the node that owns the resource (`forward`) and use its `NodeHandle`. A call
 //! for another node is forwarded unchanged, with its token, and that node authenticates it again.
 
+mod admission;
 mod apps;
 mod auth;
 mod body;
@@ -43,6 +44,7 @@ use skein_core::machine::MachineConfig;
 use skein_core::{RequestId, TokenId};
 use tokio_util::task::TaskTracker;
 
+pub(crate) use admission::FromPeer;
 pub use auth::TokenText;
 pub(crate) use auth::machine::token as machine_token;
 use error::ApiError;

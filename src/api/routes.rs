@@ -5,48 +5,17 @@
 //! apps and organizations through the [`Caller`], which returns only those that it can access.
 
 use std::fmt;
-use std::net::SocketAddr;
 
-use axum::extract::{ConnectInfo, Request, State};
 use axum::handler::Handler;
-use axum::http::Method;
-use axum::middleware::{self, Next};
-use axum::response::Response;
+use axum::middleware;
 use axum::routing::{self, MethodRouter};
 use axum::{Extension, Router};
 
-use super::auth::Caller;
-use super::error::ApiError;
+pub(super) use super::admission::Access;
+use super::admission::{Rule, admit};
 use super::{
     ApiState, apps, certificates, ips, machines, platform, policies, secret_keys, secrets, skein, volumes,
 };
-
-/// The callers that a route admits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
-    /// Everyone, without a token. The route must return no data of the cluster.
-    Everyone,
-    /// Tokens for the whole cluster.
-    Operator,
-    /// All tokens.
-    Token,
-    /// All tokens, and programs in Machines, which have no token. The route must not reveal or change
-    /// other apps.
-    Machine,
-    /// Tokens for the whole cluster, and clients on the node's own computer without a token.
-    Loopback,
-    /// Tokens for the whole cluster. If faults were injected into this node, it also accepts the tokens that it knows
-    /// while it cannot follow the registry: a fault may be the reason, and must remain removable.
-    Faults,
-}
-
-/// The access rule of a route.
-#[derive(Debug, Clone, Copy)]
-struct Rule {
-    access: Access,
-    /// Whether the route changes nothing although its method is not GET, so that read-only tokens can call it.
-    reads: bool,
-}
 
 /// A route: its method, path, access rule and handler.
 #[derive(Clone)]
@@ -63,6 +32,13 @@ impl Route {
     /// Permits read-only tokens, for a route that changes nothing although its method is not GET.
     pub(super) fn reads(mut self) -> Self {
         self.rule.reads = true;
+        self
+    }
+
+    /// Permits the operator also on a node that can't trust its registry, for a route that is needed to deal with such a
+    /// node.
+    pub(super) fn repairs(mut self) -> Self {
+        self.rule.repairs = true;
         self
     }
 
@@ -88,7 +64,7 @@ macro_rules! method {
             access: Access,
             handler: H,
         ) -> Route {
-            let rule = Rule { access, reads: false };
+            let rule = Rule { access, reads: false, repairs: false };
             Route { method: $method, path, rule, at_owner: false, handler: routing::$name(handler) }
         }
     };
@@ -144,52 +120,6 @@ fn router_of(routes: impl IntoIterator<Item = Route>, state: &ApiState) -> Route
         router = router.route(path, handler.layer(admission));
     }
     router
-}
-
-/// Middleware that runs the handler only if the route's rule admits the caller, and passes the [`Caller`] to the
-/// handler.
-async fn admit(
-    State((state, rule)): State<(ApiState, Rule)>,
-    mut request: Request,
-    next: Next,
-) -> Result<Response, ApiError> {
-    if rule.access == Access::Everyone || (rule.access == Access::Loopback && is_from_loopback(&request)) {
-        return Ok(next.run(request).await);
-    }
-    let caller = if rule.access == Access::Faults && state.node().faults.were_injected() {
-        Caller::from_api_token(&state.facts(), request.headers())?
-    } else {
-        Caller::authenticate(&state, request.headers())?
-    };
-    rule.check(&caller, request.method())?;
-    request.extensions_mut().insert(caller);
-    Ok(next.run(request).await)
-}
-
-/// Whether the client is on this computer. Calls that other nodes forward, and calls over `/.fly/api`, have no client
-/// address.
-fn is_from_loopback(request: &Request) -> bool {
-    let client = request.extensions().get::<ConnectInfo<SocketAddr>>();
-    client.is_some_and(|ConnectInfo(client)| client.ip().is_loopback())
-}
-
-impl Rule {
-    fn check(self, caller: &Caller, method: &Method) -> Result<(), ApiError> {
-        if caller.machine_app.is_some() && self.access != Access::Machine {
-            return Err(ApiError::forbidden(
-                "without a token, a program in a Machine may look at its own app and start, stop or suspend its \
-                 Machines; changes, other apps and another organization need a token: make one with `skein tokens \
-                 create -o ORGANIZATION`, and send it to http://_api.internal:4280",
-            ));
-        }
-        if caller.read_only && !self.reads && !method.is_safe() {
-            return Err(ApiError::forbidden("this token may only read; use one made without --read-only"));
-        }
-        match self.access {
-            Access::Operator | Access::Loopback | Access::Faults => caller.require_operator(),
-            Access::Everyone | Access::Token | Access::Machine => Ok(()),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@
 
 mod recover;
 mod remove;
+mod token;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use skein_core::api::{CreateJoinToken, JoinTokenJson, NodeJson};
-use skein_core::machine::GoDuration;
+use skein_core::api::NodeJson;
 use skein_core::{NodeName, RegionCode};
 use skein_testbed::RESTART_TIMEOUT;
 
@@ -29,15 +29,8 @@ pub(crate) enum NodeCommand {
     /// Lists nodes
     #[command(visible_alias = "ls")]
     List,
-    /// Creates a token with which nodes join the cluster, and prints it. It can't be shown again
-    Token {
-        /// The number of nodes that can join with the token
-        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-        uses: u32,
-        /// How long the token is valid, for example 30m
-        #[arg(long, default_value = "1h", value_parser = ttl)]
-        ttl: GoDuration,
-    },
+    /// Creates a token with which nodes join the cluster, and prints it once; also lists and revokes such tokens
+    Token(token::TokenArgs),
     /// Stops routing new requests to a node and waits for those in flight; its process keeps running
     Drain {
         /// The node
@@ -65,13 +58,8 @@ pub(crate) enum NodeCommand {
         /// The node
         name: NodeName,
     },
-    /// Makes this server's stopped node the registry's only voter, after too many others were lost for good, or gives up lost Machines
+    /// Makes this server's stopped node the registry's only voter, after too many others were lost for good, or gives up lost data
     Recover(RecoverArgs),
-}
-
-fn ttl(text: &str) -> Result<GoDuration, String> {
-    let time: GoDuration = text.parse().map_err(|error| format!("{error}"))?;
-    if time.0.as_secs() == 0 { Err("it would never be valid: write 1s or more".to_owned()) } else { Ok(time) }
 }
 
 /// The arguments of `skein node run`.
@@ -149,17 +137,7 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
             let nodes: Vec<NodeJson> = client.get("/skein/v1/nodes").await?;
             if ctx.json { out::json(&nodes) } else { status::nodes_table(&nodes).print() }
         }
-        NodeCommand::Token { uses, ttl } => {
-            let body = CreateJoinToken { uses, ttl_seconds: ttl.0.as_secs() };
-            let join_token: JoinTokenJson = client.post("/skein/v1/join_tokens", &body).await?;
-            if ctx.json {
-                return out::json(&join_token);
-            }
-            out::note(
-                "on the new server, set `join` in node.toml to this token, and start `skein node run --config node.toml`",
-            );
-            out::data(&join_token.token)
-        }
+        NodeCommand::Token(args) => token::run(args, &client, ctx).await,
         NodeCommand::Drain { name } => {
             drain(&client, &name).await?;
             client.barrier().await?;
@@ -244,14 +222,6 @@ mod tests {
     fn backhaul_address_must_be_specific() {
         let error = parse("run --region lhr --backhaul 0.0.0.0:14291").unwrap_err();
         assert!(error.contains("write the address of this server"), "{error}");
-    }
-
-    #[test]
-    fn token_lifetime_is_at_least_one_second() {
-        assert_eq!(ttl("30m").unwrap().0.as_secs(), 1800);
-        assert!(ttl("0s").unwrap_err().contains("1s or more"));
-        assert!(ttl("999ms").is_err());
-        assert!(ttl("soon").is_err());
     }
 
     #[test]

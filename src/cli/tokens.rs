@@ -29,7 +29,7 @@ pub(crate) enum TokensCommand {
     /// Lists tokens, without their secrets
     #[command(visible_alias = "ls")]
     List,
-    /// Revokes a token at once
+    /// Revokes a token, and ends its shells and other open calls
     Revoke {
         /// The token's id, which is the second part of the token
         id: String,

@@ -126,6 +126,9 @@ pub struct NodeConfig {
     /// Default 300,000; a testbed sets 30,000. The leader's value applies.
     #[serde(default = "replace_voter_after_ms")]
     pub replace_voter_after_ms: NonZeroU32,
+    /// Whether the operator's token can inject faults into this node and its links. Default `true`.
+    #[serde(default = "allow_faults", skip_serializing_if = "Clone::clone")]
+    pub allow_faults: bool,
     /// The log filter, in the syntax of `RUST_LOG`. Default `info`, but only warnings of chitchat and nothing of
     /// openraft: the registry itself logs unreachable peers.
     #[serde(default = "log")]
@@ -285,6 +288,10 @@ fn loopback() -> SocketAddr {
 fn base_domain() -> String {
     "localhost".into()
 }
+fn allow_faults() -> bool {
+    true
+}
+
 fn adopt_grace_ms() -> u64 {
     30_000
 }

@@ -1,6 +1,5 @@
 //! The faults inside this node that `skein chaos` injects. Each part of the node imitates its own faults.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use skein_cluster::certificates::ClusterCertificates;
@@ -27,8 +26,8 @@ pub struct InjectedFaults {
     pub(super) publish_status: Arc<PublishStatus>,
     // Locked only for calls of the API.
     pub(super) current: Mutex<NodeFaults>,
-    /// Whether there was any fault since the start of the node.
-    pub(super) were_injected: AtomicBool,
+    /// Whether the API may inject faults into this node and its links.
+    pub(crate) are_allowed: bool,
 }
 
 impl InjectedFaults {
@@ -37,17 +36,11 @@ impl InjectedFaults {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether this node had any fault since its start.
-    pub fn were_injected(&self) -> bool {
-        self.were_injected.load(Ordering::Relaxed)
-    }
-
     /// Replaces all faults.
     pub fn set(&self, faults: NodeFaults) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if *current != faults {
             tracing::warn!(?faults, "the injected faults of this node change");
-            self.were_injected.store(true, Ordering::Relaxed);
         }
         clock::set_ahead_ms(faults.clock_ahead_ms);
         self.store.set_disk_faults(faults.disk);

@@ -1,4 +1,5 @@
-//! Informs the other nodes through gossip while this node can't follow the registry, or while its snapshot is stale.
+//! Informs the other nodes through gossip while this node can't follow the registry or trust its copy of it,
+//! or while its snapshot is stale.
 //!
 //! A node with a stale snapshot keeps serving, because all nodes may be stuck on the same change. It only asks its
 //! clients to connect again, so that they can reach another node.
@@ -8,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skein_cluster::clock;
-use skein_cluster::registry::RaftRegistry;
+use skein_cluster::registry::{Outdated, RaftRegistry};
 use skein_core::api::STALE_VIEW;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{NodeHandle, reserve};
 
-/// The interval between two checks of the snapshot.
+/// The interval between two checks of the snapshot, and of the registry's copy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The current problems of the node.
@@ -23,6 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 struct Problems {
     /// Why the node can't follow the registry.
     registry: Option<String>,
+    outdated: Option<Outdated>,
     is_stale: bool,
 }
 
@@ -32,6 +34,7 @@ pub(super) async fn run(node: NodeHandle, data_dir: PathBuf, cancel: Cancellatio
     tokio::select! {
         () = cancel.cancelled() => {}
         never = follow_registry(&node.registry, &data_dir, &problems) => match never {},
+        never = follow_outdated(&node.registry, &problems) => match never {},
         never = follow_snapshots(&node, &problems) => match never {},
         () = publish(&node, problems.subscribe()) => {}
     }
@@ -53,6 +56,23 @@ async fn follow_registry(
         registry.until_caught_up().await;
         tracing::info!("this node follows the registry again");
         problems.send_modify(|problems| problems.registry = None);
+    }
+}
+
+async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
+    loop {
+        let outdated = registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+        if problems.borrow().outdated != outdated {
+            match &outdated {
+                Some(outdated) => tracing::error!(
+                    reason = registry.explain(outdated),
+                    "this node can't trust its registry; until it can, it refuses the tokens of organizations"
+                ),
+                None => tracing::info!("this node's registry is up to date again"),
+            }
+            problems.send_modify(|problems| problems.outdated = outdated);
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -81,7 +101,9 @@ async fn publish(node: &NodeHandle, mut problems: watch::Receiver<Problems>) {
     while problems.changed().await.is_ok() {
         let trouble = match &*problems.borrow_and_update() {
             Problems { is_stale: true, .. } => Some(STALE_VIEW.to_owned()),
-            Problems { registry, .. } => registry.clone(),
+            Problems { registry, outdated, .. } => {
+                registry.clone().or(outdated.as_ref().map(Outdated::to_string))
+            }
         };
         if let Err(error) = node.gossip.set_trouble(trouble) {
             tracing::warn!(%error, "the other nodes were not informed");

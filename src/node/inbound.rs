@@ -18,6 +18,7 @@ use tower::ServiceExt as _;
 
 use super::handle::NodeHandle;
 use super::terminals;
+use crate::api::FromPeer;
 
 /// The longest response of an API call that was forwarded from another node, in bytes.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
@@ -123,7 +124,8 @@ impl NodeInbound {
             let value = HeaderValue::from_bytes(value).map_err(|error| error.to_string())?;
             request = request.header(name, value);
         }
-        let request = request.body(Body::from(call.body)).map_err(|error| error.to_string())?;
+        let request =
+            request.extension(FromPeer).body(Body::from(call.body)).map_err(|error| error.to_string())?;
         let Ok(response) = self.router.clone().oneshot(request).await;
         let (head, body) = response.into_parts();
         let body = axum::body::to_bytes(body, MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string())?;

@@ -1,5 +1,5 @@
 //! Recovery of a stopped node: the operator can make it the registry's only voter after a majority was lost for good,
-//! or give up Machines whose store is lost.
+//! give up Machines whose store is lost, or decide about a registry that is restored or has diverged.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -74,6 +74,95 @@ fn identity(data_dir: &Path) -> anyhow::Result<Identity> {
     Identity::load(data_dir)?.with_context(|| format!("there is no node in {}", data_dir.display()))
 }
 
+/// Opens the registry of a node that does not run, and returns it with the node's name.
+async fn open_registry(data_dir: &Path) -> anyhow::Result<(NodeName, Recovery)> {
+    let identity = identity(data_dir)?;
+    Ok((identity.name().clone(), Recovery::open(&data_dir.join(REGISTRY), identity.number()).await?))
+}
+
+/// The registry of a stopped node that is an older copy. Its `Display` output explains the consequences of accepting it.
+#[derive(Debug)]
+pub struct RestoredCopy {
+    name: NodeName,
+    missing: u64,
+    registry: Recovery,
+}
+
+impl fmt::Display for RestoredCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, missing, .. } = self;
+        write!(
+            f,
+            "The registry of {name} lacks the last {missing} entries that the node has confirmed. Unless a node that runs \
+             has them, they are lost for good: later apps disappear and their Machines are destroyed, and tokens that \
+             were revoked later are valid again."
+        )
+    }
+}
+
+impl RestoredCopy {
+    /// Opens the files of a node that does not run.
+    ///
+    /// # Errors
+    /// When there is no node, the node runs, or its registry lacks nothing.
+    pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        let (name, registry) = open_registry(data_dir).await?;
+        let missing = registry.missing_entries();
+        let missing =
+            missing.with_context(|| format!("the registry of {name} is no older copy; start the node"))?;
+        Ok(Self { name, missing, registry })
+    }
+
+    /// Lets the node go on with the copy.
+    ///
+    /// # Errors
+    /// When a file can't be written.
+    pub async fn accept(self) -> anyhow::Result<()> {
+        Ok(self.registry.accept_copy().await?)
+    }
+}
+
+/// The registry of a stopped node that is to be replaced by the leader's. Its `Display` output explains the consequences.
+#[derive(Debug)]
+pub struct DivergedRegistry {
+    name: NodeName,
+    registry: Recovery,
+}
+
+impl fmt::Display for DivergedRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "The registry of {} is emptied, and the node gets that of the leader. Changes that only this node has are lost \
+             for good, and its Machines of apps that the leader does not know are destroyed.",
+            self.name
+        )
+    }
+}
+
+impl DivergedRegistry {
+    /// Opens the files of a node that does not run.
+    ///
+    /// # Errors
+    /// When there is no node, the node runs, or no other node can lead.
+    pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        let (name, registry) = open_registry(data_dir).await?;
+        ensure!(
+            !registry.other_voters().is_empty(),
+            "{name} is the registry's only voter, so no leader could send it the registry"
+        );
+        Ok(Self { name, registry })
+    }
+
+    /// Empties the registry.
+    ///
+    /// # Errors
+    /// When a file can't be written.
+    pub async fn discard(self) -> anyhow::Result<()> {
+        Ok(self.registry.discard().await?)
+    }
+}
+
 /// A stopped node that can become the registry's only voter. Its `Display` output explains the consequences.
 #[derive(Debug)]
 pub struct Survivor {
@@ -109,9 +198,7 @@ impl Survivor {
     /// # Errors
     /// When there is no node, the node runs, or it is the registry's only voter already.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
-        let identity = identity(data_dir)?;
-        let registry = Recovery::open(&data_dir.join(REGISTRY), identity.number()).await?;
-        let name = identity.name().clone();
+        let (name, registry) = open_registry(data_dir).await?;
         ensure!(!registry.other_voters().is_empty(), "{name} is the registry's only voter already; start it");
         Ok(Self { data_dir: data_dir.to_owned(), name, registry })
     }

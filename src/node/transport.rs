@@ -43,6 +43,11 @@ impl RaftTransport for BackhaulTransport {
     fn reachable(&self, to: NodeNumber) -> bool {
         !self.0.proximity().suspect(to)
     }
+
+    fn until_open(&self) -> BoxFuture<'static, ()> {
+        let backhaul = self.0.clone();
+        Box::pin(async move { backhaul.until_serving().await })
+    }
 }
 
 /// Fetches the configurations of Machines from the nodes that own them: this node or a peer.

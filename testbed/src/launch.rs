@@ -213,7 +213,7 @@ async fn create_join_token(
 ) -> Result<String, crate::client::CallError> {
     let request = CreateJoinToken { uses, ttl_seconds: JOIN_TTL_SECONDS };
     let url = format!("{}/skein/v1/join_tokens", bound.api);
-    let JoinTokenJson { token } = client.post(&url, &request, CALL_TIMEOUT).await?;
+    let JoinTokenJson { token, .. } = client.post(&url, &request, CALL_TIMEOUT).await?;
     Ok(token)
 }
 

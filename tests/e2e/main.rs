@@ -31,6 +31,8 @@ mod privileges;
 mod queue;
 mod readiness;
 mod released;
+mod restored_registry;
+mod revocation;
 mod routing;
 mod scenarios;
 mod secrets;

@@ -8,6 +8,7 @@ pub(crate) mod disk;
 pub(crate) mod http;
 pub(crate) mod node;
 pub(crate) mod process;
+pub(crate) mod servers;
 
 use std::fmt::Debug;
 use std::io::Write;

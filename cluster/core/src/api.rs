@@ -105,7 +105,7 @@ pub struct NodeJson {
     pub suspect: bool,
     /// The node's role in the registry: `leader`, `voter` or `learner`.
     pub registry: String,
-    /// Why the node cannot follow the registry and refuses API tokens, or [`STALE_VIEW`]. Absent when there is no
+    /// Why the node cannot follow the registry or trust its copy of it, and refuses API tokens; or [`STALE_VIEW`]. Absent when there is no
     /// problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
@@ -349,6 +349,22 @@ impl Default for CreateJoinToken {
 pub struct JoinTokenJson {
     /// The token, for `skein node run --join`.
     pub token: String,
+    /// The id by which the token is listed and revoked. Earlier releases send none.
+    #[serde(default)]
+    pub id: String,
+}
+
+/// A join token that can still be used, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedJoinTokenJson {
+    /// The id by which the token is revoked.
+    pub id: String,
+    /// How many more nodes can join with the token.
+    pub uses_left: u32,
+    /// When the token was created, in RFC 3339.
+    pub created_at: String,
+    /// When the token expires, in RFC 3339.
+    pub expires_at: String,
 }
 
 /// The network faults of a node's links.

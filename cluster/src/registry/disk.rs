@@ -40,6 +40,10 @@ pub(super) struct Meta<T> {
 }
 
 impl<T> Meta<T> {
+    pub(super) fn key(&self) -> &'static str {
+        self.key
+    }
+
     /// The row with this key. The key is also the name of its format.
     pub(super) const fn new(key: &'static str) -> Self {
         Self { key, format: Format::new(key) }

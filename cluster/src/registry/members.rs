@@ -6,13 +6,13 @@
 //! voter that is unreachable or far behind for long is replaced by a learner while a majority of the
 //! voters is neither.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::{ChangeMembers, EmptyNode, ServerState};
+use openraft::{ChangeMembers, EmptyNode};
 use skein_core::NodeNumber;
 use skein_core::facts::State;
 use tokio::sync::{Mutex, watch};
@@ -20,9 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::absence::Absences;
 use super::candidacy::{CHECK_INTERVAL, ElectionGuard};
-use super::network::RaftTransport;
+use super::comparison::Comparison;
+use super::link::RaftTransport;
 use super::state_machine::Published;
-use super::types::{Id, Metrics, Raft};
+use super::types::{Id, Raft};
+use super::view::RaftView;
 use crate::clock;
 
 /// The number of log entries that a node may lack without being far behind.
@@ -31,68 +33,6 @@ const MAX_LAG: u64 = 100;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a failed change is retried, and the longest interval between two checks.
 const PAUSE: Duration = Duration::from_millis(250);
-
-/// A copy of openraft's metrics at one moment. Holding a borrow of the metrics across an await
-/// would block the node's Raft.
-#[derive(Debug, Clone)]
-pub(super) struct RaftView {
-    pub(super) me: Id,
-    pub(super) leader: Option<Id>,
-    pub(super) leads: bool,
-    pub(super) term: u64,
-    pub(super) voters: BTreeSet<Id>,
-    pub(super) learners: BTreeSet<Id>,
-    /// The sets of voters that must each have a majority: one set, or two during a change of the
-    /// voters.
-    pub(super) quorums: Vec<BTreeSet<Id>>,
-    /// On the leader: the time since a majority last answered.
-    pub(super) quorum_ack: Option<Duration>,
-    pub(super) last_index: u64,
-    /// On the leader: the last log index that each node is known to hold.
-    pub(super) matched: BTreeMap<Id, u64>,
-    /// The reason why Raft has stopped.
-    pub(super) stopped: Option<String>,
-}
-
-impl RaftView {
-    pub(super) fn of(metrics: &watch::Receiver<Metrics>) -> Self {
-        let metrics = metrics.borrow();
-        let membership = metrics.membership_config.membership();
-        Self {
-            me: metrics.id,
-            leader: metrics.current_leader,
-            leads: metrics.state == ServerState::Leader,
-            term: metrics.current_term,
-            voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
-            quorums: membership.get_joint_config().clone(),
-            quorum_ack: metrics.millis_since_quorum_ack.map(Duration::from_millis),
-            last_index: metrics.last_log_index.unwrap_or(0),
-            matched: metrics
-                .replication
-                .iter()
-                .flatten()
-                .filter_map(|(id, log_id)| log_id.map(|log_id| (*id, log_id.index)))
-                .collect(),
-            stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
-        }
-    }
-
-    /// Whether a change of the voters is in progress.
-    pub(super) fn changing(&self) -> bool {
-        self.quorums.len() > 1
-    }
-
-    /// Returns the number of reachable voters and of all voters. A voter counts itself as reachable.
-    /// During a change, the set with the smaller reachable share counts. `None` if there are no
-    /// voters yet.
-    pub(super) fn count_reached(&self, transport: &dyn RaftTransport) -> Option<(usize, usize)> {
-        let is_reachable = |id: &&Id| **id == self.me || transport.reachable(NodeNumber(**id));
-        let counts =
-            self.quorums.iter().map(|voters| (voters.iter().filter(is_reachable).count(), voters.len()));
-        counts.filter(|(_, voters)| *voters > 0).min_by_key(|(reached, voters)| reached * 1_000 / voters)
-    }
-}
 
 /// A single change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -204,7 +144,7 @@ fn successors(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<I
     if others.is_empty() { view.voters.clone() } else { others.into_iter().collect() }
 }
 
-/// The task that keeps Raft's membership in line with the facts.
+/// The task that keeps Raft's membership in line with the facts. It also controls elections and runs the [`Comparison`].
 #[derive(Clone)]
 pub(super) struct MembershipTask {
     pub(super) raft: Raft,
@@ -219,6 +159,7 @@ pub(super) struct MembershipTask {
     /// The number of append requests accepted from leaders.
     pub(super) leader_messages: Arc<AtomicU64>,
     pub(super) candidacy: ElectionGuard,
+    pub(super) comparison: Comparison,
     pub(super) stop: CancellationToken,
     /// Held while the task runs.
     pub(super) running: Arc<Mutex<()>>,
@@ -230,12 +171,13 @@ impl MembershipTask {
         let running = Arc::clone(&self.running);
         let _running = running.lock().await;
         let stop = self.stop.clone();
-        let (raft, transport) = (self.raft.clone(), Arc::clone(&self.transport));
+        let comparison = self.comparison.clone();
         let (leader_messages, candidacy) = (Arc::clone(&self.leader_messages), self.candidacy.clone());
         tokio::select! {
             () = stop.cancelled() => Ok(()),
             () = cancel.cancelled() => Ok(()),
-            never = control_elections(raft, transport, leader_messages, candidacy) => match never {},
+            never = control_elections(&comparison, leader_messages, candidacy) => match never {},
+            never = comparison.run() => match never {},
             reason = self.follow() => Err(reason),
         }
     }
@@ -296,17 +238,39 @@ impl MembershipTask {
     }
 }
 
-/// Allows openraft's timer to start an election only while [`ElectionGuard`] permits it.
+/// Allows openraft's timer to start an election only while [`ElectionGuard`] and the node's standing permit it.
 async fn control_elections(
-    raft: Raft,
-    transport: Arc<dyn RaftTransport>,
+    comparison: &Comparison,
     leader_messages: Arc<AtomicU64>,
     mut candidacy: ElectionGuard,
 ) -> Infallible {
+    let Comparison { raft, links, log, .. } = comparison;
+    let mut standing = comparison.standing.subscribe();
+    let (mut checks, mut leader_is_silent, mut was_allowed) =
+        (tokio::time::interval(CHECK_INTERVAL), false, false);
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        let reached = RaftView::of(&raft.metrics()).count_reached(&*transport);
-        raft.runtime_config().elect(candidacy.check(leader_messages.load(Ordering::Relaxed), reached));
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        let is_due = tokio::select! {
+            _ = checks.tick() => true,
+            // The sender lives as long as `comparison`.
+            _ = standing.changed() => false,
+        };
+        let view = RaftView::of(&raft.metrics());
+        if is_due {
+            let reached = view.count_reached(&*links.transport);
+            leader_is_silent = candidacy.check(leader_messages.load(Ordering::Relaxed), reached);
+        }
+        let is_allowed = leader_is_silent && standing.borrow().may_campaign(&log.mark.end());
+        raft.runtime_config().elect(is_allowed);
+        // The only voter has no reason to wait for the timer.
+        if is_allowed
+            && !was_allowed
+            && view.is_only_voter()
+            && let Err(error) = raft.trigger().elect().await
+        {
+            tracing::debug!(%error, "no election is started, because Raft has stopped");
+        }
+        was_allowed = is_allowed && !view.voters.is_empty();
     }
 }
 

@@ -1,12 +1,14 @@
 //! The messages between the registries of different nodes. They are encoded with core's codec and
-//! sent as `Query::Registry`.
+//! sent as `Query::Registry`. New kinds are added at the end of their enum.
 
+use bytes::Bytes;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 use skein_core::facts::{Outcome, Proposal, Refusal};
 use ulid::Ulid;
 
+use super::standing::Report;
 use super::types::{Id, SnapshotMeta, Types};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,6 +23,10 @@ pub(super) enum Request {
         hops: u8,
         patience_ms: u32,
     },
+    /// Asks for a [`Report`]. Releases before format level 3 answer this and the next with an error.
+    Report,
+    /// The only voter has lost entries, and asks for a snapshot of the receiver's whole log, sent with this vote.
+    Lend(Vote<Id>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +39,9 @@ pub(super) enum Response {
     /// The snapshot was installed or rejected; the receiver's vote shows which.
     Installed(Vote<Id>),
     Propose(Result<Accepted, NotAccepted>),
+    Report(Box<Report>),
+    /// The snapshot of [`Request::Lend`] was sent.
+    Lent,
 }
 
 skein_core::formats! {
@@ -46,7 +55,7 @@ pub(super) struct SnapshotPart {
     pub(super) transfer: Ulid,
     pub(super) number: u32,
     /// The facts, each encoded separately.
-    pub(super) facts: Vec<Vec<u8>>,
+    pub(super) facts: Vec<Bytes>,
     /// Present only in the last part.
     pub(super) end: Option<(Vote<Id>, SnapshotMeta)>,
 }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use openraft::EmptyNode;
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
 use skein_core::facts::{Command, Outcome, Proposal, Refusal};
-use skein_core::{NodeNumber, Random};
+use skein_core::{NodeNumber, Random, codec};
 use tokio::time::{Instant, timeout_at};
 use ulid::Ulid;
 
-use super::members::RaftView;
 use super::message::{Accepted, NotAccepted, Request, Response};
-use super::network::call;
+use super::transfer::transfer_time;
 use super::types::Id;
+use super::view::RaftView;
 use super::{RaftRegistry, Trouble};
 use crate::clock;
 
@@ -91,6 +91,11 @@ pub enum BootstrapError {
     },
 }
 
+/// The time that a proposal gets in addition to the timeouts, because of its size.
+fn time_to_send(proposal: &Proposal) -> Duration {
+    transfer_time(codec::encode(&proposal.command).len())
+}
+
 impl RaftRegistry {
     /// Starts a cluster with this node as the only voter and carries out `commands`, among them `Init`
     /// and `AddFirstNode`. The call can be repeated after a crash; existing facts are kept.
@@ -154,7 +159,7 @@ impl RaftRegistry {
     }
 
     pub(super) async fn carry_out(&self, proposal: Proposal) -> Result<(Outcome, u64), ProposeError> {
-        let deadline = Instant::now() + self.0.config.write_timeout;
+        let deadline = Instant::now() + self.0.config.write_timeout + time_to_send(&proposal);
         let accepted = self.until_accepted(&proposal, deadline).await?;
         let mut published = self.0.published.clone();
         let applied = published.wait_for(|(applied, _)| *applied >= accepted.index);
@@ -217,7 +222,7 @@ impl RaftRegistry {
 
     /// Returns the number of reachable voters and of all voters if the reachable ones are no
     /// majority.
-    fn minority(&self, view: &RaftView) -> Option<(usize, usize)> {
+    pub(super) fn minority(&self, view: &RaftView) -> Option<(usize, usize)> {
         view.count_reached(&*self.0.transport).filter(|(reached, voters)| reached * 2 <= *voters)
     }
 
@@ -302,12 +307,15 @@ impl RaftRegistry {
         hops: u8,
         timeout: Duration,
     ) -> Result<Accepted, NotAccepted> {
-        let timeout = timeout.min(FORWARD_TIMEOUT);
+        let timeout = timeout.min(FORWARD_TIMEOUT + time_to_send(proposal));
+        let link = self.0.comparison.links.to(leader);
         let patience_ms = timeout.as_millis() as u32;
         let request = Request::Propose { proposal: proposal.clone(), hops: hops + 1, patience_ms };
         // The successor of a dead leader is known before the call to the dead leader times out.
         let answer = tokio::select! {
-            answer = call(&*self.0.transport, leader, &request, timeout) => answer,
+            answer = tokio::time::timeout(timeout, link.call(&request, timeout)) => {
+                answer.unwrap_or_else(|_| Err(link.error("no answer in time")))
+            }
             () = self.until_leader_changes(leader) => {
                 return Err(NotAccepted::NoLeader(format!("node {leader} lost the lead")));
             }

@@ -1,10 +1,9 @@
-//! Recovery after the registry has lost its majority for good: one surviving node becomes the only
-//! voter.
+//! Changes of a stopped node's registry that lose data, and that the operator must therefore decide on.
 //!
-//! Raft cannot distinguish lost voters from unreachable voters, so the operator must decide. The
-//! file of a stopped node gets entries that no majority accepted: a membership with this node as
-//! the only voter, then the caller's commands. The node commits them, and all entries before them,
-//! when it starts.
+//! After the registry has lost its majority for good, one surviving node becomes the only voter: Raft cannot
+//! distinguish lost voters from unreachable voters. The node's file gets entries that no majority accepted: a
+//! membership with this node as the only voter, then the caller's commands. The node commits them, and all entries
+//! before them, when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,17 +17,19 @@ use skein_core::facts::{Command, Proposal, State};
 use skein_core::{NodeNumber, Random as _};
 use ulid::Ulid;
 
-use super::disk::Disk;
-use super::log::Log;
+use super::disk::{FACTS, LOG, META, set_meta};
+use super::log::{Log, PURGED, VOTE};
+use super::mark::LogEnd;
+use super::state_machine::APPLIED;
 use super::types::{Entry, Id};
-use super::{RegistryError, open_file};
+use super::{RegistryError, file};
 use crate::clock;
 use crate::database;
 use crate::entropy::Entropy;
 
-/// The registry of a stopped node, opened to make that node the only voter.
+/// The registry of a stopped node, opened for a recovery.
 pub struct Recovery {
-    disk: Arc<Disk>,
+    log: Log,
     node: NodeNumber,
     state: Arc<State>,
     voters: BTreeSet<Id>,
@@ -53,9 +54,7 @@ impl Recovery {
             return Err(RegistryError::Missing { path, node });
         }
         let failed = |error: StorageError<Id>| RegistryError::Start(error.to_string());
-        let opened = tokio::task::spawn_blocking(move || open_file(path, node)).await;
-        let (disk, mut state_machine) = opened.map_err(|error| RegistryError::Start(error.to_string()))??;
-        let mut log = Log(Arc::clone(&disk));
+        let (mut log, mut state_machine) = file::open(path, node).await?;
         let last = log.get_log_state().await.map_err(failed)?.last_log_id;
         let last = last
             .ok_or_else(|| RegistryError::Start("it has never received an entry from its cluster".into()))?;
@@ -67,7 +66,7 @@ impl Recovery {
         let membership = logged_memberships.last().unwrap_or(applied);
         let vote = log.read_vote().await.map_err(failed)?;
         let state = Arc::clone(&state_machine.watch().borrow().1);
-        Ok(Self { disk, node, state, voters: membership.voter_ids().collect(), last, vote })
+        Ok(Self { log, node, state, voters: membership.voter_ids().collect(), last, vote })
     }
 
     /// Returns the facts as of the last entry that the node has applied.
@@ -109,14 +108,60 @@ impl Recovery {
                 payload,
             })
             .collect();
-        let mut log = Log(Arc::clone(&self.disk));
+        let mut log = self.log.clone();
         let written = async {
             // The vote is written first. Without the entries it has no effect.
             log.save_vote(&Vote::new(term, own)).await?;
             log.blocking_append(entries).await
         };
-        let written = written.await.map_err(|error| RegistryError::Start(error.to_string()));
-        self.disk.close().await;
-        written
+        let written = written.await;
+        self.close(written).await
+    }
+
+    /// The number of entries that the node has confirmed and that its file lacks, if the file is an older copy.
+    pub fn missing_entries(&self) -> Option<u64> {
+        let end = self.log.mark.end();
+        end.confirmed
+            .last
+            .filter(|_| end.is_restored())
+            .map(|last| last.index.saturating_sub(self.last.index))
+    }
+
+    /// Lets the node go on with an older copy of its file, as if it had never had the later entries.
+    ///
+    /// # Errors
+    /// [`RegistryError`] if the decision could not be stored.
+    pub async fn accept_copy(self) -> Result<(), RegistryError> {
+        let written = self.log.mark.change_durably(LogEnd::forget_missing).await;
+        self.close(written).await
+    }
+
+    /// Removes the log and the facts. At its next start the node counts as restored, and gets those of the leader.
+    ///
+    /// # Errors
+    /// [`RegistryError`] if the file could not be written. It is unchanged then.
+    pub async fn discard(self) -> Result<(), RegistryError> {
+        // Without the mark the node would take itself for a new one, and vote for a node that lacks entries.
+        if let Err(error) = self.log.mark.change_durably(|_| {}).await {
+            return self.close(Err(error)).await;
+        }
+        // The discarded log may be longer than the leader's. A later term makes the leader add an entry that is newer.
+        let vote = Vote::new(self.vote.map_or(0, |vote| vote.leader_id().term) + 1, self.node.0);
+        let written = self.log.disk.write_synced(move |transaction| {
+            transaction.open_table(LOG)?.retain(|_, _| false)?;
+            transaction.open_table(FACTS)?.retain(|_, _| false)?;
+            for key in [APPLIED.key(), PURGED.key()] {
+                transaction.open_table(META)?.remove(key)?;
+            }
+            set_meta(transaction, &VOTE, &vote)
+        });
+        let written = written.await;
+        self.close(written).await
+    }
+
+    async fn close(self, written: Result<(), impl ToString>) -> Result<(), RegistryError> {
+        self.log.mark.sync().await;
+        self.log.disk.close().await;
+        written.map_err(|error| RegistryError::Start(error.to_string()))
     }
 }

@@ -5,28 +5,90 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use openraft::storage::RaftStateMachine;
-use openraft::{EntryPayload, RaftSnapshotBuilder, StorageError};
+use openraft::{EntryPayload, LogId, RaftSnapshotBuilder, StorageError};
 use redb::{ReadableTable, WriteTransaction};
 use skein_core::codec;
 use skein_core::facts::{Fact, FactKey, State};
 use tokio::sync::watch;
 use ulid::Ulid;
 
+use super::digest::{Digest, Digests};
 use super::disk::{Disk, DiskError, FACTS, Meta, set_meta};
 use super::types::{Applied, Entry, Id, Position, Snapshot, SnapshotFacts, SnapshotMeta, Types, disk_failed};
 use crate::clock;
 use crate::entropy::Entropy;
 
 /// The last applied entry, and the membership at that time.
-const APPLIED: Meta<Position> = Meta::new("applied");
+pub(super) const APPLIED: Meta<Position> = Meta::new("applied");
 
 /// The index of the last applied entry (0 for none) and the facts after it.
 pub(super) type Published = (u64, Arc<State>);
 
+/// The encoded key of a changed fact, and the encoded fact unless it was removed.
+type Row = (Vec<u8>, Option<Vec<u8>>);
+
+/// The result of the log up to an entry. Clones are cheap.
+#[derive(Debug, Clone)]
+pub(super) struct AppliedLog {
+    position: Position,
+    pub(super) state: State,
+    pub(super) digests: Digests,
+}
+
+impl AppliedLog {
+    /// Hashes all facts, so this blocks.
+    fn new(position: Position, state: State) -> Self {
+        let digests = Digests::new(position.0.map_or(0, |last| last.index), Digest::of(&state));
+        Self { position, state, digests }
+    }
+
+    /// The last applied entry.
+    pub(super) fn last(&self) -> Option<LogId<Id>> {
+        self.position.0
+    }
+
+    /// Applies the next entry, and adds the facts that it changes to `rows`.
+    pub(super) fn apply(&mut self, entry: Entry, rows: &mut Vec<Row>) -> Applied {
+        let mut digest = self.digests.newest();
+        self.position.0 = Some(entry.log_id);
+        let outcome = match entry.payload {
+            EntryPayload::Blank => None,
+            EntryPayload::Membership(membership) => {
+                self.position.1 = openraft::StoredMembership::new(Some(entry.log_id), membership);
+                None
+            }
+            EntryPayload::Normal(proposal) => {
+                let before = self.state.clone();
+                let (outcome, changed) = self.state.apply(&proposal);
+                for key in changed {
+                    let [old, new] =
+                        [&before, &self.state].map(|state| state.fact(&key).map(|fact| codec::encode(&fact)));
+                    old.iter().chain(&new).for_each(|encoded| digest.toggle(&key, encoded));
+                    rows.push((codec::encode(&key), new));
+                }
+                Some(outcome)
+            }
+        };
+        self.digests.push(entry.log_id.index, digest);
+        Applied(outcome)
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let (last_log_id, last_membership) = self.position.clone();
+        let random = skein_core::Random::next_u64(&mut Entropy::default());
+        let snapshot_id = Ulid::from_parts(clock::unix_ms(), u128::from(random)).to_string();
+        let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
+        Snapshot { meta, snapshot: Box::new(SnapshotFacts(self.state.clone())) }
+    }
+
+    fn published(&self) -> Published {
+        (self.last().map_or(0, |last| last.index), Arc::new(self.state.clone()))
+    }
+}
+
 pub(super) struct StateMachine {
     disk: Arc<Disk>,
-    state: State,
-    position: Position,
+    applied: watch::Sender<Arc<AppliedLog>>,
     /// The last snapshot that was made or received; `None` after a start.
     last_snapshot: Arc<ArcSwapOption<Snapshot>>,
     publisher: watch::Sender<Published>,
@@ -48,9 +110,15 @@ impl StateMachine {
             }
             Ok(facts)
         })?;
-        let state = State::from_facts(facts);
-        let publisher = watch::Sender::new((index(&position), Arc::new(state.clone())));
-        Ok(Self { disk, state, position, last_snapshot: Arc::default(), publisher })
+        let applied = AppliedLog::new(position, State::from_facts(facts));
+        let publisher = watch::Sender::new(applied.published());
+        let applied = watch::Sender::new(Arc::new(applied));
+        Ok(Self { disk, applied, last_snapshot: Arc::default(), publisher })
+    }
+
+    /// Watches the facts with the details that only the registry itself needs.
+    pub(super) fn watch_applied(&self) -> watch::Receiver<Arc<AppliedLog>> {
+        self.applied.subscribe()
     }
 
     pub(super) fn watch(&self) -> watch::Receiver<Published> {
@@ -62,20 +130,18 @@ impl StateMachine {
         self.publisher.clone()
     }
 
-    fn publish(&self) {
-        self.publisher.send_replace((index(&self.position), Arc::new(self.state.clone())));
+    fn current(&self) -> AppliedLog {
+        AppliedLog::clone(&self.applied.borrow())
+    }
+
+    fn publish(&self, applied: AppliedLog) {
+        // The facts come first: a node that counts as up to date must decide with the new facts.
+        self.publisher.send_replace(applied.published());
+        self.applied.send_replace(Arc::new(applied));
     }
 }
 
-fn index(position: &Position) -> u64 {
-    position.0.map_or(0, |log_id| log_id.index)
-}
-
-fn write_rows(
-    transaction: &WriteTransaction,
-    rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    position: &Position,
-) -> Result<(), DiskError> {
+fn write_rows(transaction: &WriteTransaction, rows: Vec<Row>, position: &Position) -> Result<(), DiskError> {
     let mut table = transaction.open_table(FACTS)?;
     for (key, value) in rows {
         match value {
@@ -90,7 +156,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<Position, StorageError<Id>> {
-        Ok(self.position.clone())
+        Ok(self.current().position)
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError<Id>>
@@ -98,42 +164,20 @@ impl RaftStateMachine<Types> for StateMachine {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let mut answers = Vec::new();
-        let mut rows = Vec::new();
-        for entry in entries {
-            self.position.0 = Some(entry.log_id);
-            answers.push(Applied(match entry.payload {
-                EntryPayload::Blank => None,
-                EntryPayload::Membership(membership) => {
-                    self.position.1 = openraft::StoredMembership::new(Some(entry.log_id), membership);
-                    None
-                }
-                EntryPayload::Normal(proposal) => {
-                    let (outcome, changed) = self.state.apply(&proposal);
-                    let row = |key: FactKey| {
-                        (codec::encode(&key), self.state.fact(&key).map(|fact| codec::encode(&fact)))
-                    };
-                    rows.extend(changed.into_iter().map(row));
-                    Some(outcome)
-                }
-            }));
-        }
-        let position = self.position.clone();
+        let (mut applied, mut rows) = (self.current(), Vec::new());
+        let answers = entries.into_iter().map(|entry| applied.apply(entry, &mut rows)).collect();
+        let position = applied.position.clone();
         self.disk
             .write_unsynced(move |transaction| write_rows(transaction, rows, &position))
             .map_err(disk_failed)?;
         // Published before the answers are returned, so that a caller on this node can read its own
         // write.
-        self.publish();
+        self.publish(applied);
         Ok(answers)
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
-            facts: SnapshotFacts(self.state.clone()),
-            position: self.position.clone(),
-            last_snapshot: Arc::clone(&self.last_snapshot),
-        }
+        Builder { applied: self.current(), last_snapshot: Arc::clone(&self.last_snapshot) }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFacts>, StorageError<Id>> {
@@ -155,10 +199,10 @@ impl RaftStateMachine<Types> for StateMachine {
             write_rows(transaction, rows.collect(), &stored)
         });
         written.await.map_err(disk_failed)?;
-        self.state = snapshot.0.clone();
-        self.position = position;
+        let state = snapshot.0.clone();
+        let applied = tokio::task::spawn_blocking(move || AppliedLog::new(position, state)).await;
         self.last_snapshot.store(Some(Arc::new(Snapshot { meta: meta.clone(), snapshot })));
-        self.publish();
+        self.publish(applied.map_err(disk_failed)?);
         Ok(())
     }
 
@@ -173,18 +217,13 @@ fn facts_by_key(state: &State) -> impl Iterator<Item = (FactKey, Fact)> {
 
 /// Creates a snapshot of the state at the time when the builder was created.
 pub(super) struct Builder {
-    facts: SnapshotFacts,
-    position: Position,
+    applied: AppliedLog,
     last_snapshot: Arc<ArcSwapOption<Snapshot>>,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError<Id>> {
-        let (last_log_id, last_membership) = self.position.clone();
-        let random = skein_core::Random::next_u64(&mut Entropy::default());
-        let snapshot_id = Ulid::from_parts(clock::unix_ms(), u128::from(random)).to_string();
-        let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
-        let snapshot = Snapshot { meta, snapshot: Box::new(self.facts.clone()) };
+        let snapshot = self.applied.snapshot();
         self.last_snapshot.store(Some(Arc::new(snapshot.clone())));
         Ok(snapshot)
     }

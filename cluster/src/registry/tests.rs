@@ -12,10 +12,16 @@ use ulid::Ulid;
 
 mod cluster;
 mod file;
+mod restored;
+mod slow_links;
 mod snapshots;
+mod trust;
 
 /// Longer than any operation takes on a busy computer.
 const DEADLINE: Duration = Duration::from_secs(60);
+
+/// The size of the largest message that a [`TestNetwork`] carries. A frame of the backhaul has such a limit, too.
+const MAX_MESSAGE: usize = 512 << 10;
 
 /// Carries messages between the registries of a test.
 #[derive(Default)]
@@ -25,6 +31,8 @@ struct TestNetwork {
     cut: Mutex<BTreeSet<(NodeNumber, NodeNumber)>>,
     /// The one-way delay of a message.
     one_way: Mutex<Duration>,
+    /// The rate of each message in bytes per second; `None` for no limit.
+    rate: Mutex<Option<u32>>,
     /// The number of snapshot parts that were sent to each node.
     parts: Mutex<BTreeMap<NodeNumber, usize>>,
 }
@@ -56,7 +64,14 @@ impl RaftTransport for TestTransport {
             if let Ok(Request::Snapshot(_)) = codec::decode(&message) {
                 *network.parts.lock().unwrap().entry(to).or_default() += 1;
             }
+            if message.len() > MAX_MESSAGE {
+                return Err("the message does not fit into a frame".to_owned());
+            }
             let exchange = async {
+                let rate = *network.rate.lock().unwrap();
+                if let Some(rate) = rate {
+                    tokio::time::sleep(Duration::from_secs(message.len() as u64) / rate).await;
+                }
                 // The pauses simulate the delay of the link.
                 let one_way = *network.one_way.lock().unwrap();
                 tokio::time::sleep(one_way).await;
@@ -146,6 +161,11 @@ impl Cluster {
         registry.shutdown().await;
     }
 
+    /// Returns the registry of a node that runs.
+    fn node(&self, n: u32) -> RaftRegistry {
+        self.network.registries.lock().unwrap()[&number(n)].clone()
+    }
+
     /// Cuts all links between `n` and the other nodes.
     fn isolate(&self, n: u32) {
         let others: Vec<_> = self.network.registries.lock().unwrap().keys().copied().collect();
@@ -208,6 +228,25 @@ async fn until_facts(registry: &RaftRegistry, condition: impl Fn(&State) -> bool
     if tokio::time::timeout(DEADLINE, waiting).await.is_err() {
         panic!("the condition did not hold in time; {registry:?} is at {:?}", registry.status());
     }
+}
+
+/// Waits until the registry is trusted, or until it is not, for this reason.
+async fn until_outdated(registry: &RaftRegistry, condition: impl Fn(&Option<Outdated>) -> bool) {
+    let mut checks = tokio::time::interval(Duration::from_millis(20));
+    let waiting = async {
+        while !condition(&registry.outdated()) {
+            checks.tick().await;
+        }
+    };
+    if tokio::time::timeout(DEADLINE, waiting).await.is_err() {
+        panic!("{registry:?} is {:?} at {:?}", registry.outdated(), registry.status());
+    }
+}
+
+/// Returns the number of the leader, and then those of the other nodes.
+async fn leader_first(registries: &[RaftRegistry]) -> Vec<u32> {
+    let leader = until(&registries[0], |s| s.leader.is_some()).await.leader.unwrap().0;
+    [leader].into_iter().chain((1..=registries.len() as u32).filter(|n| *n != leader)).collect()
 }
 
 fn has_app(name: &'static str) -> impl Fn(&State) -> bool {

@@ -4,7 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use super::RaftRegistry;
-use super::members::RaftView;
+use super::view::RaftView;
+use super::{Outdated, ProposeError};
 
 /// The pause before each attempt to catch up.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -32,7 +33,7 @@ impl fmt::Display for Trouble {
 
 impl RaftRegistry {
     /// Returns the reason why this node cannot follow the registry, or `None`. Unreachable other
-    /// nodes are not reported here.
+    /// nodes are reported by [`Self::outdated`].
     pub fn trouble(&self) -> Option<Trouble> {
         let disk_space = &self.0.disk.disk_space;
         if disk_space.is_full() {
@@ -42,6 +43,38 @@ impl RaftRegistry {
         } else {
             RaftView::of(&self.0.raft.metrics()).stopped.map(Trouble::Stopped)
         }
+    }
+
+    /// Returns why the facts on this node may differ from those of the cluster, or `None` if the node has every change
+    /// that is older than [`RegistryConfig::trust_for`](super::RegistryConfig::trust_for).
+    pub fn outdated(&self) -> Option<Outdated> {
+        self.0.comparison.outdated()
+    }
+
+    /// How long ago this node was last known to have all changes; `None` if it was not since its start.
+    pub fn current_ago(&self) -> Option<Duration> {
+        self.0.comparison.current_ago()
+    }
+
+    /// Returns the reason together with the operator's next step.
+    pub fn explain(&self, outdated: &Outdated) -> String {
+        let advice = match (outdated, self.minority(&self.view())) {
+            (Outdated::Restored, _) => {
+                "it takes them from the other nodes; if none of them has the changes, stop this node and run `skein node \
+                 recover --accept-copy`"
+                    .to_owned()
+            }
+            (Outdated::Diverged(_), _) => {
+                "to take the leader's registry, stop this node and run `skein node recover --discard-registry`".to_owned()
+            }
+            (Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_), Some((reached, voters))) => {
+                ProposeError::NoMajority { reached, voters }.to_string()
+            }
+            (Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_), None) => {
+                "it catches up when it reaches the registry's leader; see `skein node list`".to_owned()
+            }
+        };
+        format!("{outdated}; {advice}")
     }
 
     /// Waits until this node cannot follow the registry, and returns the reason.

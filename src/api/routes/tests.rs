@@ -173,7 +173,10 @@ impl TestNode {
     /// Calls a route about the organization `shop` and its app `kiosk`.
     async fn call(&mut self, route: &Route, caller: CallerKind) -> Answer {
         let mut path = route.path.replace("{app}", "kiosk").replace("{org}", "shop");
-        if path.contains("{token}") {
+        if path.contains("join_tokens/{token}") {
+            let token = self.create("/skein/v1/join_tokens", json!({})).await;
+            path = path.replace("{token}", token["id"].as_str().unwrap());
+        } else if path.contains("{token}") {
             let token = self.create("/skein/v1/tokens", json!({ "org": "shop" })).await;
             path = path.replace("{token}", token["id"].as_str().unwrap());
         }

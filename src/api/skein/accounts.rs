@@ -8,7 +8,9 @@ use axum::response::Response;
 use skein_cluster::clock;
 use skein_cluster::entropy::{self, Entropy};
 use skein_cluster::token::JoinTokenText;
-use skein_core::api::{CreateJoinToken, CreateOrg, CreateToken, JoinTokenJson, OrgJson, TokenJson};
+use skein_core::api::{
+    CreateJoinToken, CreateOrg, CreateToken, JoinTokenJson, ListedJoinTokenJson, OrgJson, TokenJson,
+};
 use skein_core::facts::{Command, JoinToken, Org, Scope, State as Facts, Token};
 use skein_core::{NodeNumber, OrgId, TokenId};
 
@@ -126,7 +128,29 @@ pub(super) async fn create_join_token(
     let expires_ms = now_ms.saturating_add(ttl_seconds.saturating_mul(1000));
     let token = JoinToken { id: text.id, hash: text.hash(), expires_ms, uses_left: uses };
     state.propose(Command::CreateJoinToken { token }).await?;
-    Ok(json(StatusCode::CREATED, &JoinTokenJson { token: text.to_string() }))
+    Ok(json(StatusCode::CREATED, &JoinTokenJson { token: text.to_string(), id: text.id.to_string() }))
+}
+
+/// Lists the join tokens with which a node can still join.
+pub(super) async fn join_tokens(State(state): State<ApiState>) -> Response {
+    let (facts, now_ms) = (state.facts(), clock::unix_ms());
+    let usable = facts.join_tokens().filter(|token| token.uses_left > 0 && token.expires_ms > now_ms);
+    let listed = usable.map(|token| ListedJoinTokenJson {
+        id: token.id.to_string(),
+        uses_left: token.uses_left,
+        created_at: clock::rfc3339(token.id.0.timestamp_ms()),
+        expires_at: clock::rfc3339(token.expires_ms),
+    });
+    ok(&listed.collect::<Vec<_>>())
+}
+
+pub(super) async fn revoke_join_token(
+    State(state): State<ApiState>,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
+    let id = id.parse().map_err(|_| ApiError::not_found("join token"))?;
+    state.propose(Command::RevokeJoinToken { id }).await?;
+    Ok(no_content())
 }
 
 /// The addresses that a new node contacts. This node comes first, because it already knows the token. Its address is

@@ -14,6 +14,7 @@ use skein_core::facts;
 
 use super::explain::can_see_record;
 use crate::api::ApiState;
+use crate::api::admission::Grant;
 use crate::api::auth::Caller;
 use crate::api::body::Params;
 use crate::api::body::complete::ok;
@@ -28,7 +29,12 @@ const MAX_REQUESTS: usize = 200;
 
 /// Streams the activity of the cluster: the event `state` with all rows, then `changes` until the client disconnects,
 /// its token is revoked or the node ends. With the parameter `once`, the stream ends after the first event.
-pub(super) async fn events(State(state): State<ApiState>, caller: Caller, params: Params) -> Response {
+pub(super) async fn events(
+    State(state): State<ApiState>,
+    caller: Caller,
+    grant: Grant,
+    params: Params,
+) -> Response {
     let is_single = params.flag("once");
     let (mut sender, body) = Channel::<Bytes>::new(1);
     let mut watcher = state.node().activity.watch();
@@ -36,13 +42,9 @@ pub(super) async fn events(State(state): State<ApiState>, caller: Caller, params
         facts::Scope::Cluster => Scope::Cluster,
         facts::Scope::Org(org) => Scope::Org(org),
     });
-    let tasks = state.tasks.clone();
-    tasks.spawn(async move {
+    grant.spawn(async move {
         let mut name = "state";
         while let Some(activity) = watcher.next().await {
-            if state.facts().token(caller.token).is_none() {
-                return;
-            }
             let Some(event) = view.next(&activity) else { continue };
             // Serialization cannot fail, because the event has no map with keys that JSON cannot represent.
             let Ok(json) = serde_json::to_string(&event) else { return };

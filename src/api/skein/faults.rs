@@ -11,6 +11,15 @@ use crate::api::body::JsonBody;
 use crate::api::body::complete::ok;
 use crate::api::error::ApiError;
 
+fn check_allowed(state: &ApiState) -> Result<(), ApiError> {
+    if state.node().faults.are_allowed {
+        return Ok(());
+    }
+    Err(ApiError::forbidden(
+        "no faults can be injected into this node: its node.toml has `allow_faults = false`",
+    ))
+}
+
 fn links_json(state: &ApiState) -> LinksJson {
     let rules = state.node().links.chaos().into_iter();
     LinksJson { rules: rules.map(|(peer, rule)| LinkJson { peer, rule }).collect() }
@@ -26,6 +35,7 @@ pub(super) async fn set_links(
     State(state): State<ApiState>,
     JsonBody(body): JsonBody<LinksJson>,
 ) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
     let mut rules = BTreeMap::new();
     for LinkJson { peer, rule } in body.rules {
         let shares = [rule.loss, rule.duplicate, rule.reorder];
@@ -52,6 +62,7 @@ pub(super) async fn set_faults(
     State(state): State<ApiState>,
     JsonBody(faults): JsonBody<NodeFaults>,
 ) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
     if let Some(problem) = faults.problem() {
         return Err(ApiError::bad_request(problem));
     }

@@ -5,6 +5,7 @@ use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use skein_cluster::identity::expires_at_ms;
 use skein_cluster::metrics::Families;
+use skein_cluster::registry::Outdated;
 use skein_cluster::{clock, descriptors};
 
 use crate::api::ApiState;
@@ -53,6 +54,15 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_gossip_sent_bytes", help, [(vec![], gossip.sent_bytes)]);
     let help = "Time until the disk had stored a write of the registry.";
     families.histograms("skein_registry_sync_seconds", help, [(vec![], node.registry.disk_syncs())]);
+    let outdated = node.registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+    let help = "1 while this node can't trust its registry: it is behind, cut off, restored or differs from the leader's.";
+    families.gauges("skein_registry_outdated", help, [(vec![], f64::from(outdated.is_some()))]);
+    let help = "1 while this node and the leader have different facts after the same entry of the registry.";
+    let has_diverged = matches!(outdated, Some(Outdated::Diverged(_)));
+    families.gauges("skein_registry_diverged", help, [(vec![], f64::from(has_diverged))]);
+    let help = "Time since this node was last known to have all changes of the registry.";
+    let age = node.registry.current_ago().map(|ago| (vec![], ago.as_secs_f64()));
+    families.gauges("skein_registry_age_seconds", help, age);
     let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
     let help = "1 while the update of this node's view of the cluster is stuck.";
     families.gauges("skein_view_stale", help, [(vec![], f64::from(is_stale))]);

@@ -26,7 +26,7 @@ use super::routes::{Access, Route, delete, get, post, put};
 
 /// The routes below `/skein/v1`, the dashboard, `/metrics` and `/ready`.
 pub(super) fn routes() -> Vec<Route> {
-    use Access::{Everyone, Faults, Loopback, Operator, Token};
+    use Access::{Everyone, Loopback, Operator, Token};
     vec![
         get("/dashboard", Everyone, skein_dashboard::redirect),
         get(skein_dashboard::PATH, Everyone, skein_dashboard::index),
@@ -66,16 +66,18 @@ pub(super) fn routes() -> Vec<Route> {
         get("/skein/v1/tokens", Token, accounts::tokens),
         post("/skein/v1/tokens", Token, accounts::create_token),
         delete("/skein/v1/tokens/{token}", Token, accounts::revoke_token),
+        get("/skein/v1/join_tokens", Operator, accounts::join_tokens),
         post("/skein/v1/join_tokens", Operator, accounts::create_join_token),
+        delete("/skein/v1/join_tokens/{token}", Operator, accounts::revoke_join_token),
         get("/skein/v1/nodes", Token, view::nodes),
         delete("/skein/v1/nodes/{node}", Operator, nodes::remove),
-        post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain),
-        post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain),
+        post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain).repairs(),
+        post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain).repairs(),
         get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
-        get("/skein/v1/links", Faults, faults::links),
-        put("/skein/v1/links", Faults, faults::set_links),
-        get("/skein/v1/faults", Faults, faults::faults),
-        put("/skein/v1/faults", Faults, faults::set_faults),
+        get("/skein/v1/links", Operator, faults::links).repairs(),
+        put("/skein/v1/links", Operator, faults::set_links).repairs(),
+        get("/skein/v1/faults", Operator, faults::faults).repairs(),
+        put("/skein/v1/faults", Operator, faults::set_faults).repairs(),
     ]
 }
 

@@ -16,6 +16,7 @@ use skein_dns::{DnsClient, QueryResult, QueryType};
 use tokio::io::copy_bidirectional;
 
 use crate::api::ApiState;
+use crate::api::admission::Grant;
 use crate::api::auth::Caller;
 use crate::api::body::Params;
 use crate::api::error::ApiError;
@@ -50,6 +51,7 @@ fn switching_protocols() -> Response {
 pub(super) async fn connect(
     State(state): State<ApiState>,
     caller: Caller,
+    grant: Grant,
     params: Params,
     mut request: Request,
 ) -> Result<Response, ApiError> {
@@ -66,7 +68,7 @@ pub(super) async fn connect(
         let error = format!("{host} ({to}) takes no connections on port {port}: {error}");
         ApiError::new(StatusCode::BAD_GATEWAY, error)
     })?;
-    state.tasks.spawn(async move {
+    grant.spawn(async move {
         let copied = match connection.await {
             Ok(client) => copy_bidirectional(&mut TokioIo::new(client), &mut upstream).await.map(drop),
             Err(error) => Err(std::io::Error::other(error)),
@@ -112,6 +114,7 @@ async fn resolve_private_address(
 pub(super) async fn terminal(
     State(state): State<ApiState>,
     caller: Caller,
+    grant: Grant,
     Path(machine): Path<String>,
     params: Params,
     mut request: Request,
@@ -127,7 +130,7 @@ pub(super) async fn terminal(
     let command = params.all("command").map(str::to_owned).collect();
     let terminal = OpenTerminal { machine: id, command, by_operator: caller.is_operator() };
     let terminal = state.node().open_terminal(view.node, terminal).await?;
-    state.tasks.spawn(async move {
+    grant.spawn(async move {
         let relayed = match connection.await {
             Ok(client) => terminal.relay(TokioIo::new(client)).await,
             Err(error) => Err(std::io::Error::other(error)),

@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use skein_cluster::certificates::root_pem;
 use skein_cluster::clock;
+use skein_cluster::registry::Outdated;
 use skein_core::api::certificates::ExpiringJson;
 use skein_core::api::{AuthorityJson, NodeJson, STALE_VIEW, SeenMachineJson, StatusJson};
 use skein_core::suspicion::Proximity;
@@ -55,6 +56,17 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
 /// Tells a load balancer whether to send clients to this node.
 pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let node = state.node();
+    // A node that is only cut off stays ready: its apps work, and all other nodes may be cut off as well.
+    let has_registry = state.facts().node(node.number).is_some();
+    match node.registry.outdated() {
+        Some(outdated @ (Outdated::Restored | Outdated::Diverged(_))) => {
+            return Err(ApiError::unavailable(node.registry.explain(&outdated)));
+        }
+        _ if !has_registry => {
+            return Err(ApiError::unavailable(node.registry.explain(&Outdated::NeverReceived)));
+        }
+        Some(Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_)) | None => {}
+    }
     if !node.edge.accepts_clients() {
         return Err(ApiError::unavailable("this node is starting"));
     }

@@ -1,4 +1,4 @@
-//! `skein node recover`: recovers a stopped node after others, or its own Machine store, were lost.
+//! `skein node recover`: recovers a stopped node after other nodes, or some of its own data, were lost.
 
 use std::path::PathBuf;
 
@@ -17,8 +17,14 @@ pub(crate) struct RecoverArgs {
     #[arg(long, default_value = "skein-data")]
     data_dir: PathBuf,
     /// Gives up the node's Machines instead, whose store was lost or damaged; the registry stays as it is
-    #[arg(long)]
+    #[arg(long, group = "instead")]
     machines: bool,
+    /// Goes on with a restored copy of the registry instead, and gives up the later changes that no other node has
+    #[arg(long, group = "instead")]
+    accept_copy: bool,
+    /// Gives up the node's registry instead, which differs from the leader's; the node then gets the leader's
+    #[arg(long, group = "instead")]
+    discard_registry: bool,
     #[command(flatten)]
     confirmed: Confirmed,
 }
@@ -34,6 +40,24 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         if args.confirmed.confirm_irreversible(&lost.to_string())? {
             lost.give_up()?;
             out::note("start the node now; it has no Machines until an app is deployed to it");
+        }
+        return Ok(());
+    }
+    if args.accept_copy {
+        let copy = offline::RestoredCopy::open(&data_dir).await?;
+        if args.confirmed.confirm_irreversible(&copy.to_string())? {
+            copy.accept().await?;
+            out::note(
+                "start the node now, and revoke again the tokens that were revoked after the copy was made",
+            );
+        }
+        return Ok(());
+    }
+    if args.discard_registry {
+        let registry = offline::DivergedRegistry::open(&data_dir).await?;
+        if args.confirmed.confirm_irreversible(&registry.to_string())? {
+            registry.discard().await?;
+            out::note("start the node now; it is ready once the leader has sent the registry");
         }
         return Ok(());
     }

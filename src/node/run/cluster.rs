@@ -11,7 +11,7 @@ use skein_cluster::clock;
 use skein_cluster::gossip::{Gossip, GossipConfig};
 use skein_cluster::identity::Identity;
 use skein_cluster::link::LinkTable;
-use skein_cluster::registry::{RaftRegistry, RegistryConfig};
+use skein_cluster::registry::{Outdated, RaftRegistry, RegistryConfig};
 use skein_supervise::SupervisorMessage;
 
 use super::prepare::Prepared;
@@ -80,7 +80,8 @@ impl Cluster {
         .await
         .context("open the registry")?;
         // A start of an older release, which wrote no marker file, may have been interrupted as well.
-        let is_founder = config.bootstrap && (fresh || registry.state().settings().is_none());
+        let is_restored = registry.outdated() == Some(Outdated::Restored);
+        let is_founder = config.bootstrap && !is_restored && (fresh || registry.state().settings().is_none());
         own_address::check_no_duplicate(&registry, &backhaul, number, identity.name()).await?;
         // The generation changes only after the checks above, so a second process on this directory is refused before
         // it changes anything.

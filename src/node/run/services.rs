@@ -134,7 +134,7 @@ impl Services {
             stall: Stall::new(cluster.cores.handles()),
             publish_status: Arc::default(),
             current: Mutex::default(),
-            were_injected: false.into(),
+            are_allowed: config.allow_faults,
         };
         let edge = Edge::new(
             EdgeConfig {

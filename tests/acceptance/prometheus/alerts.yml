@@ -48,6 +48,8 @@ tests:
         values: 0+60x422
       - series: skein_view_stale{job="skein", host="iad-1", region="iad"}
         values: 0x422
+      - series: skein_registry_outdated{job="skein", host="iad-1", region="iad"}
+        values: 0x422
       - series: skein_view_skipped_changes{job="skein", host="iad-1", region="iad"}
         values: 0x422
       - series: skein_node_certificate_expires_seconds{job="skein", host="iad-1", region="iad"}
@@ -90,6 +92,8 @@ tests:
         values: 0+60x60
       - series: skein_view_stale{job="skein", host="iad-1", region="iad"}
         values: 1x60
+      - series: skein_registry_outdated{job="skein", host="iad-1", region="iad"}
+        values: 1x60
       - series: skein_node_certificate_expires_seconds{job="skein", host="iad-1", region="iad"}
         values: 2600000-30x60
     promql_expr_test:
@@ -103,6 +107,7 @@ tests:
           - {labels: '{alertname="SkeinUdpDrops", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinDnsFails", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinViewStale", host="iad-1"}', value: 1}
+          - {labels: '{alertname="SkeinRegistryOutdated", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinNodeOverloaded", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinClockWrong", host="iad-1"}', value: 1}
           - {labels: '{alertname="SkeinNodeCertificateExpires", host="iad-1"}', value: 1}

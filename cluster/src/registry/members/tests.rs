@@ -23,6 +23,7 @@ fn view(me: Id, voters: &[Id], learners: &[Id]) -> RaftView {
         leader: Some(me),
         leads: true,
         term: 1,
+        vote: openraft::Vote::new_committed(1, me),
         voters: voters.iter().copied().collect(),
         learners: learners.iter().copied().collect(),
         quorums: vec![voters.iter().copied().collect()],

@@ -130,8 +130,7 @@ async fn returning_voter_does_not_disturb_the_leader() {
     }
 }
 
-/// openraft uses the heartbeat interval as the timeout of each message, so the default must exceed
-/// the longest round trip between two regions (270 ms).
+/// The longest round trip between two regions is 270 ms.
 #[tokio::test(flavor = "multi_thread")]
 async fn default_timeouts_fit_the_longest_distance() {
     let (cluster, registries) = Cluster::start_tuned(3, |config| {

@@ -3,7 +3,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use super::*;
 use crate::certificates::RootCa;
 use crate::identity::DataKey;
-use crate::registry::disk::{FACTS, META};
+use crate::registry::disk::{DiskError, FACTS, META, Meta};
 use crate::supervision::Tasks;
 use redb::ReadableTable;
 use skein_core::facts::FactKey;
@@ -66,7 +66,7 @@ async fn applied_facts_of_a_single_node_survive_a_crash() {
             let copy = config(crashed.path(), 1);
             std::fs::copy(&registry.0.config.path, &copy.path).unwrap();
             // A copy made during a write may fail to open. The loop then makes another copy.
-            if let Ok((disk, state_machine)) = open_file(copy.path, number(1)) {
+            if let Ok((disk, state_machine)) = crate::registry::file::load(&copy.path, number(1)) {
                 disk.close().await;
                 if state_machine.watch().borrow().1.app_by_name("web").is_some() {
                     return;

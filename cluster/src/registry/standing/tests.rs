@@ -1,0 +1,115 @@
+use openraft::CommittedLeaderId;
+use skein_core::testing::instant;
+use ulid::Ulid;
+
+use super::*;
+use crate::registry::mark::Confirmed;
+
+const BOUND: Duration = Duration::from_secs(15);
+const SECOND: Duration = Duration::from_secs(1);
+
+fn entry(term: u64, index: u64) -> LogId<Id> {
+    LogId::new(CommittedLeaderId::new(term, 1), index)
+}
+
+/// A log of term 1 that ends at `stored`, on a node that has confirmed the entry `confirmed`.
+fn log(stored: u64, confirmed: u64) -> LogEnd {
+    let confirmed =
+        Confirmed { file: Ulid(1), vote: Vote::new(1, 1), last: Some(entry(1, confirmed)), alone: false };
+    LogEnd { stored: Some(entry(1, stored)), confirmed }
+}
+
+fn member(log: LogEnd) -> OwnRegistry {
+    OwnRegistry { log, is_listed: true, is_alone: false, is_only_voter: false }
+}
+
+fn report(voters: &[Id], applied: u64, last: u64) -> Report {
+    Report {
+        vote: Vote::new_committed(1, 1),
+        voters: voters.iter().copied().collect(),
+        last: Some(entry(1, last)),
+        applied: Some(entry(1, applied)),
+        digest: Digest::default(),
+        release: String::new(),
+        current_ago: None,
+        leads: false,
+    }
+}
+
+fn surveyed(reports: impl IntoIterator<Item = (Id, Report)>) -> Standing {
+    let mut standing = Standing::new(instant());
+    standing.record_survey(&reports.into_iter().collect());
+    standing
+}
+
+#[test]
+fn facts_are_trusted_only_within_the_bound_after_a_confirmation() {
+    let (start, own) = (instant(), member(log(10, 10)));
+    let mut standing = Standing::new(start);
+    assert_eq!(standing.outdated(&own, BOUND, start), Some(Outdated::Starting));
+    assert_eq!(standing.outdated(&own, BOUND, start + BOUND + SECOND), Some(Outdated::Behind(BOUND)));
+    standing.record_current(start + BOUND);
+    standing.record_current(start);
+    assert_eq!(standing.outdated(&own, BOUND, start + BOUND * 2), None);
+    assert_eq!(standing.outdated(&own, BOUND, start + BOUND * 2 + SECOND), Some(Outdated::Behind(BOUND)));
+}
+
+#[test]
+fn single_node_needs_no_confirmation_and_a_node_without_facts_is_never_trusted() {
+    let (start, own) = (instant(), OwnRegistry { is_alone: true, ..member(log(10, 10)) });
+    let (standing, later) = (Standing::new(start), start + BOUND * 9);
+    assert_eq!(standing.outdated(&own, BOUND, later), None);
+    let empty = OwnRegistry { is_listed: false, ..own };
+    assert_eq!(standing.outdated(&empty, BOUND, later), Some(Outdated::NeverReceived));
+}
+
+#[test]
+fn node_takes_no_part_in_elections_before_it_has_asked_the_others() {
+    let own = log(10, 10);
+    assert!(!Standing::new(instant()).may_vote_for(Some(entry(9, 99)), &own));
+    assert!(surveyed([]).may_campaign(&own));
+}
+
+#[test]
+fn restored_node_votes_as_if_it_had_what_it_has_confirmed() {
+    let (standing, own) = (surveyed([]), log(10, 20));
+    assert!(!standing.may_campaign(&own));
+    assert!(!standing.may_vote_for(Some(entry(1, 19)), &own));
+    assert!(standing.may_vote_for(Some(entry(1, 20)), &own));
+    assert_eq!(standing.outdated(&member(own), BOUND, instant()), Some(Outdated::Restored));
+}
+
+#[test]
+fn uncommitted_entries_of_others_count_only_while_their_voter_answers() {
+    let (own, voters) = (log(10, 10), [1, 2, 3]);
+    let mut standing = surveyed([(2, report(&voters, 12, 14)), (4, report(&voters, 12, 16))]);
+    assert!(!standing.may_vote_for(Some(entry(1, 13)), &own));
+    assert!(standing.may_vote_for(Some(entry(1, 14)), &own), "node 4 has no vote and can't be elected");
+    standing.record_survey(&BTreeMap::new());
+    assert!(standing.may_vote_for(Some(entry(1, 12)), &own));
+    assert!(!standing.may_vote_for(Some(entry(1, 11)), &own));
+}
+
+#[test]
+fn only_voter_takes_lost_entries_from_the_node_that_has_most() {
+    let reports = BTreeMap::from([(2, report(&[1], 10, 12)), (3, report(&[1], 10, 11))]);
+    let (standing, own) = (surveyed(reports.clone()), log(10, 10));
+    assert!(!standing.may_campaign(&own));
+    let only_voter = OwnRegistry { is_only_voter: true, ..member(own) };
+    assert_eq!(standing.outdated(&only_voter, BOUND, instant()), Some(Outdated::Restored));
+    assert_eq!(lender(1, own.stored, &reports), Some(2));
+    assert_eq!(lender(1, Some(entry(1, 12)), &reports), None);
+    assert_eq!(lender(1, own.stored, &BTreeMap::from([(2, report(&[1, 2, 3], 10, 12))])), None);
+}
+
+#[test]
+fn entries_contradict_each_other_if_no_log_can_have_both() {
+    for (one, other, expected) in [
+        (entry(1, 5), entry(1, 5), false),
+        (entry(1, 5), entry(2, 6), false),
+        (entry(1, 5), entry(2, 5), true),
+        (entry(1, 6), entry(2, 5), true),
+    ] {
+        assert_eq!((contradict(one, other), contradict(other, one)), (expected, expected), "{one} {other}");
+    }
+}

@@ -1,0 +1,71 @@
+//! How long a node trusts its facts without the others.
+
+use super::*;
+use skein_core::facts::NEWEST_LEVEL;
+
+const BOUND: Duration = Duration::from_secs(2);
+const BEHIND: Option<Outdated> = Some(Outdated::Behind(BOUND));
+
+async fn start(nodes: u32, level: u32) -> (Cluster, Vec<u32>) {
+    let (cluster, registries) = Cluster::start_tuned(nodes, |config| config.trust_for = BOUND).await;
+    registries[0].propose(Command::RaiseLevel { level }).await.unwrap();
+    for registry in &registries {
+        until_facts(registry, |state| state.level() == level).await;
+        until_outdated(registry, Option::is_none).await;
+    }
+    let numbers = leader_first(&registries).await;
+    (cluster, numbers)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_cut_off_is_outdated_until_it_has_caught_up() {
+    for (level, position) in [(NEWEST_LEVEL, 0), (NEWEST_LEVEL, 1), (2, 1)] {
+        let (cluster, nodes) = start(3, level).await;
+        let (cut_off, other) = (cluster.node(nodes[position]), cluster.node(nodes[2]));
+        cluster.isolate(nodes[position]);
+        other.propose(app(10, "missed")).await.unwrap();
+        until_outdated(&cut_off, |outdated| *outdated == BEHIND).await;
+        until_outdated(&other, Option::is_none).await;
+
+        cluster.heal();
+        until_outdated(&cut_off, Option::is_none).await;
+        assert!(cut_off.state().app_by_name("missed").is_some());
+    }
+}
+
+/// The former leader keeps sending heartbeats, but the majority may have elected another one.
+#[tokio::test(flavor = "multi_thread")]
+async fn learner_of_a_leader_without_a_majority_is_outdated() {
+    let (cluster, nodes) = start(4, NEWEST_LEVEL).await;
+    let learner = cluster.node(nodes[0]).status().learners[0].0;
+    for voter in nodes[1..].iter().filter(|node| **node != learner) {
+        cluster.isolate(*voter);
+    }
+    until_outdated(&cluster.node(learner), |outdated| *outdated == BEHIND).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_without_a_link_to_the_leader_is_current_until_it_misses_an_entry() {
+    let (cluster, nodes) = start(4, NEWEST_LEVEL).await;
+    let leader = cluster.node(nodes[0]);
+    let learner = cluster.node(leader.status().learners[0].0);
+    let (one, other) = (leader.0.config.node, learner.0.config.node);
+    until_facts(&learner, |state| *state == *leader.state()).await;
+    cluster.network.cut.lock().unwrap().extend([(one, other), (other, one)]);
+    let later = Some(clock::now() + BOUND);
+    until_outdated(&learner, |_| learner.0.comparison.standing.borrow().current_at > later).await;
+
+    leader.propose(app(10, "missed")).await.unwrap();
+    until_outdated(&learner, |outdated| *outdated == BEHIND).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_node_does_not_trust_its_stored_facts() {
+    let (cluster, _) = start(2, NEWEST_LEVEL).await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let learner = cluster.open(2).await;
+    assert!(learner.outdated().is_some());
+    cluster.open(1).await;
+    until_outdated(&learner, Option::is_none).await;
+}
