@@ -21,7 +21,9 @@ pub(crate) fn confirm(
         Fault::Kill { node } | Fault::Pause { node } => confirm_silence(node, before, now),
         Fault::Clone { node } => confirm_refused_copy(node, before, now),
         Fault::Drain { node } => confirm_drain(node, now),
-        Fault::Restart { node } => confirm_drain(node, now).or_else(|| confirm_silence(node, before, now)),
+        Fault::Restart { node } | Fault::Restore { node } => {
+            confirm_drain(node, now).or_else(|| confirm_silence(node, before, now))
+        }
         Fault::Machine { machine, place, effect } => {
             confirm_machine_fault(machine, place.as_deref(), *effect, before, now)
         }

@@ -11,6 +11,7 @@ impl fmt::Display for Fault {
             Self::Kill { node } => write!(f, "kill {node}"),
             Self::Pause { node } => write!(f, "pause {node}"),
             Self::Restart { node } => write!(f, "restart {node}"),
+            Self::Restore { node } => write!(f, "restore {node}"),
             Self::Clone { node } => write!(f, "clone {node}"),
             Self::Drain { node } => write!(f, "drain {node}"),
             Self::Link { from, to, one_way, effect } => {

@@ -138,6 +138,7 @@ impl Faults {
             Fault::Pause { node } => testbed.pause(node).await?,
             Fault::Drain { node } => drain(testbed, node).await?,
             Fault::Restart { node } => drop(testbed.restart(node).await?),
+            Fault::Restore { node } => testbed.restore_registry(node).await?,
             Fault::Clone { node } => testbed.start_copy(node).await?,
             Fault::Link { .. } => drop(rules([&fault], &specs(&testbed.nodes()))?),
             Fault::Machine { machine, place, effect } => {
@@ -254,6 +255,7 @@ impl Faults {
             Fault::Pause { node } => testbed.resume(node).await?,
             Fault::Drain { node } => testbed.undrain(node).await?,
             Fault::Restart { .. }
+            | Fault::Restore { .. }
             | Fault::Clone { .. }
             | Fault::Link { .. }
             | Fault::Machine { .. }
@@ -293,7 +295,7 @@ impl Faults {
             Fault::Inside { effect: NodeFault::Stall, ref node } if self.has_ended(node) => 3,
             Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => 0,
             Fault::Pause { .. } => 1,
-            Fault::Drain { .. } | Fault::Restart { .. } | Fault::Clone { .. } => 2,
+            Fault::Drain { .. } | Fault::Restart { .. } | Fault::Restore { .. } | Fault::Clone { .. } => 2,
             Fault::Kill { .. } => 3,
         });
         let (mut healed, mut failed) = (Vec::new(), None);
@@ -374,7 +376,7 @@ fn is_active(active: &Active, nodes: &[NodeView]) -> bool {
     let current = node.filter(|node| node.incarnation == active.incarnation);
     match &active.fault {
         Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => true,
-        Fault::Restart { .. } | Fault::Clone { .. } => false,
+        Fault::Restart { .. } | Fault::Restore { .. } | Fault::Clone { .. } => false,
         Fault::Kill { .. } => {
             current.is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)))
         }

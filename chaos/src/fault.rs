@@ -32,6 +32,12 @@ pub enum Fault {
         /// The node.
         node: String,
     },
+    /// A node is restarted with a copy of its registry that lacks the changes of the last seconds. This fault needs no
+    /// healing.
+    Restore {
+        /// The node.
+        node: String,
+    },
     /// A second process is started from a copy of a node's data directory, and has to be refused. This fault needs no
     /// healing.
     Clone {
@@ -89,6 +95,7 @@ impl Fault {
             Self::Kill { node }
             | Self::Pause { node }
             | Self::Restart { node }
+            | Self::Restore { node }
             | Self::Clone { node }
             | Self::Drain { node }
             | Self::Inside { node, .. } => Some(node),
@@ -102,6 +109,7 @@ impl Fault {
             Self::Kill { node }
             | Self::Pause { node }
             | Self::Restart { node }
+            | Self::Restore { node }
             | Self::Clone { node }
             | Self::Drain { node }
             | Self::Inside { node, .. } => *node = name,
@@ -113,7 +121,10 @@ impl Fault {
     pub fn is_momentary(&self) -> bool {
         matches!(
             self,
-            Self::Restart { .. } | Self::Clone { .. } | Self::Machine { effect: MachineFault::Crash, .. }
+            Self::Restart { .. }
+                | Self::Restore { .. }
+                | Self::Clone { .. }
+                | Self::Machine { effect: MachineFault::Crash, .. }
         )
     }
 
@@ -124,6 +135,7 @@ impl Fault {
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Restart { .. }
+            | Self::Restore { .. }
             | Self::Clone { .. }
             | Self::Drain { .. } => false,
         }
@@ -139,6 +151,7 @@ impl Fault {
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Restart { .. }
+            | Self::Restore { .. }
             | Self::Clone { .. }
             | Self::Drain { .. }
             | Self::Expire { .. } => None,

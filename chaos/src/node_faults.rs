@@ -40,6 +40,7 @@ pub(crate) fn node_faults<'a>(
             | Fault::Kill { .. }
             | Fault::Pause { .. }
             | Fault::Restart { .. }
+            | Fault::Restore { .. }
             | Fault::Clone { .. }
             | Fault::Drain { .. }
             | Fault::Link { .. } => {}

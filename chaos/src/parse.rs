@@ -8,7 +8,7 @@ use crate::place::Place;
 use crate::units::{days, micros, millis, offset_ms, percent, rate};
 
 /// The form of each fault, for the help and for error messages.
-pub const FORMS: [&str; 25] = [
+pub const FORMS: [&str; 26] = [
     "kill NODE",
     "pause NODE",
     "restart NODE",
@@ -18,6 +18,7 @@ pub const FORMS: [&str; 25] = [
     "freeze NODE",
     "age NODE 3650d",
     "clone NODE",
+    "restore NODE",
     "partition PLACE [PLACE] [--one-way]",
     "latency PLACE PLACE 200ms [--jitter 20ms] [--one-way]",
     "loss PLACE PLACE 10% [--one-way]",
@@ -143,6 +144,7 @@ impl Arguments<'_> {
             ("overload", [node, share]) => inside(node, NodeFault::Overload { share: percent(share)? }),
             ("freeze", [node]) => inside(node, NodeFault::Freeze),
             ("age", [node, age]) => inside(node, NodeFault::Age { days: days(age)? }),
+            ("restore", [node]) => Ok(Fault::Restore { node: (*node).to_owned() }),
             ("clone", [node]) => Ok(Fault::Clone { node: (*node).to_owned() }),
             ("poison", [node]) => inside(node, NodeFault::Poison),
             ("expire", [host]) => Ok(Fault::Expire { host: host.trim_end_matches('.').to_lowercase() }),
@@ -188,6 +190,7 @@ mod tests {
             "kill iad-1",
             "pause nrt-1",
             "restart lhr-1",
+            "restore lhr-1",
             "drain lhr-1",
             "partition iad lhr",
             "partition iad-1 lhr --one-way",

@@ -60,6 +60,7 @@ export function describe({ text, fault }) {
   if (fault.kind === "pause") return `${fault.node} is paused`;
   if (fault.kind === "drain") return `${fault.node} drains`;
   if (fault.kind === "restart") return `${fault.node} was restarted`;
+  if (fault.kind === "restore") return `${fault.node} was restarted with an older registry`;
   if (fault.kind === "clone") return `A copy of ${fault.node} was started and has ended`;
   if (fault.kind === "link" && fault.link === "partition") {
     return `The link ${fault.from} – ${fault.to} is cut${fault.one_way ? " in one direction" : ""}`;

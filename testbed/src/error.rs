@@ -71,6 +71,14 @@ pub enum TestbedError {
         /// The names of all nodes.
         known: String,
     },
+    /// An older copy of the registry was to be restored in a cluster of one node.
+    #[error(
+        "{node} is the only node and would refuse to start with an older registry; use a cluster of two or more"
+    )]
+    OnlyRegistry {
+        /// The node.
+        node: NodeName,
+    },
     /// The operation needs a running node.
     #[error("node {node} is not running; start it with `skein node restart {node}`")]
     NotRunning {
@@ -102,7 +110,7 @@ impl TestbedError {
         match self {
             Self::Spec(_) => 400,
             Self::UnknownNode { .. } => 404,
-            Self::NotRunning { .. } | Self::Lock(_) | Self::AlreadyServed => 409,
+            Self::NotRunning { .. } | Self::OnlyRegistry { .. } | Self::Lock(_) | Self::AlreadyServed => 409,
             Self::Ending => 503,
             Self::Timeout { .. } => 504,
             Self::Collector(_)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use skein_core::NodeName;
-use skein_core::api::{ApiJson, ClusterJson, NodeJson, OtlpJson, RunningNodeJson};
+use skein_core::api::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
 use skein_core::isolation::Isolation;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -27,6 +27,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that nodes have to see each other, in addition to one second for each node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between the copy of a registry and its restoration.
+const COPY_AGE: Duration = Duration::from_secs(2);
 /// The time that [`Testbed::restart`] can take: it drains and ends the node, starts it, and waits until the
 /// others see it.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -235,6 +237,46 @@ impl Testbed {
     pub async fn restart(&self, name: &str) -> Result<RunningNodeJson, TestbedError> {
         let node = self.node(name)?;
         let _turn = node.restart_lock.lock().await;
+        self.end_for_restart(node).await?;
+        self.start_again(node).await
+    }
+
+    /// Copies the registry of a running node, lets the cluster confirm further changes, and restarts the node with the
+    /// copy.
+    ///
+    /// # Errors
+    /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the registry takes
+    /// no change.
+    pub async fn restore_registry(&self, name: &str) -> Result<(), TestbedError> {
+        let node = self.node(name)?;
+        if self.0.nodes.len() == 1 {
+            return Err(TestbedError::OnlyRegistry { node: node.spec.name.clone() });
+        }
+        let _turn = node.restart_lock.lock().await;
+        let path = node.dir.join("registry.redb");
+        // The file of a paused process is as consistent as after a crash.
+        self.pause(name).await?;
+        let copy = std::fs::read(&path);
+        self.resume(name).await?;
+        let copy = copy.map_err(TestbedError::io(format!("read {}", path.display())))?;
+        tokio::time::sleep(COPY_AGE).await;
+        self.change_registry(node).await?;
+        self.end_for_restart(node).await?;
+        std::fs::write(&path, copy).map_err(TestbedError::io(format!("write {}", path.display())))?;
+        self.start_again(node).await.map(drop)
+    }
+
+    /// Makes a change without consequences through `node`: a join token that expires at once.
+    async fn change_registry(&self, node: &Node) -> Result<(), TestbedError> {
+        let view = node.view();
+        let url = format!("{}/skein/v1/join_tokens", view.api().ok_or_else(|| not_running(node))?);
+        let body = CreateJoinToken { uses: 1, ttl_seconds: 1 };
+        let response = self.0.client.post::<serde_json::Value>(&url, &body, DRAIN_TIMEOUT).await;
+        response.map(drop).map_err(|source| TestbedError::Call { node: node.spec.name.clone(), source })
+    }
+
+    async fn end_for_restart(&self, node: &Node) -> Result<(), TestbedError> {
+        let name = node.spec.name.as_str();
         if node.view().process_state == ProcessState::Paused {
             self.resume(name).await?;
         }
@@ -246,6 +288,10 @@ impl Testbed {
             }
             self.terminate(node).await?;
         }
+        Ok(())
+    }
+
+    async fn start_again(&self, node: &Node) -> Result<RunningNodeJson, TestbedError> {
         if *self.0.ending.borrow() {
             return Err(TestbedError::Ending);
         }

@@ -154,6 +154,7 @@ fn process_of(fault: &Fault) -> Option<&str> {
         Fault::Kill { node }
         | Fault::Pause { node }
         | Fault::Restart { node }
+        | Fault::Restore { node }
         | Fault::Clone { node }
         | Fault::Drain { node } => Some(node),
         Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => None,

@@ -93,6 +93,9 @@ const BUILTINS: &[Builtin] = builtins! {
         "53-two-tenants"
         "54-saturated-edge"
         "55-many-machines-change"
+        "56-restored-registry"
+        "57-long-catch-up"
+        "58-cut-off-server"
     ;
 };
 

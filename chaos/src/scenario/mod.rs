@@ -280,6 +280,7 @@ impl Scenario {
                 Fault::Kill { .. }
                 | Fault::Pause { .. }
                 | Fault::Restart { .. }
+                | Fault::Restore { .. }
                 | Fault::Clone { .. }
                 | Fault::Drain { .. }
                 | Fault::Link { .. }
