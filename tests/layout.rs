@@ -18,7 +18,12 @@ const MAY_USE: &[(&str, &[&str], &str)] = &[
         &["fly-toml"],
         "decisions are pure: they must run in a property test and in the simulator",
     ),
-    ("skein-cluster", &["skein-core"], "the actors depend on the cluster's state, not the other way round"),
+    ("skein-splice", &[], "nodes, the testbed and the command line all continue connections with it"),
+    (
+        "skein-cluster",
+        &["skein-core", "skein-splice"],
+        "the actors depend on the cluster's state, not the other way round",
+    ),
     ("skein-supervise", &["skein-core"], "all kinds of actors use it, so it must depend on none of them"),
     (
         "skein-dns",
@@ -27,7 +32,7 @@ const MAY_USE: &[(&str, &[&str], &str)] = &[
     ),
     (
         "skein-edge",
-        &["skein-cluster", "skein-core", "skein-supervise"],
+        &["skein-cluster", "skein-core", "skein-splice", "skein-supervise"],
         "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
     ),
     (
@@ -42,13 +47,13 @@ const MAY_USE: &[(&str, &[&str], &str)] = &[
     ),
     (
         "skein-wireguard",
-        &["skein-cluster", "skein-core"],
+        &["skein-cluster", "skein-core", "skein-splice"],
         "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
     ),
     ("skein-dashboard", &[], "it only serves files, which use the API like any other client"),
     (
         "skein-testbed",
-        &["folder-tree", "skein-core", "skein-dashboard"],
+        &["folder-tree", "skein-core", "skein-dashboard", "skein-splice"],
         "it starts the built program and uses only its API; the dashboard must load while no node lives",
     ),
     (
@@ -71,6 +76,7 @@ const MAY_USE: &[(&str, &[&str], &str)] = &[
             "skein-dns",
             "skein-edge",
             "skein-machine",
+            "skein-splice",
             "skein-supervise",
             "skein-testbed",
             "skein-wireguard",

@@ -1,0 +1,18 @@
+//! Continues one TCP connection in another, so that the two ends see what they would see on a direct connection.
+//!
+//! | one end | the other end sees |
+//! |---|---|
+//! | closes its direction | all bytes, then the end of the stream. It can go on sending |
+//! | resets the connection, or is lost | the bytes that were received before, then a reset |
+//!
+//! If a splice is cancelled, or its process is killed, each end that has not got all bytes sees a reset.
+
+mod direction;
+mod framed;
+mod splice;
+mod stream;
+
+pub use direction::Progress;
+pub use framed::Framed;
+pub use splice::{Side, splice, splice_with};
+pub use stream::{Opaque, Stream};
