@@ -48,7 +48,7 @@ use endpoint::Cores;
 pub use endpoint::enlarge_buffers;
 use peer::Peer;
 pub use peers::{PeerReport, Peers};
-pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError};
+pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError, raw_stream};
 pub use tls::TlsError;
 pub use types::{
     AskError, BackhaulConfig, BackhaulCounts, BackhaulError, Inbound, JoinPolicy, OpenError, PeerRecord,

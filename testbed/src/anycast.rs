@@ -13,6 +13,7 @@ use skein_core::api::{EndpointJson, EndpointRequest, NodeJson};
 use skein_core::proxy_header::{self, ProxiedAddresses, Version};
 use skein_core::region::Regions;
 use skein_core::{AppName, NodeName, NodeNumber, RegionCode};
+use skein_splice::{Stream as _, splice};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -121,21 +122,22 @@ impl Anycast {
                 let Some(shared) = shared.upgrade() else { return };
                 match accepted {
                     Ok((mut stream, client)) => {
+                        // If no edge takes the connection, the client must not take its end for an empty response.
+                        stream.set_reset_on_drop(true);
                         let Ok(permit) = Arc::clone(&shared.free_connections).try_acquire_owned() else {
                             continue;
                         };
                         let key = key.clone();
                         connections.spawn(async move {
                             let _permit = permit;
-                            let Some(mut edge) = shared.open(&key, client).await else { return };
+                            let Some(edge) = shared.open(&key, client).await else { return };
                             // A connection must not keep the testbed alive, because the testbed ends when
                             // its last handle is dropped.
                             drop(shared);
                             // If the option cannot be set, small writes are slower.
                             let _slower = (stream.set_nodelay(true), edge.set_nodelay(true));
-                            // Both sides see the end of the connection themselves, so the result is not
-                            // needed.
-                            let _ended = tokio::io::copy_bidirectional(&mut stream, &mut edge).await;
+                            // Both sides see how the connection ends, so the result is not needed.
+                            let _ended = splice(stream, edge).await;
                         });
                     }
                     Err(error) => {

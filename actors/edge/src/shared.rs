@@ -21,3 +21,4 @@ pub(crate) mod starts;
 pub(crate) mod subtask_waker;
 pub(crate) mod tickets;
 pub(crate) mod trace;
+pub(crate) mod upgraded;

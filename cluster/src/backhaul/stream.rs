@@ -13,6 +13,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use skein_core::NodeNumber;
 use skein_core::wire::{Frame, FrameError, MAX_DATA, Open};
+use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::peers::PeerStatus;
@@ -142,6 +143,12 @@ impl FrameStream {
     }
 }
 
+/// Switches both halves of a stream to raw bytes, to carry a TCP connection. Dropping the result resets the stream
+/// unless it was shut down.
+pub fn raw_stream(sender: FrameSender, receiver: FrameReceiver) -> impl Stream + 'static {
+    RawStream { sender: sender.into_raw_sender(), receiver: receiver.into_raw() }
+}
+
 /// Sends frames.
 #[derive(Debug)]
 pub struct FrameSender {
@@ -226,7 +233,11 @@ impl FrameSender {
 
     /// Switches to raw bytes after [`Frame::Upgraded`] was sent. Shutting the writer down ends the
     /// stream; dropping it before resets the stream.
-    pub fn into_raw(mut self) -> impl AsyncWrite + Send + Unpin + 'static {
+    pub fn into_raw(self) -> impl AsyncWrite + Send + Unpin + 'static {
+        self.into_raw_sender()
+    }
+
+    fn into_raw_sender(mut self) -> RawSender {
         RawSender { stream: ResetOnDrop(self.stream.take()), _in_flight: Arc::clone(&self.in_flight) }
     }
 
@@ -445,5 +456,48 @@ impl AsyncRead for RawReceiver {
             this.status.detector.record_message(clock::now());
         }
         polled
+    }
+}
+
+struct RawStream<R> {
+    sender: RawSender,
+    receiver: R,
+}
+
+impl<R: AsyncRead + Send + Unpin> Stream for RawStream<R> {
+    fn check(&mut self) -> io::Result<()> {
+        let Some(stream) = &self.sender.stream.0 else { return Ok(()) };
+        match pin!(stream.stopped()).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Ok(Some(_))) => Err(io::ErrorKind::BrokenPipe.into()),
+            Poll::Ready(Err(error)) => Err(error.into()),
+            Poll::Ready(Ok(None)) | Poll::Pending => Ok(()),
+        }
+    }
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for RawStream<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.receiver).poll_read(cx, buf)
+    }
+}
+
+impl<R: Unpin> AsyncWrite for RawStream<R> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        // The directions of a QUIC stream fail separately, so the other one may still be complete.
+        let written = Pin::new(&mut self.sender).poll_write(cx, buf);
+        written.map_err(|error| io::Error::new(io::ErrorKind::BrokenPipe, error))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // quinn sends written bytes without a flush.
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.sender).poll_shutdown(cx)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_core::service::HandlerChain;
 use skein_core::snapshot::Snapshot;
-use tokio::io::{AsyncRead, AsyncWrite};
+use skein_splice::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -152,7 +152,7 @@ async fn serve_tls<S>(
     stream: S,
     stopped: &CancellationToken,
 ) where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Stream + 'static,
 {
     let chains = [HandlerChain::TlsHttp, HandlerChain::Tls, HandlerChain::TlsProxyProto];
     let Some((stream, session)) = tls::accept(&state, addresses, stream, &chains, stopped).await else {

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use skein_splice::Stream;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::connection::Connection;
@@ -53,7 +53,7 @@ pub(crate) async fn serve<S>(
     session: Option<TlsSession>,
     stopped: &CancellationToken,
 ) where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Stream + 'static,
 {
     let connection = Connection::new(state, addresses, session);
     connection.apply_app_timeouts();
@@ -124,7 +124,7 @@ type Io<S> = TokioIo<MeteredStream<S>>;
 
 async fn http1<S>(connection: &Arc<Connection>, io: Io<S>, stopped: &CancellationToken) -> hyper::Result<()>
 where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Stream + 'static,
 {
     let config = &connection.state.config;
     let upgraded = Mutex::new(None);
@@ -167,14 +167,15 @@ where
     let tunnel = upgraded.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(tunnel) = tunnel {
         let stopping = connection.guard.epoch().ending.cancelled();
-        Box::pin(tunnel.run(connection, stopping, forced_close(connection, stopped))).await;
+        Box::pin(tunnel.run::<MeteredStream<S>>(connection, stopping, forced_close(connection, stopped)))
+            .await;
     }
     Ok(())
 }
 
 async fn http2<S>(connection: &Arc<Connection>, io: Io<S>, stopped: &CancellationToken) -> hyper::Result<()>
 where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Stream + 'static,
 {
     let config = &connection.state.config;
     let (streams, _end) = Streams::new();

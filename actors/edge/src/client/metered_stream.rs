@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use skein_core::head_scanner::{HeadFault, HeadScanner};
+use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::client::connection::Connection;
@@ -102,6 +103,24 @@ impl<S> MeteredStream<S> {
             Poll::Pending => None,
             Poll::Ready(sent) => Some(sent.as_ref().copied().unwrap_or(0)),
         });
+    }
+}
+
+impl<S: Stream> Stream for MeteredStream<S> {
+    fn set_reset_on_drop(&mut self, resets: bool) {
+        self.stream.set_reset_on_drop(resets);
+    }
+
+    fn unacknowledged(&self) -> Option<usize> {
+        self.stream.unacknowledged()
+    }
+
+    fn enable_keep_alive(&mut self) {
+        self.stream.enable_keep_alive();
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.stream.check()
     }
 }
 

@@ -5,14 +5,16 @@
 
 use http::{HeaderValue, Response, Version, response};
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
+use skein_cluster::backhaul::raw_stream;
 use skein_core::headers;
 use skein_core::machine::HttpOptions;
+use skein_splice::Stream;
 
 use crate::client::body::ResponseBody;
 use crate::client::connection::Connection;
 use crate::client::context::RequestContext;
 use crate::proxy::response_source::{AttemptGuards, UpgradedMachine};
+use crate::shared::upgraded::UpgradedStream;
 use crate::tcp::relay::{RelayEnd, RelayOptions, RelayResult, is_websocket, relay};
 
 /// An upgraded connection that will be relayed.
@@ -23,7 +25,7 @@ pub(crate) struct Tunnel {
     upgraded_machine: Box<UpgradedMachine>,
     relay_options: RelayOptions,
     context: Box<RequestContext>,
-    _guards: AttemptGuards,
+    guards: AttemptGuards,
 }
 
 impl Tunnel {
@@ -44,13 +46,13 @@ impl Tunnel {
         }
         let idle = options.and_then(HttpOptions::effective_idle_timeout);
         let relay_options = RelayOptions { websocket: is_websocket(&head.headers), idle };
-        let tunnel = Self { client, upgraded_machine, relay_options, context, _guards: guards };
+        let tunnel = Self { client, upgraded_machine, relay_options, context, guards };
         (Box::new(tunnel), Response::from_parts(head, ResponseBody::empty()))
     }
 
     /// Relays the bytes. `stopping` completes when the node drains, and `forced` when the connection must
-    /// close.
-    pub(crate) async fn run(
+    /// close. `S` is the type of the client's connection.
+    pub(crate) async fn run<S: Stream + 'static>(
         mut self: Box<Self>,
         connection: &Connection,
         stopping: impl Future<Output = ()>,
@@ -58,7 +60,7 @@ impl Tunnel {
     ) {
         let Some(client) = self.client.take() else { return };
         let client = match client.await {
-            Ok(client) => TokioIo::new(client),
+            Ok(client) => UpgradedStream::<S>::new(client),
             Err(error) => {
                 tracing::debug!(%error, "the client left before its connection was upgraded");
                 return;
@@ -66,7 +68,10 @@ impl Tunnel {
         };
         let result = match *self.upgraded_machine {
             UpgradedMachine::Local { machine, body, upgrade } => {
-                let Some((upstream, _permit)) = body.upgrade(upgrade).await else { return };
+                let Some((upstream, permit)) = body.upgrade(upgrade, self.relay_options.websocket).await
+                else {
+                    return;
+                };
                 let stopping = async {
                     tokio::select! {
                         () = stopping => {}
@@ -79,11 +84,11 @@ impl Tunnel {
                         () = connection.state.worker.local().until_suspended(machine) => {}
                     }
                 };
-                relay(client, upstream, self.relay_options, stopping, forced).await
+                relay(client, upstream, self.relay_options, (permit, self.guards), stopping, forced).await
             }
             UpgradedMachine::Remote { receiver, sender } => {
-                let upstream = tokio::io::join(receiver.into_raw(), sender.into_raw());
-                relay(client, upstream, self.relay_options, stopping, forced).await
+                let upstream = raw_stream(sender, receiver);
+                relay(client, upstream, self.relay_options, self.guards, stopping, forced).await
             }
         };
         let RelayResult { sent, end, .. } = result;

@@ -2,11 +2,11 @@
 //! bytes, and only the preamble, with which a stream begins, is replaced. A stream is relayed at most once: this node
 //! refuses streams that were relayed already, and those for nodes that it cannot reach.
 
-use skein_cluster::backhaul::FrameStream;
+use skein_cluster::backhaul::{FrameStream, raw_stream};
 use skein_core::NodeNumber;
 use skein_core::suspicion::Proximity;
 use skein_core::wire::{Frame, Preamble, RefuseReason, Refused};
-use tokio::io::AsyncWriteExt;
+use skein_splice::splice_with;
 
 use crate::proxy::state::ProxyState;
 use crate::shared::drain::DrainGuard;
@@ -63,18 +63,9 @@ pub(crate) async fn relay_stream(
         }
     };
     let (upstream_sender, upstream_receiver) = upstream.split();
-    let mut edge = tokio::io::join(receiver.into_raw(), sender.into_raw());
-    let mut worker = tokio::io::join(upstream_receiver.into_raw(), upstream_sender.into_raw());
-    let result = tokio::select! {
-        biased;
-        () = guard.epoch().close_all.cancelled() => return,
-        result = tokio::io::copy_bidirectional_with_sizes(&mut edge, &mut worker, BUFFER, BUFFER) => result,
-    };
-    match result {
-        // Both sides have finished. Shut the streams down so that the last bytes are delivered. An error means
-        // that a peer has closed its stream already.
-        Ok(_) => drop((edge.shutdown().await, worker.shutdown().await)),
-        // Dropping the streams resets them, so both sides detect the truncation.
-        Err(error) => tracing::debug!(%to, %error, "a relayed stream failed"),
+    let (edge, worker) = (raw_stream(sender, receiver), raw_stream(upstream_sender, upstream_receiver));
+    let relaying = splice_with(edge, worker, BUFFER, |_, _| {});
+    if let Some(Err(error)) = guard.epoch().close_all.run_until_cancelled(relaying).await {
+        tracing::debug!(%to, %error, "a relayed stream failed");
     }
 }

@@ -9,7 +9,7 @@ use http::header::{EXPECT, TRANSFER_ENCODING, UPGRADE};
 use http::{Request, StatusCode};
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
-use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream};
+use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, raw_stream};
 use skein_cluster::clock;
 use skein_core::code::ErrorCode;
 use skein_core::headers::TRACEPARENT;
@@ -132,8 +132,8 @@ impl UpgradedConnection {
         if !matches!(self.receiver.next().await, Ok(Some(Frame::Upgraded))) {
             return;
         }
-        let Some((upstream, _permit)) = self.body.upgrade(self.upgrade).await else { return };
-        let edge = tokio::io::join(self.receiver.into_raw(), sender.into_raw());
+        let Some((upstream, permit)) = self.body.upgrade(self.upgrade, self.websocket).await else { return };
+        let edge = raw_stream(sender, self.receiver);
         let epoch = guard.epoch();
         let stopping = async {
             tokio::select! {
@@ -149,7 +149,7 @@ impl UpgradedConnection {
                 () = state.worker.local().until_suspended(self.machine) => {}
             }
         };
-        relay(edge, upstream, relay_options, stopping, forced).await;
+        relay(edge, upstream, relay_options, permit, stopping, forced).await;
     }
 }
 

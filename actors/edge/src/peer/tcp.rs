@@ -1,6 +1,6 @@
 //! Serves raw TCP connections that the edge of another node sends for a Machine of this node.
 
-use skein_cluster::backhaul::{FrameReceiver, FrameSender};
+use skein_cluster::backhaul::{FrameReceiver, FrameSender, raw_stream};
 use skein_core::wire::{Admitted, Frame, Preamble};
 
 use crate::peer::admission_request;
@@ -32,7 +32,7 @@ pub(crate) async fn serve(
         return;
     }
     if matches!(receiver.next().await, Ok(Some(Frame::Upgraded))) {
-        let edge = tokio::io::join(receiver.into_raw(), sender.into_raw());
-        relay_raw(guard, edge, stream, None, state.worker.local().until_suspended(machine.id)).await;
+        let edge = raw_stream(sender, receiver);
+        relay_raw(guard, edge, stream, None, permit, state.worker.local().until_suspended(machine.id)).await;
     }
 }

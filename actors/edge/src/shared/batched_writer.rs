@@ -16,6 +16,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, send};
+use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -47,6 +48,8 @@ struct State {
     fd: Option<RawFd>,
     bytes: Vec<u8>,
     task: Option<Waker>,
+    /// Whether a send found the connection reset. The kernel reports that once, and reads then look like its end.
+    is_reset: bool,
 }
 
 /// The buffered writes of one thread.
@@ -112,7 +115,8 @@ impl State {
             match send(fd, &self.bytes, MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT) {
                 Ok(sent) => drop(self.bytes.drain(..sent)),
                 Err(Errno::EINTR) => {}
-                Err(_) => {
+                Err(error) => {
+                    self.is_reset |= error == Errno::ECONNRESET;
                     // The socket is full or the connection failed. The task sends the rest, or gets the same
                     // error.
                     send_failed.store(true, Ordering::Release);
@@ -129,7 +133,7 @@ impl State {
 
 impl BatchedWriter {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        let state = State { fd: Some(stream.as_raw_fd()), bytes: Vec::new(), task: None };
+        let state = State { fd: Some(stream.as_raw_fd()), bytes: Vec::new(), task: None, is_reset: false };
         let pending =
             Arc::new(PendingWrite { state: Mutex::new(state), send_failed: AtomicBool::new(false) });
         Self { stream, pending }
@@ -185,6 +189,24 @@ impl Drop for BatchedWriter {
     }
 }
 
+impl Stream for BatchedWriter {
+    fn set_reset_on_drop(&mut self, resets: bool) {
+        self.stream.set_reset_on_drop(resets);
+    }
+
+    fn unacknowledged(&self) -> Option<usize> {
+        self.stream.unacknowledged().map(|bytes| bytes + self.pending.lock().bytes.len())
+    }
+
+    fn enable_keep_alive(&mut self) {
+        self.stream.enable_keep_alive();
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.stream.check()
+    }
+}
+
 impl AsyncRead for BatchedWriter {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -192,7 +214,12 @@ impl AsyncRead for BatchedWriter {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         THREAD_WRITES.with_borrow_mut(ThreadWrites::count_io);
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        let room = buf.remaining();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        if buf.remaining() == room && self.pending.lock().is_reset {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -6,10 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use skein_cluster::admission::AdmissionRequest;
+use skein_cluster::backhaul::raw_stream;
 use skein_cluster::entropy::Entropy;
+use skein_cluster::metrics::MachineConnection;
 use skein_cluster::{BoxFuture, clock};
 use skein_core::AppId;
 use skein_core::code::ErrorCode;
+use skein_core::load::Permit;
 use skein_core::machine::{HttpOptions, MachineConfig};
 use skein_core::proxy_header::{self, ProxiedAddresses, Version};
 use skein_core::replay::client_selection::ClientSelection;
@@ -18,7 +21,8 @@ use skein_core::routing::{AttemptTarget, Failed, Repeatable, Routing, RoutingErr
 use skein_core::service::HandlerChain;
 use skein_core::snapshot::Snapshot;
 use skein_core::wire::{Frame, Preamble, Protocol, RefuseReason, Target};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use skein_splice::Stream;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::proxy::attempt::refused_attempt;
 use crate::proxy::hosts;
@@ -32,12 +36,13 @@ use crate::shared::trace::Trace;
 use crate::tcp::relay::{RelayEnd, RelayOptions, RelayResult, relay};
 
 /// Relays bytes until both directions are complete, the connection exceeds the `idle` timeout, the deadline
-/// of a drain passes, or `suspended` completes because the Machine is suspended.
+/// of a drain passes, or `suspended` completes because the Machine is suspended. `slot` is that of [`relay`].
 pub(crate) async fn relay_raw(
     guard: &DrainGuard,
-    client: impl AsyncRead + AsyncWrite,
-    machine: impl AsyncRead + AsyncWrite,
+    client: impl Stream,
+    machine: impl Stream,
     idle: Option<Duration>,
+    slot: impl Sized,
     suspended: impl Future<Output = ()>,
 ) -> RelayResult {
     let relay_options = RelayOptions { websocket: false, idle };
@@ -50,7 +55,7 @@ pub(crate) async fn relay_raw(
             () = suspended => {}
         }
     };
-    relay(client, machine, relay_options, std::future::pending(), forced).await
+    relay(client, machine, relay_options, slot, epoch.ending.cancelled(), forced).await
 }
 
 /// Records the end of a connection in the metrics and the log.
@@ -85,15 +90,15 @@ async fn send_proxy_header(machine: &mut (impl AsyncWrite + Unpin), header: &[u8
 
 /// Serves a client's connection to an app's port without HTTP. No bytes of the client are sent before a
 /// Machine has accepted the connection, so every attempt can be repeated with another Machine.
-pub(crate) async fn serve<C>(
+pub(crate) async fn serve(
     state: &ProxyState,
     addresses: ClientAddresses,
     app: AppId,
-    client: C,
+    mut client: impl Stream,
     guard: &DrainGuard,
-) where
-    C: AsyncRead + AsyncWrite,
-{
+) {
+    // If no Machine accepts the connection, the client must not take its end for an empty response.
+    client.set_reset_on_drop(true);
     let mut snapshot = state.reader.load();
     let Some(app) = snapshot.apps.get(&app).map(Arc::clone) else { return };
     let counters: Arc<AppCounters> = state.metrics.app(app.app.id);
@@ -115,11 +120,12 @@ pub(crate) async fn serve<C>(
                 let opened = open(state, &snapshot, &target, addresses, routing.deadline()).await;
                 let sent_at = std::mem::replace(&mut now, clock::now());
                 match opened {
-                    Ok(Opened { load, machine, suspended }) => {
+                    Ok(Opened { load, machine, permit, suspended }) => {
                         in_flight.record_response(load, clock::monotonic_ms_at(now));
                         routing.on_answer();
                         drop(routing);
-                        let result = relay_raw(guard, client, machine, idle, suspended).await;
+                        let result =
+                            relay_raw(guard, client, machine, idle, (permit, in_flight), suspended).await;
                         return record_end(state, &counters, addresses, result);
                     }
                     Err(failed) => {
@@ -155,13 +161,11 @@ struct Opened<'c> {
     /// The number of requests and connections in flight at the Machine.
     load: u32,
     machine: Box<dyn Stream>,
+    /// Counts the connection towards the Machine's limit. `None` for a Machine of another node.
+    permit: Option<(Permit, MachineConnection)>,
     /// Completes when the Machine is suspended. Pends forever for a Machine of another node.
     suspended: BoxFuture<'c, ()>,
 }
-
-/// A stream of bytes in both directions.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// Opens a connection to a Machine and sends the PROXY header, if there is one.
 async fn open<'c>(
@@ -190,13 +194,8 @@ async fn open<'c>(
         .map_err(|refusal| refused_attempt(&refusal))?;
     let load = permit.0.in_flight();
     send_proxy_header(&mut machine, &encode_proxy_header(&local.config, addresses)).await?;
-    let suspended = state.worker.local().until_suspended(id);
-    let suspended = Box::pin(async move {
-        // The connection counts towards the Machine's limit until it ends.
-        let _permit = permit;
-        suspended.await;
-    });
-    Ok(Opened { load, machine: Box::new(machine), suspended })
+    let suspended = Box::pin(state.worker.local().until_suspended(id));
+    Ok(Opened { load, machine: Box::new(machine), permit: Some(permit), suspended })
 }
 
 async fn open_remote<'c>(
@@ -287,10 +286,10 @@ async fn open_remote<'c>(
         () = abandoned => return Err(unreachable(true)),
         () = dead_and_suspect => return Err(unreachable(false)),
     };
-    let mut stream = tokio::io::join(receiver.into_raw(), sender.into_raw());
+    let mut stream = raw_stream(sender, receiver);
     let config = machine.config.as_deref();
     let header = config.map(|config| encode_proxy_header(config, addresses)).unwrap_or_default();
     send_proxy_header(&mut stream, &header).await?;
     // The Machine's node ends the connection when the Machine is suspended.
-    Ok(Opened { load, machine: Box::new(stream), suspended: Box::pin(std::future::pending()) })
+    Ok(Opened { load, machine: Box::new(stream), permit: None, suspended: Box::pin(std::future::pending()) })
 }

@@ -1,5 +1,5 @@
-//! Relays bytes in both directions of a raw TCP or upgraded connection, and preserves half-close. The bytes
-//! are not changed. The relay follows the frames of a WebSocket only to insert a close frame between two of
+//! Relays bytes in both directions of a raw TCP or upgraded connection, and passes on half-closes and failures. The
+//! bytes are not changed. The relay follows the frames of a WebSocket only to insert a close frame between two of
 //! them. One task polls both directions.
 
 use std::io;
@@ -13,21 +13,22 @@ use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_core::Random as _;
 use skein_core::websocket::{FrameTracker, GOING_AWAY, SERVICE_RESTART, close_frame};
+use skein_splice::{Progress, Side, Stream, splice_with};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
 /// The size of the read buffer of each direction.
 const CHUNK: usize = 8 << 10;
-/// How long a client may be idle after the Machine has closed its side. Idle connections in a client's pool
-/// would otherwise stay open, and count towards `hard_limit`, until the client uses them again.
+/// How long a connection may be idle after the Machine has closed its side, until it no longer counts towards
+/// `hard_limit`. Connections that a server has ended stay in a client's pool until the client uses them again.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long client and Machine may take to answer a close frame.
+/// How long client and Machine may take to answer a close frame, or to take the end of the stream.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a relay ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RelayEnd {
-    /// Both directions are complete, or the Machine has closed its side and the client stayed idle.
+    /// Both directions are complete, or one is and the other one is not used any more.
     Done,
     /// The client or the Machine broke the connection.
     Broken,
@@ -77,18 +78,18 @@ pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
 }
 
 /// Relays bytes between a client and a Machine, or the next node on the path to the Machine. A WebSocket is
-/// closed with status 1012 when `stopping` completes. Every connection is closed when `forced` completes.
-pub(crate) async fn relay<C, M>(
-    client: C,
-    machine: M,
-    relay_options: RelayOptions,
+/// closed with status 1012 when `stopping` completes. Every connection is ended when `forced` completes.
+///
+/// `slot` counts the connection towards the Machine's limit. It is dropped when the relay ends, or
+/// [`HALF_CLOSED_TIMEOUT`] has passed.
+pub(crate) async fn relay(
+    mut client: impl Stream,
+    mut machine: impl Stream,
+    RelayOptions { websocket, idle }: RelayOptions,
+    slot: impl Sized,
     stopping: impl Future<Output = ()>,
     forced: impl Future<Output = ()>,
-) -> RelayResult
-where
-    C: AsyncRead + AsyncWrite,
-    M: AsyncRead + AsyncWrite,
-{
+) -> RelayResult {
     let state = RelayState {
         close_code: AtomicU16::new(0),
         close_requested: Notify::new(),
@@ -97,64 +98,128 @@ where
         sent: AtomicU64::new(0),
         half_closed: Notify::new(),
     };
-    let (from_client, to_client) = tokio::io::split(client);
-    let (from_machine, to_machine) = tokio::io::split(machine);
-    let frames = || relay_options.websocket.then(FrameTracker::default);
-    let mask = Some((Entropy::default().next_u64() as u32).to_be_bytes());
+    if !websocket {
+        // `forced` may be complete already, and the splice would then never begin.
+        client.set_reset_on_drop(true);
+        machine.set_reset_on_drop(true);
+    }
     let relaying = async {
-        let up = state.relay_direction(from_client, to_machine, &state.received, frames(), mask);
-        let down = async {
-            state.relay_direction(from_machine, to_client, &state.sent, frames(), None).await?;
-            state.half_closed.notify_one();
-            Ok(())
-        };
-        tokio::try_join!(up, down)
+        if websocket {
+            let _slot = slot;
+            state.relay_websocket(client, machine, idle, stopping).await
+        } else {
+            state.relay_bytes(client, machine, idle, slot, stopping).await
+        }
     };
     let end = tokio::select! {
         biased;
         () = forced => RelayEnd::Forced,
-        result = relaying => match result {
-            _ if state.close_code.load(Ordering::Relaxed) == SERVICE_RESTART => RelayEnd::Stopping,
-            _ if state.close_code.load(Ordering::Relaxed) == GOING_AWAY => RelayEnd::Idle,
-            Ok(((), ())) => RelayEnd::Done,
-            Err(error) => {
-                tracing::debug!(%error, "one side of a relayed connection failed");
-                RelayEnd::Broken
-            }
-        },
-        end = state.wait_for_end(relay_options, stopping) => end,
-        () = state.wait_until_half_closed_and_idle() => RelayEnd::Done,
+        end = relaying => end,
     };
     let (received, sent) = (state.received.load(Ordering::Relaxed), state.sent.load(Ordering::Relaxed));
     RelayResult { received, sent, end }
 }
 
+/// Ends a connection in order. If that fails, it is reset when it is dropped.
+async fn close(stream: &mut impl Stream) {
+    if let Ok(Ok(())) = tokio::time::timeout(CLOSE_TIMEOUT, stream.shutdown()).await {
+        stream.set_reset_on_drop(false);
+    }
+}
+
+fn end_of(result: io::Result<()>) -> RelayEnd {
+    match result {
+        Ok(()) => RelayEnd::Done,
+        Err(error) => {
+            tracing::debug!(%error, "one side of a relayed connection failed");
+            RelayEnd::Broken
+        }
+    }
+}
+
 impl RelayState {
-    /// Waits until the connection must end because of `stopping` or the idle timeout. For a WebSocket,
-    /// requests close frames and waits up to [`CLOSE_TIMEOUT`] for the answers.
-    async fn wait_for_end(
+    /// Relays a protocol that has no close message. `stopping` ends only a connection that is half-closed and idle.
+    async fn relay_bytes(
         &self,
-        relay_options: RelayOptions,
+        mut client: impl Stream,
+        mut machine: impl Stream,
+        idle: Option<Duration>,
+        slot: impl Sized,
         stopping: impl Future<Output = ()>,
     ) -> RelayEnd {
-        let stopping = async {
-            stopping.await;
-            if !relay_options.websocket {
-                // Other protocols have no close message. The connection lasts until the Machine closes it or
-                // `forced` completes.
-                std::future::pending::<()>().await;
+        let mut is_blocked = [false; 2];
+        let report = |from: Side, progress| {
+            is_blocked[from as usize] = progress == Progress::Blocked;
+            match (from, progress) {
+                (Side::Client, Progress::Bytes(length)) => self.record(&self.received, length),
+                (Side::Server, Progress::Bytes(length)) => self.record(&self.sent, length),
+                (Side::Server, Progress::Closed) => self.half_closed.notify_one(),
+                (Side::Client, Progress::Closed) | (_, Progress::Blocked) => {}
             }
         };
+        let unused = async {
+            self.wait_until_half_closed_and_idle().await;
+            // The connection stays open, because the Machine may still read.
+            drop(slot);
+            stopping.await;
+            self.wait_until_idle(Some(HALF_CLOSED_TIMEOUT)).await;
+        };
+        let end = tokio::select! {
+            biased;
+            result = splice_with(&mut client, &mut machine, CHUNK, report) => end_of(result),
+            () = self.wait_until_idle(idle) => RelayEnd::Idle,
+            () = unused => RelayEnd::Done,
+        };
+        // The app has asked for this end. It is no failure, unless bytes are left that one side has not taken.
+        if end == RelayEnd::Idle && is_blocked == [false; 2] {
+            tokio::join!(close(&mut client), close(&mut machine));
+        }
+        end
+    }
+
+    /// Relays a WebSocket. Its close frames tell the two ends whether it is complete, and it has no half-close.
+    async fn relay_websocket(
+        &self,
+        client: impl Stream,
+        machine: impl Stream,
+        idle: Option<Duration>,
+        stopping: impl Future<Output = ()>,
+    ) -> RelayEnd {
+        let (from_client, to_client) = tokio::io::split(client);
+        let (from_machine, to_machine) = tokio::io::split(machine);
+        let mask = Some((Entropy::default().next_u64() as u32).to_be_bytes());
+        let relaying = async {
+            let up = self.relay_frames(from_client, to_machine, &self.received, mask);
+            let down = async {
+                self.relay_frames(from_machine, to_client, &self.sent, None).await?;
+                self.half_closed.notify_one();
+                Ok(())
+            };
+            tokio::try_join!(up, down).map(drop)
+        };
+        tokio::select! {
+            biased;
+            result = relaying => match self.close_code.load(Ordering::Relaxed) {
+                SERVICE_RESTART => RelayEnd::Stopping,
+                GOING_AWAY => RelayEnd::Idle,
+                _ => end_of(result),
+            },
+            end = self.close_websocket(idle, stopping) => end,
+            () = self.wait_until_half_closed_and_idle() => RelayEnd::Done,
+        }
+    }
+
+    /// Waits until a WebSocket must end because of `stopping` or the idle timeout. Then requests close frames, and
+    /// waits up to [`CLOSE_TIMEOUT`] for the answers.
+    async fn close_websocket(&self, idle: Option<Duration>, stopping: impl Future<Output = ()>) -> RelayEnd {
         let (end, code) = tokio::select! {
             biased;
             () = stopping => (RelayEnd::Stopping, SERVICE_RESTART),
-            () = self.wait_until_idle(relay_options.idle) => (RelayEnd::Idle, GOING_AWAY),
+            () = self.wait_until_idle(idle) => (RelayEnd::Idle, GOING_AWAY),
         };
-        if relay_options.websocket {
-            self.close_code.store(code, Ordering::Release);
-            self.close_requested.notify_waiters();
-            tokio::time::sleep(CLOSE_TIMEOUT).await;
-        }
+        self.close_code.store(code, Ordering::Release);
+        self.close_requested.notify_waiters();
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
         end
     }
 
@@ -175,22 +240,15 @@ impl RelayState {
         }
     }
 
-    /// Relays one direction.
-    async fn relay_direction(
+    /// Relays one direction of a WebSocket.
+    async fn relay_frames(
         &self,
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
         count: &AtomicU64,
-        frames: Option<FrameTracker>,
         mask: Option<[u8; 4]>,
     ) -> io::Result<()> {
-        let mut buffer = vec![0; CHUNK];
-        let Some(mut frames) = frames else {
-            while let Some(bytes) = read(&mut from, &mut buffer).await? {
-                self.write(&mut to, bytes, count).await?;
-            }
-            return to.shutdown().await;
-        };
+        let (mut buffer, mut frames) = (vec![0; CHUNK], FrameTracker::default());
         // Whether a close frame was sent in this direction, after which no more bytes are relayed.
         let mut close_sent = false;
         loop {
@@ -242,10 +300,14 @@ impl RelayState {
         bytes: &[u8],
         count: &AtomicU64,
     ) -> io::Result<()> {
-        self.last_relayed_ms.store(clock::monotonic_ms(), Ordering::Relaxed);
-        count.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.record(count, bytes.len());
         to.write_all(bytes).await?;
         to.flush().await
+    }
+
+    fn record(&self, count: &AtomicU64, length: usize) {
+        self.last_relayed_ms.store(clock::monotonic_ms(), Ordering::Relaxed);
+        count.fetch_add(length as u64, Ordering::Relaxed);
     }
 }
 

@@ -15,8 +15,7 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-use hyper::upgrade::{OnUpgrade, Upgraded};
-use hyper_util::rt::TokioIo;
+use hyper::upgrade::OnUpgrade;
 use skein_cluster::admission::{Admission, AdmissionRequest, admit};
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::metrics::{MachineConnection, MachineCounters};
@@ -31,6 +30,7 @@ use tokio_util::task::TaskTracker;
 use crate::body::buffered::RequestBody;
 use crate::body::error::BodyError;
 use crate::shared::config::EdgeConfig;
+use crate::shared::upgraded::UpgradedStream;
 use crate::worker::hints::Hints;
 use crate::worker::queue::Queue;
 use crate::worker::upstream::MachineStream;
@@ -387,14 +387,22 @@ impl Drop for ResponseTimer {
 impl MachineBody {
     /// The upgraded connection after a 101 response, with the permit that counts it. `None` if the Machine
     /// closed the connection before the upgrade was complete.
-    pub(crate) async fn upgrade(mut self, upgrade: OnUpgrade) -> Option<(TokioIo<Upgraded>, Permit)> {
+    pub(crate) async fn upgrade(
+        mut self,
+        upgrade: OnUpgrade,
+        is_websocket: bool,
+    ) -> Option<(UpgradedStream<connect::H1Stream>, Permit)> {
         let Exchange { permit, stream, .. } = self.exchange.take()?;
         match stream {
             MachineStream::Http1(connection) => connection.run_to_end().await,
             MachineStream::Http2(_) => return None,
         }
-        let upgraded = upgrade.await.ok()?;
-        Some((TokioIo::new(upgraded), permit))
+        let mut upgraded = UpgradedStream::<connect::H1Stream>::new(upgrade.await.ok()?);
+        // The close frame of a WebSocket is read like an early response.
+        if !is_websocket {
+            upgraded.stream.report_write_errors();
+        }
+        Some((upgraded, permit))
     }
 
     fn complete(&mut self) {

@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
@@ -24,18 +25,40 @@ impl<S> ClientTlsStream<S> {
     }
 }
 
+impl<S: Stream> Stream for ClientTlsStream<S> {
+    fn set_reset_on_drop(&mut self, resets: bool) {
+        self.0.get_mut().0.set_reset_on_drop(resets);
+    }
+
+    fn unacknowledged(&self) -> Option<usize> {
+        self.0.get_ref().0.unacknowledged()
+    }
+
+    fn enable_keep_alive(&mut self) {
+        self.0.get_mut().0.enable_keep_alive();
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.0.get_mut().0.check()
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientTlsStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.0).poll_read(cx, buf);
-        if read.is_pending() && self.0.get_ref().1.wants_write() {
-            // The next write sends the rest, or returns the error.
-            let _later = Pin::new(&mut self.0).poll_flush(cx);
+        match Pin::new(&mut self.0).poll_read(cx, buf) {
+            // Many clients close their socket without `close_notify`, which is no failure of the connection.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            Poll::Pending if self.0.get_ref().1.wants_write() => {
+                // If the socket is full, the next write sends the rest.
+                let _sent = Pin::new(&mut self.0).poll_flush(cx)?;
+                Poll::Pending
+            }
+            read => read,
         }
-        read
     }
 }
 

@@ -10,6 +10,8 @@ struct TestRelay {
     machine: tokio::io::DuplexStream,
     stopping: CancellationToken,
     relayed: tokio::task::JoinSet<RelayResult>,
+    /// Cancelled when the relay gives up its slot.
+    slot: CancellationToken,
 }
 
 fn start_relay(relay_options: RelayOptions) -> TestRelay {
@@ -18,10 +20,20 @@ fn start_relay(relay_options: RelayOptions) -> TestRelay {
     let stopping = CancellationToken::new();
     let stop_signal = stopping.clone();
     let mut relayed = tokio::task::JoinSet::new();
+    let slot = CancellationToken::new();
+    let guard = slot.clone().drop_guard();
     relayed.spawn(async move {
-        relay(client_side, machine_side, relay_options, stop_signal.cancelled(), std::future::pending()).await
+        relay(
+            client_side,
+            machine_side,
+            relay_options,
+            guard,
+            stop_signal.cancelled(),
+            std::future::pending(),
+        )
+        .await
     });
-    TestRelay { client, machine, stopping, relayed }
+    TestRelay { client, machine, stopping, relayed, slot }
 }
 
 /// An unmasked text frame.
@@ -37,7 +49,7 @@ async fn expect(stream: &mut tokio::io::DuplexStream, bytes: &[u8]) {
 
 #[tokio::test]
 async fn close_frame_is_inserted_between_frames_in_both_directions() {
-    let TestRelay { mut client, mut machine, stopping, mut relayed } = start_relay(WEBSOCKET);
+    let TestRelay { mut client, mut machine, stopping, mut relayed, .. } = start_relay(WEBSOCKET);
     let frame = text(b"hello");
     machine.write_all(&frame[..3]).await.unwrap();
     expect(&mut client, &frame[..3]).await;
@@ -64,7 +76,7 @@ async fn close_frame_is_inserted_between_frames_in_both_directions() {
 
 #[tokio::test(start_paused = true)]
 async fn relay_ends_without_an_answer_to_the_close_frame() {
-    let TestRelay { mut client, mut machine, stopping, mut relayed } = start_relay(WEBSOCKET);
+    let TestRelay { mut client, mut machine, stopping, mut relayed, .. } = start_relay(WEBSOCKET);
     stopping.cancel();
     expect(&mut client, &close_frame(SERVICE_RESTART, None)).await;
     let result = relayed.join_next().await.unwrap().unwrap();
@@ -76,7 +88,7 @@ async fn relay_ends_without_an_answer_to_the_close_frame() {
 
 #[tokio::test]
 async fn relay_adds_no_close_frame_to_a_regular_close() {
-    let TestRelay { mut client, mut machine, stopping, mut relayed } = start_relay(WEBSOCKET);
+    let TestRelay { mut client, mut machine, stopping, mut relayed, .. } = start_relay(WEBSOCKET);
     let close = close_frame(1000, None);
     machine.write_all(&close).await.unwrap();
     expect(&mut client, &close).await;
@@ -90,7 +102,7 @@ async fn relay_adds_no_close_frame_to_a_regular_close() {
 
 #[tokio::test]
 async fn raw_connection_keeps_half_close_and_survives_a_drain() {
-    let TestRelay { mut client, mut machine, stopping, mut relayed } =
+    let TestRelay { mut client, mut machine, stopping, mut relayed, .. } =
         start_relay(RelayOptions { websocket: false, idle: None });
     stopping.cancel();
     client.write_all(b"\x81 any bytes").await.unwrap();
@@ -106,14 +118,33 @@ async fn raw_connection_keeps_half_close_and_survives_a_drain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_client_is_disconnected_after_the_machine_closed() {
-    let TestRelay { mut client, machine, stopping: _, mut relayed } =
+async fn idle_half_closed_connection_gives_up_its_slot_and_stays_usable_until_a_drain() {
+    let TestRelay { mut client, mut machine, stopping, mut relayed, slot } =
         start_relay(RelayOptions { websocket: false, idle: None });
-    drop(machine);
+    machine.shutdown().await.unwrap();
     let began = tokio::time::Instant::now();
-    let mut rest = Vec::new();
-    client.read_to_end(&mut rest).await.unwrap();
-    let result = relayed.join_next().await.unwrap().unwrap();
-    assert_eq!(result.end, RelayEnd::Done);
-    assert!(began.elapsed() >= HALF_CLOSED_TIMEOUT, "a half-closed connection stays usable for a while");
+    client.read_to_end(&mut Vec::new()).await.unwrap();
+    slot.cancelled().await;
+    assert!(began.elapsed() >= HALF_CLOSED_TIMEOUT);
+
+    tokio::time::sleep(HALF_CLOSED_TIMEOUT * 10).await;
+    client.write_all(b"late").await.unwrap();
+    expect(&mut machine, b"late").await;
+
+    stopping.cancel();
+    assert_eq!(relayed.join_next().await.unwrap().unwrap().end, RelayEnd::Done);
+}
+
+#[tokio::test]
+async fn idle_timeout_resets_a_connection_whose_bytes_are_not_taken() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    client.write_all(b"more than the Machine takes").await.unwrap();
+    let (client_side, _) = listener.accept().await.unwrap();
+    client_side.readable().await.unwrap();
+    let (_machine, machine_side) = duplex(1);
+    let options = RelayOptions { websocket: false, idle: Some(Duration::from_millis(50)) };
+    let never = std::future::pending;
+    assert_eq!(relay(client_side, machine_side, options, (), never(), never()).await.end, RelayEnd::Idle);
+    assert_eq!(client.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }

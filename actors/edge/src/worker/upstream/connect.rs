@@ -17,6 +17,9 @@ use crate::shared::batched_writer::BatchedWriter;
 use crate::worker::upstream::early_response::EarlyResponseStream;
 use crate::worker::upstream::h1_connection::H1Connection;
 
+/// The stream of an HTTP/1.1 connection to a Machine.
+pub(crate) type H1Stream = EarlyResponseStream<BatchedWriter, MachineConnection>;
+
 /// The reason why a connection to a Machine could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectError {
@@ -100,7 +103,7 @@ impl Connector {
         let (sender, connection) = hyper::client::conn::http1::Builder::new()
             .max_buf_size(self.max_head.max(8192))
             .max_header_size(self.max_head)
-            .handshake(TokioIo::new(EarlyResponseStream::new(BatchedWriter::new(stream), connection_guard)))
+            .handshake(TokioIo::new(H1Stream::new(BatchedWriter::new(stream), connection_guard)))
             .await
             .map_err(|error| ConnectError::other(machine, address, &error))?;
         Ok(H1Connection::new(sender, Box::pin(connection.with_upgrades()), address))

@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A connection to a server whose response can be read after a write has failed.
@@ -18,24 +19,49 @@ pub(crate) struct EarlyResponseStream<S, G = ()> {
     _guard: G,
     /// Whether a write has failed because the peer closed the connection.
     is_closed: bool,
+    masks_errors: bool,
 }
 
 impl<S, G> EarlyResponseStream<S, G> {
     pub(crate) fn new(stream: S, guard: G) -> Self {
-        Self { stream, _guard: guard, is_closed: false }
+        Self { stream, _guard: guard, is_closed: false, masks_errors: true }
+    }
+
+    /// Lets writes fail from now on, because the connection no longer carries HTTP.
+    pub(crate) fn report_write_errors(&mut self) {
+        (self.is_closed, self.masks_errors) = (false, false);
     }
 
     /// Replaces the error of a closed connection by `success`.
     fn mask_close_error<T>(&mut self, written: Poll<io::Result<T>>, success: T) -> Poll<io::Result<T>> {
         match written {
             Poll::Ready(Err(error))
-                if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
+                if self.masks_errors
+                    && matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
             {
                 self.is_closed = true;
                 Poll::Ready(Ok(success))
             }
             Poll::Ready(_) | Poll::Pending => written,
         }
+    }
+}
+
+impl<S: Stream, G: Send + Unpin> Stream for EarlyResponseStream<S, G> {
+    fn set_reset_on_drop(&mut self, resets: bool) {
+        self.stream.set_reset_on_drop(resets);
+    }
+
+    fn unacknowledged(&self) -> Option<usize> {
+        self.stream.unacknowledged()
+    }
+
+    fn enable_keep_alive(&mut self) {
+        self.stream.enable_keep_alive();
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.stream.check()
     }
 }
 
