@@ -12,9 +12,14 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skein_core::{MachineId, NetworkId};
+use skein_core::machine::MachineConfig;
+use skein_core::sixpn::PrivateAddress;
+use skein_core::sixpn::transport::FlowAddresses;
+use skein_core::{AppId, MachineId, NetworkId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+use crate::BoxFuture;
 
 /// The size of the read buffer, in bytes. It exceeds the MTU of the interfaces, which Machines
 /// cannot change.
@@ -32,8 +37,26 @@ pub struct Packet<'a> {
     pub offload: Option<&'a [u8; 10]>,
 }
 
+/// A Machine of this node, with everything by which network policies select it.
+#[derive(Debug, Clone)]
+pub struct NetworkMember {
+    /// The Machine's app.
+    pub app: AppId,
+    /// The Machine's address.
+    pub address: PrivateAddress,
+    /// The Machine's configuration, which has its metadata.
+    pub config: Arc<MachineConfig>,
+}
+
 /// Routes the packets that Machines send, and writes packets to their interfaces.
 pub trait Router: fmt::Debug + Send + Sync {
+    /// Adds or updates a Machine, or removes it with `None`. Its network policies apply when this returns, so it has to
+    /// be called before a process of the Machine starts.
+    fn set_member(&self, machine: MachineId, member: Option<NetworkMember>);
+
+    /// Waits until the router of a node that has just started takes packets. They wait in the interfaces meanwhile.
+    fn until_open(&self) -> BoxFuture<'_, ()>;
+
     /// Registers a Machine's interface. The router must hold it weakly: the interface is removed
     /// when its last owner drops it.
     fn attach(&self, interface: &Arc<Interface>);
@@ -41,6 +64,10 @@ pub trait Router: fmt::Debug + Send + Sync {
     /// Routes a packet that came from an interface. The task that reads the interface calls this
     /// method, so it must not block.
     fn route(&self, from: &Interface, packet: Packet<'_>);
+
+    /// Begins to reset a TCP connection of a Machine if it ended at an earlier process of this node, and returns
+    /// whether it did. The packets for that can be lost, so the caller repeats this while the connection exists.
+    fn reset_if_stale(&self, interface: &Interface, connection: FlowAddresses) -> bool;
 }
 
 /// The network interface of a Machine, open while the Machine's process runs.
@@ -117,7 +144,17 @@ impl Interface {
 pub struct DropRouter;
 
 impl Router for DropRouter {
+    fn set_member(&self, _: MachineId, _: Option<NetworkMember>) {}
+
+    fn until_open(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     fn attach(&self, _: &Arc<Interface>) {}
 
     fn route(&self, _: &Interface, _: Packet<'_>) {}
+
+    fn reset_if_stale(&self, _: &Interface, _: FlowAddresses) -> bool {
+        false
+    }
 }

@@ -14,6 +14,7 @@ use arc_swap::ArcSwap;
 use imbl::OrdMap;
 use skein_core::load::Slots;
 use skein_core::machine::{MachineConfig, MachineState};
+use skein_core::sixpn::GLOBAL_SERVICES_V6;
 use skein_core::{AppId, MachineId};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -85,10 +86,10 @@ impl Upstream {
     /// caller must set one.
     pub async fn connect(&self, to: Destination) -> io::Result<TcpStream> {
         match self {
-            Self::Inside(addresses, sockets) => match sockets.connect(to.address).await {
-                // The process may listen only on IPv6.
+            Self::Inside(_, sockets) => match sockets.connect(to.address).await {
+                // The process may listen only on IPv6. A socket that is bound to the 6PN address is not reached.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    let ipv6_result = sockets.connect((addresses.v6, to.address.port()).into()).await;
+                    let ipv6_result = sockets.connect((GLOBAL_SERVICES_V6, to.address.port()).into()).await;
                     ipv6_result.map_err(|_| error)
                 }
                 result => result,

@@ -5,8 +5,8 @@
 //! batches. The node connects them itself and has full control of errors and timeouts.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream as StdStream};
-use std::os::fd::OwnedFd;
+use std::net::{Ipv6Addr, SocketAddr, TcpStream as StdStream};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,6 +23,8 @@ const MIN_BATCH: usize = 2;
 const SHRINK_AFTER: Duration = Duration::from_secs(10);
 /// The pause before more sockets are requested after a batch that brought none.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The index of the loopback interface, which is the first one in every network namespace.
+const LOOPBACK: libc::c_int = 1;
 /// The maximum size of a batch.
 pub const MAX_BATCH: usize = 64;
 
@@ -91,6 +93,26 @@ impl NamespaceSockets {
             SocketAddr::V4(_) | SocketAddr::V6(_) => address,
         };
         TcpSocket::from_std_stream(socket).connect(address).await
+    }
+
+    /// Adds an address to the loopback interface of the network. Waits for a socket, because the kernel changes the
+    /// network of the socket on which it is asked. It allows that to the user who made the namespace.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub async fn add_address(&self, address: Ipv6Addr) -> io::Result<()> {
+        let socket = self.take().await?;
+        if socket2::SockRef::from(&socket).domain()? != socket2::Domain::IPV6 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let ifr6_addr = libc::in6_addr { s6_addr: address.octets() };
+        let request = libc::in6_ifreq { ifr6_addr, ifr6_prefixlen: 128, ifr6_ifindex: LOOPBACK };
+        #[allow(
+            unsafe_code,
+            reason = "the request is of the type that an IPv6 socket reads, and outlives the call"
+        )]
+        let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFADDR as _, &raw const request) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     async fn take(&self) -> io::Result<OwnedFd> {

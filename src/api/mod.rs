@@ -51,7 +51,7 @@ use error::ApiError;
 use lease::Leases;
 pub(crate) use secrets::environment as secrets_environment;
 pub(crate) use silence::UNKNOWN_NODES;
-pub(crate) use skein::{STREAM_PROTOCOL, SecretFilter, SnapshotJson, select, snapshot_html};
+pub(crate) use skein::{FRAMED_HEADER, STREAM_PROTOCOL, SecretFilter, SnapshotJson, select, snapshot_html};
 use validate::InvalidConfig;
 pub(crate) use volumes::VOLUME_COPY_TIMEOUT;
 

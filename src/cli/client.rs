@@ -305,14 +305,23 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn stream(&self, path: &str) -> Result<TokioIo<Upgraded>, CallError> {
+        self.stream_with_headers(path).await.map(|(stream, _)| stream)
+    }
+
+    /// As [`Self::stream`], and also returns the headers of the response.
+    pub(crate) async fn stream_with_headers(
+        &self,
+        path: &str,
+    ) -> Result<(TokioIo<Upgraded>, http::HeaderMap), CallError> {
         let headers = [(CONNECTION, "upgrade"), (UPGRADE, crate::api::STREAM_PROTOCOL)];
         let response = self.request(Method::POST, path, None::<&()>, &headers).await;
         let response = response.map_err(|source| self.unreachable(source))?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(self.read_refusal(response).await);
         }
+        let headers = response.headers().clone();
         let stream = hyper::upgrade::on(response).await.map_err(|error| self.unreachable(error.into()))?;
-        Ok(TokioIo::new(stream))
+        Ok((TokioIo::new(stream), headers))
     }
 
     /// Returns when every live node has seen all earlier changes.

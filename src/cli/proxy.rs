@@ -6,7 +6,7 @@ use std::str::FromStr;
 use anyhow::Context as _;
 use clap::Args;
 use skein_core::AppName;
-use tokio::io::copy_bidirectional;
+use skein_splice::{Framed, Opaque, Stream as _, splice};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -14,6 +14,7 @@ use super::app_arg::AppArg;
 use super::client::{Client, segment};
 use super::ctx::Ctx;
 use super::out;
+use crate::api::FRAMED_HEADER;
 
 /// The arguments of `skein proxy`.
 #[derive(Debug, Args)]
@@ -75,13 +76,18 @@ pub(crate) async fn run(args: ProxyArgs, ctx: &Ctx) -> anyhow::Result<()> {
 }
 
 fn path(app: &AppName, host: &str, port: u16) -> String {
-    format!("/skein/v1/connect?app={}&host={}&port={port}", segment(app.as_str()), segment(host))
+    format!("/skein/v1/connect?app={}&host={}&port={port}&framed=true", segment(app.as_str()), segment(host))
 }
 
 async fn relay(client: &Client, path: &str, mut local: TcpStream) -> anyhow::Result<()> {
-    let mut remote = client.stream(path).await?;
-    // An error means that one side has disconnected; the other side's connection is then closed.
-    let _result = copy_bidirectional(&mut local, &mut remote).await;
+    // If the connection is refused, the local program must not take its end for an empty response.
+    local.set_reset_on_drop(true);
+    let (remote, headers) = client.stream_with_headers(path).await?;
+    // Nodes of earlier releases ignore the parameter. Both ends see how the connection ends, so the result is not needed.
+    let _ended = match headers.contains_key(FRAMED_HEADER) {
+        true => splice(local, Framed::new(remote)).await,
+        false => splice(local, Opaque(remote)).await,
+    };
     Ok(())
 }
 

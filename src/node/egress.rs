@@ -26,8 +26,8 @@ use skein_core::isolation::Isolation;
 use skein_core::wire::EgressOffer;
 use skein_core::{AppId, MachineId, NodeNumber, Random as _};
 use skein_machine::EgressAddresses;
+use skein_splice::Stream;
 use skein_supervise::TaskGroup;
-use skein_wireguard::Stream;
 use tokio::net::UdpSocket;
 
 use super::outside_address;

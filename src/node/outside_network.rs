@@ -23,8 +23,9 @@ use skein_core::udp::ServiceDatagram;
 use skein_core::{MachineId, NodeNumber};
 use skein_dns::{Dns, DnsClient, Transport};
 use skein_edge::Edge;
+use skein_splice::Stream;
 use skein_supervise::TaskGroup;
-use skein_wireguard::{OutboundFlow, OutsideNetwork, Stream};
+use skein_wireguard::{OutboundFlow, OutsideNetwork};
 use tokio::io::DuplexStream;
 use tokio::net::UdpSocket;
 

@@ -1,33 +1,45 @@
-//! The private network of this node's Machines: the packet router, its tunnels, and the task that keeps the router's
+//! The private network of this node's Machines: the packet router, its tunnels, and the tasks that keep the router's
 //! peers and packet filters up to date.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use skein_cluster::identity::Identity;
 use skein_cluster::mesh::MeshSocket;
+use skein_cluster::registry::RaftRegistry;
 use skein_cluster::{LinkTable, SnapshotReader};
 use skein_core::NodeNumber;
 use skein_core::key::WireGuardEndpoint;
 use skein_core::sixpn::PrivateAddress;
 use skein_core::snapshot::Snapshot;
 use skein_supervise::{SupervisorMessage, TaskGroup};
-use skein_wireguard::{Filters, Mesh, MeshSecret, PacketRouter, Peer};
+use skein_wireguard::{Mesh, MeshSecret, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
 
 use super::outside_network::OutsideConnector;
-use super::{policies, supervised_task};
+use super::policies::FilteringRouter;
+use super::supervised_task;
+
+/// How long the packets of Machines wait for the registry after a start. Then the policies on this node's disk apply,
+/// so that apps do not depend on the other nodes.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before the registry is asked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The private network, as the rest of the node uses it.
 pub(super) struct PrivateNetwork {
     /// The router that receives the packets of Machines.
     pub(super) router: PacketRouter,
+    /// The same router, for the actors of Machines.
+    pub(super) filtering: Arc<FilteringRouter>,
     /// The WireGuard address and key that other nodes connect to.
     pub(super) endpoint: WireGuardEndpoint,
     own: NodeNumber,
     links: LinkTable,
+    registry: RaftRegistry,
 }
 
 impl PrivateNetwork {
@@ -49,8 +61,10 @@ impl PrivateNetwork {
         let secret = MeshSecret::new(identity.wireguard_secret());
         let endpoint = WireGuardEndpoint { at, key: secret.public() };
         let own = identity.number();
+        let registry = outside.egress.registry.clone();
         let router = PacketRouter::new(own, Mesh::new(secret, socket), Arc::new(outside));
-        Ok(Self { router, endpoint, own, links })
+        let filtering = Arc::new(FilteringRouter::new(router.clone(), registry.clone()));
+        Ok(Self { router, filtering, endpoint, own, links, registry })
     }
 
     /// Carries packets until the node shuts down.
@@ -69,6 +83,19 @@ impl PrivateNetwork {
             })
         })
         .await?;
+        let (router, filtering, own, snapshots) =
+            (self.router.clone(), self.filtering, self.own, reader.clone());
+        let registry = self.registry;
+        supervised_task::add(root, "network policies", move |cancel| {
+            let opening =
+                open(router.clone(), Arc::clone(&filtering), registry.clone(), snapshots.clone(), own);
+            let filtering = Arc::clone(&filtering);
+            Box::pin(async move {
+                cancel.run_until_cancelled(opening).await;
+                filtering.follow_registry(cancel).await;
+            })
+        })
+        .await?;
         let (router, own, links, reader) = (self.router, self.own, self.links, reader.clone());
         supervised_task::add(root, "private network peers", move |cancel| {
             Box::pin(update_peers(router.clone(), own, links.clone(), reader.clone(), cancel))
@@ -77,8 +104,35 @@ impl PrivateNetwork {
     }
 }
 
-/// Keeps the router up to date with the tunnel endpoints of other nodes, which gossip publishes, with the WireGuard
-/// peers in the registry, whichever gateway they use, and with the packet filters of this node's Machines.
+/// Opens the router once it knows what the packets of Machines may reach. After a start, the registry can lack policies:
+/// those that were made while the node was away, and those that it applied just before a crash.
+async fn open(
+    router: PacketRouter,
+    filtering: Arc<FilteringRouter>,
+    registry: RaftRegistry,
+    reader: SnapshotReader,
+    own: NodeNumber,
+) {
+    let catching_up = async {
+        while let Err(error) = registry.catch_up().await {
+            tracing::debug!(%error, "the packets of Machines wait for the registry");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        // The first snapshot tells which addresses the proxy serves.
+        let mut versions = reader.watch();
+        while !reader.load().nodes.contains_key(&own) && versions.changed().await.is_ok() {}
+    };
+    if filtering.has_members() && tokio::time::timeout(CATCH_UP_TIMEOUT, catching_up).await.is_err() {
+        tracing::warn!(
+            "the registry has not caught up; Machines have the network policies that this node has stored"
+        );
+    }
+    filtering.refresh();
+    router.open();
+}
+
+/// Keeps the router up to date with the tunnel endpoints of other nodes, which gossip publishes, and with the WireGuard
+/// peers in the registry, whichever gateway they use.
 async fn update_peers(
     router: PacketRouter,
     own: NodeNumber,
@@ -87,7 +141,7 @@ async fn update_peers(
     cancel: CancellationToken,
 ) {
     let mut versions = reader.watch();
-    let (mut applied, mut filters) = (None, Filters::new());
+    let mut applied = None;
     loop {
         versions.mark_unchanged();
         let current = tunnel_endpoints(&reader.load(), own);
@@ -96,11 +150,6 @@ async fn update_peers(
             links.set_mesh_addresses(nodes.iter().map(|(number, end)| (*number, end.at)).collect());
             router.set_endpoints(nodes.iter().map(|(number, end)| (*number, (*end).into())), peers);
             applied = Some(current);
-        }
-        let current = policies::filters(&reader.load(), own);
-        if current != filters {
-            router.set_filters(current.clone());
-            filters = current;
         }
         tokio::select! {
             () = cancel.cancelled() => return,

@@ -18,6 +18,7 @@ use skein_cluster::identity::DataKey;
 use skein_core::MachineId;
 use skein_core::sixpn::PrivateAddress;
 use skein_dns::{Dns, DnsClient, QueryType};
+use skein_splice::splice;
 use skein_wireguard::PacketRouter;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -114,7 +115,7 @@ impl Socks {
         let Some(to) = self.resolve(caller, target).await else {
             return protocol.reply_error(&ReplyError::HostUnreachable).await;
         };
-        let mut upstream = match self.router.connect(caller, to).await {
+        let upstream = match self.router.connect(caller, to).await {
             Ok(upstream) => upstream,
             Err(error) => {
                 tracing::debug!(%to, %error, "a Machine's connection through the SOCKS proxy could not be opened");
@@ -123,8 +124,8 @@ impl Socks {
                 return protocol.reply_error(&reply).await;
             }
         };
-        let mut client = protocol.reply_success(to).await?;
-        if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
+        let client = protocol.reply_success(to).await?;
+        if let Err(error) = splice(client, upstream).await {
             tracing::debug!(%error, "a connection of a Machine failed");
         }
         Ok(())

@@ -95,6 +95,24 @@ fn lost_node_can_be_removed_and_cannot_return() {
 }
 
 #[test]
+fn machines_of_a_removed_node_get_their_stop_signal() {
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
+    let [running, stopped] = ["running", "stopped"].map(|name| cluster.environment.path().join(name));
+    let script =
+        format!("trap 'touch {stopped:?}; exit' INT; touch {running:?}; while :; do sleep 0.05; done");
+    cluster.skein(&["apps", "create", "database"]).expect_success();
+    cluster
+        .skein(&["machines", "run", "-a", "database", "-r", "lhr", "--", "sh", "-c", &script])
+        .expect_success();
+    eventually("the Machine runs", TIMEOUT, || running.metadata());
+
+    cluster.skein(&["node", "drain", "lhr-1"]).expect_success();
+    assert!(!stopped.exists());
+    cluster.skein(&["node", "remove", "lhr-1", "--yes"]).expect_success();
+    eventually("the Machine has handled its signal", TIMEOUT, || stopped.metadata());
+}
+
+#[test]
 fn drained_leader_can_be_removed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let leader = || {

@@ -53,9 +53,11 @@ impl Actor for MachineActor {
                 state.feed(&myself, Input::Start(source))?;
             }
             Desired::Destroyed => state.feed(&myself, Input::Destroy { force: true })?,
+            Desired::Stopped if state.stored.adopt.is_some() => state.feed(&myself, Input::FinishStop)?,
             Desired::Stopped => {}
         }
         if matches!(state.lifecycle.desired(), Desired::Stopped | Desired::Destroyed)
+            && state.run.is_none()
             && let Some(adoptable) = state.stored.adopt.take()
         {
             state.saver.mark_changed();

@@ -2,9 +2,9 @@
 //!
 //! The node starts one for each run of a Machine. It is synchronous and has one thread. It leads a session of
 //! its own and is a subreaper, so every process of the Machine is its descendant, however the process
-//! detached itself. Its standard input is a socket to the node. When the node is gone, the socket closes, and
-//! machine-init kills all processes of the Machine: at once, or after the time in which a restarted node may
-//! take them over.
+//! detached itself. Its standard input is a socket to the node. When the node is gone, the socket closes.
+//! machine-init then waits for a restarted node to take the Machine over, and stops the Machine with its stop
+//! sequence if none comes in time. If the node allows no such time, all processes are killed at once.
 //!
 //! For a Machine with a network of its own, machine-init is the first process of new namespaces,
 //! and the kernel kills all others there when it ends. The node's death then also reaches it by a

@@ -66,6 +66,10 @@ pub struct Launch {
     pub adopt_at: Option<PathBuf>,
     /// The settings of namespaces. Without them the Machine has the network and the file system of the node.
     pub inside: Option<NamespaceSettings>,
+    /// The first signal with which machine-init stops the Machine by itself.
+    pub kill_signal: i32,
+    /// The time between that signal and SIGTERM, in milliseconds.
+    pub kill_timeout_ms: u64,
 }
 
 /// The settings of a Machine with namespaces of its own.
@@ -196,6 +200,9 @@ pub enum FromInit {
     /// The socket at [`Launch::adopt_at`] could not be created, for this reason, so the Machine ends with its
     /// node. Sent only to the node that started this machine-init.
     NotAdoptable(String),
+    /// The answer to [`ToInit::Adopt`] of a machine-init that has begun to stop the Machine by itself. The Machine can't
+    /// be taken over, and the socket closes when no process is left.
+    Stopping,
 }
 
 /// How a process ended.

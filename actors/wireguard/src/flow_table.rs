@@ -199,6 +199,16 @@ impl FlowTable {
         }
     }
 
+    /// Whether a flow is open.
+    pub(crate) fn contains(
+        &self,
+        client: PrivateAddress,
+        protocol: Protocol,
+        addresses: FlowAddresses,
+    ) -> bool {
+        self.lock().get_mut(&client).is_some_and(|client| client.get(protocol, &addresses).is_some())
+    }
+
     /// Opens a flow, whose task gets its packets; `None` when the client has too many connections to the address, or
     /// the flow is open already.
     pub(crate) fn open(

@@ -11,11 +11,12 @@ use skein_core::policy::Transport;
 use skein_core::sixpn::transport::FlowAddresses;
 use skein_core::sixpn::{PrivateAddress, reply};
 use skein_core::udp::MAX_PAYLOAD;
-use tokio::io::DuplexStream;
+use skein_splice::{Stream, splice};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
 use crate::delivery::Delivery;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
@@ -27,8 +28,6 @@ use crate::stack::{self, Opening};
 const FIRST_PORT: u16 = 32_768;
 /// How many local ports are tried.
 const MAX_PORT_TRIES: usize = 16;
-/// The buffer between a connection and the local program that opened it, in bytes.
-const PIPE_SIZE: usize = 64 << 10;
 /// How long the other end may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A UDP flow ends after this time without a datagram. RFC 4787, section 4.3, asks for at least two minutes.
@@ -47,13 +46,38 @@ pub(crate) struct Flows {
     delivery: Arc<Delivery>,
     outside: Arc<dyn OutsideNetwork>,
     runtime: Handle,
+    /// Tracks the TCP connections that exchange packets. It is closed when the node shuts down.
+    connections: TaskTracker,
 }
 
 impl Flows {
     /// # Panics
     /// Outside of a Tokio runtime, which runs the flows.
     pub(crate) fn new(delivery: Arc<Delivery>, outside: Arc<dyn OutsideNetwork>) -> Self {
-        Self { table: FlowTable::default(), delivery, outside, runtime: Handle::current() }
+        Self {
+            table: FlowTable::default(),
+            delivery,
+            outside,
+            runtime: Handle::current(),
+            connections: TaskTracker::new(),
+        }
+    }
+
+    /// Ends all flows, and returns when the clients of TCP connections were sent a reset.
+    pub(crate) async fn close(&self) {
+        self.connections.close();
+        self.table.retain(|_, _, _| false);
+        self.connections.wait().await;
+    }
+
+    /// Whether [`Self::close`] was called.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.connections.is_closed()
+    }
+
+    /// Whether a client has a TCP connection with these addresses.
+    pub(crate) fn has_connection(&self, client: PrivateAddress, addresses: FlowAddresses) -> bool {
+        self.table.contains(client, Protocol::Tcp, addresses)
     }
 
     /// Ends the flows for which `is_permitted` returns `false`. The arguments are the client, the protocol
@@ -78,29 +102,54 @@ impl Flows {
     pub(crate) fn open_tcp(&self, client: PrivateAddress, addresses: FlowAddresses, first: Vec<u8>) -> bool {
         let Some((entry, packets)) = self.table.open(client, Protocol::Tcp, addresses) else { return false };
         let connecting = self.outside.connect(OutboundFlow { caller: client, addresses });
-        let delivery = Arc::clone(&self.delivery);
+        let this = self.clone();
         self.runtime.spawn(async move {
-            let _entry = entry;
+            let (from, to) = (client.address(), addresses.to);
             let connected = timeout(CONNECT_TIMEOUT, connecting).await;
-            let answer = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(stream) => {
-                    let deliver = |bytes: &[u8]| delivery.deliver(client, bytes) != Outcome::Absent;
-                    return stack::carry(addresses, Opening::Accept(first), packets, stream, deliver).await;
+            let opened =
+                connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|server| {
+                    let opening = Opening::Accept(first.clone());
+                    Ok((stack::open(addresses, opening, packets, this.sender(client))?, server))
+                });
+            match opened {
+                Ok(((stream, driver), server)) => {
+                    let ((), spliced) = tokio::join!(this.track(entry, driver), splice(stream, server));
+                    if let Err(error) = spliced {
+                        tracing::debug!(%from, %to, %error, "a connection failed");
+                    }
                 }
                 Err(error) => {
-                    tracing::debug!(from = %client.address(), to = %addresses.to, %error, "a connection failed");
+                    tracing::debug!(%from, %to, %error, "a connection could not be opened");
                     let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                    if is_refused { reply::reset(&first) } else { reply::no_route(&first) }
+                    let answer = if is_refused { reply::reset(&first) } else { reply::no_route(&first) };
+                    this.delivery.answer(client, answer);
                 }
-            };
-            delivery.answer(client, answer);
+            }
         });
         true
     }
 
-    /// Opens a connection from a Machine of this node without a network of its own to a Machine or peer of
-    /// another node.
-    pub(crate) async fn connect(&self, from: PrivateAddress, to: SocketAddr) -> io::Result<DuplexStream> {
+    /// The function by which a TCP stack sends its packets to a client.
+    fn sender(&self, client: PrivateAddress) -> impl Fn(&[u8]) -> bool + Send + use<> {
+        let delivery = Arc::clone(&self.delivery);
+        move |bytes: &[u8]| delivery.deliver(client, bytes) != Outcome::Absent
+    }
+
+    /// Runs the driver of a TCP stack, and keeps its flow in the table meanwhile.
+    fn track<D: Future<Output = ()>>(
+        &self,
+        entry: FlowEntry,
+        driver: D,
+    ) -> impl Future<Output = ()> + use<D> {
+        self.connections.track_future(async move {
+            let _entry = entry;
+            driver.await;
+        })
+    }
+
+    /// Opens a connection from this node, or from one of its Machines without a network of its own, to a Machine
+    /// or peer that takes packets.
+    pub(crate) async fn connect(&self, from: PrivateAddress, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
         let IpAddr::V6(ip) = to.ip() else { return Err(io::ErrorKind::InvalidInput.into()) };
         let remote = PrivateAddress::of(ip).ok_or(io::ErrorKind::InvalidInput)?;
         let opened = (0..MAX_PORT_TRIES).find_map(|_| {
@@ -109,19 +158,10 @@ impl Flows {
             Some((addresses, self.table.open(remote, Protocol::Tcp, addresses)?))
         });
         let (addresses, (entry, packets)) = opened.ok_or(io::ErrorKind::AddrInUse)?;
-        let (local, stream) = tokio::io::duplex(PIPE_SIZE);
-        let (accepted, answer) = oneshot::channel();
-        let delivery = Arc::clone(&self.delivery);
-        self.runtime.spawn(async move {
-            let _entry = entry;
-            let deliver = |bytes: &[u8]| delivery.deliver(remote, bytes) != Outcome::Absent;
-            stack::carry(addresses, Opening::Connect(accepted), packets, stream, deliver).await;
-        });
-        match timeout(CONNECT_TIMEOUT, answer).await {
-            Ok(Ok(())) => Ok(local),
-            Ok(Err(_)) => Err(io::ErrorKind::ConnectionRefused.into()),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        }
+        let (stream, driver) = stack::open(addresses, Opening::Connect, packets, self.sender(remote))?;
+        self.runtime.spawn(self.track(entry, driver));
+        timeout(CONNECT_TIMEOUT, stream.accepted()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        Ok(Box::new(stream))
     }
 
     /// Opens a UDP flow. `payload` is that of its first datagram, which came in `packet`. Returns `false` if

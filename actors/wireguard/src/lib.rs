@@ -32,7 +32,7 @@ mod stack;
 
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
 pub use mesh::Mesh;
-pub use outside::{OutboundFlow, OutsideNetwork, Stream};
+pub use outside::{OutboundFlow, OutsideNetwork};
 pub use peers::Peer;
 pub use policies::Filters;
 pub use router::PacketRouter;

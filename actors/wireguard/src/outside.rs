@@ -8,7 +8,7 @@ use skein_core::NodeNumber;
 use skein_core::sixpn::PrivateAddress;
 use skein_core::sixpn::transport::FlowAddresses;
 use skein_core::udp::ServiceDatagram;
-use tokio::io::{AsyncRead, AsyncWrite};
+use skein_splice::Stream;
 use tokio::net::UdpSocket;
 
 /// A TCP connection or UDP flow out of a private network.
@@ -19,10 +19,6 @@ pub struct OutboundFlow {
     /// The source address of its packets, and their destination.
     pub addresses: FlowAddresses,
 }
-
-/// A stream of bytes in both directions.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// The node's own servers, other computers, and Machines without a network of their own.
 pub trait OutsideNetwork: Send + Sync {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use skein_cluster::clock;
-use skein_cluster::interface::{Interface, Packet, Router};
+use skein_cluster::interface::{Interface, Packet};
 use skein_cluster::metrics::Families;
 use skein_core::NodeNumber;
 use skein_core::policy::{Direction, RuleRef, Transport};
@@ -18,6 +18,7 @@ use skein_core::sixpn::reassembly::{Fragment, Reassembler};
 use skein_core::sixpn::transport::{self, FlowAddresses, TransportPacket};
 use skein_core::sixpn::{self, PrivateAddress, probe, relay, reply};
 use skein_core::udp::ServiceDatagram;
+use skein_splice::Stream;
 use tokio_util::sync::CancellationToken;
 
 use crate::delivery::Delivery;
@@ -27,13 +28,21 @@ use crate::flows::Flows;
 use crate::link_probes::LinkProbes;
 use crate::mesh::Mesh;
 use crate::outcome::{Outcome, OutcomeCounters};
-use crate::outside::{OutboundFlow, OutsideNetwork, Stream};
+use crate::outside::{OutboundFlow, OutsideNetwork};
 use crate::peers::Peer;
 use crate::policies::{self, Filters, Policies};
 use crate::service_clients::ServiceClients;
 
 /// The port of DNS.
 const DNS_PORT: u16 = 53;
+
+/// The location of an address in a private network.
+fn private_address(address: SocketAddr) -> Option<PrivateAddress> {
+    match address.ip() {
+        IpAddr::V6(ip) => PrivateAddress::of(ip),
+        IpAddr::V4(_) => None,
+    }
+}
 
 /// The packet router of a node. Clones share their state.
 #[derive(Clone)]
@@ -49,6 +58,8 @@ struct Inner {
     outcomes: OutcomeCounters,
     policies: Policies,
     service_clients: ServiceClients,
+    /// Cancelled by [`PacketRouter::open`].
+    opened: CancellationToken,
 }
 
 impl fmt::Debug for PacketRouter {
@@ -59,7 +70,7 @@ impl fmt::Debug for PacketRouter {
 }
 
 impl PacketRouter {
-    /// The router of node `here`.
+    /// The router of node `here`. It carries nothing before [`Self::open`].
     ///
     /// # Panics
     /// Outside of a Tokio runtime, which runs connections and DNS queries.
@@ -74,7 +85,24 @@ impl PacketRouter {
             outcomes: OutcomeCounters::default(),
             policies: Policies::default(),
             service_clients: ServiceClients::default(),
+            opened: CancellationToken::new(),
         }))
+    }
+
+    /// Lets packets and connections pass. The filters of all Machines must be set.
+    pub fn open(&self) {
+        self.0.opened.cancel();
+    }
+
+    /// Waits for [`Self::open`].
+    pub async fn until_open(&self) {
+        self.0.opened.cancelled().await;
+    }
+
+    /// Resets the TCP connections that end at this node, and accepts no new ones. Their other ends would wait for a
+    /// node that no longer knows them.
+    pub async fn close(&self) {
+        self.0.flows.close().await;
     }
 
     /// The public key of this node's tunnels.
@@ -108,6 +136,8 @@ impl PacketRouter {
             inner.policies.permits_opening(client, Some((protocol, to.port())))
                 || (is_served && to.port() == DNS_PORT)
                 || inner.outside.is_proxied(to.ip())
+                // The Machine has accepted this connection, so its rules for `egress` do not apply.
+                || private_address(to).is_some_and(|to| inner.is_own(to))
         });
     }
 
@@ -115,7 +145,7 @@ impl PacketRouter {
     pub fn end_outside_connections(&self, machine: PrivateAddress) {
         let inner = &self.0;
         inner.flows.end_denied(|client, _, to| {
-            let is_private = matches!(to.ip(), IpAddr::V6(ip) if PrivateAddress::of(ip).is_some());
+            let is_private = private_address(to).is_some();
             client != machine
                 || is_private
                 || to.ip() == sixpn::NAMESERVER
@@ -159,6 +189,9 @@ impl PacketRouter {
     /// # Errors
     /// As [`Mesh::run`].
     pub async fn run(&self, cancel: CancellationToken) -> io::Result<()> {
+        if cancel.run_until_cancelled(self.until_open()).await.is_none() {
+            return Ok(());
+        }
         let inner = &self.0;
         let receive = |remote, bytes: &[u8]| {
             inner.outcomes.add(match remote {
@@ -186,11 +219,9 @@ impl PacketRouter {
     /// or a network policy of the destination denies the connection, [`io::ErrorKind::PermissionDenied`] if a
     /// network policy of the Machine denies it, and others if the address can't be reached.
     pub async fn connect(&self, from: PrivateAddress, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
+        self.until_open().await;
         let is_server = to.ip() == sixpn::NAMESERVER || to.ip() == sixpn::server(from.network);
-        let remote = match to.ip() {
-            IpAddr::V6(ip) if !is_server => PrivateAddress::of(ip),
-            IpAddr::V4(_) | IpAddr::V6(_) => None,
-        };
+        let remote = private_address(to).filter(|_| !is_server);
         let port = Some((Transport::Tcp, to.port()));
         let policies = &self.0.policies;
         let is_exempt = || (is_server && to.port() == DNS_PORT) || self.0.outside.is_proxied(to.ip());
@@ -202,11 +233,7 @@ impl PacketRouter {
         }
         match remote {
             Some(remote) if remote.network != from.network => Err(io::ErrorKind::ConnectionRefused.into()),
-            Some(remote)
-                if !remote.is_flycast() && (remote.node != self.0.delivery.here || remote.is_peer()) =>
-            {
-                Ok(Box::new(self.0.flows.connect(from, to).await?))
-            }
+            Some(remote) if self.0.takes_packets(remote) => self.0.flows.connect(from, to).await,
             Some(_) | None => {
                 let addresses = FlowAddresses { from: (from.address(), 0).into(), to };
                 self.0.outside.connect(OutboundFlow { caller: from, addresses }).await
@@ -243,23 +270,53 @@ impl PacketRouter {
         );
         families.text()
     }
-}
 
-impl Router for PacketRouter {
-    fn attach(&self, interface: &Arc<Interface>) {
+    /// Registers the interface of a Machine, until its last owner drops it.
+    pub fn attach(&self, interface: &Arc<Interface>) {
         if let Some(machine) = PrivateAddress::of(interface.address) {
             self.0.delivery.attach(machine, interface);
         }
     }
 
-    fn route(&self, from: &Interface, packet: Packet<'_>) {
+    /// Routes a packet of a Machine.
+    pub fn route(&self, from: &Interface, packet: Packet<'_>) {
         if let Some(machine) = PrivateAddress::of(from.address) {
             self.0.outcomes.add(self.0.route_client_packet(machine, packet.bytes));
         }
     }
+
+    /// Begins to reset a TCP connection of a Machine if it ended at an earlier process of this node, and returns whether
+    /// it did. A reset needs the sequence number that the Machine expects (RFC 5961, section 3.2). So the Machine gets a
+    /// segment that it answers with this number, and its answer is reset like any packet of an unknown connection.
+    pub fn reset_if_stale(&self, interface: &Interface, connection: FlowAddresses) -> bool {
+        let inner = &self.0;
+        let Some(machine) = PrivateAddress::of(interface.address) else { return false };
+        let is_served =
+            connection.to.ip() == sixpn::NAMESERVER || connection.to.ip() == sixpn::server(machine.network);
+        let is_stale = (is_served
+            || private_address(connection.to).is_none_or(|to| !inner.takes_packets(to)))
+            && !inner.flows.has_connection(machine, connection);
+        if is_stale {
+            inner
+                .delivery
+                .answer(machine, reply::stray_segment(connection.to, connection.from, fastrand::u32(..)));
+        }
+        is_stale
+    }
 }
 
 impl Inner {
+    /// Whether the connections to an address end behind a tunnel or an interface, and not at this node.
+    fn takes_packets(&self, address: PrivateAddress) -> bool {
+        !address.is_flycast()
+            && (address.node != self.delivery.here || address.is_peer() || self.delivery.is_attached(address))
+    }
+
+    /// Whether an address is the source of the connections that this node opens for callers of its API.
+    fn is_own(&self, address: PrivateAddress) -> bool {
+        address.node == self.delivery.here && address.number == 0
+    }
+
     /// Routes a packet that came through the tunnel of another node. It is for a Machine or peer here, a
     /// probe of the tunnel, or has to be forwarded to a third node.
     fn route_node_packet(&self, node: NodeNumber, bytes: &[u8]) -> Outcome {
@@ -427,7 +484,8 @@ impl Inner {
         if outcome != Outcome::Absent {
             return outcome;
         }
-        self.pass_to_flow(from, bytes, || self.outside.is_machine_without_network(to)).unwrap_or(outcome)
+        self.pass_to_flow(from, bytes, || self.is_own(to) || self.outside.is_machine_without_network(to))
+            .unwrap_or(outcome)
     }
 
     /// Answers a packet for the node's own servers.
@@ -485,6 +543,8 @@ impl Inner {
                     FlowDelivery::Unknown if !begins => {
                         return Some(self.answer(from, reply::reset(bytes), Outcome::Unreachable));
                     }
+                    // The Machine repeats the packet, and the next process of this node gets it.
+                    FlowDelivery::Unknown if self.flows.is_closed() => return Some(Outcome::Absent),
                     FlowDelivery::Unknown => self.flows.open_tcp(from, addresses, bytes.to_vec()),
                 }
             }

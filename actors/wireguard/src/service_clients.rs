@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lru::LruCache;
 use skein_core::sixpn::transport::FlowAddresses;
-use skein_core::sixpn::{GLOBAL_SERVICES, PrivateAddress, reply};
+use skein_core::sixpn::{GLOBAL_SERVICES, GLOBAL_SERVICES_V6, PrivateAddress, reply};
 use skein_core::udp::{Direction, FlowKey, ServiceDatagram, stand_in};
 use skein_core::{MachineId, NodeNumber};
 
@@ -95,15 +95,10 @@ impl PortClients {
 }
 
 /// The packet that gives a datagram to a Machine.
-fn build_packet(
-    machine: PrivateAddress,
-    port: u16,
-    visible_address: SocketAddr,
-    payload: &[u8],
-) -> Option<Vec<u8>> {
+fn build_packet(port: u16, visible_address: SocketAddr, payload: &[u8]) -> Option<Vec<u8>> {
     let to = match visible_address {
         SocketAddr::V4(_) => (GLOBAL_SERVICES.0, port).into(),
-        SocketAddr::V6(_) => (machine.address(), port).into(),
+        SocketAddr::V6(_) => (GLOBAL_SERVICES_V6, port).into(),
     };
     reply::datagram(visible_address, to, payload)
 }
@@ -139,7 +134,7 @@ impl ServiceClients {
             unanswered: flow.client.is_ipv6().then(|| payload.clone()),
         });
         drop(ports);
-        build_packet(machine, port, visible_address, payload)
+        build_packet(port, visible_address, payload)
     }
 
     /// Finds the client to which a datagram of a Machine is a response. Returns the response with the node of
@@ -179,7 +174,7 @@ impl ServiceClients {
             port_clients.visible_addresses.remove(&client.flow);
             let payload = client.unanswered.clone().unwrap_or_default();
             let visible_address = port_clients.add(Client { unanswered: None, last_ms: now_ms, ..client });
-            packets.extend(build_packet(machine, port, visible_address, &payload));
+            packets.extend(build_packet(port, visible_address, &payload));
         }
         packets
     }
@@ -255,7 +250,7 @@ mod tests {
         let first = datagram("[2001:db8:7::1]:40000", "[2001:db8::2]:53");
         let second = datagram("[2001:db8:8::1]:40000", "[2001:db8::2]:53");
         let refused = receive(&clients, &first, 1);
-        assert_eq!((refused.from, refused.to.ip()), (first.flow.client, MACHINE.address().into()));
+        assert_eq!((refused.from, refused.to.ip()), (first.flow.client, GLOBAL_SERVICES_V6.into()));
         receive(&clients, &second, 1);
         let again = clients.on_ipv6_refused(MACHINE, 53, 2);
         let [one, two] = [&again[0], &again[1]].map(|packet| addresses(packet));

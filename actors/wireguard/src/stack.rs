@@ -1,28 +1,31 @@
 //! Terminates a TCP connection of a Machine at this node: smoltcp speaks TCP with the Machine's kernel, and
-//! the payload goes to a stream. The same applies to WireGuard peers, which this module also calls Machines.
+//! offers the payload as a stream. The same applies to WireGuard peers, which this module also calls Machines.
 //!
 //! Each connection has a stack of its own with one socket, so no connection waits for another.
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use skein_cluster::entropy;
 use skein_core::sixpn;
 use skein_core::sixpn::transport::FlowAddresses;
+use skein_splice::Stream;
 use smoltcp::iface::{Config, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{HardwareAddress, IpEndpoint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, Sleep};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-/// The buffer of a connection in each direction, in bytes.
-const BUFFER_SIZE: usize = 64 << 10;
+/// The buffer of a connection in each direction, in bytes. A larger one needs window scaling, whose rounding can take a
+/// byte of the window back. smoltcp would cut that byte off the last segment, and still accept its FIN.
+const BUFFER_SIZE: usize = u16::MAX as usize;
 /// The time without a packet after which the Machine is asked whether it still has the connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// The time without an answer after which the connection ends.
@@ -90,45 +93,51 @@ impl<D: Deliver> Device for PacketDevice<D> {
     }
 }
 
-struct Connection<S, F> {
+/// The state of a connection, which its stream and its driver share.
+struct Stack<F> {
     interface: Interface,
     device: PacketDevice<F>,
     sockets: SocketSet<'static>,
     socket: SocketHandle,
     begun: Instant,
-    packets: mpsc::Receiver<Vec<u8>>,
-    stream: S,
-    /// Notified when the other end has accepted the connection.
-    accepted: Option<oneshot::Sender<()>>,
-    /// Whether the Machine has closed its direction, and the stream was shut down.
-    received_all: bool,
-    /// Whether the stream has ended, and the socket was closed.
-    sent_all: bool,
-    timer: Pin<Box<Sleep>>,
+    /// Whether the Machine has closed its direction.
+    received_fin: bool,
+    /// Whether the stream was dropped.
+    is_orphan: bool,
+    /// Whether no more packets are exchanged. Received bytes can still be read.
+    has_ended: bool,
+    driver: Option<Waker>,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
 }
 
 /// How a connection is opened.
 pub(crate) enum Opening {
     /// The Machine opens it with this packet.
     Accept(Vec<u8>),
-    /// This node opens it. The sender is used once the Machine has accepted it, and dropped if it does not.
-    Connect(oneshot::Sender<()>),
+    /// This node opens it.
+    Connect,
 }
 
-/// Carries a connection between a Machine and `stream` until both directions are closed, one end resets it,
-/// the Machine is gone, or the sender of `packets` is dropped. `packets` are those of the Machine, whose
-/// address is `addresses.from`.
-pub(crate) async fn carry<S, F>(
+/// The payload of a connection with a Machine. It behaves like a socket of the kernel.
+pub(crate) struct MachineStream<F: Deliver> {
+    stack: Arc<Mutex<Stack<F>>>,
+    resets_on_drop: bool,
+}
+
+/// Opens a connection with the Machine at `addresses.from`, whose packets arrive in `packets`.
+///
+/// Returns the stream, and the driver that exchanges its packets. The driver runs until both directions are closed, one
+/// end resets the connection, the Machine is gone, or the sender of `packets` is dropped.
+///
+/// # Errors
+/// If an address or a port is 0.
+pub(crate) fn open<F: Deliver>(
     addresses: FlowAddresses,
     opening: Opening,
     packets: mpsc::Receiver<Vec<u8>>,
-    stream: S,
     deliver: F,
-) where
-    S: AsyncRead + AsyncWrite + Unpin,
-    F: Deliver,
-{
-    let begun = Instant::now();
+) -> io::Result<(MachineStream<F>, impl Future<Output = ()>)> {
     let mut device = PacketDevice { received: None, deliver, gone: false };
     let mut config = Config::new(HardwareAddress::Ip);
     // The stack derives its initial sequence numbers from the seed. They must be unpredictable (RFC 6528).
@@ -143,135 +152,268 @@ pub(crate) async fn carry<S, F>(
     socket.set_keep_alive(Some(KEEP_ALIVE.into()));
     socket.set_timeout(Some(TIMEOUT.into()));
     let (local, remote) = (IpEndpoint::from(addresses.to), IpEndpoint::from(addresses.from));
-    let (opened, accepted, first_packet) = match opening {
+    match opening {
         Opening::Accept(packet) => {
-            (socket.listen(local).map_err(|error| error.to_string()), None, Some(packet))
+            socket.listen(local).map_err(|error| io::Error::other(error.to_string()))?;
+            device.received = Some(packet);
         }
-        Opening::Connect(accepted) => {
+        Opening::Connect => {
             let connecting = socket.connect(interface.context(), remote, local);
-            (connecting.map_err(|error| error.to_string()), Some(accepted), None)
+            connecting.map_err(|error| io::Error::other(error.to_string()))?;
         }
-    };
-    if let Err(error) = opened {
-        return tracing::debug!(error, to = %addresses.to, "a connection of a Machine could not be opened");
     }
-    device.received = first_packet;
     let mut sockets = SocketSet::new(Vec::with_capacity(1));
     let socket = sockets.add(socket);
-    let timer = Box::pin(tokio::time::sleep_until(begun));
-    let mut connection = Connection {
+    let mut stack = Stack {
         interface,
         device,
         sockets,
         socket,
-        begun,
-        packets,
-        stream,
-        accepted,
-        received_all: false,
-        sent_all: false,
-        timer,
+        begun: Instant::now(),
+        received_fin: false,
+        is_orphan: false,
+        has_ended: false,
+        driver: None,
+        reader: None,
+        writer: None,
     };
-    connection.poll_interface();
-    poll_fn(|cx| connection.poll(cx)).await;
+    stack.poll_interface();
+    let stack = Arc::new(Mutex::new(stack));
+    Ok((MachineStream { stack: Arc::clone(&stack), resets_on_drop: false }, drive(stack, packets)))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin, F: Deliver> Connection<S, F> {
-    /// Has the stack read the received packet, and send what is due.
-    fn poll_interface(&mut self) {
-        let now = self.now();
-        self.interface.poll(now, &mut self.device, &mut self.sockets);
+fn lock<F>(stack: &Mutex<Stack<F>>) -> MutexGuard<'_, Stack<F>> {
+    stack.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}
+
+async fn drive<F: Deliver>(stack: Arc<Mutex<Stack<F>>>, mut packets: mpsc::Receiver<Vec<u8>>) {
+    let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
+    poll_fn(|cx| {
+        let mut stack = lock(&stack);
+        stack.driver = Some(cx.waker().clone());
+        loop {
+            while !stack.has_ended
+                && let Poll::Ready(packet) = packets.poll_recv(cx)
+            {
+                stack.receive(packet);
+            }
+            stack.poll_interface();
+            if stack.has_ended {
+                return Poll::Ready(());
+            }
+            let Some(wait) = stack.poll_delay() else { return Poll::Pending };
+            timer.as_mut().reset(Instant::now() + wait);
+            ready!(timer.as_mut().poll(cx));
+        }
+    })
+    .await;
+}
+
+impl<F: Deliver> Stack<F> {
+    fn socket(&mut self) -> &mut Socket<'static> {
+        self.sockets.get_mut(self.socket)
     }
 
     fn now(&self) -> StackInstant {
         StackInstant::from_micros(self.begun.elapsed().as_micros() as i64)
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        loop {
-            let mut moved = false;
-            while let Poll::Ready(packet) = self.packets.poll_recv(cx) {
-                let Some(packet) = packet else {
-                    // The flow was ended, for example by a network policy. The Machine gets a reset.
-                    self.sockets.get_mut::<Socket<'_>>(self.socket).abort();
-                    self.poll_interface();
-                    return Poll::Ready(());
-                };
-                self.device.received = Some(packet);
-                self.poll_interface();
-                moved = true;
-            }
-            match self.transfer(cx) {
-                Ok(exchanged) => moved |= exchanged,
-                Err(error) => {
-                    tracing::debug!(%error, "a connection of a Machine failed on the remote side");
-                    self.sockets.get_mut::<Socket<'_>>(self.socket).abort();
-                }
-            }
-            self.poll_interface();
-            let state = self.sockets.get::<Socket<'_>>(self.socket).state();
-            if self.device.gone || matches!(state, State::Closed | State::TimeWait) {
-                return Poll::Ready(());
-            }
-            if moved {
-                continue;
-            }
-            let now = self.now();
-            let Some(wait) = self.interface.poll_delay(now, &self.sockets) else { return Poll::Pending };
-            self.timer.as_mut().reset(Instant::now() + wait.into());
-            ready!(self.timer.as_mut().poll(cx));
+    /// The time until the stack has something to send.
+    fn poll_delay(&mut self) -> Option<Duration> {
+        let now = self.now();
+        self.interface.poll_delay(now, &self.sockets).map(Into::into)
+    }
+
+    /// Handles a packet of the Machine. `None` means that the flow was ended, for example by a network policy.
+    fn receive(&mut self, packet: Option<Vec<u8>>) {
+        if packet.is_none() {
+            self.socket().abort();
+        }
+        self.device.received = packet;
+        self.poll_interface();
+        wake(&mut self.reader);
+        wake(&mut self.writer);
+    }
+
+    /// Has the stack read the received packet, and send what is due.
+    fn poll_interface(&mut self) {
+        // At the end of TIME-WAIT, smoltcp would discard the bytes that were not read yet.
+        if self.has_ended {
+            return;
+        }
+        let now = self.now();
+        self.interface.poll(now, &mut self.device, &mut self.sockets);
+        if self.is_orphan && self.socket().can_recv() {
+            // Nobody will read these bytes (RFC 9293, section 3.6.1).
+            self.socket().abort();
+            self.interface.poll(now, &mut self.device, &mut self.sockets);
+        }
+        let state = self.socket().state();
+        self.received_fin |=
+            matches!(state, State::CloseWait | State::LastAck | State::Closing | State::TimeWait);
+        // A socket listens again if the Machine resets the connection during the handshake.
+        self.has_ended = self.device.gone
+            || matches!(state, State::Closed | State::TimeWait | State::Listen)
+            || (self.is_orphan && state == State::FinWait2);
+        if self.has_ended {
+            wake(&mut self.reader);
+            wake(&mut self.writer);
         }
     }
 
-    /// Moves bytes between the socket and the stream, and returns whether there were any.
-    fn transfer(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
-        let socket = self.sockets.get_mut::<Socket<'_>>(self.socket);
-        if matches!(socket.state(), State::Listen | State::SynSent | State::SynReceived) {
-            return Ok(false);
+    /// Fails if nothing reaches the Machine any more.
+    fn check(&self) -> io::Result<()> {
+        match (self.has_ended, self.received_fin) {
+            (false, _) => Ok(()),
+            (true, true) => Err(io::ErrorKind::BrokenPipe.into()),
+            (true, false) => Err(io::ErrorKind::ConnectionReset.into()),
         }
-        if let Some(accepted) = self.accepted.take().filter(|_| socket.may_send()) {
-            // Fails if the caller has given up. Then the stream has ended, too.
-            let _gone = accepted.send(());
+    }
+
+    /// Waits until the handshake is complete.
+    fn poll_established(&mut self, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        self.check()?;
+        if matches!(self.socket().state(), State::SynSent | State::SynReceived) {
+            self.writer = Some(cx.waker().clone());
+            return Poll::Pending;
         }
-        let (mut moved, stream) = (false, &mut self.stream);
-        while socket.can_recv() {
-            let written = socket.recv(|bytes| match Pin::new(&mut *stream).poll_write(cx, bytes) {
-                Poll::Ready(Ok(written)) => (written, Poll::Ready(Ok(written))),
-                Poll::Ready(Err(error)) => (0, Poll::Ready(Err(error))),
-                Poll::Pending => (0, Poll::Pending),
-            });
-            match written {
-                Ok(Poll::Ready(Ok(0))) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(Poll::Ready(Ok(_))) => moved = true,
-                Ok(Poll::Ready(Err(error))) => return Err(error),
-                Ok(Poll::Pending) | Err(_) => break,
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<F: Deliver> MachineStream<F> {
+    /// Waits until the Machine has accepted the connection.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::ConnectionRefused`] if it does not.
+    pub(crate) async fn accepted(&self) -> io::Result<()> {
+        let established = poll_fn(|cx| lock(&self.stack).poll_established(cx)).await;
+        // A Machine may accept a connection, answer and reset it before this task runs again.
+        let mut stack = lock(&self.stack);
+        match established {
+            Err(_) if !stack.received_fin && !stack.socket().can_recv() => {
+                Err(io::ErrorKind::ConnectionRefused.into())
             }
+            Ok(()) | Err(_) => Ok(()),
         }
-        if !socket.may_recv() && !self.received_all {
-            self.received_all = match Pin::new(&mut *stream).poll_shutdown(cx) {
-                Poll::Ready(ended) => ended.map(|()| true)?,
-                Poll::Pending => false,
-            };
+    }
+}
+
+impl<F: Deliver> Drop for MachineStream<F> {
+    fn drop(&mut self) {
+        let mut stack = lock(&self.stack);
+        if self.resets_on_drop {
+            stack.socket().abort()
+        } else {
+            stack.socket().close()
         }
-        while socket.can_send() && !self.sent_all {
-            let read = socket.send(|room| {
-                let mut room = ReadBuf::new(room);
-                match Pin::new(&mut *stream).poll_read(cx, &mut room) {
-                    Poll::Ready(Ok(())) => (room.filled().len(), Poll::Ready(Ok(room.filled().len()))),
-                    Poll::Ready(Err(error)) => (0, Poll::Ready(Err(error))),
-                    Poll::Pending => (0, Poll::Pending),
-                }
-            });
-            match read {
-                Ok(Poll::Ready(Ok(0))) => {
-                    socket.close();
-                    (self.sent_all, moved) = (true, true);
-                }
-                Ok(Poll::Ready(Ok(_))) => moved = true,
-                Ok(Poll::Ready(Err(error))) => return Err(error),
-                Ok(Poll::Pending) | Err(_) => break,
-            }
+        stack.is_orphan = true;
+        stack.poll_interface();
+        wake(&mut stack.driver);
+    }
+}
+
+impl<F: Deliver + Send> Stream for MachineStream<F> {
+    fn set_reset_on_drop(&mut self, resets: bool) {
+        self.resets_on_drop = resets;
+    }
+
+    fn unacknowledged(&self) -> Option<usize> {
+        let mut stack = lock(&self.stack);
+        let socket = stack.socket();
+        // A FIN counts as one byte.
+        let awaits_fin = matches!(socket.state(), State::FinWait1 | State::Closing | State::LastAck);
+        Some(socket.send_queue() + usize::from(awaits_fin))
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        lock(&self.stack).check()
+    }
+}
+
+impl<F: Deliver> AsyncRead for MachineStream<F> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut stack = lock(&self.stack);
+        if let Ok(length @ 1..) = stack.socket().recv_slice(buf.initialize_unfilled()) {
+            buf.advance(length);
+            // The window has grown.
+            wake(&mut stack.driver);
+        } else if !stack.received_fin {
+            stack.check()?;
+            stack.reader = Some(cx.waker().clone());
+            return Poll::Pending;
         }
-        Ok(moved)
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<F: Deliver> AsyncWrite for MachineStream<F> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let mut stack = lock(&self.stack);
+        ready!(stack.poll_established(cx))?;
+        let length = stack.socket().send_slice(buf).map_err(|_| io::ErrorKind::NotConnected)?;
+        if length == 0 && !buf.is_empty() {
+            stack.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        wake(&mut stack.driver);
+        Poll::Ready(Ok(length))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut stack = lock(&self.stack);
+        ready!(stack.poll_established(cx))?;
+        stack.socket().close();
+        wake(&mut stack.driver);
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    /// The two ends of a connection between two stacks, and their drivers.
+    async fn connection() -> (impl Stream, impl Stream, JoinSet<()>) {
+        let (from, to) = ("[fdaa::1]:40000".parse().unwrap(), "[fdaa::2]:80".parse().unwrap());
+        let ((to_client, client_packets), (to_server, mut server_packets)) =
+            (mpsc::channel(256), mpsc::channel(256));
+        let sending = |to: mpsc::Sender<Vec<u8>>| move |bytes: &[u8]| to.try_send(bytes.to_vec()).is_ok();
+        let (client, client_driver) =
+            open(FlowAddresses { from: to, to: from }, Opening::Connect, client_packets, sending(to_server))
+                .unwrap();
+        let opening = Opening::Accept(server_packets.recv().await.unwrap());
+        let (server, server_driver) =
+            open(FlowAddresses { from, to }, opening, server_packets, sending(to_client)).unwrap();
+        let mut drivers = JoinSet::new();
+        drivers.spawn(client_driver);
+        drivers.spawn(server_driver);
+        client.accepted().await.unwrap();
+        (client, server, drivers)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn received_bytes_can_be_read_long_after_the_last_packet() {
+        let (mut client, mut server, drivers) = connection().await;
+        server.shutdown().await.unwrap();
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+        client.write_all(&[7; 50_000]).await.unwrap();
+        client.shutdown().await.unwrap();
+        drivers.join_all().await;
+        tokio::time::sleep(TIMEOUT * 2).await;
+        assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), 50_000);
     }
 }

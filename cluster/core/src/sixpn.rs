@@ -31,6 +31,10 @@ pub const NAMESERVER: Ipv6Addr = Ipv6Addr::new(PREFIX, 0, 0, 0, 0, 0, 0, 3);
 /// same address.
 pub const GLOBAL_SERVICES: (Ipv4Addr, u8) = (Ipv4Addr::new(172, 19, 0, 2), 29);
 
+/// The IPv6 address at which the proxy reaches a Machine. Like [`GLOBAL_SERVICES`], it is the same in all Machines. The
+/// proxy must not use the 6PN address, to which programs bind the sockets that they want to keep private.
+pub const GLOBAL_SERVICES_V6: Ipv6Addr = Ipv6Addr::new(0xfd5c, 0xe172, 0x19, 0, 0, 0, 0, 2);
+
 /// The first number of WireGuard peers. Smaller numbers belong to Machines.
 pub const FIRST_PEER: u32 = 1 << 31;
 /// The prefix length of a WireGuard peer's addresses in its configuration.

@@ -19,7 +19,7 @@ mod view;
 use axum::http::StatusCode;
 use skein_core::NodeName;
 pub(crate) use snapshot::{SecretFilter, SnapshotJson, html as snapshot_html, select};
-pub(crate) use streams::STREAM_PROTOCOL;
+pub(crate) use streams::{FRAMED_HEADER, STREAM_PROTOCOL};
 
 use super::error::ApiError;
 use super::routes::{Access, Route, delete, get, post, put};

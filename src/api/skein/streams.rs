@@ -13,7 +13,7 @@ use skein_core::facts::App;
 use skein_core::sixpn::PrivateAddress;
 use skein_core::wire::OpenTerminal;
 use skein_dns::{DnsClient, QueryResult, QueryType};
-use tokio::io::copy_bidirectional;
+use skein_splice::{Framed, Opaque, splice};
 
 use crate::api::ApiState;
 use crate::api::admission::Grant;
@@ -24,6 +24,8 @@ use crate::api::silence::machine_not_in_snapshot;
 
 /// The protocol name for the `Upgrade` header.
 pub(crate) const STREAM_PROTOCOL: &str = "skein-stream";
+/// The header by which the response of [`connect`] confirms the parameter `framed`.
+pub(crate) const FRAMED_HEADER: &str = "skein-framed";
 
 /// The client's connection, which becomes available once the response has been sent.
 fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
@@ -47,7 +49,8 @@ fn switching_protocols() -> Response {
 }
 
 /// Connects the client to a port on an app's private network. The connection comes from the app's network, as if one of
-/// its Machines had opened it.
+/// its Machines had opened it. With the parameter `framed=true`, it is carried as [`Framed`], which keeps half-closes and
+/// failures apart.
 pub(super) async fn connect(
     State(state): State<ApiState>,
     caller: Caller,
@@ -64,20 +67,26 @@ pub(super) async fn connect(
     let from = PrivateAddress { network: app.network, node: state.node().number, number: 0 };
     let to = resolve_private_address(&state, &app, from, &host).await?;
     let connected = state.node().packet_router.connect(from, SocketAddr::new(IpAddr::V6(to), port)).await;
-    let mut upstream = connected.map_err(|error| {
+    let upstream = connected.map_err(|error| {
         let error = format!("{host} ({to}) takes no connections on port {port}: {error}");
         ApiError::new(StatusCode::BAD_GATEWAY, error)
     })?;
+    let is_framed = params.get("framed") == Some("true");
     grant.spawn(async move {
         let copied = match connection.await {
-            Ok(client) => copy_bidirectional(&mut TokioIo::new(client), &mut upstream).await.map(drop),
+            Ok(client) if is_framed => splice(Framed::new(TokioIo::new(client)), upstream).await,
+            Ok(client) => splice(Opaque(TokioIo::new(client)), upstream).await,
             Err(error) => Err(std::io::Error::other(error)),
         };
         if let Err(error) = copied {
             tracing::debug!(%error, "a connection to a private address failed");
         }
     });
-    Ok(switching_protocols())
+    let mut response = switching_protocols();
+    if is_framed {
+        response.headers_mut().insert(FRAMED_HEADER, HeaderValue::from_static("true"));
+    }
+    Ok(response)
 }
 
 /// Resolves a name or an address to an address of the app's private network. Other addresses are refused.

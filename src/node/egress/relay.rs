@@ -5,13 +5,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::backhaul::{FrameSender, FrameStream};
+use skein_cluster::backhaul::{FrameSender, FrameStream, raw_stream};
 use skein_cluster::registry::Registry as _;
 use skein_core::code::ErrorCode;
 use skein_core::facts::{AddressPair, EgressPair};
 use skein_core::policy::Transport;
 use skein_core::wire::{Frame, Outbound, RefuseReason, Refused};
 use skein_core::{MachineId, NodeNumber, codec};
+use skein_splice::splice;
 use tokio::net::UdpSocket;
 
 use super::{Egress, OutsideConnection};
@@ -36,8 +37,7 @@ impl Egress {
         let connection = Outbound { machine, transport: Transport::Tcp, to };
         let (stream, source) = self.open_stream(pair, connection).await?;
         let (sender, receiver) = stream.split();
-        let stream = tokio::io::join(receiver.into_raw(), sender.into_raw());
-        Ok(OutsideConnection { source, stream: Box::new(stream) })
+        Ok(OutsideConnection { source, stream: Box::new(raw_stream(sender, receiver)) })
     }
 
     /// As [`Self::connect_remote`], by UDP. The returned socket is connected to one of this node, whose datagrams the
@@ -124,7 +124,7 @@ async fn carry_tcp(
     stream: FrameStream,
 ) -> io::Result<()> {
     let (mut sender, receiver) = stream.split();
-    let OutsideConnection { stream: mut outside, source } = match egress.connect_here(Some(pair), to).await {
+    let OutsideConnection { stream: outside, source } = match egress.connect_here(Some(pair), to).await {
         Ok(connection) => connection,
         Err(error) => {
             refuse(sender, reason(&error)).await;
@@ -133,9 +133,7 @@ async fn carry_tcp(
     };
     let answer = Frame::Answer(Ok(codec::encode(&source).into()));
     sender.send(answer).await.map_err(io::Error::other)?;
-    let mut machine = tokio::io::join(receiver.into_raw(), sender.into_raw());
-    tokio::io::copy_bidirectional(&mut machine, &mut outside).await?;
-    Ok(())
+    splice(raw_stream(sender, receiver), outside).await
 }
 
 async fn carry_udp(

@@ -109,7 +109,7 @@ impl Services {
                 exe: init,
                 isolation,
                 egress: Some(Arc::new(egress)),
-                router: Arc::new(private.router.clone()),
+                router: Arc::clone(&private.filtering) as Arc<_>,
                 api: Some(ApiSockets(Arc::new(move |machine, app| api_sockets.open(machine, app)))),
                 adopt_grace: config.adopt_grace(),
                 proxy: Some(ProxyUrls(Arc::new(move |machine| proxy_secrets.url(machine, socks_port)))),

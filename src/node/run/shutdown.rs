@@ -1,9 +1,11 @@
 //! The shutdown of a node: its causes, and the order in which its components stop.
 
 use std::net::SocketAddr;
+use std::process::Stdio;
 use std::time::Duration;
 
 use ractor::ActorRef;
+use skein_machine::Machines;
 use skein_supervise::{SupervisorMessage, TaskGroup};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -13,12 +15,16 @@ use crate::node::{orphans, own_address};
 
 /// How long each component may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long systemd may take to tell whether the server shuts down.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cause of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownCause {
     /// SIGTERM: requests in flight are finished first.
     Terminated,
+    /// SIGQUIT, or SIGTERM while the server shuts down: as [`Self::Terminated`], but no node will take the Machines over.
+    Quit,
     /// SIGINT, or the launcher has closed the standard input: the node stops at once.
     Interrupted,
     /// Another process with this node's identity has taken its place. It answers at this address.
@@ -36,7 +42,7 @@ impl ShutdownCause {
         node: &NodeHandle,
         root: &ActorRef<SupervisorMessage>,
     ) -> anyhow::Result<Self> {
-        let cause = tokio::select! {
+        let mut cause = tokio::select! {
             cause = wait_for_signal(config.exit_with_stdin) => cause?,
             address = own_address::run(node.registry.clone(), node.backhaul.clone(), node.number) => {
                 Self::Replaced(address)
@@ -44,6 +50,9 @@ impl ShutdownCause {
             () = node.until_removed() => Self::Removed,
             _ = root.wait(None) => Self::Failed,
         };
+        if cause == Self::Terminated && !config.adopt_grace().is_zero() && is_server_shutting_down().await {
+            cause = Self::Quit;
+        }
         tracing::info!(node = %node.name, reason = cause.reason(), "the node shuts down");
         Ok(cause)
     }
@@ -52,7 +61,7 @@ impl ShutdownCause {
     pub(super) fn result(self, node: &NodeHandle) -> anyhow::Result<()> {
         let name = &node.name;
         match self {
-            Self::Terminated | Self::Interrupted => Ok(()),
+            Self::Terminated | Self::Quit | Self::Interrupted => Ok(()),
             Self::Replaced(address) => anyhow::bail!(
                 "another process runs with the identity of node {name} and has taken its place in the cluster; it answers \
                  at {address}. A copied data directory is not a separate node: stop one of the two processes, or start it \
@@ -71,6 +80,7 @@ impl ShutdownCause {
     fn reason(self) -> &'static str {
         match self {
             Self::Terminated => "SIGTERM",
+            Self::Quit => "SIGQUIT, or the server shuts down",
             Self::Interrupted => "interrupted, or its launcher is gone",
             Self::Replaced(_) => "another process runs with its identity",
             Self::Removed => "the cluster removed it",
@@ -79,9 +89,26 @@ impl ShutdownCause {
     }
 }
 
+/// Asks systemd whether the server shuts down. It sends the same signal for that as for a restart of the node.
+async fn is_server_shutting_down() -> bool {
+    let mut command = tokio::process::Command::new("systemctl");
+    command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(SYSTEMD_TIMEOUT, command.output()).await;
+    match output.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        // The server has another init system.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
+        Err(error) => {
+            tracing::warn!(%error, "systemd does not tell whether the server shuts down, so the Machines keep running");
+            false
+        }
+    }
+}
+
 /// Waits for a signal, or for the end of the standard input.
 async fn wait_for_signal(exit_with_stdin: bool) -> anyhow::Result<ShutdownCause> {
     let mut terminate = signal(SignalKind::terminate())?;
+    let mut quit = signal(SignalKind::quit())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let (launcher_alive, mut launcher_gone) = tokio::sync::oneshot::channel::<()>();
     // Without a launcher to follow, the sender is kept, so the channel never closes.
@@ -101,6 +128,7 @@ async fn wait_for_signal(exit_with_stdin: bool) -> anyhow::Result<ShutdownCause>
     }
     tokio::select! {
         _ = terminate.recv() => Ok(ShutdownCause::Terminated),
+        _ = quit.recv() => Ok(ShutdownCause::Quit),
         _ = interrupt.recv() => Ok(ShutdownCause::Interrupted),
         _ = &mut launcher_gone => Ok(ShutdownCause::Interrupted),
     }
@@ -114,19 +142,24 @@ pub(super) async fn stop(
     root: &ActorRef<SupervisorMessage>,
     tasks: &TaskGroup,
 ) {
-    if cause == ShutdownCause::Terminated
+    if matches!(cause, ShutdownCause::Terminated | ShutdownCause::Quit)
         && let Err(error) = node.drain(Duration::from_millis(config.drain_ms)).await
     {
         tracing::warn!(%error, "the drain did not finish");
     }
     if cause == ShutdownCause::Removed {
+        node.machines.stop_all(Machines::LONGEST_STOP).await;
         orphans::destroy_everything(&node.machines, STOP_TIMEOUT).await;
     }
     node.edge.shutdown(STOP_TIMEOUT).await;
     // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.
-    if config.adopt_grace().is_zero() || matches!(cause, ShutdownCause::Replaced(_) | ShutdownCause::Removed)
+    if config.adopt_grace().is_zero()
+        || matches!(cause, ShutdownCause::Quit | ShutdownCause::Replaced(_) | ShutdownCause::Removed)
     {
-        node.machines.shutdown(STOP_TIMEOUT).await;
+        node.machines.shutdown(Machines::LONGEST_STOP).await;
+    }
+    if tokio::time::timeout(STOP_TIMEOUT, node.packet_router.close()).await.is_err() {
+        tracing::warn!("some connections of Machines were not reset");
     }
     // The tasks stop before their data sources: a task whose source is gone would count as failed.
     skein_supervise::shutdown(root, STOP_TIMEOUT).await;

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
+use skein_cluster::interface::NetworkMember;
 use skein_cluster::{LastExit, LocalMachine, Upstream, clock};
 use skein_core::load::Slots;
 use skein_core::machine::{MachineEvent, MachineState};
+use skein_core::sixpn::PrivateAddress;
 
 use super::state::{StartKind, State};
 use crate::life::Source;
@@ -39,6 +41,7 @@ impl State {
     }
 
     pub(super) fn publish(&mut self) {
+        self.publish_to_router();
         let is_healthy = self.run.as_ref().is_none_or(Run::is_healthy);
         self.measure_start(is_healthy);
         let view = MachineStatus {
@@ -49,6 +52,18 @@ impl State {
         };
         let local = (self.stored.state != MachineState::Destroyed).then(|| self.local(is_healthy));
         self.shared.table.publish(&self.entry, view, local);
+    }
+
+    /// Applies the network policies that select the Machine. Every start is published before its process exists.
+    fn publish_to_router(&self) {
+        let (stored, node) = (&self.stored, &self.shared.config);
+        // The process of the previous configuration still runs, and keeps the policies of that configuration.
+        if stored.state == MachineState::Updating {
+            return;
+        }
+        let address = PrivateAddress { network: stored.network, node: node.node, number: stored.number };
+        let member = NetworkMember { app: stored.app, address, config: Arc::clone(&stored.config) };
+        node.router.set_member(stored.id, (stored.state != MachineState::Destroyed).then_some(member));
     }
 
     /// Records how long a start or resumption took, once the Machine is started and healthy.

@@ -1,5 +1,6 @@
 //! Carries out one probe of a check.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use rustls::{ClientConfig, RootCertStore};
 use skein_cluster::descriptors::DescriptorShortage;
 use skein_cluster::{Destination, Upstream};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -28,6 +30,8 @@ pub(crate) struct Prober {
     kind: Kind,
     timeout: Duration,
     connector: Option<TlsConnector>,
+    /// Whether a socket that is bound to the 6PN address is probed, too.
+    accepts_private: bool,
 }
 
 impl Prober {
@@ -42,7 +46,23 @@ impl Prober {
             Kind::Http { tls: Some(tls), .. } => Some(connector(tls, roots)),
             Kind::Http { tls: None, .. } | Kind::Tcp => None,
         };
-        Self { kind, timeout, connector }
+        Self { kind, timeout, connector, accepts_private: false }
+    }
+
+    /// Sets whether a socket that is bound to the 6PN address is probed, too. The proxy does not reach such a socket.
+    pub(crate) fn accepting_private(self, accepts_private: bool) -> Self {
+        Self { accepts_private, ..self }
+    }
+
+    async fn connect(&self, upstream: &Upstream, to: Destination) -> io::Result<TcpStream> {
+        match (upstream.connect(to).await, upstream) {
+            (Err(error), Upstream::Inside(own, sockets))
+                if self.accepts_private && error.kind() == io::ErrorKind::ConnectionRefused =>
+            {
+                sockets.connect((own.v6, to.address.port()).into()).await.map_err(|_| error)
+            }
+            (result, _) => result,
+        }
     }
 
     /// Probes an address of a Machine once, and returns what the server answered.
@@ -51,13 +71,12 @@ impl Prober {
         let deadline = Instant::now() + self.timeout;
         let timeout_error =
             |_| Failure::Unhealthy(format!("no answer within {} ms", self.timeout.as_millis()));
-        let stream =
-            timeout_at(deadline, upstream.connect(to)).await.map_err(timeout_error)?.map_err(|error| {
-                match DescriptorShortage::is_cause_of(&error) {
-                    true => Failure::NotTried,
-                    false => Failure::NotListening(format!("connect to {address}: {error}")),
-                }
-            })?;
+        let stream = timeout_at(deadline, self.connect(upstream, to)).await.map_err(timeout_error)?.map_err(
+            |error| match DescriptorShortage::is_cause_of(&error) {
+                true => Failure::NotTried,
+                false => Failure::NotListening(format!("connect to {address}: {error}")),
+            },
+        )?;
         let Kind::Http { method, path, tls, .. } = &self.kind else {
             return Ok(format!("connect to {address}: ok"));
         };

@@ -135,7 +135,8 @@ pub(crate) async fn run_check(
     };
     let Some(address) = upstream.destination(spec.port) else { return };
     let mut state = CheckState::new(&spec, clock::now());
-    let prober = Prober::new(spec.kind, spec.timeout);
+    // A check that decides routing has to fail where the proxy would.
+    let prober = Prober::new(spec.kind, spec.timeout).accepting_private(!spec.routing);
     loop {
         let Some(outcome) = while_running(&mut suspended, prober.probe(&upstream, address)).await else {
             continue;

@@ -21,6 +21,7 @@ use super::control::{Control, poll_timeout};
 use super::descendants;
 use super::freeze::Frozen;
 use super::namespaces;
+use crate::life::TERM_WAIT;
 use crate::protocol::{FromInit, Launch, MAX_OUTPUT, Output, Process, ProcessEnd, ToInit};
 
 /// How long processes may take to end after SIGKILL, which they do not see while they hang in the kernel.
@@ -48,8 +49,17 @@ pub(super) struct Supervisor {
     adopt: Option<AdoptionSocket>,
     /// The interface of a Machine with a network of its own. It exists as long as this descriptor.
     interface: Option<OwnedFd>,
-    /// When the Machine ends if no node takes it over before.
-    orphan_until: Option<Instant>,
+    /// The next step by which machine-init ends the Machine without a node, and when it is due.
+    next_step: Option<(StopStep, Instant)>,
+}
+
+/// A step of the stop sequence. They are those of a stop by the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StopStep {
+    /// The Machine's own signal. Until then, a node can take the Machine over.
+    Signal,
+    Terminate,
+    Kill,
 }
 
 /// The descriptors with an event: input, or for the socket to the node also room for output.
@@ -87,32 +97,61 @@ impl Supervisor {
             launch,
             adopt,
             interface,
-            orphan_until: None,
+            next_step: None,
         }
     }
 
     /// Reports the running process to a node, which controls it from now on.
     pub(super) fn connect(&mut self, mut control: Control) -> io::Result<()> {
-        if let Some(interface) = &self.interface {
-            control.queue_with_descriptors(&FromInit::NamespacesReady, vec![interface.try_clone()?]);
+        if self.is_stopping() {
+            control.queue(&FromInit::Stopping);
+        } else {
+            if let Some(interface) = &self.interface {
+                control.queue_with_descriptors(&FromInit::NamespacesReady, vec![interface.try_clone()?]);
+            }
+            control.queue(&FromInit::Started { pid: self.app.as_raw() });
+            self.next_step = None;
         }
-        control.queue(&FromInit::Started { pid: self.app.as_raw() });
         self.control = Some(control);
-        self.orphan_until = None;
         // Some orders may have come with the first message.
         self.take_orders();
         Ok(())
     }
 
-    /// Runs until the first process has ended, or no node has come in time.
+    /// Runs until the first process has ended, or has to be killed.
     pub(super) fn run(mut self) -> io::Result<()> {
         while self.ended.is_none() {
-            if self.orphan_until.is_some_and(|until| clock::now() >= until) {
-                break;
+            match self.next_step {
+                Some((step, due)) if clock::now() >= due => self.take_step(step),
+                Some(_) | None => self.handle_next_event()?,
             }
-            self.handle_next_event()?;
         }
         self.finish()
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.next_step.is_some_and(|(step, _)| step != StopStep::Signal)
+    }
+
+    fn take_step(&mut self, step: StopStep) {
+        let (signal, next, wait) = match step {
+            StopStep::Signal => {
+                // A suspended process would not get the signal.
+                (self.is_suspended, self.is_stopped_by_fault) = (false, false);
+                self.stop_or_continue();
+                let signal = Signal::try_from(self.launch.kill_signal).unwrap_or(Signal::SIGTERM);
+                (signal, StopStep::Terminate, Duration::from_millis(self.launch.kill_timeout_ms))
+            }
+            StopStep::Terminate => (Signal::SIGTERM, StopStep::Kill, TERM_WAIT),
+            StopStep::Kill => return self.kill(),
+        };
+        self.signal(signal);
+        self.next_step = Some((next, clock::now() + wait));
+    }
+
+    /// Ends the loop, after which all processes are killed.
+    fn kill(&mut self) {
+        self.ended = self.ended.or(Some(ProcessEnd::Signal(Signal::SIGKILL as i32)));
     }
 
     /// Waits for an event and handles it.
@@ -161,8 +200,8 @@ impl Supervisor {
         let borrow = |fd| unsafe { BorrowedFd::borrow_raw(fd) };
         let mut fds: Vec<PollFd<'_>> =
             sources.iter().flatten().map(|(fd, flags)| PollFd::new(borrow(*fd), *flags)).collect();
-        let timeout = match self.orphan_until {
-            Some(until) => poll_timeout(until.saturating_duration_since(clock::now())),
+        let timeout = match self.next_step {
+            Some((_, due)) => poll_timeout(due.saturating_duration_since(clock::now())),
             None => PollTimeout::NONE,
         };
         match poll(&mut fds, timeout) {
@@ -179,7 +218,10 @@ impl Supervisor {
         while let Some(info) = self.signals.read_signal()? {
             match Signal::try_from(info.ssi_signo as i32) {
                 Ok(Signal::SIGCHLD) => self.reap(),
-                // A signal to machine-init is meant for the Machine.
+                // A server that shuts down sends this to the processes that are left.
+                Ok(Signal::SIGTERM) if self.is_stopping() => {}
+                Ok(Signal::SIGTERM) => self.take_step(StopStep::Signal),
+                // Other signals to machine-init are meant for the Machine.
                 Ok(signal) => self.signal(signal),
                 Err(_) => {}
             }
@@ -237,9 +279,7 @@ impl Supervisor {
                         self.signal(signal);
                     }
                 }
-                ToInit::Kill => {
-                    self.ended = self.ended.or(Some(ProcessEnd::Signal(Signal::SIGKILL as i32)));
-                }
+                ToInit::Kill => self.kill(),
                 ToInit::Suspend => self.suspend(),
                 ToInit::Resume => self.resume(),
                 ToInit::Sockets(count) => self.give_sockets(count),
@@ -323,8 +363,13 @@ impl Supervisor {
         // An injected fault ends with its node.
         self.is_stopped_by_fault = false;
         self.stop_or_continue();
-        let grace = if self.adopt.is_some() { self.launch.adopt_grace_ms } else { 0 };
-        self.orphan_until = Some(clock::now() + Duration::from_millis(grace));
+        if self.launch.adopt_grace_ms == 0 {
+            // Such a node stops its Machines before it ends, so it has crashed or was killed.
+            self.kill();
+        } else if !self.is_stopping() {
+            let grace = if self.adopt.is_some() { self.launch.adopt_grace_ms } else { 0 };
+            self.next_step = Some((StopStep::Signal, clock::now() + Duration::from_millis(grace)));
+        }
     }
 
     /// Lets a node take the Machine over if it knows the secret.

@@ -15,7 +15,7 @@ pub enum Effect {
         /// The number of the run. It grows from 1 on while the actor lives.
         run: u64,
     },
-    /// Adopt the suspended process that an earlier process of the node left. Without one the run is lost.
+    /// Adopt the suspended or stopping process that an earlier process of the node left. Without one the run is lost.
     Reclaim {
         /// The number of the run.
         run: u64,

@@ -48,6 +48,8 @@ pub enum Input {
     Suspend(Source),
     /// Take over the process of a suspended Machine after a restart of the node, if the process still exists.
     Reclaim,
+    /// Take over the process of a Machine that was being stopped when the node ended, and stop it.
+    FinishStop,
     /// Apply a new configuration.
     Update {
         /// The settings from the new configuration.

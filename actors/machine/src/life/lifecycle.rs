@@ -129,6 +129,7 @@ impl Lifecycle {
             Input::Restart(options) => self.restart(now, options, out)?,
             Input::Suspend(source) => self.suspend(now, source, out)?,
             Input::Reclaim => self.reclaim(out),
+            Input::FinishStop => self.finish_stop(now, out),
             Input::Update { settings, launch } => self.update(now, settings, launch, out)?,
             Input::Destroy { force } => self.destroy(now, force, out)?,
             Input::Signal(signal) => {

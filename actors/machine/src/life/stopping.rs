@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use skein_core::machine::MachineState as S;
 use skein_core::restart::SIGKILL;
 
-use super::effect::{Effect, Refusal};
+use super::effect::{Effect, Refusal, StateChange};
 use super::input::{Desired, Source, StopOptions};
 use super::lifecycle::{Lifecycle, SIGTERM, TERM_WAIT};
 use super::phase::{AfterRun, Phase};
@@ -56,6 +56,21 @@ impl Lifecycle {
         let options = StopOptions { force: true, ..StopOptions::default() };
         self.end_run(now, S::Destroying, "destroy", Source::User, AfterRun::Destroy, options, out);
         Ok(())
+    }
+
+    /// Stops the process that an earlier process of the node left. The sequence begins again, because it is not known
+    /// whether the process got its signal.
+    pub(super) fn finish_stop(&mut self, now: Instant, out: &mut Vec<Effect>) {
+        if self.state != S::Stopped || self.run.is_some() {
+            return;
+        }
+        self.last_run += 1;
+        let run = self.last_run;
+        // The Machine was restored as stopped, and returns to the state that it had.
+        (self.run, self.state) = (Some(run), S::Stopping);
+        let change = StateChange { kind: "stop", state: self.state, source: Source::Node, request: None };
+        out.extend([Effect::Changed(change), Effect::Reclaim { run }, Effect::Resume { run }]);
+        self.signal(now, self.settings.kill_signal, self.settings.kill_timeout, out);
     }
 
     /// Stops the run because the node shuts down. The desired state stays, so that the Machine starts again

@@ -9,6 +9,7 @@ use skein_supervise::TaskGroup;
 use super::handle::Machines;
 use super::volumes;
 use crate::config::{MachinesConfig, StartError};
+use crate::life::{MAX_KILL_TIMEOUT, TERM_WAIT};
 use crate::processes::orphans;
 use crate::state::load;
 use crate::state::message::Message;
@@ -20,6 +21,9 @@ use crate::state::stored::{StoredMachine, TABLE};
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Machines {
+    /// The longest stop sequence: requests in flight and then the process each get the Machine's `kill_timeout`.
+    pub const LONGEST_STOP: Duration = MAX_KILL_TIMEOUT.saturating_mul(2).saturating_add(TERM_WAIT);
+
     /// Restores the Machines in the store. Each goes on to its desired state, which this does not wait for.
     ///
     /// # Errors
@@ -59,9 +63,16 @@ impl Machines {
         Ok(machines)
     }
 
+    /// Stops all Machines as [`Self::stop_all`] does, and ends their actors.
+    pub async fn shutdown(&self, timeout: Duration) {
+        self.stop_all(timeout).await;
+        skein_supervise::shutdown(&self.supervisor, Duration::from_secs(5)).await;
+        self.tasks.drain(Duration::ZERO).await;
+    }
+
     /// Stops all Machines, and returns when no process is left. Processes that have not ended within
     /// `timeout` are killed. The desired states stay, so that the Machines start again with the node.
-    pub async fn shutdown(&self, timeout: Duration) {
+    pub async fn stop_all(&self, timeout: Duration) {
         let entries = self.shared.table.entries();
         let mut closing = tokio::task::JoinSet::new();
         for entry in entries.values() {
@@ -83,7 +94,5 @@ impl Machines {
                 tracing::error!("processes of Machines did not end after SIGKILL");
             }
         }
-        skein_supervise::shutdown(&self.supervisor, Duration::from_secs(5)).await;
-        self.tasks.drain(Duration::ZERO).await;
     }
 }

@@ -13,6 +13,7 @@ use skein_cluster::sockets::MAX_BATCH;
 use skein_core::codec::CodecError;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
 
 use crate::protocol::{self, FromInit, ToInit};
 
@@ -23,11 +24,13 @@ const ADOPT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct InitConnection {
     pub(crate) stream: UnixStream,
     pub(crate) received: Received,
+    /// The process id of the machine-init, if an earlier process of this node started it.
+    pub(crate) adopted_pid: Option<i32>,
 }
 
 impl InitConnection {
     pub(crate) fn new(stream: UnixStream) -> Self {
-        Self { stream, received: Received::default() }
+        Self { stream, received: Received::default(), adopted_pid: None }
     }
 
     /// Takes over the Machine of the machine-init that listens at `path`, and waits for its answer.
@@ -35,6 +38,7 @@ impl InitConnection {
         let adopting = async {
             let (_folder, short_path) = protocol::short_socket_path(path)?;
             let mut connection = Self::new(UnixStream::connect(short_path).await?);
+            connection.adopted_pid = connection.stream.peer_cred()?.pid();
             connection.stream.write_all(&protocol::frame(&ToInit::Adopt(secret))).await?;
             // A machine-init that does not know the secret closes the socket without an answer.
             match connection.received.read_from(&connection.stream).await? {
@@ -45,6 +49,28 @@ impl InitConnection {
         tokio::time::timeout(ADOPT_TIMEOUT, adopting)
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    }
+
+    /// Whether the machine-init has answered [`Self::adopt`] with [`FromInit::Stopping`].
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.received.bytes.starts_with(&protocol::frame(&FromInit::Stopping))
+    }
+
+    /// Waits until no process of the Machine is left. They are killed when `kill` is cancelled.
+    pub(crate) async fn wait_for_end(self, kill: &CancellationToken) {
+        let (mut read, mut write) = self.stream.into_split();
+        let killing = async {
+            kill.cancelled().await;
+            // A failed write means that the machine-init is gone.
+            let _gone = write.write_all(&protocol::frame(&ToInit::Kill)).await;
+            std::future::pending::<()>().await;
+        };
+        let mut output = tokio::io::sink();
+        tokio::select! {
+            // The machine-init closes the socket when no process is left. An error means the same.
+            _ = tokio::io::copy(&mut read, &mut output) => {}
+            () = killing => {}
+        }
     }
 }
 

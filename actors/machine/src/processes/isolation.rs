@@ -76,7 +76,7 @@ pub async fn probe(exe: &Path) -> Result<(), Unavailable> {
 
 async fn make_namespaces(spawner: &Spawner, settings: NamespaceSettings) -> Result<(), Unavailable> {
     let (stream, mut child) = spawner.spawn("probe".to_owned()).await?;
-    let InitConnection { mut stream, mut received } = InitConnection::new(stream);
+    let InitConnection { mut stream, mut received, .. } = InitConnection::new(stream);
     stream.write_all(&protocol::frame(&ToInit::Probe(settings))).await?;
     let outcome = loop {
         match received.next().map_err(io::Error::other)? {

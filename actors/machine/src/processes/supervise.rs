@@ -129,7 +129,7 @@ async fn exchange_messages(
     let (device_sender, device) = oneshot::channel();
     let relay = async {
         if let (Some(network), Ok(device)) = (network, device.await) {
-            network.relay(device).await;
+            network.relay(device, connection.adopted_pid).await;
         }
         std::future::pending::<()>().await;
     };
@@ -201,6 +201,8 @@ async fn receive(
                         "the Machine will end with its node: the socket for a restarted node can't be created"
                     );
                 }
+                // The exit follows.
+                Ok(Some(FromInit::Stopping)) => {}
                 Ok(Some(FromInit::NamespacesFailed(error))) => {
                     return ProcessEvent::LaunchFailed(namespace_error::start_error(error));
                 }

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::driver::{Driver, Prepared};
 use crate::config::plan::{self, EnvironmentSources};
 use crate::config::{ApiSockets, AppSecrets, ProxyUrls};
+use crate::life::Settings;
 use crate::log::MachineLog;
 use crate::processes::commands::{CommandRunner, RunningCommands};
 use crate::processes::connection::InitConnection;
@@ -95,12 +96,15 @@ pub(super) fn prepare(
         }
     };
     let (process, inside) = build_process(shared, stored, command, run_as, &ports, network.as_ref())?;
+    let settings = Settings::of(&stored.config)?;
     let launch = Launch {
         process: process.clone(),
         adopt_grace_ms: shared.config.adopt_grace.as_millis() as u64,
         secret: skein_cluster::entropy::secret(),
         adopt_at: adopt_at(shared, stored),
         inside,
+        kill_signal: settings.kill_signal,
+        kill_timeout_ms: settings.kill_timeout.as_millis() as u64,
     };
     let adoptable = launch.adopt_at.clone().map(|path| match &previous {
         // The new process will listen at the same path if the old one has ended.
@@ -130,6 +134,7 @@ pub(super) fn prepare(
             }
             Some(previous) => {
                 match InitConnection::adopt(&previous.path, previous.secret).await {
+                    Ok(connection) if connection.is_stopping() => connection.wait_for_end(&orders.kill).await,
                     Ok(connection) => {
                         return supervise::adopt(connection, machine, orders, &log, report).await;
                     }

@@ -8,7 +8,7 @@ use std::net::Ipv6Addr;
 use smoltcp::wire::{Ipv4Packet, Ipv6Packet};
 
 use super::probe::NETWORK;
-use super::{GLOBAL_SERVICES, NAMESERVER, PrivateAddress, server};
+use super::{GLOBAL_SERVICES, GLOBAL_SERVICES_V6, NAMESERVER, PrivateAddress, server};
 use crate::id::{NetworkId, NodeNumber};
 
 /// The sender of a packet, as known from the interface or tunnel.
@@ -76,6 +76,14 @@ pub fn route(bytes: &[u8], origin: Origin, here: NodeNumber) -> PacketAction {
     let (source, target) = (packet.src_addr(), packet.dst_addr());
     if target.is_multicast() {
         return PacketAction::Drop(Dropped::Multicast);
+    }
+    // Responses to the clients of UDP services may have this source. It is not valid within the private network.
+    if source == GLOBAL_SERVICES_V6
+        && PrivateAddress::of(target).is_none()
+        && let Origin::Own(address) = origin
+        && let Some(own) = PrivateAddress::of(address)
+    {
+        return PacketAction::Outside(own.network);
     }
     let Some(from) = PrivateAddress::of(source) else { return PacketAction::Drop(Dropped::Spoofed) };
     let (is_valid_source, local) = match origin {
@@ -164,6 +172,14 @@ mod tests {
             (own(), flycast(NetworkId(8), 5), from, PacketAction::Drop(Dropped::Foreign)),
             (far, flycast(NetworkId(7), 5), from_node, PacketAction::Drop(Dropped::Misrouted)),
             (own(), "2001:db8::1".parse().unwrap(), from, PacketAction::Outside(NetworkId(7))),
+            (GLOBAL_SERVICES_V6, "2001:db8::1".parse().unwrap(), from, PacketAction::Outside(NetworkId(7))),
+            (GLOBAL_SERVICES_V6, near, from, PacketAction::Drop(Dropped::Spoofed)),
+            (
+                GLOBAL_SERVICES_V6,
+                "2001:db8::1".parse().unwrap(),
+                from_node,
+                PacketAction::Drop(Dropped::Spoofed),
+            ),
             (own(), "ff02::1".parse().unwrap(), from, PacketAction::Drop(Dropped::Multicast)),
             (far, near, from_node, here(private_address(THERE, 6))),
             (far, foreign, from_node, PacketAction::Drop(Dropped::Foreign)),

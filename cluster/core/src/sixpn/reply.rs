@@ -65,10 +65,28 @@ pub fn reset(bytes: &[u8]) -> Option<Vec<u8>> {
         Some(expected) => (expected, None),
         None => (TcpSeqNumber(0), Some(segment.seq_number + segment.segment_len())),
     };
-    let reply = TcpRepr {
-        src_port: segment.dst_port,
-        dst_port: segment.src_port,
-        control: TcpControl::Rst,
+    let (from, to) = ((from, segment.src_port).into(), (to, segment.dst_port).into());
+    empty_segment(to, from, TcpControl::Rst, seq_number, ack_number)
+}
+
+/// A TCP segment without data. Unless the `random` sequence number is in its window, the receiver answers with an
+/// acknowledgement, and the connection stays as it is (RFC 9293 section 3.10.7.4).
+pub fn stray_segment(from: SocketAddr, to: SocketAddr, random: u32) -> Option<Vec<u8>> {
+    let number = TcpSeqNumber(random.cast_signed());
+    empty_segment(from, to, TcpControl::None, number, Some(number))
+}
+
+fn empty_segment(
+    from: SocketAddr,
+    to: SocketAddr,
+    control: TcpControl,
+    seq_number: TcpSeqNumber,
+    ack_number: Option<TcpSeqNumber>,
+) -> Option<Vec<u8>> {
+    let segment = TcpRepr {
+        src_port: from.port(),
+        dst_port: to.port(),
+        control,
         seq_number,
         ack_number,
         window_len: 0,
@@ -79,8 +97,8 @@ pub fn reset(bytes: &[u8]) -> Option<Vec<u8>> {
         timestamp: None,
         payload: &[],
     };
-    build_packet(to, from, IpProtocol::Tcp, reply.buffer_len(), |bytes, source, target| {
-        reply.emit(&mut TcpPacket::new_unchecked(bytes), source, target, &checks);
+    build_packet(from.ip(), to.ip(), IpProtocol::Tcp, segment.buffer_len(), |bytes, source, target| {
+        segment.emit(&mut TcpPacket::new_unchecked(bytes), source, target, &ChecksumCapabilities::default());
     })
 }
 

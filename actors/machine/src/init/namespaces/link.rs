@@ -16,6 +16,9 @@ const NAME: &str = "eth0";
 /// The index of the loopback interface, which is the first one in every network namespace.
 const LOOPBACK: u32 = 1;
 const UP: u32 = libc::IFF_UP as u32;
+/// The packets that can wait for the node; further ones are lost. A TCP connection that ends at the node has up to 48
+/// in flight, so the default of 500 suffices for only ten of them.
+const QUEUE_LENGTH: u32 = 2_048;
 /// Flags of a request that adds something and is acknowledged.
 const CREATE: libc::c_int = libc::NLM_F_ACK | libc::NLM_F_CREATE | libc::NLM_F_EXCL;
 
@@ -48,9 +51,20 @@ pub(super) fn configure(ipv6: Ipv6Addr, (ipv4, ipv4_bits): (Ipv4Addr, u8)) -> io
     let netlink = Netlink::open()?;
     let send = |request: Request| netlink.ask(request).map(drop);
     send(up(LOOPBACK))?;
-    send(up(index).attribute(libc::IFLA_MTU, &sixpn::MTU.to_ne_bytes()))?;
+    send(
+        up(index)
+            .attribute(libc::IFLA_MTU, &sixpn::MTU.to_ne_bytes())
+            .attribute(libc::IFLA_TXQLEN, &QUEUE_LENGTH.to_ne_bytes()),
+    )?;
     // No other computer is on this link, so duplicate address detection would only cost time.
     let no_dad = libc::IFA_F_NODAD.to_ne_bytes();
+    // Added first, so that programs that list the addresses find the 6PN address before it.
+    send(
+        address(libc::AF_INET6, 128, index)
+            .attribute(libc::IFA_LOCAL, &sixpn::GLOBAL_SERVICES_V6.octets())
+            .attribute(libc::IFA_ADDRESS, &sixpn::GLOBAL_SERVICES_V6.octets())
+            .attribute(libc::IFA_FLAGS, &no_dad),
+    )?;
     send(
         address(libc::AF_INET6, sixpn::MACHINE_BITS, index)
             .attribute(libc::IFA_LOCAL, &ipv6.octets())
