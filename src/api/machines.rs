@@ -12,6 +12,7 @@ mod metadata;
 mod naming;
 mod owner;
 mod processes;
+mod rights;
 mod verbs;
 mod wait;
 

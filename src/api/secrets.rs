@@ -13,7 +13,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
 use skein_cluster::identity::DataKey;
-use skein_core::facts::{Command, MAX_SECRET, Secret};
+use skein_core::facts::{Command, MAX_SECRET, Secret, TENANCY_LEVEL};
 use skein_core::{AppId, SecretName};
 
 use super::auth::Caller;
@@ -181,6 +181,7 @@ struct UpdateSecrets {
 /// Changes several secrets atomically. Returns those that were set, and the registry's version after the change.
 async fn change(
     state: &ApiState,
+    caller: Caller,
     app: AppId,
     values: BTreeMap<String, Option<String>>,
 ) -> Result<(Vec<Secret>, u64), ApiError> {
@@ -196,7 +197,13 @@ async fn change(
         }
     }
     if !secrets.is_empty() || !unset.is_empty() {
-        state.propose(Command::ChangeSecrets { app, set: secrets.clone(), unset }).await?;
+        let set = secrets.clone();
+        let command = if caller.is_operator() && facts.level() >= TENANCY_LEVEL {
+            Command::ChangeSecretsAsOperator { app, set, unset }
+        } else {
+            Command::ChangeSecrets { app, set, unset }
+        };
+        state.propose(command).await?;
     }
     Ok((secrets, state.node().registry.applied()))
 }
@@ -208,7 +215,7 @@ async fn update(
     JsonBodyWithNull(body): JsonBodyWithNull<UpdateSecrets>,
 ) -> Result<Response, ApiError> {
     let app = caller.accessible_app(&state.facts(), &app)?.id;
-    let (_, version) = change(&state, app, body.values).await?;
+    let (_, version) = change(&state, caller, app, body.values).await?;
     let facts = state.facts();
     let secrets: Vec<SecretJson> = facts.secrets_of(app).map(|secret| SecretJson::from(&**secret)).collect();
     Ok(ok(&serde_json::json!({ "secrets": secrets, "version": version, "Version": version })))
@@ -228,7 +235,7 @@ async fn set(
 ) -> Result<Response, ApiError> {
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     let value = body.value.ok_or_else(|| ApiError::bad_request("value is needed"))?;
-    let (secrets, version) = change(&state, app, BTreeMap::from([(name, Some(value))])).await?;
+    let (secrets, version) = change(&state, caller, app, BTreeMap::from([(name, Some(value))])).await?;
     let secret = secrets.first().map(SecretJson::from);
     let secret = serde_json::to_value(secret).map_err(|error| ApiError::internal(error.to_string()))?;
     let mut body_json = serde_json::json!({ "version": version, "Version": version });
@@ -254,7 +261,7 @@ async fn unset(
     if !facts.secrets_of(app).any(|secret| secret.name.as_str() == name) {
         return Err(ApiError::not_found("secret"));
     }
-    change(&state, app, BTreeMap::from([(name, None)])).await?;
+    change(&state, caller, app, BTreeMap::from([(name, None)])).await?;
     Ok(removal_response(&state))
 }
 

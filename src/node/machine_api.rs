@@ -32,6 +32,10 @@ use crate::api;
 /// The maximum number of connections of one Machine.
 const MAX_CONNECTIONS: usize = 64;
 
+/// The Machine of this node whose program has sent a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CallingMachine(pub(crate) MachineId);
+
 /// Creates the API sockets of Machines.
 #[derive(Debug, Clone)]
 pub(super) struct MachineApiSockets {
@@ -89,7 +93,7 @@ impl MachineApiSockets {
                 while connections.try_join_next().is_some() {}
                 match listener.accept().await {
                     Ok((stream, _)) if connections.len() < MAX_CONNECTIONS && DescriptorUse::Client.may_keep(&stream) => {
-                        connections.spawn(this.clone().serve(stream, app));
+                        connections.spawn(this.clone().serve(stream, machine, app));
                     }
                     Ok(_) => tracing::debug!(%machine, "a connection to the API was closed: there are too many"),
                     Err(error) => {
@@ -106,11 +110,13 @@ impl MachineApiSockets {
         })
     }
 
-    async fn serve(self, stream: UnixStream, app: AppId) {
+    async fn serve(self, stream: UnixStream, machine: MachineId, app: AppId) {
         let Some(NodeServers { api, .. }) = self.servers.get() else { return };
         let service = service_fn(|mut request: Request<Incoming>| {
             let token = api::machine_token(&self.data_key, app, clock::unix_ms());
             request.headers_mut().insert(AUTHORIZATION, token);
+            // Unlike the token, this is not forwarded to other nodes.
+            request.extensions_mut().insert(CallingMachine(machine));
             api.clone().oneshot(request.map(Body::new))
         });
         if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await {

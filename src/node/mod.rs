@@ -47,4 +47,5 @@ mod watchdog;
 pub use bootstrap::OPERATOR_TOKEN;
 pub use config::NodeConfig;
 pub use handle::NodeHandle;
+pub(crate) use machine_api::CallingMachine;
 pub use run::{run, runtime};

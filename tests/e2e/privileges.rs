@@ -56,13 +56,13 @@ fn organization_token_cannot_set_machine_user_or_external_address() {
     let update = |user: &str| json!({"config": {"init": sleep, "metadata": {"skein_user": user}}});
     assert_eq!(call(&tenant, "POST", &machine_path, &update("daemon")).0, 403);
     assert_eq!(call(&tenant, "POST", &machine_path, &json!({"config": {"init": sleep}})).0, 200);
-    let key = json!({"value": "daemon"});
-    assert_eq!(call(&tenant, "POST", &format!("{machine_path}/metadata/skein_user"), &key).0, 400);
     let exec_result = eventually("the Machine runs", TIMEOUT, || {
         let (status, output) =
             call(&tenant, "POST", &format!("{machine_path}/exec"), &json!({"command": ["id", "-u"]}));
         if status == 200 { Ok(output) } else { Err(output) }
     });
+    let key = json!({"value": "daemon"});
+    assert_eq!(call(&tenant, "POST", &format!("{machine_path}/metadata/skein_user"), &key).0, 400);
     let output: Value = serde_json::from_str(&exec_result).unwrap();
     // A Machine's process runs as the user `nobody` (65534) if the node may change the user.
     let expected_user = if user == "0" { "65534".to_owned() } else { user };

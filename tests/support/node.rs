@@ -15,8 +15,9 @@ use super::{Request, TIMEOUT, eventually};
 fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
     let (config, data) = (folder.join("node.toml"), folder.join("data"));
     let grace = if extra_config.contains("adopt_grace_ms") { "" } else { "adopt_grace_ms = 0" };
+    let isolation = if extra_config.contains("isolation") { "" } else { "isolation = \"portable\"" };
     let toml = format!(
-        "name = \"{region}-1\"\nregion = \"{region}\"\ndata_dir = {data:?}\nisolation = \"portable\"\n\
+        "name = \"{region}-1\"\nregion = \"{region}\"\ndata_dir = {data:?}\n{isolation}\n\
          {grace}\n{extra_config}\n[acme]\nresolvers = [\"127.0.0.1:9\"]\n"
     );
     fs::write(&config, toml).expect("write the configuration");

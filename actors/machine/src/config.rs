@@ -1,6 +1,7 @@
 //! The settings of a node's Machines, and the configuration of each Machine, which is validated here before
 //! anything is started.
 
+pub(crate) mod influence;
 pub mod plan;
 pub mod privileged;
 

@@ -22,6 +22,12 @@ pub enum MachineError {
         "{0} is for the cluster's operator to choose; leave it out, or use a token for the whole cluster"
     )]
     Denied(&'static str),
+    /// The organization tried to control a process with more rights than its own (403).
+    #[error(
+        "this Machine runs as a user that the operator chose, so an organization can't {0}; use a token for the \
+         whole cluster, or update the Machine, which then runs as uid 65534"
+    )]
+    MoreRights(&'static str),
     /// The Machine, its volume or its node is in a state that does not allow the caller's request (412).
     #[error("failed_precondition: {0}")]
     Precondition(String),
@@ -75,7 +81,7 @@ impl MachineError {
         match self {
             Self::NotFound(_) => 404,
             Self::Invalid(_) | Self::Argument(_) | Self::Command(_) => 400,
-            Self::Denied(_) => 403,
+            Self::Denied(_) | Self::MoreRights(_) => 403,
             Self::Precondition(_)
             | Self::VolumeInUse(_)
             | Self::NoEgressAddress(_)

@@ -12,6 +12,7 @@ use self::driver::{Driver, Prepared};
 pub(crate) use self::process::Origin;
 use crate::checks::check::{self, Spec, Status};
 use crate::checks::{PublishedHealth, run_check, wait_until_listening};
+use crate::config::influence::{Secrets, has_more_rights};
 use crate::config::plan::{self, Plan};
 use crate::log::MachineLog;
 use crate::processes::commands::CommandRunner;
@@ -46,6 +47,13 @@ pub(crate) struct Run {
     _checks: DropGuard,
 }
 
+/// What is decided about a run before it starts.
+pub(crate) struct RunStart {
+    pub(crate) number: u64,
+    pub(crate) origin: Origin,
+    pub(crate) secrets: Secrets,
+}
+
 /// The last result of a check.
 struct CheckResult {
     spec: Spec,
@@ -65,8 +73,7 @@ impl Run {
         stored: &StoredMachine,
         plan: &Plan,
         log: &Arc<MachineLog>,
-        number: u64,
-        origin: Origin,
+        RunStart { number, origin, secrets }: RunStart,
         send: impl Fn(Message) + Clone + Send + Sync + 'static,
     ) -> Result<(Self, Vec<BoxFuture<'static, ()>>), String> {
         let specs = check::specs(&stored.config).map_err(|error| error.to_string())?;
@@ -76,7 +83,7 @@ impl Run {
         };
         let (prepared, ports) = match plan {
             Plan::Process { program, args, env } => {
-                let command = process::Command { program, args, env };
+                let command = process::Command { program, args, env, secrets: &secrets };
                 let prepared = process::prepare(shared, stored, &command, log, origin, report)?;
                 (prepared, plan::tcp_ports(&stored.config))
             }
@@ -237,6 +244,12 @@ impl Run {
             Driver::Process { command_runner, .. } => Some(command_runner.clone()),
             Driver::External(_) => None,
         }
+    }
+
+    /// Whether there is a process, and it has more rights than the Machine's organization.
+    pub(crate) fn has_more_rights(&self) -> bool {
+        let Driver::Process { command_runner, .. } = &self.driver else { return false };
+        has_more_rights(command_runner.first_process.run_as)
     }
 
     /// Kills all processes; `false` if there are none.

@@ -19,6 +19,7 @@ use crate::api::auth::Caller;
 use crate::api::body::{JsonBody, ok};
 use crate::api::error::ApiError;
 use crate::api::forward::{self, Forwarded};
+use crate::api::ips::check_app_ports;
 use crate::api::placement::choose_node;
 use crate::api::validate::check_and_set_defaults;
 use crate::api::volumes::mounts::node_for_new_machine;
@@ -65,7 +66,7 @@ pub(super) async fn create(
     // The Machine's own node checks this too, but that node may run an older release without the check.
     Privileged::default().updated_by(author(caller), config, body.user.clone())?;
     check_and_set_defaults(config)?;
-    check_ports_fit_shared_ipv4(&state, app.id, config)?;
+    check_public_ports(&state, app.id, config)?;
     if body.lsvd {
         return Err(lsvd_not_supported());
     }
@@ -141,14 +142,19 @@ pub(super) fn lsvd_not_supported() -> ApiError {
     ApiError::not_supported("lsvd (volumes kept in object storage)")
 }
 
-/// Refuses a configuration that gives an app its first ports if the app's shared address leads to none of them.
-pub(super) fn check_ports_fit_shared_ipv4(
+/// Refuses a configuration that gives an app its first ports if the app's shared address leads to none of them, and
+/// one with a port that an app with a public address may not have.
+pub(super) fn check_public_ports(
     state: &ApiState,
     app: AppId,
     config: &MachineConfig,
 ) -> Result<(), ApiError> {
     let facts = state.facts();
-    if facts.addresses_of(app).iter().all(|address| address.kind != AddressKind::SharedV4) {
+    let addresses = facts.addresses_of(app);
+    if let Some(app) = facts.app(app).filter(|_| !addresses.is_empty()) {
+        check_app_ports(state, app, [config])?;
+    }
+    if addresses.iter().all(|address| address.kind != AddressKind::SharedV4) {
         return Ok(());
     }
     let snapshot = state.node().reader.load();

@@ -11,7 +11,7 @@ use skein_core::MachineId;
 use skein_core::facts::{App, Command, Deferred, MAX_DEFERRED_CONFIG, Work};
 use skein_core::{NodeNumber, TokenId};
 
-use super::create::check_ports_fit_shared_ipv4;
+use super::create::check_public_ports;
 use super::owner::last_known_machine;
 use super::verbs::UpdateMachine;
 use crate::api::ApiState;
@@ -60,7 +60,7 @@ impl Deferrable {
             Self::Destroy => Work::Destroy,
             Self::Update => {
                 let config = parse::<UpdateMachine>(body)?.take_config()?;
-                check_ports_fit_shared_ipv4(state, app.id, &config)?;
+                check_public_ports(state, app.id, &config)?;
                 if node_of_volumes(state, app, &config, Some(machine))?.is_some_and(|other| other != node) {
                     return Err(ApiError::unprocessable("a volume of this configuration is on another node"));
                 }

@@ -9,8 +9,11 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::json;
+use skein_core::AppId;
+use skein_core::facts::State as Facts;
 
 use super::owner::TargetMachine;
+use super::rights::Control;
 use crate::api::ApiState;
 use crate::api::body::{JsonBody, JsonBodyWithNull, no_content, ok};
 use crate::api::error::ApiError;
@@ -47,11 +50,12 @@ pub(super) async fn all(State(state): State<ApiState>, target: TargetMachine) ->
 pub(super) async fn change(
     State(state): State<ApiState>,
     target: TargetMachine,
+    control: Control,
     JsonBodyWithNull(body): JsonBodyWithNull<UpdateMetadata>,
 ) -> Result<Response, ApiError> {
     let UpdateMetadata { metadata, machine_version, updated_at } = body;
     refuse_updated_at(updated_at.as_deref())?;
-    apply(&state, &target, metadata, machine_version.filter(|version| !version.is_empty())).await
+    apply(&state, &target, control, metadata, machine_version.filter(|version| !version.is_empty())).await
 }
 
 pub(super) async fn show(
@@ -67,33 +71,58 @@ pub(super) async fn show(
 pub(super) async fn set(
     State(state): State<ApiState>,
     target: TargetMachine,
+    control: Control,
     Path((_, _, key)): Path<(String, String, String)>,
     JsonBody(body): JsonBody<SetMetadata>,
 ) -> Result<Response, ApiError> {
     refuse_updated_at(body.updated_at.as_deref())?;
-    apply(&state, &target, BTreeMap::from([(key, Some(body.value))]), None).await
+    apply(&state, &target, control, BTreeMap::from([(key, Some(body.value))]), None).await
 }
 
 pub(super) async fn remove(
     State(state): State<ApiState>,
     target: TargetMachine,
+    control: Control,
     Path((_, _, key)): Path<(String, String, String)>,
 ) -> Result<Response, ApiError> {
-    apply(&state, &target, BTreeMap::from([(key, None)]), None).await
+    apply(&state, &target, control, BTreeMap::from([(key, None)]), None).await
 }
 
 async fn apply(
     state: &ApiState,
     target: &TargetMachine,
+    control: Control,
     changes: BTreeMap<String, Option<String>>,
     expected_version: Option<String>,
 ) -> Result<Response, ApiError> {
+    if let Some(app) = target.caller.machine_app {
+        check_no_policy_selects(&state.facts(), app, &changes)?;
+    }
+    control.check_metadata()?;
     state.node().machines.set_metadata(target.id, changes, expected_version).await.map_err(|error| {
         let stale = matches!(error, skein_machine::MachineError::Version { .. });
         let error = ApiError::from(error);
         if stale { ApiError::new(StatusCode::PRECONDITION_FAILED, error.message) } else { error }
     })?;
     Ok(no_content())
+}
+
+/// Refuses keys by which a network policy of the app selects. With them, a program could leave a policy that
+/// restricts it, or join one that allows more.
+fn check_no_policy_selects(
+    facts: &Facts,
+    app: AppId,
+    changes: &BTreeMap<String, Option<String>>,
+) -> Result<(), ApiError> {
+    for policy in facts.policies_of(app) {
+        if let Some(key) = policy.selector.metadata.keys().find(|key| changes.contains_key(*key)) {
+            return Err(ApiError::forbidden(format!(
+                "the network policy {:?} selects Machines by the metadata key {key:?}; changing it needs a token",
+                policy.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use skein_core::machine::{GoDuration, MachineConfig, MachineState};
 use skein_machine::{MachineError, Update};
 
-use super::create::{author, check_ports_fit_shared_ipv4, lsvd_not_supported};
+use super::create::{author, check_public_ports, lsvd_not_supported};
 use super::leases::check_lease;
 use super::owner::TargetMachine;
+use super::rights::Control;
 use crate::api::ApiState;
 use crate::api::body::{JsonBody, Params, ok, ok_true};
 use crate::api::error::ApiError;
@@ -71,7 +72,7 @@ pub(super) async fn update(
     // Look the Machine up on this node: the gossip snapshot may not contain a newly created Machine yet.
     let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
     let app = app.ok_or_else(|| ApiError::not_found("app"))?;
-    check_ports_fit_shared_ipv4(&state, app.id, &config)?;
+    check_public_ports(&state, app.id, &config)?;
     if let Some(node) = node_of_volumes(&state, app, &config, Some(target.id))?
         && node != state.node().number
     {
@@ -177,10 +178,12 @@ impl StopMachine {
 pub(super) async fn stop(
     State(state): State<ApiState>,
     target: TargetMachine,
+    control: Control,
     headers: HeaderMap,
     JsonBody(body): JsonBody<StopMachine>,
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
+    control.check_signal(body.signal().as_deref())?;
     state.node().machines.stop(target.id, body.signal(), body.timeout()).await?;
     Ok(ok_true())
 }
@@ -188,12 +191,14 @@ pub(super) async fn stop(
 pub(super) async fn restart(
     State(state): State<ApiState>,
     target: TargetMachine,
+    control: Control,
     params: Params,
     headers: HeaderMap,
     JsonBody(body): JsonBody<StopMachine>,
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     let signal = params.get("signal").map(str::to_owned).or_else(|| body.signal());
+    control.check_signal(signal.as_deref())?;
     let timeout = params.get("timeout").map(parse_duration).transpose()?.filter(|timeout| !timeout.is_zero());
     let timeout = timeout.or_else(|| body.timeout());
     // `force_stop` is passed on as a timeout of zero, which makes `restart` kill the process at once.
@@ -227,11 +232,14 @@ pub(super) struct SendSignal {
 pub(super) async fn signal(
     State(state): State<ApiState>,
     target: TargetMachine,
+    control: Control,
     headers: HeaderMap,
     JsonBody(body): JsonBody<SendSignal>,
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
-    state.node().machines.signal(target.id, body.signal.text()).await?;
+    let signal = body.signal.text();
+    control.check_signal(Some(&signal))?;
+    state.node().machines.signal(target.id, signal).await?;
     Ok(ok_true())
 }
 

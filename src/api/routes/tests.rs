@@ -165,7 +165,9 @@ impl TestNode {
     /// Creates the app `kiosk` with a Machine that never starts.
     async fn create_kiosk(&mut self) {
         self.kiosk = self.create_app("kiosk").await;
-        let machine = json!({ "config": { "init": { "cmd": ["true"] } }, "skip_launch": true });
+        // A process would have more rights than its organization on some nodes, and not on others.
+        let config = json!({ "metadata": { "skein_external": "127.0.0.1:9" } });
+        let machine = json!({ "config": config, "skip_launch": true });
         let machine = self.create("/v1/apps/kiosk/machines", machine).await;
         self.machine = machine["id"].as_str().unwrap().to_owned();
     }

@@ -43,8 +43,14 @@ fn check_type(name: &str, secret_type: &str) -> Result<(), ApiError> {
     }
 }
 
-async fn store(state: &ApiState, app: AppId, name: String, value: String) -> Result<Response, ApiError> {
-    change(state, app, BTreeMap::from([(name.clone(), Some(value))])).await?;
+async fn store(
+    state: &ApiState,
+    caller: Caller,
+    app: AppId,
+    name: String,
+    value: String,
+) -> Result<Response, ApiError> {
+    change(state, caller, app, BTreeMap::from([(name.clone(), Some(value))])).await?;
     Ok(json(StatusCode::CREATED, &secret(&name)))
 }
 
@@ -68,7 +74,7 @@ async fn set(
             "the secret {name} is not UTF-8 text, as an environment variable must be"
         ))
     })?;
-    store(&state, app, name, value).await
+    store(&state, caller, app, name, value).await
 }
 
 /// Sets 32 random bytes, encoded as base64url.
@@ -79,5 +85,5 @@ async fn generate(
 ) -> Result<Response, ApiError> {
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     check_type(&name, &secret_type)?;
-    store(&state, app, name, BASE64URL_NOPAD.encode(&entropy::secret::<32>())).await
+    store(&state, caller, app, name, BASE64URL_NOPAD.encode(&entropy::secret::<32>())).await
 }

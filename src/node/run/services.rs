@@ -5,13 +5,17 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
 use skein_cluster::certificates::ClusterCertificates;
+use skein_cluster::identity::DataKey;
 use skein_cluster::store::Store;
 use skein_cluster::{SnapshotReader, local};
+use skein_core::AppId;
+use skein_core::facts::State;
 use skein_core::isolation::{Isolation, IsolationChoice};
 use skein_dns::Dns;
 use skein_edge::{Edge, EdgeConfig, Sampling, TicketSecret};
 use skein_machine::autostop::{AutostopConfig, DemandReceiver, LocalAutostop};
 use skein_machine::isolation::ChosenIsolation;
+use skein_machine::privileged::Secrets;
 use skein_machine::{
     ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, VolumeApps,
 };
@@ -97,7 +101,7 @@ impl Services {
             init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);
         }
         let (facts, data_key) = (registry.clone(), identity.data_key().clone());
-        let app_secrets = move |app| api::secrets_environment(&data_key, facts.state().secrets_of(app));
+        let app_secrets = move |app| app_secrets(&data_key, &facts.state(), app);
         let facts = registry.clone();
         let volume_app = move |id| {
             facts.state().volume(&id).filter(|volume| volume.node == number).map(|volume| volume.app)
@@ -160,6 +164,15 @@ impl Services {
         );
         let autostop = (autostop_config, autostop, demand_receiver);
         Ok(Self { dns, outside, private, isolation, machines, edge, autostop, socks_secrets, faults })
+    }
+}
+
+/// The secrets of an app for its Machines. An app that this node does not know yet counts as a tenant's.
+fn app_secrets(key: &DataKey, facts: &State, app: AppId) -> Secrets {
+    Secrets {
+        values: api::secrets_environment(key, facts.secrets_of(app)),
+        changed_by_tenant: facts.secrets_changed_by_tenant(app).iter().map(ToString::to_string).collect(),
+        has_tenant: facts.app(app).is_none_or(|app| facts.is_tenant(app.org)),
     }
 }
 

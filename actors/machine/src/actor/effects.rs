@@ -1,6 +1,7 @@
 //! Carries out the effects that [`crate::life`] returns: adds events, and gives orders to the run, which is
 //! the present process of the Machine ([`crate::run`]).
 
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +12,16 @@ use skein_core::machine::MachineState;
 use skein_core::restart::Exit;
 
 use super::state::{StartKind, State};
-use crate::life::Effect;
+use crate::config::AppSecrets;
+use crate::config::influence::{Inputs, Secrets};
+use crate::config::plan::Plan;
+use crate::config::privileged;
+use crate::life::{Effect, Source};
 use crate::processes::supervise::ProcessEvent;
-use crate::run::{Origin, Run};
+use crate::protocol::{self, Output};
+use crate::run::{Origin, Run, RunStart};
 use crate::state::message::Message;
+use crate::state::row::Adoptable;
 
 /// The interval at which the requests in flight are counted while a Machine drains.
 const IDLE_INTERVAL: Duration = Duration::from_millis(10);
@@ -83,7 +90,12 @@ impl State {
             Origin::AdoptedOrNew(_) => Some(Run::resume as fn(&Run) -> bool),
             Origin::Adopted(_) => Some(Run::suspend as fn(&Run) -> bool),
         };
-        let run = Run::start(&self.shared, &self.stored, &self.plan, &self.entry.log, number, origin, send);
+        let AppSecrets(secrets_of) = &self.shared.config.secrets;
+        let secrets = secrets_of(self.stored.app);
+        let run = self.limit_rights(origin, &secrets).and_then(|origin| {
+            let start = RunStart { number, origin, secrets };
+            Run::start(&self.shared, &self.stored, &self.plan, &self.entry.log, start, send)
+        });
         match run {
             Ok((run, tasks)) => {
                 if let Some(order) = first_order {
@@ -103,6 +115,35 @@ impl State {
             }
             Err(error) => self.report(myself, number, ProcessEvent::LaunchFailed(error)),
         }
+    }
+
+    /// Takes the user that the operator chose away from a Machine if its organization could control the next
+    /// process. A process that still runs keeps its user. Returns the origin of the run.
+    ///
+    /// # Errors
+    /// A message for the Machine's events, if this node has no user for organizations.
+    fn limit_rights(&mut self, origin: Origin, secrets: &Secrets) -> Result<Origin, String> {
+        let inputs = Inputs {
+            config: &self.stored.config,
+            privileged: &self.stored.privileged,
+            secrets,
+            volumes: &self.shared.volumes,
+            usual_dir: &self.shared.config.working_dir,
+        };
+        let has_process = matches!(self.plan, Plan::Process { .. });
+        let Some(influence) = has_process.then(|| inputs.influence()).flatten() else { return Ok(origin) };
+        match origin {
+            Origin::Adopted(previous) => return Ok(Origin::Adopted(previous)),
+            // If the adoption fails after all, no new process may start with the same user.
+            Origin::AdoptedOrNew(previous) if is_waiting(&previous) => return Ok(Origin::Adopted(previous)),
+            Origin::AdoptedOrNew(_) | Origin::New => {}
+        }
+        let nobody = privileged::nobody().map_err(|error| format!("{influence}. Otherwise: {error}"))?;
+        self.stored.privileged.is_changed = true;
+        let reason = format!("the Machine runs as uid {} from now on, because {influence}", nobody.uid);
+        self.entry.log.writer().write(Output::Stderr, format!("skein: {reason}\n").as_bytes());
+        self.add_event("restricted", Source::Node, Some(serde_json::json!({ "error": reason })));
+        Ok(Origin::New)
     }
 
     /// Waits until no request is in flight.
@@ -171,6 +212,11 @@ impl State {
         // Fails if the actor has ended.
         drop(myself.cast(Message::Process(run, event)));
     }
+}
+
+/// Whether a machine-init waits for its node. It ignores a connection without a message.
+fn is_waiting(previous: &Adoptable) -> bool {
+    protocol::short_socket_path(&previous.path).is_ok_and(|(_folder, path)| UnixStream::connect(path).is_ok())
 }
 
 /// Waits until two consecutive samples find no request in flight. A request that was routed just before the

@@ -1,8 +1,8 @@
 //! Changes the metadata of a configuration.
 
-use skein_core::machine::MachineConfig;
+use skein_core::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY};
 
-use crate::config::privileged::Privileged;
+use crate::config::privileged::USER_KEY;
 use crate::error::MachineError;
 use crate::state::message::MetadataChanges;
 
@@ -18,7 +18,8 @@ pub(super) fn change(
     changes: MetadataChanges,
 ) -> Result<MachineConfig, MachineError> {
     let after = with_changes(config, changes)?;
-    if Privileged::named_in(&after) != Privileged::named_in(config) {
+    let differs = |key: &&str| after.metadata.get(*key) != config.metadata.get(*key);
+    if [USER_KEY, EXTERNAL_KEY, FOLDER_KEY, PATH_KEY].iter().any(differs) {
         return Err(MachineError::Argument(
             "this key determines what the Machine runs; update the Machine to change it".into(),
         ));

@@ -49,6 +49,7 @@ impl State {
             healthy: self.run.as_ref().is_none_or(Run::published_health),
             checks: self.run.as_ref().map(Run::check_statuses).unwrap_or_default(),
             error: self.lifecycle.error().map(str::to_owned),
+            has_more_rights: self.run.as_ref().is_some_and(Run::has_more_rights),
         };
         let local = (self.stored.state != MachineState::Destroyed).then(|| self.local(is_healthy));
         self.shared.table.publish(&self.entry, view, local);

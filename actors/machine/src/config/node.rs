@@ -12,6 +12,8 @@ use skein_cluster::store::{Store, StoreError};
 use skein_core::isolation::Isolation;
 use skein_core::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId};
 
+use super::influence::Secrets;
+
 /// The running program, even if its file was replaced or removed.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
@@ -87,7 +89,7 @@ impl MachinesConfig {
             adopt_grace: Duration::ZERO,
             isolation: Isolation::Portable,
             router: Arc::new(DropRouter),
-            secrets: AppSecrets(Arc::new(|_| BTreeMap::new())),
+            secrets: AppSecrets(Arc::new(|_| Secrets::default())),
             volume_apps: None,
             egress: None,
             api: None,
@@ -136,9 +138,9 @@ impl std::fmt::Debug for ProxyUrls {
     }
 }
 
-/// The secrets of an app, by the names of their variables.
+/// Returns the secrets of an app.
 #[derive(Clone)]
-pub struct AppSecrets(pub Arc<dyn Fn(AppId) -> BTreeMap<String, String> + Send + Sync>);
+pub struct AppSecrets(pub Arc<dyn Fn(AppId) -> Secrets + Send + Sync>);
 
 impl std::fmt::Debug for AppSecrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

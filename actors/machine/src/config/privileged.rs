@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use skein_core::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY, Process};
 
+pub use super::influence::Secrets;
 use crate::error::MachineError;
 use crate::protocol::RunAs;
 use crate::user_namespace::{self, NOBODY};
@@ -40,9 +41,12 @@ pub struct Privileged {
     pub folder: Option<PathBuf>,
     /// The `PATH` of processes.
     pub path: Option<String>,
-    /// Whether the organization has created the Machine, or updated it since the operator's choice. Processes
-    /// then run as [`NOBODY`].
+    /// Whether the organization has created the Machine, updated it since the operator's choice, or influenced
+    /// one of its processes in another way. Processes then run as [`NOBODY`].
     pub is_changed: bool,
+    /// Whether the configuration is from the first release, in which organizations could choose these settings,
+    /// too.
+    pub has_unknown_author: bool,
 }
 
 impl Privileged {
@@ -58,6 +62,7 @@ impl Privileged {
             folder,
             path: metadata(PATH_KEY).filter(|path| !path.is_empty()),
             is_changed: false,
+            has_unknown_author: false,
         }
     }
 

@@ -39,7 +39,8 @@ impl Machines {
     pub(super) async fn add(&self, stored: StoredMachine) -> Result<(), MachineError> {
         let id = stored.id;
         let log = MachineLog::new(stored.app_name.clone(), id, self.shared.config.region);
-        let view = MachineStatus { stored, healthy: true, checks: Vec::new(), error: None };
+        let view =
+            MachineStatus { stored, healthy: true, checks: Vec::new(), error: None, has_more_rights: false };
         let entry = Arc::new(Entry {
             view: watch::Sender::new(Arc::new(view)),
             actor: ArcSwapOption::empty(),

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::handle::Machines;
 use super::wait::{Progress, WaitFor};
+use crate::config::influence::has_more_rights;
 use crate::error::MachineError;
 use crate::log::LogLine;
 use crate::processes::listing::{self, ProcessStat};
@@ -62,6 +63,15 @@ impl Machines {
     pub fn get(&self, id: MachineId) -> Result<MachineJson, MachineError> {
         let view = self.view(id).ok_or(MachineError::NotFound(id))?;
         Ok(self.json(&view))
+    }
+
+    /// Whether the process of a Machine has more rights than its organization, or would have after a start.
+    pub fn has_more_rights(&self, id: MachineId) -> bool {
+        self.view(id).is_some_and(|view| {
+            let privileged = &view.stored.privileged;
+            view.has_more_rights
+                || (privileged.external.is_none() && privileged.run_as().is_ok_and(has_more_rights))
+        })
     }
 
     /// The app of a Machine and its name. A destroyed Machine is kept for a while.

@@ -118,7 +118,7 @@ mod tests {
                 request: None,
             });
         }
-        MachineStatus { stored, healthy: true, checks: vec![], error: None }
+        MachineStatus { stored, healthy: true, checks: vec![], error: None, has_more_rights: false }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::config::influence::has_more_rights;
 use crate::config::privileged::{self, Author};
 use crate::error::MachineError;
 use crate::protocol::{Process, Program, ToInit};
@@ -33,7 +34,7 @@ pub struct Exec {
     pub stdin: Vec<u8>,
     /// How long the command may take, at most [`MAX_TIMEOUT`]. Then it is killed.
     pub timeout: Duration,
-    /// The caller. Commands of an organization never run as a user that the operator chose.
+    /// The caller. An organization can't run commands beside a process of a user that the operator chose.
     pub author: Author,
 }
 
@@ -186,7 +187,14 @@ impl CommandRunner {
         static LAST: AtomicU64 = AtomicU64::new(0);
         let run_as = match author {
             Author::Operator => self.first_process.run_as,
-            Author::Organization => Some(privileged::nobody()?),
+            Author::Organization => {
+                let nobody = privileged::nobody()?;
+                // Even as another user, the command would share `/tmp` and loopback with the first process.
+                if has_more_rights(self.first_process.run_as) {
+                    return Err(MachineError::MoreRights("run commands in it"));
+                }
+                Some(nobody)
+            }
         };
         let process = Process { program, args, run_as, ..self.first_process.clone() };
         let id = LAST.fetch_add(1, Ordering::Relaxed);

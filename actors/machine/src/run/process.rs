@@ -15,8 +15,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::driver::{Driver, Prepared};
+use crate::config::influence::Secrets;
 use crate::config::plan::{self, EnvironmentSources};
-use crate::config::{ApiSockets, AppSecrets, ProxyUrls};
+use crate::config::{ApiSockets, ProxyUrls};
 use crate::life::Settings;
 use crate::log::MachineLog;
 use crate::processes::commands::{CommandRunner, RunningCommands};
@@ -48,6 +49,7 @@ pub(super) struct Command<'a> {
     pub(super) args: &'a [String],
     /// Environment variables of this process, besides those of the Machine.
     pub(super) env: &'a BTreeMap<String, String>,
+    pub(super) secrets: &'a Secrets,
 }
 
 /// Prepares a run.
@@ -199,7 +201,6 @@ fn build_process(
         let url = shared.config.proxy.as_ref().map(|ProxyUrls(url_of)| ("SKEIN_PROXY", url_of(stored.id)));
         platform.extend(url);
     }
-    let AppSecrets(secrets) = &shared.config.secrets;
     let mut inherited = shared.config.inherited.clone();
     if let Some(socket) = network.and_then(|network| network.api.as_ref()) {
         inherited.extend(socket.variables.clone());
@@ -207,7 +208,7 @@ fn build_process(
     let sources = EnvironmentSources {
         inherited: &inherited,
         chosen: &stored.privileged.environment(),
-        secrets: secrets(stored.app),
+        secrets: command.secrets.for_user(run_as),
         platform: &platform,
         ports,
     };

@@ -66,11 +66,28 @@ impl From<RowV2> for Row {
     }
 }
 
+/// A row of version 3, which did not say whether the author of the configuration is known.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RowV3 {
+    pub(crate) second: RowV2,
+    pub(crate) folder: Option<PathBuf>,
+    pub(crate) path: Option<String>,
+    pub(crate) is_changed: bool,
+}
+
+impl From<RowV3> for Row {
+    fn from(RowV3 { second, folder, path, is_changed }: RowV3) -> Self {
+        let Self { first, privileged } = second.into();
+        Self { first, privileged: Privileged { folder, path, is_changed, ..privileged } }
+    }
+}
+
 impl Encoded for Row {
     const FORMAT: Format<Self> =
-        Format::with_older_versions("stored Machine", 3, |version, bytes| match version {
+        Format::with_older_versions("stored Machine", 4, |version, bytes| match version {
             1 => Some(codec::decode_body(bytes).and_then(Row::of_first_release)),
             2 => Some(codec::decode_body::<RowV2>(bytes).map(Row::from)),
+            3 => Some(codec::decode_body::<RowV3>(bytes).map(Row::from)),
             _ => None,
         });
 }
@@ -80,6 +97,9 @@ impl Row {
     fn of_first_release(first: RowV1) -> Result<Self, CodecError> {
         let config =
             serde_json::from_str(&first.config).map_err(|error| CodecError::Malformed(error.to_string()))?;
-        Ok(Self { privileged: Privileged::named_in(&config), first })
+        // That release had no folder and no `PATH`: such metadata was the organization's own.
+        let Privileged { user, external, .. } = Privileged::named_in(&config);
+        let privileged = Privileged { user, external, has_unknown_author: true, ..Privileged::default() };
+        Ok(Self { privileged, first })
     }
 }

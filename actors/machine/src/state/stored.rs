@@ -130,6 +130,8 @@ pub(crate) struct MachineStatus {
     pub(crate) checks: Vec<CheckStatus>,
     /// The last error of a Machine that does not run as it should.
     pub(crate) error: Option<String>,
+    /// Whether a process runs that has more rights than the organization.
+    pub(crate) has_more_rights: bool,
 }
 
 impl MachineStatus {
@@ -192,7 +194,7 @@ pub(crate) fn sample(config: &str) -> StoredMachine {
 mod tests {
     use skein_core::codec::{self, Format};
 
-    use super::super::row::RowV2;
+    use super::super::row::{RowV2, RowV3};
     use super::*;
 
     fn event(number: usize) -> MachineEvent {
@@ -220,11 +222,11 @@ mod tests {
     #[test]
     fn row_of_version_1_keeps_the_user_and_the_external_address() {
         const FIRST: Format<RowV1> = Format::new("stored Machine");
-        let config = r#"{"metadata":{"skein_user":"root","skein_external":"db:5432"}}"#;
+        let config = r#"{"metadata":{"skein_user":"root","skein_external":"db:5432","skein_folder":"/"}}"#;
         let bytes = FIRST.encode(&sample(config).row().unwrap().first);
         let stored = StoredMachine::from_row(codec::decode(&bytes).unwrap()).unwrap();
         let (user, external) = (Some("root".into()), Some("db:5432".into()));
-        let privileged = Privileged { user, external, ..Privileged::default() };
+        let privileged = Privileged { user, external, has_unknown_author: true, ..Privileged::default() };
         assert_eq!(stored, StoredMachine { privileged, ..sample(config) });
     }
 
@@ -239,6 +241,19 @@ mod tests {
     }
 
     #[test]
+    fn row_of_version_3_keeps_all_settings_of_the_operator() {
+        const THIRD: Format<RowV3> = Format::with_older_versions("stored Machine", 3, |_, _| None);
+        let (user, folder, path) = (Some("root".to_owned()), Some("/srv".into()), Some("/bin".to_owned()));
+        let second = RowV2 { first: sample("{}").row().unwrap().first, user: user.clone(), external: None };
+        let row = RowV3 { second, folder: Clone::clone(&folder), path: path.clone(), is_changed: true };
+        let stored = StoredMachine::from_row(codec::decode(&THIRD.encode(&row)).unwrap()).unwrap();
+        assert_eq!(
+            stored.privileged,
+            Privileged { user, folder, path, is_changed: true, ..Privileged::default() }
+        );
+    }
+
+    #[test]
     fn events_are_newest_first_and_bounded() {
         let mut stored = sample("{}");
         for number in 0..KEPT_EVENTS + 7 {
@@ -250,7 +265,13 @@ mod tests {
 
     #[test]
     fn api_json_has_the_private_address_and_rfc_3339_times() {
-        let view = MachineStatus { stored: sample("{}"), healthy: true, checks: vec![], error: None };
+        let view = MachineStatus {
+            stored: sample("{}"),
+            healthy: true,
+            checks: vec![],
+            error: None,
+            has_more_rights: false,
+        };
         let json = view.json(NodeNumber(9), &"iad-1".parse().unwrap(), "iad".parse().unwrap());
         assert_eq!(json.private_ip, "fdaa:0:3:0:9:0:4:2");
         assert_eq!(json.created_at, "1970-01-01T00:00:00.006Z");
