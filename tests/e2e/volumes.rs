@@ -122,6 +122,25 @@ fn snapshot_survives_a_clock_that_is_ahead() {
     assert!(kept.exists());
 }
 
+#[test]
+fn app_that_was_created_with_a_clock_behind_is_destroyed_with_its_data() {
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    let fault = json!({"clock_ahead_ms": -600_000}).to_string();
+    cluster.api("PUT", "/skein/v1/faults").body(fault).expect_success();
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
+    let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
+    let mounts = json!([{"volume": volume["id"], "path": "/data"}]);
+    let body = json!({"skip_launch": true, "config": {"init": {"exec": ["true"]}, "mounts": mounts}});
+    cluster.api("POST", "/v1/apps/shop/machines").body(body.to_string()).expect_success();
+    let files = cluster.data_dir("iad-1").join("volumes").join(json_string(&volume["id"]));
+
+    cluster.skein(&["apps", "destroy", "shop"]).expect_success();
+    eventually("the Machine and the files are removed", TIMEOUT, || {
+        let machines = cluster.api("GET", "/skein/v1/machines").expect_success().json();
+        if machines == json!([]) && !files.exists() { Ok(()) } else { Err(machines) }
+    });
+}
+
 /// Only tokens with access to a snapshot's app can read the snapshot's files.
 #[test]
 fn snapshot_of_another_organization_is_not_found() {

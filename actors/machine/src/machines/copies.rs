@@ -163,9 +163,9 @@ impl Machines {
             [(&shared.volumes, &shared.volume_locks), (&shared.snapshots, &shared.snapshot_locks)]
         {
             for id in files::list(parent).await.map_err(failed)?.unfinished {
-                if let Some(_lock) = locks.try_lock(id.clone()) {
-                    result = result.and(files::remove_unfinished(&parent.join(id)).await.map_err(failed));
-                }
+                // The copy is under way while it is locked.
+                let Some(_lock) = locks.try_lock(id.clone()) else { continue };
+                result = result.and(files::remove_unfinished(&parent.join(id)).await.map_err(failed));
             }
         }
         result

@@ -2,6 +2,7 @@
 //! only through gossip, so they leave these decisions to this node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skein_core::machine::{EXTERNAL_KEY, MachineConfig, MachineState};
@@ -93,7 +94,8 @@ pub(super) async fn reserve(
         // This lock keeps another update from giving them up in the meantime.
         guards.push(shared.update_locks.lock(machine).await);
         let current = shared.table.entry(machine).ok_or(MachineError::NotFound(machine))?;
-        for mount in &current.view.borrow().stored.config.mounts {
+        let current = Arc::clone(&current.view.borrow().stored.config);
+        for mount in &current.mounts {
             added.remove(mount.volume.as_str());
         }
     }
