@@ -17,6 +17,7 @@ use skein_core::codec;
 use skein_core::wire::{ApiAnswer, ApiCall, Query};
 use tokio::task::JoinSet;
 
+use super::admission::FromPeer;
 use super::error::ApiError;
 use super::{ApiState, silence};
 
@@ -50,6 +51,17 @@ impl<S: Sync> FromRequestParts<S> for Forwarded {
 /// Whether the sender lets this node choose the node that carries out the call.
 pub(crate) fn is_decided_here(headers: &HeaderMap) -> bool {
     headers.contains_key(DECIDES)
+}
+
+/// Middleware that removes the headers of forwarded calls from the request of a client. They let a handler skip what the
+/// sending node has checked, such as whether a name is free.
+pub(crate) async fn ignore_headers_of_clients(mut request: Request) -> Request {
+    if request.extensions().get::<FromPeer>().is_none() {
+        for name in [FORWARDED, DECIDES, APPLIED] {
+            request.headers_mut().remove(name);
+        }
+    }
+    request
 }
 
 /// Middleware that waits until this node has applied the registry entries that the sender had applied. After

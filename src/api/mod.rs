@@ -124,6 +124,7 @@ pub fn router(node: NodeHandle) -> Router {
         .fallback(route_not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(middleware::from_fn_with_state(state.clone(), forward::catch_up))
+        .layer(middleware::map_request(forward::ignore_headers_of_clients))
         .layer(middleware::from_fn_with_state(state.clone(), add_request_id))
         .with_state(state)
 }

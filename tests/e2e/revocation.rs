@@ -207,3 +207,15 @@ fn no_fault_is_injected_into_a_node_that_does_not_allow_faults() {
         assert_eq!(node.call_as_operator("GET", path, Value::Null), before);
     }
 }
+
+#[test]
+fn client_cannot_pose_as_a_node_that_has_checked_its_call() {
+    let environment = TestEnvironment::new();
+    let node = first_node(&environment, "");
+    node.call_as_operator("POST", "/v1/apps", json!({"app_name": "shop", "org_slug": "personal"}));
+    let body = r#"{"region": "syd", "skip_launch": true, "config": {"image": "skein/hello"}}"#;
+    let create = node.call(&org_token(&node).1, "POST", "/v1/apps/shop/machines").body(body);
+    let (plain, posing) = (create.reply(), create.header("skein-forwarded", "2").reply());
+    assert!(plain.status >= 400, "no node is in that region: {plain:?}");
+    assert_eq!((posing.status, posing.text()), (plain.status, plain.text()));
+}
