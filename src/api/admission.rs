@@ -84,7 +84,7 @@ pub(super) async fn admit(
 /// address.
 fn is_from_loopback(request: &Request) -> bool {
     let client = request.extensions().get::<ConnectInfo<SocketAddr>>();
-    client.is_some_and(|ConnectInfo(client)| client.ip().is_loopback())
+    client.is_some_and(|ConnectInfo(client)| client.ip().to_canonical().is_loopback())
 }
 
 async fn authenticate(state: &ApiState, call: Call, headers: &HeaderMap) -> Result<Caller, ApiError> {
@@ -248,6 +248,17 @@ mod tests {
                 &Caller { scope, read_only: false, token: TokenId(Ulid(3)), machine_app },
             )
         })
+    }
+
+    #[test]
+    fn loopback_is_recognized_on_a_socket_for_both_families() {
+        for (client, expected) in
+            [("[::ffff:127.0.0.1]:1", true), ("[::1]:1", true), ("[::ffff:192.0.2.1]:1", false)]
+        {
+            let mut request = Request::default();
+            request.extensions_mut().insert(ConnectInfo(client.parse::<SocketAddr>().unwrap()));
+            assert_eq!(is_from_loopback(&request), expected, "{client}");
+        }
     }
 
     #[test]
