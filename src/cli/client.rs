@@ -331,6 +331,14 @@ impl Client {
     pub async fn barrier(&self) -> Result<(), CallError> {
         self.send(Method::POST, "/skein/v1/barrier", Some(&serde_json::json!({}))).await.map(drop)
     }
+
+    /// As [`Self::barrier`], for changes of nodes and Machines. It does not wait for a node that is behind the registry.
+    ///
+    /// # Errors
+    /// As [`Self::barrier`].
+    pub async fn gossip_barrier(&self) -> Result<(), CallError> {
+        self.send(Method::POST, "/skein/v1/barrier?gossip_only", Some(&serde_json::json!({}))).await.map(drop)
+    }
 }
 
 /// Builds the TLS configuration. It trusts the public root certificates and those in `file`, which

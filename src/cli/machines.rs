@@ -120,11 +120,11 @@ pub(crate) async fn run(command: MachinesCommand, ctx: &Ctx) -> anyhow::Result<(
         MachinesCommand::Exec(_) => bail!("invariant: this verb is run elsewhere"),
         MachinesCommand::Cordon(ids) => {
             run_verb(&client, ids, "cordon", &empty_body, None).await?;
-            Ok(client.barrier().await?)
+            Ok(client.gossip_barrier().await?)
         }
         MachinesCommand::Uncordon(ids) => {
             run_verb(&client, ids, "uncordon", &empty_body, None).await?;
-            Ok(client.barrier().await?)
+            Ok(client.gossip_barrier().await?)
         }
     }
 }

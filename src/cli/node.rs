@@ -140,7 +140,7 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
         NodeCommand::Token(args) => token::run(args, &client, ctx).await,
         NodeCommand::Drain { name } => {
             drain(&client, &name).await?;
-            client.barrier().await?;
+            client.gossip_barrier().await?;
             out::note(&format!("{name} is drained; `skein node undrain {name}` takes it back"));
             Ok(())
         }
@@ -174,7 +174,7 @@ async fn undrain(client: &Client, name: &NodeName) -> anyhow::Result<()> {
     let empty_body = serde_json::json!({});
     let _answer: serde_json::Value =
         client.post(&format!("/skein/v1/nodes/{}/undrain", segment(name.as_str())), &empty_body).await?;
-    Ok(client.barrier().await?)
+    Ok(client.gossip_barrier().await?)
 }
 
 /// Restarts a node through the testbed's launcher, which knows whether the process is alive. The view of the other

@@ -31,7 +31,7 @@ use super::egress::Egress;
 use super::faults::InjectedFaults;
 use super::links::LinkRules;
 use super::mappings::Mappings;
-use super::transport::BackhaulTransport;
+use super::transport::{BackhaulTransport, GossipOnly};
 
 /// The parts of a running node.
 #[derive(Clone)]
@@ -111,6 +111,17 @@ impl NodeHandle {
         Ok(())
     }
 
+    /// As [`Self::barrier`], without the registry, so that a node which is behind the registry can be drained.
+    ///
+    /// # Errors
+    /// As [`Self::barrier`].
+    pub async fn gossip_barrier(&self, timeout: Duration) -> anyhow::Result<()> {
+        let own = NodeVersions { applied: 0, ..self.own_versions().await? };
+        let transport = GossipOnly(BackhaulTransport(self.backhaul.clone()));
+        barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
+        Ok(())
+    }
+
     /// Marks this node as draining, and returns once every live node has seen that. Until then the node still accepts
     /// requests that the others send.
     ///
@@ -124,7 +135,7 @@ impl NodeHandle {
             let record = self.record.borrow();
             self.gossip.set_node(&record).context("this node's record can't be gossiped")?;
         }
-        self.barrier(timeout).await
+        self.gossip_barrier(timeout).await
     }
 
     /// Whether this node is drained or draining.

@@ -117,6 +117,29 @@ impl BarrierPeers for BackhaulTransport {
     }
 }
 
+/// The peers of a barrier that requires no entry of the registry.
+pub(super) struct GossipOnly(pub(super) BackhaulTransport);
+
+impl BarrierPeers for GossipOnly {
+    fn version(
+        &self,
+        node: NodeNumber,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
+        let versions = self.0.version(node, deadline);
+        Box::pin(async move { Ok(NodeVersions { applied: 0, ..versions.await? }) })
+    }
+
+    fn barrier(
+        &self,
+        node: NodeNumber,
+        versions: Vec<NodeVersions>,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        self.0.barrier(node, versions, deadline)
+    }
+}
+
 impl StartupPeers for BackhaulTransport {
     fn until_suspect(&self, node: NodeNumber) -> BoxFuture<'static, ()> {
         let peers = self.0.proximity();

@@ -171,6 +171,18 @@ fn node_that_is_cut_off_refuses_organizations_and_lets_the_operator_repair_it() 
 }
 
 #[test]
+fn node_that_is_alive_but_behind_the_registry_can_be_drained() {
+    let environment = TestEnvironment::new();
+    let first = first_node(&environment, "");
+    let behind = joined_node(&environment, &first, "lhr");
+    behind.call_as_operator("PUT", "/skein/v1/faults", json!({"disk": {"full": true}}));
+    org_token(&first);
+    for verb in ["drain", "undrain"] {
+        skein_at(&environment, &behind, &["node", verb, "lhr-1"]).expect_success();
+    }
+}
+
+#[test]
 fn revoked_join_token_is_not_listed_and_admits_no_node() {
     let environment = TestEnvironment::new();
     let first = first_node(&environment, "");

@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
         get("/skein/v1/logs", Token, logs::logs),
         post("/skein/v1/connect", Token, streams::connect),
         post("/skein/v1/machines/{machine}/terminal", Token, streams::terminal),
-        post("/skein/v1/barrier", Token, view::barrier).reads(),
+        post("/skein/v1/barrier", Token, view::barrier).reads().repairs(),
         get("/skein/v1/dig", Token, dig::dig),
         post("/skein/v1/endpoints", Token, endpoints::endpoints).reads(),
         get("/skein/v1/apps/{app}/egress_ips", Token, egress::list),

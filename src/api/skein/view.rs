@@ -161,8 +161,13 @@ pub(super) async fn machines(
     Ok(ok(&visible_machines.collect::<Vec<_>>()))
 }
 
-/// Responds once every live node has seen everything that any of them knew when the call began.
-pub(super) async fn barrier(State(state): State<ApiState>) -> Result<Response, ApiError> {
-    state.node().barrier(BARRIER_TIMEOUT).await.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
+/// Responds once every live node has seen everything that any of them knew when the call began. With the parameter
+/// `gossip_only`, the registry is left out.
+pub(super) async fn barrier(State(state): State<ApiState>, params: Params) -> Result<Response, ApiError> {
+    let passed = match params.flag("gossip_only") {
+        true => state.node().gossip_barrier(BARRIER_TIMEOUT).await,
+        false => state.node().barrier(BARRIER_TIMEOUT).await,
+    };
+    passed.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
     Ok(ok_true())
 }
