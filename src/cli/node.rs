@@ -29,7 +29,7 @@ pub(crate) enum NodeCommand {
     /// Lists nodes
     #[command(visible_alias = "ls")]
     List,
-    /// Creates a token with which nodes join the cluster, and prints it once; also lists and revokes such tokens
+    /// Creates a token with which nodes join the cluster, and prints it once; or manages these tokens: list, revoke
     Token(token::TokenArgs),
     /// Stops routing new requests to a node and waits for those in flight; its process keeps running
     Drain {
