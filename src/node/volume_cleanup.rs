@@ -38,7 +38,8 @@ pub(super) async fn run(
         results.push(cleanup.decide_abandoned_copies().await);
         results.push(cleanup.count_snapshot_age().await);
         results.push(cleanup.remove_old_snapshots().await);
-        for result in &results {
+        // A node that has just joined can decide nothing before it has the registry.
+        for result in results.iter().filter(|_| state.settings().is_some()) {
             if let Err(Retry::Failed(error)) = result {
                 tracing::warn!(%error, "a step of the cleanup of volumes and snapshots failed; it is retried");
             }
