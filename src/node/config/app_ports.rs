@@ -11,7 +11,7 @@ const SERVER_PORTS: [u16; 17] =
     [22, 25, 53, 67, 68, 111, 123, 161, 179, 323, 546, 547, 2375, 2376, 5353, 5355, 9100];
 
 /// The public ports that apps may have, for TCP and UDP alike. Without a list, tenants may have all but
-/// [`SERVER_PORTS`], and other organizations all.
+/// `SERVER_PORTS`, and other organizations all.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AppPorts(Option<Vec<PortRange>>);
