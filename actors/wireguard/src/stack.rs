@@ -250,7 +250,7 @@ impl<F: Deliver> Stack<F> {
         let now = self.now();
         self.interface.poll(now, &mut self.device, &mut self.sockets);
         if self.is_orphan && self.socket().can_recv() {
-            // Nobody will read these bytes (RFC 9293, section 3.6.1).
+            // These bytes have no reader left (RFC 9293, section 3.6.1).
             self.socket().abort();
             self.interface.poll(now, &mut self.device, &mut self.sockets);
         }

@@ -18,7 +18,7 @@ use crate::{LinkCounts, at, metadata, remove, resolve, sync_names};
 /// The number of bytes after which a copy checks whether it is cancelled.
 const CHUNK: u64 = 8 << 20;
 
-/// The name of a folder while it is copied or removed. Whoever finds it after a crash can remove it.
+/// The name of a folder while it is copied or removed. Such a folder can be removed after a crash.
 pub fn unfinished_name(folder: &Path) -> PathBuf {
     folder.with_extension("part")
 }

@@ -14,7 +14,7 @@ use crate::at;
 /// The number of folders that an error names. Deeper ones are left out.
 const MAX_NAMED_DEPTH: usize = 16;
 
-/// An entry of a folder. `handle` and `metadata` belong to the same file, whatever has the name by now.
+/// An entry of a folder. `handle` and `metadata` belong to the same file, even if its name is reused.
 pub(crate) struct Entry<'a> {
     pub(crate) parent: &'a File,
     pub(crate) name: &'a OsStr,

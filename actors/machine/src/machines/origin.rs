@@ -1,5 +1,5 @@
 //! Finds the apps of another cluster. An operator who has created a cluster anew may restore an old store in it.
-//! The new registry lacks the apps of that store although nobody destroyed them.
+//! The new registry lacks the apps of that store although they were never destroyed.
 
 use std::collections::BTreeSet;
 

@@ -53,8 +53,8 @@ pub(crate) async fn size(folder: &Path) -> io::Result<u64> {
     blocking(move || folder_tree::size(&folder)).await
 }
 
-/// Removes a folder, and an unfinished copy for it. The folder loses its name first, so that nobody takes the
-/// rest of it for the whole after a failure.
+/// Removes a folder, and an unfinished copy for it. The folder loses its name first, so that a failure leaves
+/// no partial folder under that name.
 pub(crate) async fn remove(folder: &Path) -> io::Result<()> {
     let folder = folder.to_owned();
     blocking(move || {
