@@ -1,6 +1,7 @@
-//! The binary's entry point. All other code is in the library, so that tests can call it.
+//! The program `skein`. Its command line is here; the node, the API server and the sample app are crates of their own.
 
 mod allocator;
+mod cli;
 
 use std::process::ExitCode;
 
@@ -9,7 +10,7 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     disable_huge_pages();
-    skein::cli::main()
+    cli::main()
 }
 
 /// Keeps the kernel from backing this process with transparent huge pages where the system's setting is "always".

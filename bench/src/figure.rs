@@ -8,7 +8,6 @@ pub(crate) const SATURATED: f64 = 0.95;
 /// The measured values of one program in one row.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Figure {
-    /// The name of the program.
     #[serde(rename = "who")]
     pub(crate) program: String,
     pub(crate) version: String,

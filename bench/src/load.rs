@@ -31,7 +31,6 @@ pub(crate) struct Load {
 pub(crate) struct LoadResult {
     /// The number of correct answers. A wrong answer is an error.
     pub(crate) count: u64,
-    /// The duration of the load.
     pub(crate) took: Duration,
     /// Response times in microseconds.
     pub(crate) times: Histogram<u64>,

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
-use skein_core::NodeName;
-use skein_core::api::{LinksJson, NodeFaults};
+use skein_api_types::LinksJson;
+use skein_model::NodeName;
+use skein_model::node_faults::NodeFaults;
 use skein_testbed::{CallError, NodeSpec, Testbed};
 
 use crate::error::ChaosError;

@@ -1,8 +1,8 @@
 //! Finds out from the reports of nodes and links whether a fault had an effect. An injection without an error
 //! is no proof of that.
 
-use skein_core::api::{STALE_VIEW, SeenMachineJson};
-use skein_core::{MachineId, NodeName};
+use skein_api_types::{STALE_VIEW, SeenMachineJson};
+use skein_model::{MachineId, NodeName};
 use skein_testbed::NodeSpec;
 
 use crate::fault::{Fault, LinkFault, MachineFault, NodeFault};
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn fault_inside_a_node_is_confirmed_by_its_metrics() {
-        let nodes = skein_testbed::by_regions("iad,lhr", &skein_core::region::Regions::default()).unwrap();
+        let nodes = skein_testbed::by_regions("iad,lhr", &skein_model::region::Regions::default()).unwrap();
         let seen = |fault: &str, now: Observation| {
             confirm(&fault.parse().unwrap(), &nodes, &observation(1, |_| {}, |_| {}), &now)
         };

@@ -1,6 +1,6 @@
 //! The reasons why a fault cannot be injected or healed.
 
-use skein_core::NodeName;
+use skein_model::NodeName;
 use skein_testbed::{CallError, TestbedError};
 
 use crate::place::UnknownPlace;
@@ -29,9 +29,7 @@ pub enum ChaosError {
     /// A node refused its faults or did not answer.
     #[error("set the faults of {node}")]
     Apply {
-        /// The node.
         node: NodeName,
-        /// The cause.
         #[source]
         source: CallError,
     },

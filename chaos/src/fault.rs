@@ -5,8 +5,8 @@ use std::fmt;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use skein_core::MachineId;
-use skein_core::fault::LinkRule;
+use skein_model::MachineId;
+use skein_model::fault::LinkRule;
 
 use crate::place::Place;
 
@@ -18,37 +18,19 @@ pub const LEADER: &str = "leader";
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Fault {
     /// A node's process is killed (SIGKILL). Healing starts the node again.
-    Kill {
-        /// The node.
-        node: String,
-    },
+    Kill { node: String },
     /// A node's process is stopped (SIGSTOP). Healing resumes it (SIGCONT).
-    Pause {
-        /// The node.
-        node: String,
-    },
+    Pause { node: String },
     /// A node is drained, terminated and started again. This fault needs no healing.
-    Restart {
-        /// The node.
-        node: String,
-    },
+    Restart { node: String },
     /// A node is restarted with a copy of its registry that lacks the changes of the last seconds. This fault needs no
     /// healing.
-    Restore {
-        /// The node.
-        node: String,
-    },
+    Restore { node: String },
     /// A second process is started from a copy of a node's data directory, and has to be refused. This fault needs no
     /// healing.
-    Clone {
-        /// The node.
-        node: String,
-    },
+    Clone { node: String },
     /// A node is drained. Healing ends the drain.
-    Drain {
-        /// The node.
-        node: String,
-    },
+    Drain { node: String },
     /// The packets of some links are dropped, delayed, duplicated, reordered or limited to a rate.
     Link {
         /// The senders.
@@ -75,7 +57,6 @@ pub enum Fault {
     },
     /// A part of a node misbehaves. This lasts through restarts of the node.
     Inside {
-        /// The node.
         node: String,
         /// The effect on the node.
         #[serde(flatten)]
@@ -352,7 +333,6 @@ pub struct ActiveJson {
     pub id: String,
     /// The fault as it is written on the command line, such as `pause iad-1`.
     pub text: String,
-    /// The fault.
     pub fault: Fault,
     /// The time until the fault is healed automatically, in milliseconds, or `null` if that is not planned.
     pub heals_in_ms: Option<u64>,

@@ -15,9 +15,9 @@ use axum::routing::{post, put};
 use axum::{Json, Router};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use skein_core::api::SeenMachineJson;
-use skein_core::machine::MachineState;
-use skein_core::{AppName, MachineId};
+use skein_api_types::SeenMachineJson;
+use skein_model::machine::MachineState;
+use skein_model::{AppName, MachineId};
 use skein_testbed::{CallError, NodeClient, Testbed, TestbedError, refusal};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -39,7 +39,6 @@ const END_TIMEOUT: Duration = Duration::from_secs(180);
 /// The request for a lease.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct BeginRun {
-    /// The name of the scenario.
     scenario: String,
     /// The apps that the run makes, and that are destroyed at its end.
     #[serde(default)]
@@ -54,10 +53,10 @@ struct RunJson {
 
 /// The lease of one testbed. Clones share it.
 #[derive(Debug, Clone)]
-struct Runs(Arc<Shared>);
+struct Runs(Arc<LeasedFaults>);
 
 #[derive(Debug)]
-struct Shared {
+struct LeasedFaults {
     faults: Faults,
     /// Locked until the effects of a run are undone, so that the next run begins with a whole cluster.
     current: tokio::sync::Mutex<Option<Current>>,
@@ -77,7 +76,7 @@ struct Current {
 
 /// `POST /runs`, `PUT` and `DELETE /runs/{id}`.
 pub(crate) fn router(faults: Faults) -> Router {
-    let shared = Shared { faults, current: tokio::sync::Mutex::default(), tasks: Mutex::default() };
+    let shared = LeasedFaults { faults, current: tokio::sync::Mutex::default(), tasks: Mutex::default() };
     Router::new()
         .route("/runs", post(begin))
         .route("/runs/{id}", put(renew).delete(end))
@@ -345,7 +344,7 @@ mod tests {
         let machine = |state, cordoned| SeenMachineJson {
             id: MachineId::from_bits(1),
             app: None,
-            node: skein_core::NodeNumber(1),
+            node: skein_model::NodeNumber(1),
             region: "iad".parse().unwrap(),
             state,
             healthy: true,

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use skein_core::api::certificates::CertificateList;
-use skein_core::api::{NodeJson, SeenMachineJson, StatusJson};
-use skein_core::machine::{MachineConfig, MachineJson, MachineState};
-use skein_core::{AppName, NodeName, NodeNumber};
+use skein_api_types::certificates::CertificateList;
+use skein_api_types::{NodeJson, SeenMachineJson, StatusJson};
+use skein_model::machine::{MachineConfig, MachineJson, MachineState};
+use skein_model::{AppName, NodeName, NodeNumber};
 use skein_testbed::{CallError, NodeView, Testbed, TestbedError};
 
 use crate::error::ChaosError;

@@ -1,7 +1,7 @@
 //! Translates faults to the faults inside each node.
 
-use skein_core::api::NodeFaults;
-use skein_core::{MachineId, NodeName};
+use skein_model::node_faults::NodeFaults;
+use skein_model::{MachineId, NodeName};
 
 use crate::fault::{Fault, MachineFault, NodeFault};
 
@@ -68,8 +68,9 @@ fn add_effect(faults: &mut NodeFaults, effect: NodeFault) {
 
 #[cfg(test)]
 mod tests {
+    use skein_model::node_faults::MachineFaults;
+
     use super::*;
-    use skein_core::api::faults::MachineFaults;
 
     #[test]
     fn faults_of_a_node_are_combined_and_do_not_affect_others() {

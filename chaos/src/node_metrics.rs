@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::MachineId;
+use skein_model::MachineId;
 
 use crate::metrics::{Sample, samples};
 
@@ -38,13 +38,9 @@ pub(crate) struct NodeMetrics {
 /// The traffic of one Machine since the start of its node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct MachineTraffic {
-    /// Its app.
     pub(crate) app: String,
-    /// Its region.
     pub(crate) region: String,
-    /// The answers of the Machine.
     pub(crate) answers: DurationTotal,
-    /// The requests in flight.
     pub(crate) in_flight: u32,
 }
 

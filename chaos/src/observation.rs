@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skein_core::api::{NodeJson, SeenMachineJson};
-use skein_core::invariants::{self, Verdict, View, Violation};
-use skein_core::machine::MachineState;
-use skein_core::{AppName, MachineId, NodeName, NodeNumber, RegionCode};
+use skein_api_types::{NodeJson, SeenMachineJson};
+use skein_model::invariants::{Verdict, View, Violation};
+use skein_model::machine::MachineState;
+use skein_model::{AppName, MachineId, NodeName, NodeNumber, RegionCode, invariants};
 
 use crate::node_metrics::{MachineTraffic, NodeMetrics};
 
@@ -28,7 +28,6 @@ pub(crate) struct NodeReport {
     pub(crate) peers: Vec<NodeJson>,
     /// The Machines, as this node sees them.
     pub(crate) machines: Vec<SeenMachineJson>,
-    /// The node's own metrics.
     pub(crate) metrics: NodeMetrics,
     /// When the metrics were read, since the run began.
     pub(crate) read_at: Duration,

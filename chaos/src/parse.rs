@@ -46,7 +46,6 @@ pub enum ParseFaultError {
     /// The remaining words do not match the form of the fault.
     #[error("{problem}; usage: {form}")]
     Form {
-        /// A description of the problem.
         problem: String,
         /// The correct form.
         form: &'static str,
@@ -176,8 +175,9 @@ fn unexpected_arguments(kind: &str, words: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn parsed(text: &str) -> Fault {
         text.parse().unwrap()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skein_core::{AppName, MachineId, NodeName, RegionCode};
+use skein_model::{AppName, MachineId, NodeName, RegionCode};
 
 use crate::scenario::Expect;
 use crate::verdict::Verdicts;
@@ -11,9 +11,7 @@ use crate::verdict::Verdicts;
 /// A finished run. All times are in milliseconds since its load began.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunRecord {
-    /// The name of the scenario.
     pub scenario: String,
-    /// The title of the scenario.
     pub title: String,
     /// The seed of the random numbers.
     pub seed: u64,
@@ -21,7 +19,6 @@ pub struct RunRecord {
     pub repeat: String,
     /// When the load began (RFC 3339).
     pub began: String,
-    /// The nodes.
     pub nodes: Vec<NodeName>,
     /// How long the load lasted.
     pub length_ms: u64,
@@ -46,7 +43,6 @@ pub struct RunRecord {
     pub counts: Vec<Option<u64>>,
     /// The invariants that did not hold.
     pub violations: Vec<ViolationRecord>,
-    /// The verdicts.
     pub verdicts: Verdicts,
 }
 
@@ -129,9 +125,7 @@ pub struct StepRecord {
 pub struct StartRecord {
     /// When it was seen.
     pub at_ms: u64,
-    /// The Machine.
     pub machine: MachineId,
-    /// Its region.
     pub region: RegionCode,
 }
 
@@ -152,7 +146,6 @@ pub struct Agreement {
 pub struct Writes {
     /// The writes that clients were told had succeeded.
     pub acknowledged: u64,
-    /// The writes that the app executed.
     pub executed: u64,
     /// Those that it executed more than once, by the id of their request.
     pub repeated: Vec<String>,
@@ -163,7 +156,6 @@ pub struct Writes {
 pub struct ViolationRecord {
     /// When it was seen first.
     pub at_ms: u64,
-    /// The invariant.
     pub invariant: String,
     /// The first observation that breaks it.
     pub seen: String,
@@ -239,7 +231,6 @@ pub struct Failure {
     pub took_ms: f64,
     /// The region of the client.
     pub from: RegionCode,
-    /// The app.
     pub app: AppName,
     /// The method and the path.
     pub request: String,
@@ -256,7 +247,6 @@ pub struct Outage {
     pub after: String,
     /// When it happened.
     pub at_ms: u64,
-    /// The requests that failed.
     pub failed: u64,
     /// The time from the disturbance to the last of them.
     pub lasted_ms: u64,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::api::LinkJson;
-use skein_core::fault::LinkRule;
+use skein_api_types::LinkJson;
+use skein_model::fault::LinkRule;
 use skein_testbed::NodeSpec;
 
 use crate::fault::Fault;
@@ -50,8 +50,9 @@ pub fn rules<'a>(
 
 #[cfg(test)]
 mod tests {
+    use skein_model::region::Regions;
+
     use super::*;
-    use skein_core::region::Regions;
 
     fn tables(faults: &[&str]) -> Vec<Vec<(String, LinkRule)>> {
         let nodes = skein_testbed::by_regions("iad:2,lhr,nrt", &Regions::default()).unwrap();

@@ -21,7 +21,6 @@ pub struct Verdicts {
 pub struct Finding {
     /// What had to hold.
     pub expected: String,
-    /// Whether it held.
     pub held: bool,
     /// What was observed.
     pub observed: String,

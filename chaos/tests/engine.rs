@@ -6,8 +6,9 @@ mod fake;
 
 use std::time::Duration;
 
+use skein_api_types::LinksJson;
 use skein_chaos::{ActiveJson, ChaosError, Faults, InjectJson};
-use skein_core::api::{LinksJson, NodeFaults};
+use skein_model::node_faults::NodeFaults;
 use skein_testbed::{ProcessState, Testbed};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

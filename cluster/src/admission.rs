@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use imbl::OrdMap;
-use skein_core::load::Permit;
-use skein_core::machine::MachineState;
-use skein_core::wire::{RefuseReason, Refused, Target};
-use skein_core::{AppId, MachineId, NodeNumber};
+use skein_model::load::Permit;
+use skein_model::machine::MachineState;
+use skein_model::wire::{RefuseReason, Refused, Target};
+use skein_model::{AppId, MachineId, NodeNumber};
 
 use crate::local::LocalMachine;
 
@@ -32,7 +32,6 @@ pub struct Admission {
 /// The properties of a request that decide on its admission.
 #[derive(Debug, Clone, Copy)]
 pub struct AdmissionRequest {
-    /// The app that the request is for.
     pub app: AppId,
     /// The public port, which identifies the service.
     pub port: u16,
@@ -120,8 +119,8 @@ fn admit_to(
 mod tests {
     use std::collections::BTreeMap;
 
-    use skein_core::load::Slots;
-    use skein_core::machine::MachineConfig;
+    use skein_model::load::Slots;
+    use skein_model::machine::MachineConfig;
     use ulid::Ulid;
 
     use super::*;

@@ -27,32 +27,30 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use endpoint::Cores;
+pub use endpoint::enlarge_buffers;
 use imbl::OrdMap;
+use peer::Peer;
+pub use peers::{PeerReport, Peers};
 use quinn::{ConnectionError, Endpoint, VarInt};
-use skein_core::NodeNumber;
-use skein_core::region::Regions;
-use skein_core::wire::{Frame, Open, OpenTerminal, Outbound, Preamble};
+use skein_model::NodeNumber;
+use skein_model::region::Regions;
+use skein_model::wire::{Frame, Open, OpenTerminal, Outbound, Preamble};
+pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError, raw_stream};
+pub use tls::TlsError;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+pub use types::{
+    AskError, BackhaulConfig, BackhaulCounts, BackhaulError, Inbound, JoinPolicy, OpenError, PeerRecord,
+};
 
-use crate::BoxFuture;
-use crate::clock;
 use crate::entropy::{self, Entropy};
 use crate::identity::{Identity, certificate_name};
 use crate::link::{self, LinkTable, canonical};
 use crate::supervision::{TaskSupervisor, Tasks};
-
-use endpoint::Cores;
-pub use endpoint::enlarge_buffers;
-use peer::Peer;
-pub use peers::{PeerReport, Peers};
-pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError, raw_stream};
-pub use tls::TlsError;
-pub use types::{
-    AskError, BackhaulConfig, BackhaulCounts, BackhaulError, Inbound, JoinPolicy, OpenError, PeerRecord,
-};
+use crate::{BoxFuture, clock};
 
 // The codes with which connections are closed.
 
@@ -66,7 +64,7 @@ const NOT_A_MEMBER: VarInt = VarInt::from_u32(2);
 const REMOVED: VarInt = VarInt::from_u32(3);
 /// The connection of a joining node is no longer needed, or the node broke the join protocol.
 pub(crate) const JOIN_ENDED: VarInt = VarInt::from_u32(4);
-/// The peer presented this node's own identity. The close reason is [`Shared::process_id`].
+/// The peer presented this node's own identity. The close reason is [`BackhaulParts::process_id`].
 const OWN_IDENTITY: VarInt = VarInt::from_u32(5);
 /// The peer did not answer in time.
 const PEER_TIMED_OUT: VarInt = VarInt::from_u32(6);
@@ -103,14 +101,14 @@ fn count(counter: &AtomicU64) {
 
 /// The connections of this node with its peers. Clones share them.
 #[derive(Clone)]
-pub struct Backhaul(Arc<Shared>);
+pub struct Backhaul(Arc<BackhaulParts>);
 
 struct Handlers {
     inbound: Arc<dyn Inbound>,
     join_policy: Arc<dyn JoinPolicy>,
 }
 
-struct Shared {
+struct BackhaulParts {
     config: BackhaulConfig,
     identity: Arc<Identity>,
     /// Identifies this process among processes with the same identity: the start time in
@@ -233,7 +231,7 @@ impl Backhaul {
         )
         .map_err(bind_error)?;
         let proximity = Arc::new(Peers::new(identity.number(), config.region, regions));
-        let shared = Shared {
+        let shared = BackhaulParts {
             config,
             identity,
             process_id: process_id(),
@@ -486,7 +484,7 @@ impl Backhaul {
     }
 }
 
-impl Shared {
+impl BackhaulParts {
     /// Runs a task until backhaul is closed.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(task), &self.runtime);

@@ -9,9 +9,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use skein_core::NodeNumber;
-use skein_core::snapshot::Snapshot;
-use skein_core::wire::NodeVersions;
+use skein_model::NodeNumber;
+use skein_model::snapshot::Snapshot;
+use skein_model::wire::NodeVersions;
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
@@ -71,7 +71,6 @@ impl fmt::Display for NotSeen {
 /// A node that has not passed the barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaggingNode {
-    /// The node's number.
     pub node: NodeNumber,
     /// The reason from the node, or the reason why the query failed.
     pub reason: String,

@@ -14,21 +14,20 @@ mod store;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use acme::{ACME_ALPN, CertificateRequest, challenge_certificate};
 use arc_swap::{ArcSwap, ArcSwapOption};
+pub use authority::{RootCa, RootError, ServerCertificate, root_pem};
 use imbl::OrdMap;
+pub use import::{CertificateDetails, ImportError, KeyKind, describe, import, missing_issuer};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
-use skein_core::facts::{AppAuthority, State};
-use skein_core::tls::is_local;
+use skein_model::facts::{AppAuthority, Facts};
+use skein_model::tls::is_local;
+pub use store::{CertificateError, ClusterCertificates};
 
 use crate::backhaul::tls::provider;
 use crate::clock;
 use crate::identity::DataKey;
-
-pub use acme::{ACME_ALPN, CertificateRequest, challenge_certificate};
-pub use authority::{RootCa, RootError, ServerCertificate, root_pem};
-pub use import::{CertificateDetails, ImportError, KeyKind, describe, import, missing_issuer};
-pub use store::{CertificateError, ClusterCertificates};
 
 /// A certificate is replaced when its remaining lifetime is below this, a third of its lifetime.
 const RENEW_BEFORE: Duration = Duration::from_secs(10 * 24 * 3600);
@@ -77,7 +76,7 @@ impl LocalCertificates {
     ///
     /// # Errors
     /// [`RootError`] if the cluster's root cannot be used.
-    pub fn of(&self, facts: &State, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
+    pub fn of(&self, facts: &Facts, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
         if let Some(cached) = self.cached.load().get(name).filter(|cached| cached.is_fresh()) {
             return Ok(Some(Arc::clone(&cached.key)));
         }
@@ -99,7 +98,7 @@ impl LocalCertificates {
     ///
     /// # Errors
     /// [`RootError`] if the cluster's root cannot be used.
-    fn issue_expired(&self, facts: &State, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
+    fn issue_expired(&self, facts: &Facts, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
         let authority = match name.ends_with(FLYCAST_SUFFIX) {
             true => facts.private_authority(),
             false => facts.app_authority(),

@@ -14,10 +14,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use cache::{ConfigCache, Configs};
 use ring::digest::{SHA256, digest};
-use skein_core::machine::MachineConfig;
-use skein_core::snapshot::Snapshot;
-use skein_core::{ConfigHash, NodeNumber, Random};
+use skein_model::machine::MachineConfig;
+use skein_model::snapshot::Snapshot;
+use skein_model::{ConfigHash, NodeNumber, Random};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinSet};
 use tokio::time::{self, Instant};
@@ -26,8 +27,6 @@ use tokio_util::sync::CancellationToken;
 use crate::BoxFuture;
 use crate::entropy::Entropy;
 use crate::published_snapshot::SnapshotReader;
-
-pub use cache::{ConfigCache, Configs};
 
 /// The maximum number of requests in flight.
 pub const MAX_IN_FLIGHT: usize = 16;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use redb::backends::FileBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
-use skein_core::api::faults::DiskFaults;
+use skein_model::node_faults::DiskFaults;
 use tokio::sync::watch;
 
 use crate::clock;

@@ -26,11 +26,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+pub use entry::{MAX_VALUE, ValueTooLong};
 use imbl::OrdMap;
-use skein_core::key::{GossipKey, NodeRecord};
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::NodeFacts;
-use skein_core::{MachineId, NodeNumber};
+use skein_model::key::{GossipKey, NodeRecord};
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::NodeFacts;
+use skein_model::{MachineId, NodeNumber};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -38,8 +39,6 @@ use ulid::Ulid;
 
 use crate::BoxFuture;
 use crate::supervision::TaskSupervisor;
-
-pub use entry::{MAX_VALUE, ValueTooLong};
 
 /// Sends gossip messages to peers. A node sends them over its backhaul.
 pub trait GossipTransport: Send + Sync + 'static {
@@ -216,7 +215,7 @@ struct RestartState {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct GossipNode {
     config: GossipConfig,
     own: Mutex<OwnState>,
     /// When the last message came from each peer directly.
@@ -228,7 +227,7 @@ struct Shared {
     cancel: CancellationToken,
 }
 
-impl Shared {
+impl GossipNode {
     fn with_own<T>(&self, action: impl FnOnce(&mut OwnState) -> T) -> T {
         // A panic while the lock was held leaves plain data that is still usable.
         action(&mut self.own.lock().unwrap_or_else(PoisonError::into_inner))
@@ -248,7 +247,7 @@ pub struct Stopped;
 /// dropped.
 #[derive(Debug, Clone)]
 pub struct Gossip {
-    shared: Arc<Shared>,
+    shared: Arc<GossipNode>,
     requests: mpsc::Sender<VersionReply>,
     restart_state: Arc<tokio::sync::Mutex<RestartState>>,
     _stop: Arc<DropGuard>,
@@ -274,7 +273,7 @@ impl Gossip {
             pending_replies: Vec::new(),
         };
         let restart_state = Arc::new(tokio::sync::Mutex::new(restart_state));
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(GossipNode {
             config,
             own: Mutex::default(),
             heard: Mutex::default(),

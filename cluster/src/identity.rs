@@ -10,16 +10,14 @@ mod files;
 
 use std::path::Path;
 
-use ring::digest;
-use rustls_pki_types::CertificateDer;
-use serde::{Deserialize, Serialize};
-use skein_core::codec;
-use skein_core::wire::JoinReply;
-use skein_core::{NodeName, NodeNumber};
-
 pub use authority::{Authority, AuthorityError, NodeKey, PeerIdentity, UnreadableCertificate, expires_at_ms};
 pub use data_key::{DataKey, OpenError};
 pub use files::IdentityFileError;
+use ring::digest;
+use rustls_pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use skein_model::wire::JoinReply;
+use skein_model::{NodeName, NodeNumber, codec};
 
 const KEY_FILE: &str = "node.key";
 const IDENTITY_FILE: &str = "identity";
@@ -56,12 +54,7 @@ pub enum IdentityError {
         "{file} in the data directory is damaged: {reason}; put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
-    Damaged {
-        /// The file's name.
-        file: &'static str,
-        /// The cause.
-        reason: String,
-    },
+    Damaged { file: &'static str, reason: String },
     /// An operation of the authority failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
@@ -85,7 +78,7 @@ struct Stored {
 }
 
 // Lets `codec` encode and decode `Stored`. The string names the format in error messages.
-skein_core::formats! { Stored: "identity", }
+skein_model::formats! { Stored: "identity", }
 
 /// A node's identity. It is immutable and shared by all tasks that authenticate as the node.
 pub struct Identity {

@@ -12,10 +12,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skein_core::machine::MachineConfig;
-use skein_core::sixpn::PrivateAddress;
-use skein_core::sixpn::transport::FlowAddresses;
-use skein_core::{AppId, MachineId, NetworkId};
+use skein_model::machine::MachineConfig;
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
+use skein_model::{AppId, MachineId, NetworkId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -40,9 +39,7 @@ pub struct Packet<'a> {
 /// A Machine of this node, with everything by which network policies select it.
 #[derive(Debug, Clone)]
 pub struct NetworkMember {
-    /// The Machine's app.
     pub app: AppId,
-    /// The Machine's address.
     pub address: PrivateAddress,
     /// The Machine's configuration, which has its metadata.
     pub config: Arc<MachineConfig>,

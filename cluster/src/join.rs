@@ -19,8 +19,8 @@ use rustls::server::ParsedCertificate;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use skein_core::wire::{JOIN_ALPNS, JoinRefusal, JoinReply, JoinRequest};
-use skein_core::{NodeName, Random as _, RegionCode, codec};
+use skein_model::wire::{JOIN_ALPNS, JoinRefusal, JoinReply, JoinRequest};
+use skein_model::{NodeName, Random as _, RegionCode, codec};
 
 use crate::backhaul::tls::{provider, unusable};
 use crate::backhaul::{Counters, JOIN_ENDED, JoinPolicy, TlsError};
@@ -50,7 +50,6 @@ pub struct JoinArgs {
     pub data_dir: PathBuf,
     /// The requested name. If `None`, the cluster generates a name.
     pub name: Option<NodeName>,
-    /// The node's region.
     pub region: RegionCode,
     /// The address on which the node's backhaul listens.
     pub backhaul: SocketAddr,

@@ -15,18 +15,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
-use skein_core::NodeNumber;
-use skein_core::fault::LinkRule;
-
 pub(crate) use datagrams::Datagrams;
+use skein_model::NodeNumber;
+use skein_model::fault::LinkRule;
 pub(crate) use socket::shape;
 
 /// The rules for all links of a node. Clones share them. A lookup takes no lock.
 #[derive(Debug, Clone, Default)]
-pub struct LinkTable(Arc<Shared>);
+pub struct LinkTable(Arc<LinkShapes>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct LinkShapes {
     layers: Mutex<Layers>,
     by_address: ArcSwap<BTreeMap<SocketAddr, ShapedLink>>,
 }

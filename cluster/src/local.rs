@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use imbl::OrdMap;
-use skein_core::load::Slots;
-use skein_core::machine::{MachineConfig, MachineState};
-use skein_core::sixpn::GLOBAL_SERVICES_V6;
-use skein_core::{AppId, MachineId};
+use skein_model::load::Slots;
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::sixpn::GLOBAL_SERVICES_V6;
+use skein_model::{AppId, MachineId};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
@@ -102,13 +102,10 @@ impl Upstream {
 /// A Machine of this node.
 #[derive(Debug, Clone)]
 pub struct LocalMachine {
-    /// The Machine's id.
     pub id: MachineId,
     /// The app that the Machine belongs to.
     pub app: AppId,
-    /// The Machine's configuration.
     pub config: Arc<MachineConfig>,
-    /// The Machine's state.
     pub state: MachineState,
     /// Whether the Machine is ready for requests: its process accepts connections, or has not begun to in
     /// time, and the checks that decide routing pass.

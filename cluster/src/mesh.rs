@@ -9,10 +9,9 @@ use std::sync::Arc;
 use quinn::AsyncUdpSocket;
 use quinn::udp::{RecvMeta, Transmit};
 
-use crate::LinkTable;
 use crate::backhaul::enlarge_buffers;
 use crate::entropy::Entropy;
-use crate::link;
+use crate::{LinkTable, link};
 
 /// The size of the receive buffer, in bytes. The kernel can return many datagrams of one sender at
 /// once.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
-use skein_core::activity::LATENCY_BUCKETS as BUCKETS;
+use skein_model::latency::LATENCY_BUCKETS as BUCKETS;
 
 /// The names and values of labels. A value may be any text.
 pub type Labels = Vec<(&'static str, String)>;

@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket,
 };
-use skein_core::sixpn::outside::Route;
+use skein_model::sixpn::outside::Route;
 
 /// The length in bytes of `nlmsghdr`, the header of each message.
 const HEADER_LENGTH: usize = 16;
@@ -216,6 +216,6 @@ mod tests {
     }
 
     fn skipped() {
-        skein_core::testing::skipped("routes of the kernel", "no permission to create network namespaces");
+        skein_testing::skipped("routes of the kernel", "no permission to create network namespaces");
     }
 }

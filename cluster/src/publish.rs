@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use skein_core::ConfigHash;
-use skein_core::facts::State;
-use skein_core::machine::MachineConfig;
-use skein_core::snapshot::{Changes, Snapshot, fold};
+use skein_model::ConfigHash;
+use skein_model::facts::Facts;
+use skein_model::machine::MachineConfig;
+use skein_model::snapshot::{Changes, Snapshot, fold};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -50,7 +50,7 @@ pub struct Inputs {
     /// The members that gossip knows.
     pub members: watch::Receiver<Members>,
     /// The registry's facts and the index of the last applied entry.
-    pub registry: watch::Receiver<(u64, Arc<State>)>,
+    pub registry: watch::Receiver<(u64, Arc<Facts>)>,
     /// Configurations from the last run, read by [`crate::configs::ConfigCache`].
     pub cached_configs: Configs,
     /// Configurations fetched by [`crate::configs::run`].
@@ -213,7 +213,7 @@ impl SnapshotBuilder {
     pub fn step(
         &mut self,
         members: Members,
-        registry: (u64, Arc<State>),
+        registry: (u64, Arc<Facts>),
         configs: Vec<(ConfigHash, Arc<MachineConfig>)>,
         now_ms: u64,
     ) -> bool {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use skein_core::snapshot::Snapshot;
+use skein_model::snapshot::Snapshot;
 use tokio::sync::watch;
 
 /// Loads the current snapshot.

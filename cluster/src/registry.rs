@@ -2,7 +2,7 @@
 //!
 //! openraft keeps its log and the facts in one redb file and sends its messages over a
 //! [`RaftTransport`]. Any node accepts a write; reads use the local state and ask no other node. The
-//! effect of each command is defined in [`skein_core::facts`].
+//! effect of each command is defined in [`skein_model::facts`].
 //!
 //! Invariants: an accepted fact is on the disks of a majority. The local state only moves forward
 //! and is readable without a leader. A write ends within its own timeout, even if Raft gives no
@@ -16,19 +16,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{Config, SnapshotPolicy};
-use skein_core::api::faults::DiskFaults;
-use skein_core::facts::{Outcome, Proposal, State};
-use skein_core::{NodeNumber, codec};
+use skein_model::facts::{Facts, Outcome, Proposal};
+use skein_model::node_faults::DiskFaults;
+use skein_model::{NodeNumber, codec};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use ulid::Ulid;
 
-use crate::BoxFuture;
-use crate::clock;
-use crate::database;
 use crate::entropy::Entropy;
 use crate::metrics::Durations;
 use crate::supervision::TaskSupervisor;
+use crate::{BoxFuture, clock, database};
 
 mod absence;
 mod appends;
@@ -54,20 +52,19 @@ mod types;
 mod view;
 
 pub use candidacy::{CHECK_INTERVAL, ElectionGuard};
-pub use link::RaftTransport;
-pub use propose::{BootstrapError, ProposeError};
-pub use recover::Recovery;
-pub use standing::{Divergence, Outdated};
-pub use trouble::Trouble;
-
 use comparison::Comparison;
 use disk::Disk;
 use link::Links;
+pub use link::RaftTransport;
 use message::{Request, Response};
+pub use propose::{BootstrapError, ProposeError};
+pub use recover::Recovery;
 use snapshots::SnapshotReceiver;
 use standing::Standing;
+pub use standing::{Divergence, Outdated};
 use state_machine::Published;
 use transfer::transfer_time;
+pub use trouble::Trouble;
 use types::{Raft, Types};
 use view::RaftView;
 
@@ -79,7 +76,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 pub trait Registry: Send + Sync + 'static {
     /// Watches the index of the last entry applied on this node (0 for none) and the facts after
     /// that entry.
-    fn watch(&self) -> watch::Receiver<(u64, Arc<State>)>;
+    fn watch(&self) -> watch::Receiver<(u64, Arc<Facts>)>;
 
     /// Carries out a proposal and returns its outcome and the index of its entry. A request id is
     /// carried out only once, so a caller can safely retry after a failure.
@@ -95,7 +92,6 @@ pub struct RegistryConfig {
     /// This node's number. A number must never be used again with an empty file: the leader would
     /// see a log that went backwards.
     pub node: NodeNumber,
-    /// The path of the registry's file.
     pub path: PathBuf,
     /// Whether to create a missing file. Set it only for a node that has just joined or that starts
     /// a cluster: a node that lost its file has lost its votes and must join again.
@@ -178,12 +174,7 @@ pub enum RegistryError {
         "cannot open the registry {path}: {reason}; if the file is damaged, put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
-    Open {
-        /// The path of the file.
-        path: PathBuf,
-        /// The cause.
-        reason: String,
-    },
+    Open { path: PathBuf, reason: String },
     /// The file is missing, and the configuration does not allow a new one.
     #[error(
         "the registry {path} is gone, and with it what node {node} has agreed to; put a copy of the file back, or run \
@@ -191,7 +182,6 @@ pub enum RegistryError {
          a node that was alone begins a new cluster there"
     )]
     Missing {
-        /// The file.
         path: PathBuf,
         /// The number of this node.
         node: NodeNumber,
@@ -202,7 +192,6 @@ pub enum RegistryError {
          {confirmed}; put a newer copy back, or give up the later changes with `skein node recover --accept-copy`"
     )]
     Restored {
-        /// The path of the file.
         path: PathBuf,
         /// The index of the file's last entry.
         stored: u64,
@@ -212,7 +201,6 @@ pub enum RegistryError {
     /// The file belongs to a node with another number.
     #[error("the registry {path} belongs to node {owner}, this is node {node}")]
     OtherNode {
-        /// The path of the file.
         path: PathBuf,
         /// The number of the node that the file belongs to.
         owner: NodeNumber,
@@ -359,7 +347,7 @@ impl RaftRegistry {
     }
 
     /// Returns the facts as of the last entry applied on this node.
-    pub fn state(&self) -> Arc<State> {
+    pub fn state(&self) -> Arc<Facts> {
         Arc::clone(&self.0.published.borrow().1)
     }
 
@@ -487,7 +475,7 @@ impl RaftRegistry {
 }
 
 impl Registry for RaftRegistry {
-    fn watch(&self) -> watch::Receiver<(u64, Arc<State>)> {
+    fn watch(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
         self.0.published.clone()
     }
 

@@ -33,13 +33,13 @@ pub const MAX_BATCH: usize = 64;
 pub struct NamespaceSockets {
     /// Identifies the network, because networks may use the same addresses. Never 0.
     id: u64,
-    state: Mutex<State>,
+    state: Mutex<SpareSockets>,
     added: Notify,
     taken: Notify,
 }
 
 #[derive(Debug)]
-struct State {
+struct SpareSockets {
     spare: Vec<OwnedFd>,
     /// The number of sockets that the next request asks for.
     batch: usize,
@@ -58,7 +58,7 @@ impl Default for NamespaceSockets {
         static LAST: AtomicU64 = AtomicU64::new(0);
         Self {
             id: LAST.fetch_add(1, Ordering::Relaxed) + 1,
-            state: Mutex::new(State {
+            state: Mutex::new(SpareSockets {
                 spare: Vec::new(),
                 batch: MIN_BATCH,
                 is_requested: false,
@@ -205,7 +205,7 @@ impl NamespaceSockets {
     }
 
     /// The lock is held only to push or pop a socket, once per connection and not per request.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SpareSockets> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

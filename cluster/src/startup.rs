@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::snapshot::Snapshot;
-use skein_core::wire::NodeVersions;
-use skein_core::{ConfigHash, NodeNumber};
+use skein_model::snapshot::Snapshot;
+use skein_model::wire::NodeVersions;
+use skein_model::{ConfigHash, NodeNumber};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 

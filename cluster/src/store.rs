@@ -1,7 +1,7 @@
 //! Durable rows of this node, such as the records of its Machines.
 //!
 //! The store is a redb file with named tables of text keys and encoded values
-//! ([`skein_core::codec`]). A write is on the disk when it returns. A row that cannot be read is
+//! ([`skein_model::codec`]). A write is on the disk when it returns. A row that cannot be read is
 //! reported in [`Listing::bad`] and stays on the disk; the other rows stay readable.
 
 use std::fs::{File, OpenOptions, Permissions};
@@ -16,8 +16,9 @@ use redb::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_core::api::faults::DiskFaults;
-use skein_core::codec::{self, CodecError, Encoded};
+use skein_model::codec;
+use skein_model::codec::{CodecError, Encoded};
+use skein_model::node_faults::DiskFaults;
 
 use crate::database::{self, DiskSpace};
 
@@ -34,7 +35,6 @@ pub enum StoreError {
     /// it or too many files are open. The content can be intact.
     #[error("cannot open the store {path}: {cause}")]
     Open {
-        /// The path of the file.
         path: PathBuf,
         /// The error from the operating system.
         cause: io::Error,
@@ -42,7 +42,6 @@ pub enum StoreError {
     /// The file was opened, but its content cannot be read.
     #[error("the store {path} is damaged: {cause}")]
     Damaged {
-        /// The path of the file.
         path: PathBuf,
         /// The error from redb.
         cause: Box<DatabaseError>,
@@ -58,14 +57,7 @@ pub enum StoreError {
     Disk(Box<redb::Error>),
     /// The row's value cannot be decoded: a newer build wrote it, or the disk is damaged.
     #[error("row {key:?} of table {table:?}: {cause}")]
-    Row {
-        /// The table.
-        table: String,
-        /// The row's key.
-        key: String,
-        /// The decoding error.
-        cause: CodecError,
-    },
+    Row { table: String, key: String, cause: CodecError },
     /// The Tokio runtime is shutting down.
     #[error("the store's work was cancelled")]
     Cancelled,
@@ -86,9 +78,7 @@ fn disk_error(error: impl Into<redb::Error>) -> StoreError {
 /// A row that could not be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadRow {
-    /// The row's key.
     pub key: String,
-    /// The decoding error.
     pub error: CodecError,
 }
 

@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use skein_core::TokenId;
-use skein_core::codec::{self, CodecError};
-use skein_core::wire::JoinRequest;
+use skein_model::codec::CodecError;
+use skein_model::wire::JoinRequest;
+use skein_model::{TokenId, codec};
 
 use crate::identity::sha256;
 
@@ -25,11 +25,10 @@ pub struct JoinTokenText {
     pub authority_sha256: [u8; 32],
     /// The token's id in the registry.
     pub id: TokenId,
-    /// The token's secret.
     pub secret: [u8; 32],
 }
 
-skein_core::formats! { JoinTokenText: "join token", }
+skein_model::formats! { JoinTokenText: "join token", }
 
 /// Why a text is not a valid join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -102,8 +101,9 @@ pub fn read_credentials(request: &JoinRequest) -> Option<(TokenId, [u8; 32])> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn token(seeds: Vec<SocketAddr>) -> JoinTokenText {
         JoinTokenText { seeds, authority_sha256: [7; 32], id: TokenId(ulid::Ulid(5)), secret: [9; 32] }

@@ -11,7 +11,6 @@ use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-
 pub use snapshot::snapshot;
 
 /// The path of the page.

@@ -6,12 +6,17 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use skein_cluster::published_snapshot;
-use skein_core::dns::NameServer;
-use skein_core::facts::Command;
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, Snapshot, fold};
-use skein_core::suspicion::Proximity;
-use skein_core::{AppId, NetworkId, NodeNumber, testing};
+use skein_dns::answer::NameServer;
+use skein_model::facts::Command;
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::Changes;
+use skein_model::snapshot::Snapshot;
+use skein_model::snapshot::fold;
+use skein_model::suspicion::Proximity;
+use skein_model::AppId;
+use skein_model::NetworkId;
+use skein_model::NodeNumber;
+use skein_testing as testing;
 use skein_dns::{Dns, DnsClient, DnsConfig, Transport};
 use ulid::Ulid;
 

@@ -5,7 +5,8 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use fly_toml::Format;
-use skein_core::{AppName, config};
+use skein_app_config as config;
+use skein_model::AppName;
 
 /// The app that a command applies to.
 #[derive(Debug, Clone, Default, Args)]

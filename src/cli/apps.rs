@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
-use skein_core::api::OrgJson;
-use skein_core::{AppName, NetworkName, OrgSlug};
+use skein_api_types::OrgJson;
+use skein_model::{AppName, NetworkName, OrgSlug};
 
 use super::client::{Client, segment};
 use super::ctx::Ctx;
@@ -42,11 +42,8 @@ pub(crate) enum AppsCommand {
 /// An app, as `GET /v1/apps` returns it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppRow {
-    /// The app's id.
     pub(crate) id: String,
-    /// The app's name.
     pub(crate) name: AppName,
-    /// The number of the app's Machines.
     pub(crate) machine_count: usize,
     /// The private network of the app.
     pub(crate) network: String,

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use skein_core::AppName;
-use skein_core::api::AuthorityJson;
-use skein_core::api::certificates::{
+use skein_api_types::AuthorityJson;
+use skein_api_types::certificates::{
     AcmeCertificate, CertificateCheck, CertificateDetail, CertificateList, CertificateSummary,
     CustomCertificate,
 };
-use skein_core::domain::Reason;
-use skein_core::id::quote_wildcard;
+use skein_model::AppName;
+use skein_model::domain::Reason;
+use skein_model::id::quote_wildcard;
 
 use super::app_arg::AppArg;
 use super::client::{Client, segment};
@@ -313,7 +313,7 @@ fn describe_records(check: &CertificateCheck) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::api::certificates::ValidationError;
+    use skein_api_types::certificates::ValidationError;
 
     use super::*;
 

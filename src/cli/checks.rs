@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use serde::Serialize;
-use skein_core::machine::MachineJson;
-use skein_core::{AppName, MachineId, NodeName, RegionCode};
+use skein_model::machine::MachineJson;
+use skein_model::{AppName, MachineId, NodeName, RegionCode};
 
 use super::ctx::Ctx;
 use super::machines;

@@ -12,7 +12,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{self};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -26,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The address of an API, and the token for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub(crate) struct Target {
     /// The base URL, such as `http://host:port`, without a trailing slash.
     pub url: String,
     /// The API token.
@@ -35,7 +36,7 @@ pub struct Target {
 
 impl Target {
     /// Creates a target. Removes trailing slashes from the URL, and a trailing `/v1`, which some users add.
-    pub fn new(url: &str, token: &str) -> Self {
+    pub(crate) fn new(url: &str, token: &str) -> Self {
         let url = url.trim().trim_end_matches('/');
         let url = url.strip_suffix("/v1").unwrap_or(url).trim_end_matches('/');
         Self { url: url.to_owned(), token: token.trim().to_owned() }
@@ -44,7 +45,7 @@ impl Target {
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub(crate) enum CallError {
     /// The API refused the call. The message is the API's own.
     #[error("{error}{}", hint(*.status, .error))]
     Refused {
@@ -60,16 +61,13 @@ pub enum CallError {
     Unreachable {
         /// The URL that was tried.
         url: String,
-        /// The cause.
         #[source]
         source: ClientError,
     },
     /// The response can't be parsed by this version.
     #[error("the answer of {path} can't be read; do the program and the cluster have the same version?")]
     Unreadable {
-        /// The path of the call.
         path: String,
-        /// The cause.
         #[source]
         source: serde_json::Error,
     },
@@ -94,7 +92,7 @@ impl CallError {
     /// Adds the app's name to the error: to the commands that the error recommends, and to the message if the app was
     /// not found.
     #[must_use]
-    pub fn about(mut self, app: &str) -> Self {
+    pub(crate) fn about(mut self, app: &str) -> Self {
         if let Self::Refused { status, error, .. } = &mut self {
             *error = match (*status, error.as_str()) {
                 (404, "app not found") => format!("there is no app {app}; `skein apps list` shows them"),
@@ -105,7 +103,7 @@ impl CallError {
     }
 
     /// The HTTP status, if the API refused the call.
-    pub fn status(&self) -> Option<u16> {
+    pub(crate) fn status(&self) -> Option<u16> {
         match self {
             Self::Refused { status, .. } => Some(*status),
             Self::Unreachable { .. } | Self::Unreadable { .. } => None,
@@ -115,7 +113,7 @@ impl CallError {
 
 /// Why a request got no complete response.
 #[derive(Debug, thiserror::Error)]
-pub enum ClientError {
+pub(crate) enum ClientError {
     /// The connection could not be opened.
     #[error(transparent)]
     Connect(#[from] hyper_util::client::legacy::Error),
@@ -132,7 +130,7 @@ pub enum ClientError {
 
 /// A client for one API.
 #[derive(Debug, Clone)]
-pub struct Client {
+pub(crate) struct Client {
     http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     target: Target,
     /// The timeout of a call.
@@ -145,7 +143,7 @@ impl Client {
     ///
     /// # Errors
     /// When the URL has HTTPS and the certificates that `SSL_CERT_FILE` names can't be read.
-    pub fn new(target: Target) -> anyhow::Result<Self> {
+    pub(crate) fn new(target: Target) -> anyhow::Result<Self> {
         let is_plain = target.url.parse::<Uri>().is_ok_and(|url| url.scheme_str() == Some("http"));
         let file = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty() && !is_plain);
         let tls = tls(file.as_ref().map(Path::new))?;
@@ -157,7 +155,7 @@ impl Client {
 
     /// Returns a client for calls that the API answers only after long work, which takes at most `extra`.
     #[must_use]
-    pub fn with_extra_time(&self, extra: Duration) -> Self {
+    pub(crate) fn with_extra_time(&self, extra: Duration) -> Self {
         Self { timeout: CALL_TIMEOUT + extra, ..self.clone() }
     }
 
@@ -165,7 +163,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
         self.call(Method::GET, path, None::<&()>).await
     }
 
@@ -173,7 +171,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`], except for 404.
-    pub async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, CallError> {
+    pub(crate) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, CallError> {
         match self.get(path).await {
             Ok(value) => Ok(Some(value)),
             Err(CallError::Refused { status: 404, .. }) => Ok(None),
@@ -185,7 +183,11 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, CallError> {
+    pub(crate) async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, CallError> {
         self.call(Method::POST, path, Some(body)).await
     }
 
@@ -193,7 +195,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn delete(&self, path: &str) -> Result<(), CallError> {
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), CallError> {
         self.send(Method::DELETE, path, None::<&()>).await.map(drop)
     }
 
@@ -201,7 +203,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn call<T: DeserializeOwned>(
+    pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -214,7 +216,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn get_with_header<T: DeserializeOwned>(
+    pub(crate) async fn get_with_header<T: DeserializeOwned>(
         &self,
         path: &str,
         header: HeaderName,
@@ -281,7 +283,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn open(&self, path: &str) -> Result<Incoming, CallError> {
+    pub(crate) async fn open(&self, path: &str) -> Result<Incoming, CallError> {
         let response = self.request(Method::GET, path, None::<&()>, &[]).await;
         let response = response.map_err(|source| self.unreachable(source))?;
         if response.status() == StatusCode::OK {
@@ -304,7 +306,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn stream(&self, path: &str) -> Result<TokioIo<Upgraded>, CallError> {
+    pub(crate) async fn stream(&self, path: &str) -> Result<TokioIo<Upgraded>, CallError> {
         self.stream_with_headers(path).await.map(|(stream, _)| stream)
     }
 
@@ -313,7 +315,7 @@ impl Client {
         &self,
         path: &str,
     ) -> Result<(TokioIo<Upgraded>, http::HeaderMap), CallError> {
-        let headers = [(CONNECTION, "upgrade"), (UPGRADE, crate::api::STREAM_PROTOCOL)];
+        let headers = [(CONNECTION, "upgrade"), (UPGRADE, skein_api_server::STREAM_PROTOCOL)];
         let response = self.request(Method::POST, path, None::<&()>, &headers).await;
         let response = response.map_err(|source| self.unreachable(source))?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -328,7 +330,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`]; the status is 504 when the nodes have not seen them in time.
-    pub async fn barrier(&self) -> Result<(), CallError> {
+    pub(crate) async fn barrier(&self) -> Result<(), CallError> {
         self.send(Method::POST, "/skein/v1/barrier", Some(&serde_json::json!({}))).await.map(drop)
     }
 
@@ -336,7 +338,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::barrier`].
-    pub async fn gossip_barrier(&self) -> Result<(), CallError> {
+    pub(crate) async fn gossip_barrier(&self) -> Result<(), CallError> {
         self.send(Method::POST, "/skein/v1/barrier?gossip_only", Some(&serde_json::json!({}))).await.map(drop)
     }
 }
@@ -377,7 +379,7 @@ fn refusal(status: u16, body: &[u8]) -> CallError {
 }
 
 /// Encodes a text as a single segment of a path.
-pub fn segment(text: &str) -> String {
+pub(crate) fn segment(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~:".contains(&byte);
     // Segments such as `..` would change the path, so their dots are encoded too.
     let has_only_dots = text.bytes().all(|byte| byte == b'.');

@@ -9,7 +9,8 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use fly_toml::{AppConfig, Diagnostic, Format, Loaded, MAX_BYTES, Severity, render};
 use serde::Serialize;
-use skein_core::{ProcessGroup, config};
+use skein_app_config as config;
+use skein_model::ProcessGroup;
 
 use super::ctx::Ctx;
 use super::out;

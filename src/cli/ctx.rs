@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use nix::fcntl::{Flock, FlockArg};
-use skein_core::api::ClusterJson;
+use skein_api_types::ClusterJson;
 use skein_testbed::ClusterName;
 
 use super::client::{Client, Target};
 
 /// The global options and environment, which every command gets.
 #[derive(Debug, Clone, Default)]
-pub struct Ctx {
+pub(crate) struct Ctx {
     /// Whether to print data as JSON.
     pub json: bool,
     /// The testbed that `--cluster` names.
@@ -27,12 +27,9 @@ pub struct Ctx {
 
 /// The environment variables that the command line reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Environment {
-    /// `SKEIN_HOME`.
+pub(crate) struct Environment {
     pub skein_home: Option<OsString>,
-    /// `XDG_STATE_HOME`.
     pub xdg_state_home: Option<OsString>,
-    /// `HOME`.
     pub home: Option<OsString>,
     /// `SKEIN_API_URL`, else `FLY_FLAPS_BASE_URL`.
     pub url: Option<String>,
@@ -42,7 +39,7 @@ pub struct Environment {
 
 impl Environment {
     /// Reads the variables through `get`, which works like [`std::env::var_os`].
-    pub fn read(get: impl Fn(&str) -> Option<OsString>) -> Self {
+    pub(crate) fn read(get: impl Fn(&str) -> Option<OsString>) -> Self {
         let non_empty = |name: &str| get(name).filter(|value| !value.is_empty());
         // A value that is not UTF-8 is refused later. Without it, the command would apply to another cluster.
         let text = |name: &str| non_empty(name).map(|value| value.to_string_lossy().into_owned());
@@ -61,7 +58,7 @@ impl Ctx {
     ///
     /// # Errors
     /// When neither `SKEIN_HOME`, `XDG_STATE_HOME` nor `HOME` is set.
-    pub fn state_root(&self) -> anyhow::Result<PathBuf> {
+    pub(crate) fn state_root(&self) -> anyhow::Result<PathBuf> {
         let Environment { skein_home, xdg_state_home, home, .. } = &self.environment;
         if let Some(dir) = skein_home {
             return Ok(dir.into());
@@ -79,7 +76,7 @@ impl Ctx {
     ///
     /// # Errors
     /// When `--cluster` is not a valid name for a testbed.
-    pub fn testbed_name(&self, argument: Option<ClusterName>) -> anyhow::Result<ClusterName> {
+    pub(crate) fn testbed_name(&self, argument: Option<ClusterName>) -> anyhow::Result<ClusterName> {
         match argument {
             Some(name) => Ok(name),
             None => Ok(self.cluster.as_deref().unwrap_or("default").parse()?),
@@ -90,7 +87,7 @@ impl Ctx {
     ///
     /// # Errors
     /// When no testbed runs, or several run and none was named.
-    pub fn testbed(&self) -> anyhow::Result<ClusterJson> {
+    pub(crate) fn testbed(&self) -> anyhow::Result<ClusterJson> {
         let root = self.state_root()?;
         let running = running(&root)?;
         let name = match (&self.cluster, running.as_slice()) {
@@ -113,7 +110,7 @@ impl Ctx {
     ///
     /// # Errors
     /// As [`Ctx::testbed`], or when a URL is set without a token.
-    pub fn target(&self) -> anyhow::Result<Target> {
+    pub(crate) fn target(&self) -> anyhow::Result<Target> {
         if self.cluster.is_none()
             && let Some(url) = &self.environment.url
         {
@@ -135,7 +132,7 @@ impl Ctx {
     ///
     /// # Errors
     /// As [`Ctx::target`].
-    pub fn client(&self) -> anyhow::Result<Client> {
+    pub(crate) fn client(&self) -> anyhow::Result<Client> {
         Client::new(self.target()?)
     }
 
@@ -143,7 +140,7 @@ impl Ctx {
     ///
     /// # Errors
     /// As [`Ctx::target`].
-    pub fn client_if_running(&self) -> anyhow::Result<Option<Client>> {
+    pub(crate) fn client_if_running(&self) -> anyhow::Result<Option<Client>> {
         let is_named = self.cluster.is_some() || self.environment.url.is_some();
         if !is_named && running(&self.state_root()?)?.is_empty() {
             return Ok(None);
@@ -156,7 +153,7 @@ impl Ctx {
 ///
 /// # Errors
 /// When `root` exists and can't be read.
-pub fn running(root: &Path) -> anyhow::Result<Vec<String>> {
+pub(crate) fn running(root: &Path) -> anyhow::Result<Vec<String>> {
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

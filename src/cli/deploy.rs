@@ -14,10 +14,10 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use fly_toml::AppConfig;
 use serde::Serialize;
-use skein_core::api::NodeJson;
-use skein_core::config::machine_config;
-use skein_core::machine::{ImageRef, MachineConfig, MachineJson};
-use skein_core::{AppName, MachineId, NetworkName, NodeName, OrgSlug, ProcessGroup};
+use skein_api_types::NodeJson;
+use skein_app_config::machine_config;
+use skein_model::machine::{ImageRef, MachineConfig, MachineJson};
+use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug, ProcessGroup};
 use tokio::task::JoinSet;
 
 pub(crate) use self::environment::local_environment;
@@ -59,7 +59,7 @@ pub(crate) struct DeployArgs {
 
 /// The regions in which new Machines are created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Placement {
+pub(crate) enum Placement {
     /// One Machine per process group in the primary region.
     Primary,
     /// One Machine per process group in each of these regions.
@@ -70,7 +70,7 @@ pub enum Placement {
 
 /// The settings of a deploy.
 #[derive(Debug, Clone)]
-pub struct Deploy {
+pub(crate) struct Deploy {
     /// The path of the `fly.toml`.
     pub config: PathBuf,
     /// The app, if it is not the one that the file names.
@@ -89,10 +89,8 @@ pub struct Deploy {
 
 /// The result of a deploy.
 #[derive(Debug, Clone, Serialize)]
-pub struct Deployed {
-    /// The app.
+pub(crate) struct Deployed {
     pub app: AppName,
-    /// The app's Machines.
     pub machines: Vec<MachineJson>,
     /// The app's addresses.
     pub ips: Vec<IpRow>,
@@ -102,10 +100,8 @@ pub struct Deployed {
 
 /// A Machine that was skipped because its node is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Skipped {
-    /// The Machine's id.
+pub(crate) struct Skipped {
     pub machine: MachineId,
-    /// The node of the Machine.
     pub node: Option<NodeName>,
     /// Whether the node carries out the deploy by itself when it is back. Otherwise another deploy is needed.
     pub deferred: bool,
@@ -131,7 +127,7 @@ pub(crate) async fn run(args: DeployArgs, ctx: &Ctx) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When the file is not valid, the API refuses, or a Machine does not start.
-pub async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Deployed> {
+pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Deployed> {
     let (file, ignored_keys_note) = config::load_valid_with_notes(&deploy.config)?;
     let app = match (deploy.app, &file.app) {
         (Some(app), _) => app,

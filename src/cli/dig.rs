@@ -1,8 +1,8 @@
 //! `skein dig`: queries the private DNS of a network.
 
 use clap::{Args, ValueEnum};
-use skein_core::api::DigJson;
-use skein_core::{NetworkName, OrgSlug};
+use skein_api_types::DigJson;
+use skein_model::{NetworkName, OrgSlug};
 
 use super::client::segment;
 use super::ctx::Ctx;

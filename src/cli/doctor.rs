@@ -4,10 +4,9 @@
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit};
 use serde::Serialize;
-use skein_core::isolation::Isolation;
-use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::probe;
-use skein_machine::user_namespace;
+use skein_machine::{OWN_PROGRAM, user_namespace};
+use skein_model::isolation::Isolation;
 
 use super::ctx::Ctx;
 use super::out;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
-use skein_core::api::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
-use skein_core::facts::MAX_EGRESS_MACHINES;
-use skein_core::machine::{MachineJson, MachineState};
-use skein_core::{AppName, MachineId, RegionCode};
+use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
+use skein_model::facts::MAX_EGRESS_MACHINES;
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::{AppName, MachineId, RegionCode};
 
 use super::app_arg::AppArg;
 use super::client::{Client, segment};

@@ -2,8 +2,8 @@
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use skein_core::api::{EndpointJson, EndpointRequest};
-use skein_core::{AppName, NodeName};
+use skein_api_types::{EndpointJson, EndpointRequest};
+use skein_model::{AppName, NodeName};
 
 use super::app_arg::AppArg;
 use super::client::{CallError, Client};

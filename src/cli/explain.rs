@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{anyhow, bail};
 use clap::Args;
 use skein_cluster::clock;
-use skein_core::explain::{RequestRecord, lines};
+use skein_routing::explain::{RequestRecord, lines};
 
 use super::client::{CallError, segment};
 use super::ctx::Ctx;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
-use skein_core::api::egress::AllocateEgress;
-use skein_core::{AppName, NetworkName, OrgSlug};
+use skein_api_types::egress::AllocateEgress;
+use skein_model::{AppName, NetworkName, OrgSlug};
 
 use super::app_arg::AppArg;
 use super::client::{Client, segment};
@@ -83,8 +83,7 @@ pub(crate) enum IpsCommand {
 
 /// An address, as `GET …/ip_assignments` returns it, or one of an egress pair in the same form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IpRow {
-    /// The address.
+pub(crate) struct IpRow {
     pub ip: IpAddr,
     /// `global`, the region that a private address prefers, or the region of an egress address.
     pub region: String,
@@ -104,8 +103,7 @@ pub struct IpRow {
 
 /// The network of a private address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IpNetwork {
-    /// The name of the network.
+pub(crate) struct IpNetwork {
     pub name: NetworkName,
     /// The organization of the network.
     pub org_slug: OrgSlug,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use skein_core::api::LogLineJson;
-use skein_core::{AppName, MachineId};
+use skein_api_types::LogLineJson;
+use skein_model::{AppName, MachineId};
 
 use super::app_arg::AppArg;
 use super::client::{CallError, Client, segment};

@@ -9,20 +9,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
+use egress_ip::EgressIpCommand;
+pub(crate) use exec::{ExecArgs, exec};
+pub(crate) use run::RunArgs;
 use serde::Serialize;
+use skein_api_types::SeenMachineJson;
 use skein_cluster::clock;
-use skein_core::api::SeenMachineJson;
-use skein_core::machine::{GoDuration, MachineJson};
-use skein_core::{AppName, MachineId};
+use skein_model::machine::{GoDuration, MachineJson};
+use skein_model::{AppName, MachineId};
 
 use super::apps;
 use super::client::{CallError, Client, segment};
 use super::ctx::Ctx;
 use super::out::{self, Table};
-
-use egress_ip::EgressIpCommand;
-pub(crate) use exec::{ExecArgs, exec};
-pub(crate) use run::RunArgs;
 
 /// The timeout for a Machine to reach the requested state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -217,7 +216,7 @@ pub(crate) struct Listing {
 pub(crate) async fn listing(client: &Client, app: &AppName) -> Result<Listing, CallError> {
     static WARNING: std::sync::Once = std::sync::Once::new();
     let path = format!("/v1/apps/{}/machines", segment(app.as_str()));
-    let (machines, names) = client.get_with_header(&path, crate::api::UNKNOWN_NODES).await?;
+    let (machines, names) = client.get_with_header(&path, skein_api_server::UNKNOWN_NODES).await?;
     if let Some(names) = &names {
         WARNING.call_once(|| {
             out::note(&format!("warning: no answer from {names}; any Machines there are left out"));

@@ -9,10 +9,10 @@ mod apps;
 mod certs;
 mod chaos;
 mod checks;
-pub mod client;
+pub(crate) mod client;
 mod config;
-pub mod ctx;
-pub mod deploy;
+pub(crate) mod ctx;
+pub(crate) mod deploy;
 mod dig;
 mod doctor;
 mod down;
@@ -27,7 +27,7 @@ mod networks;
 mod node;
 mod open;
 mod orgs;
-pub mod out;
+pub(crate) mod out;
 mod policies;
 mod printable;
 mod proxy;
@@ -49,11 +49,10 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-use skein_core::isolation::IsolationChoice;
-use skein_machine::user_namespace;
-
-pub use ctx::Ctx;
+use ctx::Ctx;
 use ctx::Environment;
+use skein_machine::user_namespace;
+use skein_model::isolation::IsolationChoice;
 
 /// Fly.io's networking on your own machines.
 #[derive(Debug, Parser)]
@@ -158,12 +157,12 @@ enum Verb {
 }
 
 /// The entry point of the program.
-pub fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     // These subcommands run as processes inside Machines. They start before anything else is set up, to stay small.
     match std::env::args_os().nth(1).as_deref().and_then(|verb| verb.to_str()) {
         Some("machine-init") => return skein_machine::machine_init_main(),
-        Some("hello") => return crate::hello::main(),
-        Some(crate::terminal::SUBCOMMAND) => return crate::terminal::main(),
+        Some("hello") => return skein_hello::main(),
+        Some(skein_machine::terminal::SUBCOMMAND) => return skein_machine::terminal::main(),
         _ => {}
     }
     let Cli { cluster, json, verb } = match Cli::try_parse() {
@@ -218,7 +217,9 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
                 // A user namespace can only be entered while the process has a single thread.
                 user_namespace::enter();
             }
-            crate::node::runtime(&config)?.block_on(crate::node::run(config)).map(|()| ExitCode::SUCCESS)
+            skein_node::runtime(&config)?
+                .block_on(skein_node::run(config, skein_api_server::router))
+                .map(|()| ExitCode::SUCCESS)
         }
         Verb::Node(node::NodeCommand::Recover(args)) => {
             single_thread_runtime()?.block_on(node::recover(args)).map(|()| ExitCode::SUCCESS)

@@ -1,8 +1,8 @@
 //! `skein networks`: lists the private networks of an organization.
 
 use clap::Subcommand;
-use skein_core::OrgSlug;
-use skein_core::api::private::NetworkJson;
+use skein_api_types::private::NetworkJson;
+use skein_model::OrgSlug;
 
 use super::client::segment;
 use super::ctx::Ctx;
@@ -30,7 +30,7 @@ pub(crate) async fn run(command: NetworksCommand, ctx: &Ctx) -> anyhow::Result<(
     }
     let mut table = Table::new(&["NETWORK", "ADDRESSES", "PEERS", "APPS"]);
     for NetworkJson { name, prefix, apps, peers } in networks {
-        let apps: Vec<&str> = apps.iter().map(skein_core::AppName::as_str).collect();
+        let apps: Vec<&str> = apps.iter().map(skein_model::AppName::as_str).collect();
         table.row([name.to_string(), prefix, peers.to_string(), apps.join(", ")]);
     }
     table.print()

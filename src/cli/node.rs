@@ -8,18 +8,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use skein_core::api::NodeJson;
-use skein_core::{NodeName, RegionCode};
+pub(crate) use recover::{RecoverArgs, recover};
+use skein_api_types::NodeJson;
+use skein_model::{NodeName, RegionCode};
+use skein_node::NodeConfig;
+use skein_telemetry::collector_url;
 use skein_testbed::RESTART_TIMEOUT;
 
 use super::client::{Client, segment};
 use super::ctx::Ctx;
 use super::out::{self, Confirmed};
 use super::status;
-use crate::node::NodeConfig;
-use crate::telemetry::collector_url;
-
-pub(crate) use recover::{RecoverArgs, recover};
 
 /// The subcommands of `skein node`.
 #[derive(Debug, Subcommand)]

@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::bail;
 use clap::Args;
-use skein_core::AppName;
-use skein_core::api::{EndpointJson, EndpointRequest, StatusJson};
+use skein_api_types::{EndpointJson, EndpointRequest, StatusJson};
+use skein_model::AppName;
 
 use super::app_arg::AppArg;
 use super::client::Client;
@@ -76,7 +76,7 @@ impl Web {
     /// When the API refuses.
     pub(crate) async fn of(client: &Client, app: &AppName) -> anyhow::Result<Option<Self>> {
         let machines = machines::list(client, app).await?;
-        let force_https = |machine: &skein_core::machine::MachineJson| {
+        let force_https = |machine: &skein_model::machine::MachineJson| {
             machine.config.tcp_service(80).map(|(_, _, port)| port.force_https)
         };
         let Some(is_secure) = machines.iter().find_map(force_https) else { return Ok(None) };

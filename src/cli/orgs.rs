@@ -4,8 +4,8 @@ mod cross_network;
 mod replay_sources;
 
 use clap::Subcommand;
-use skein_core::OrgSlug;
-use skein_core::api::{CreateOrg, OrgJson};
+use skein_api_types::{CreateOrg, OrgJson};
+use skein_model::OrgSlug;
 
 use super::client::segment;
 use super::ctx::Ctx;

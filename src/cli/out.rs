@@ -15,7 +15,7 @@ use super::printable::{Colours, escape_json, printable, single_line};
 ///
 /// # Errors
 /// When stdout can't be written.
-pub fn data(line: &str) -> anyhow::Result<()> {
+pub(crate) fn data(line: &str) -> anyhow::Result<()> {
     write_data(&printable(line, Colours::Keep))
 }
 
@@ -30,7 +30,7 @@ fn write_data(line: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When stdout can't be written.
-pub fn data_of_many(line: &str) -> anyhow::Result<bool> {
+pub(crate) fn data_of_many(line: &str) -> anyhow::Result<bool> {
     write_of_many(&printable(line, Colours::Keep))
 }
 
@@ -38,7 +38,7 @@ pub fn data_of_many(line: &str) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// When stdout can't be written.
-pub fn json_of_many(value: &impl Serialize) -> anyhow::Result<bool> {
+pub(crate) fn json_of_many(value: &impl Serialize) -> anyhow::Result<bool> {
     write_of_many(&escape_json(&serde_json::to_string(value).context("write JSON")?))
 }
 
@@ -53,7 +53,7 @@ fn write_of_many(line: &str) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// When stdout can't be written.
-pub fn json(value: &(impl Serialize + ?Sized)) -> anyhow::Result<()> {
+pub(crate) fn json(value: &(impl Serialize + ?Sized)) -> anyhow::Result<()> {
     write_data(&escape_json(&serde_json::to_string_pretty(value).context("write JSON")?))
 }
 
@@ -61,7 +61,7 @@ pub fn json(value: &(impl Serialize + ?Sized)) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When stdout can't be written.
-pub fn relay(stdout: &[u8], stderr: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn relay(stdout: &[u8], stderr: &[u8]) -> anyhow::Result<()> {
     // The error is ignored, because stderr may be closed.
     io::stderr().lock().write_all(stderr).unwrap_or_default();
     let mut out = io::stdout().lock();
@@ -74,7 +74,7 @@ static NOTE_LISTENER: OnceLock<Listener> = OnceLock::new();
 type Listener = Box<dyn Fn(&str) + Send + Sync>;
 
 /// Sets a function that also receives each message for users. Only the first call has an effect.
-pub fn set_note_listener(listener: impl Fn(&str) + Send + Sync + 'static) {
+pub(crate) fn set_note_listener(listener: impl Fn(&str) + Send + Sync + 'static) {
     // An error means that a listener is already set.
     let _already_set = NOTE_LISTENER.set(Box::new(listener));
 }
@@ -84,10 +84,10 @@ static MUTED: AtomicUsize = AtomicUsize::new(0);
 
 /// Hides the output of [`data`], [`json`] and [`note`] until it is dropped. Used by commands that run other commands.
 #[derive(Debug)]
-pub struct Muted(());
+pub(crate) struct Muted(());
 
 /// Hides output until the returned value is dropped.
-pub fn mute() -> Muted {
+pub(crate) fn mute() -> Muted {
     MUTED.fetch_add(1, Ordering::Relaxed);
     Muted(())
 }
@@ -103,14 +103,14 @@ fn is_muted() -> bool {
 }
 
 /// Writes a message for users, unless output is [`Muted`]. Errors are ignored, because stderr may be closed.
-pub fn note(message: &str) {
+pub(crate) fn note(message: &str) {
     if !is_muted() {
         announce(message);
     }
 }
 
 /// Writes a message for users, also while other output is [`Muted`].
-pub fn announce(message: &str) {
+pub(crate) fn announce(message: &str) {
     if let Some(listener) = NOTE_LISTENER.get() {
         listener(message);
     }
@@ -118,13 +118,13 @@ pub fn announce(message: &str) {
 }
 
 /// Writes an error with its causes, one line each.
-pub fn error(error: &anyhow::Error) {
+pub(crate) fn error(error: &anyhow::Error) {
     announce(&format!("error: {}", error_with_causes(error)));
 }
 
 /// The option `--yes` of commands that can interrupt running apps or delete data.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub struct Confirmed {
+pub(crate) struct Confirmed {
     /// Skips the confirmation prompt
     #[arg(short, long, alias = "auto-confirm")]
     yes: bool,
@@ -135,7 +135,7 @@ impl Confirmed {
     ///
     /// # Errors
     /// When the user's answer can't be read.
-    pub fn confirm(self, consequence: &str) -> anyhow::Result<bool> {
+    pub(crate) fn confirm(self, consequence: &str) -> anyhow::Result<bool> {
         let (input, output) = (io::stdin(), io::stderr());
         if self.yes || !input.is_terminal() || !output.is_terminal() {
             return Ok(true);
@@ -147,7 +147,7 @@ impl Confirmed {
     ///
     /// # Errors
     /// When a script does not pass `--yes`, or the user's answer can't be read.
-    pub fn confirm_irreversible(self, consequence: &str) -> anyhow::Result<bool> {
+    pub(crate) fn confirm_irreversible(self, consequence: &str) -> anyhow::Result<bool> {
         let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
         if !self.yes && !can_ask {
             anyhow::bail!("{consequence} Repeat the command with --yes to confirm");
@@ -184,24 +184,24 @@ fn ignore_closed_pipe(result: io::Result<()>) -> anyhow::Result<()> {
 
 /// A table with headings. Each column is as wide as its longest cell.
 #[derive(Debug, Clone)]
-pub struct Table {
+pub(crate) struct Table {
     headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
     /// Creates a table without rows.
-    pub fn new(headings: &[&'static str]) -> Self {
+    pub(crate) fn new(headings: &[&'static str]) -> Self {
         Self { headings: headings.to_vec(), rows: Vec::new() }
     }
 
     /// Adds a row. Missing cells are empty. Each cell becomes a single line without colours.
-    pub fn row(&mut self, cells: impl IntoIterator<Item = impl Into<String>>) {
+    pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = impl Into<String>>) {
         self.rows.push(cells.into_iter().map(|cell| single_line(&cell.into())).collect());
     }
 
     /// The formatted lines, headings first.
-    pub fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Vec<String> {
         let headings: Vec<String> = self.headings.iter().map(|heading| (*heading).to_owned()).collect();
         let all: Vec<&Vec<String>> = std::iter::once(&headings).chain(&self.rows).collect();
         let cell = |row: &Vec<String>, column: usize| row.get(column).map_or("", String::as_str).to_owned();
@@ -219,7 +219,7 @@ impl Table {
     ///
     /// # Errors
     /// When stdout can't be written.
-    pub fn print(&self) -> anyhow::Result<()> {
+    pub(crate) fn print(&self) -> anyhow::Result<()> {
         data(&self.lines().join("\n"))
     }
 }

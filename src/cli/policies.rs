@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use clap::{Subcommand, ValueEnum};
 use serde_json::Value;
-use skein_core::policy::explain::ConnectionExplanation;
-use skein_core::{AppName, MachineId, PolicyId};
+use skein_model::policy::explain::ConnectionExplanation;
+use skein_model::{AppName, MachineId, PolicyId};
 
 use super::app_arg::AppArg;
 use super::client::{Client, segment};

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use anyhow::Context as _;
 use clap::Args;
-use skein_core::AppName;
+use skein_api_server::FRAMED_HEADER;
+use skein_model::AppName;
 use skein_splice::{Framed, Opaque, Stream as _, splice};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -14,7 +15,6 @@ use super::app_arg::AppArg;
 use super::client::{Client, segment};
 use super::ctx::Ctx;
 use super::out;
-use crate::api::FRAMED_HEADER;
 
 /// The arguments of `skein proxy`.
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
 //! `skein regions`: lists the known regions. It needs no cluster.
 
-use skein_core::region::Regions;
+use skein_model::region::Regions;
 
 use super::ctx::Ctx;
 use super::out::{self, Table};

@@ -8,16 +8,15 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skein_core::machine::{MachineJson, MachineState};
-use skein_core::{AppName, SecretName};
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::{AppName, SecretName};
 
 use super::app_arg::AppArg;
 use super::client::{Client, segment};
 use super::ctx::Ctx;
 use super::deploy::wait_until_serving;
-use super::machines;
 use super::out::{self, Table};
-use super::text;
+use super::{machines, text};
 
 /// The limit for input from standard input, in bytes.
 const MAX_INPUT_BYTES: u64 = 4 << 20;

@@ -12,12 +12,12 @@ use axum::response::Response;
 use axum::routing::get;
 use clap::Args;
 use serde_json::{Value, json};
+use skein_api_server::{SecretFilter, SnapshotJson, select, snapshot_html};
 use skein_testbed::{Testbed, refusal};
 
 use super::client::{CallError, Client};
 use super::ctx::Ctx;
 use super::{out, up};
-use crate::api::{SecretFilter, SnapshotJson, select, snapshot_html};
 
 /// The maximum number of traces that are added, those of the newest requests.
 const MAX_TRACES: usize = 200;

@@ -8,8 +8,9 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use fly_toml::split_words;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
-use skein_core::machine::{MachineJson, MachineState};
-use skein_core::{AppName, MachineId};
+use skein_machine::terminal::{END_MARKER, Input};
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::{AppName, MachineId};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -17,7 +18,6 @@ use super::app_arg::AppArg;
 use super::client::{Client, segment};
 use super::ctx::Ctx;
 use super::{machines, out};
-use crate::terminal::{END_MARKER, Input};
 
 /// How long the end of the connection may take after the exit code has begun to arrive.
 const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(5);

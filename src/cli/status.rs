@@ -1,9 +1,9 @@
 //! `skein status`: shows the cluster's nodes, or one app.
 
 use clap::Args;
-use skein_core::AppName;
-use skein_core::api::certificates::ExpiringJson;
-use skein_core::api::{NodeJson, StatusJson};
+use skein_api_types::certificates::ExpiringJson;
+use skein_api_types::{NodeJson, StatusJson};
+use skein_model::AppName;
 
 use super::client::{Client, segment};
 use super::ctx::Ctx;
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn node_state_is_the_worst_known_one() {
         let node = |alive, suspect, draining| NodeJson {
-            number: skein_core::NodeNumber(1),
+            number: skein_model::NodeNumber(1),
             name: "iad-1".parse().unwrap(),
             region: "iad".parse().unwrap(),
             alive,

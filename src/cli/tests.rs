@@ -1,10 +1,11 @@
 //! Command lines that scripts rely on, and command lines that are refused.
 
 use clap::{Command, CommandFactory, Parser};
-use skein_core::code::ErrorCode;
-use skein_core::facts::{Refusal, Source};
-use skein_core::machine::MachineConfig;
-use skein_core::{address_check, replay};
+use skein_api_types::address_check;
+use skein_model::code::ErrorCode;
+use skein_model::facts::{Refusal, Source};
+use skein_model::machine::MachineConfig;
+use skein_routing::replay;
 
 use super::Cli;
 use super::client::CallError;

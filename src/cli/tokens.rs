@@ -2,8 +2,8 @@
 
 use anyhow::bail;
 use clap::Subcommand;
-use skein_core::api::{CreateToken, TokenJson};
-use skein_core::{OrgSlug, TokenId};
+use skein_api_types::{CreateToken, TokenJson};
+use skein_model::{OrgSlug, TokenId};
 
 use super::ctx::Ctx;
 use super::out::{self, Table};

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::Args;
-use skein_core::explain::RequestRef;
+use skein_routing::explain::RequestRef;
 use skein_testbed::trace::{TraceJson, render};
 
 use super::client::{CallError, segment};

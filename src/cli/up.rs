@@ -15,25 +15,24 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
-use skein_core::AppName;
-use skein_core::api::ClusterJson;
-use skein_core::isolation::{self, IsolationChoice};
-use skein_core::region::{RegionCode, Regions};
+use skein_api_types::ClusterJson;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::{ChosenIsolation, choose};
+use skein_model::isolation::IsolationChoice;
+use skein_model::region::{RegionCode, Regions};
+use skein_model::{AppName, isolation};
+use skein_node::config::EgressPool;
+use skein_telemetry::collector_url;
 use skein_testbed::{AcmeOptions, ClusterName, Front, Home, LaunchOptions, NodeSpec, Progress, Testbed};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, prepare_process};
 use self::report::Reporter;
 use super::client::{Client, Target};
 use super::ctx::{Ctx, Environment};
 use super::deploy::Deploy;
 use super::logs::LogReader;
 use super::{chaos, config, snapshot};
-use crate::node::config::EgressPool;
-use crate::telemetry::collector_url;
-
-pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, prepare_process};
 
 /// The arguments of `skein up`.
 #[derive(Debug, Clone, PartialEq, Args)]

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
-use skein_core::{AppName, MachineId, SnapshotId, VolumeId, VolumeName};
+use skein_api_server::VOLUME_COPY_TIMEOUT;
+use skein_model::{AppName, MachineId, SnapshotId, VolumeId, VolumeName};
 
 use super::app_arg::AppArg;
 use super::client::{CallError, Client, segment};
 use super::ctx::Ctx;
 use super::out::{self, Confirmed, Table};
-use crate::api::VOLUME_COPY_TIMEOUT;
 
 /// The subcommands of `skein volumes`.
 #[derive(Debug, Subcommand)]
@@ -76,13 +76,10 @@ pub(crate) enum VolumesCommand {
 /// A volume, as the API returns it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct VolumeRow {
-    /// The volume's id.
     pub(crate) id: VolumeId,
-    /// The volume's name.
     pub(crate) name: String,
     /// `created`, or `destroyed`.
     pub(crate) state: String,
-    /// The region of the volume.
     #[serde(default)]
     pub(crate) region: String,
     /// The node that has the volume.

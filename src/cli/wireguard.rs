@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use data_encoding::BASE64;
+use skein_api_types::private::{CreatePeer, GatewayJson, PeerJson};
 use skein_cluster::entropy;
-use skein_core::api::private::{CreatePeer, GatewayJson, PeerJson};
-use skein_core::{NetworkName, OrgSlug, PeerName, sixpn};
+use skein_model::{NetworkName, OrgSlug, PeerName, sixpn};
 use skein_wireguard::MeshSecret;
 
 use super::client::{Client, segment};

@@ -8,11 +8,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use skein_core::anycast::{Edge, order};
-use skein_core::api::{EndpointJson, EndpointRequest, NodeJson};
-use skein_core::proxy_header::{self, ProxiedAddresses, Version};
-use skein_core::region::Regions;
-use skein_core::{AppName, NodeName, NodeNumber, RegionCode};
+use skein_api_types::{EndpointJson, EndpointRequest, NodeJson};
+use skein_model::anycast::{Edge, order};
+use skein_model::proxy_header::{ProxiedAddresses, Version};
+use skein_model::region::Regions;
+use skein_model::{AppName, NodeName, NodeNumber, RegionCode, proxy_header};
 use skein_splice::{Stream as _, splice};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
@@ -52,10 +52,10 @@ struct FrontKey {
 /// nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does not accept a connection,
 /// the next one is tried. Open connections end with their edge.
 #[derive(Debug, Clone)]
-pub(crate) struct Anycast(Arc<Shared>);
+pub(crate) struct Anycast(Arc<RegionFronts>);
 
 #[derive(Debug)]
-struct Shared {
+struct RegionFronts {
     testbed: Testbed,
     regions: Regions,
     fronts: tokio::sync::Mutex<BTreeMap<FrontKey, SocketAddr>>,
@@ -70,7 +70,7 @@ struct Shared {
 
 impl Anycast {
     pub(crate) fn new(testbed: Testbed) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(RegionFronts {
             testbed,
             regions: Regions::default(),
             fronts: tokio::sync::Mutex::default(),
@@ -151,7 +151,7 @@ impl Anycast {
     }
 }
 
-impl Shared {
+impl RegionFronts {
     /// Connects to the first edge that accepts, and sends the PROXY protocol header with the client's
     /// address.
     async fn open(&self, key: &FrontKey, source: SocketAddr) -> Option<TcpStream> {
@@ -313,7 +313,7 @@ mod tests {
     fn node_with_a_stale_view_is_suspect_and_its_report_is_ignored() {
         let mut reports = vec![report("iad-1", &["lhr-1"]), report("nrt-1", &[])];
         for (_, nodes) in &mut reports {
-            nodes[0].trouble = Some(skein_core::api::STALE_VIEW.into());
+            nodes[0].trouble = Some(skein_api_types::STALE_VIEW.into());
         }
         reports[0].1[2].alive = false;
         assert!(combine(reports.clone()).iter().all(|node| node.alive));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skein_core::api::NodeJson;
+use skein_api_types::NodeJson;
 
 use crate::testbed::ErrorChain;
 
@@ -22,7 +22,6 @@ pub enum CallError {
     /// The node returned an error.
     #[error("{url} answered {status}: {error}")]
     Refused {
-        /// The URL of the call.
         url: String,
         /// The HTTP status.
         status: u16,
@@ -32,18 +31,14 @@ pub enum CallError {
     /// The node did not answer in time or could not be reached.
     #[error("no answer from {url}")]
     Unreachable {
-        /// The URL of the call.
         url: String,
-        /// The cause.
         #[source]
         source: reqwest::Error,
     },
     /// The response is not JSON of the expected form.
     #[error("the answer of {url} can't be read")]
     Unreadable {
-        /// The URL of the call.
         url: String,
-        /// The cause.
         #[source]
         source: serde_json::Error,
     },

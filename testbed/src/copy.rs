@@ -1,7 +1,6 @@
 //! Starts a second process from a copy of a node's data directory, as happens when the disk of a server is cloned.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use crate::error::TestbedError;
 use crate::launch::{Starter, config_path};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skein_core::api::ClusterJson;
+use skein_api_types::ClusterJson;
 use tokio::time::Instant;
 
 use crate::client::NodeClient;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skein_core::NodeName;
+use skein_model::NodeName;
 
 use crate::client::CallError;
 use crate::home::LockError;
@@ -28,18 +28,15 @@ pub enum TestbedError {
     Io {
         /// The operation.
         what: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },
     /// A node ended during its start.
     #[error("node {node} {how} while it was starting; the end of {}:\n{tail}", log.display())]
     Died {
-        /// The node.
         node: NodeName,
         /// How the process ended: `exited with status 1` or `was killed by SIGKILL`.
         how: String,
-        /// The path of its log.
         log: PathBuf,
         /// The log's last lines.
         tail: String,
@@ -57,9 +54,7 @@ pub enum TestbedError {
     /// A node's API returned an error or did not answer.
     #[error("node {node}")]
     Call {
-        /// The node.
         node: NodeName,
-        /// The cause.
         #[source]
         source: CallError,
     },
@@ -75,22 +70,13 @@ pub enum TestbedError {
     #[error(
         "{node} is the only node and would refuse to start with an older registry; use a cluster of two or more"
     )]
-    OnlyRegistry {
-        /// The node.
-        node: NodeName,
-    },
+    OnlyRegistry { node: NodeName },
     /// The operation needs a running node.
     #[error("node {node} is not running; start it with `skein node restart {node}`")]
-    NotRunning {
-        /// The node.
-        node: NodeName,
-    },
+    NotRunning { node: NodeName },
     /// A copy of a running node started, although it should have been refused.
     #[error("a copy of node {node} started beside the original, and was killed")]
-    CopyRuns {
-        /// The node.
-        node: NodeName,
-    },
+    CopyRuns { node: NodeName },
     /// The testbed is shutting down.
     #[error("the testbed is ending")]
     Ending,

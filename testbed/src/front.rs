@@ -19,7 +19,7 @@ use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use skein_core::api::{EndpointJson, EndpointRequest};
+use skein_api_types::{EndpointJson, EndpointRequest};
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -42,7 +42,7 @@ const MAX_TRACE_WAIT: Duration = Duration::from_secs(60);
 pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] JoinSet<()>);
 
 #[derive(Clone)]
-struct Shared {
+struct FrontParts {
     testbed: Testbed,
     anycast: Anycast,
     tasks: TaskTracker,
@@ -70,7 +70,7 @@ impl Front {
 
 fn router(testbed: Testbed, extra_routes: Router) -> Router {
     let anycast = Anycast::new(testbed.clone());
-    let shared = Shared { testbed, anycast, tasks: TaskTracker::new() };
+    let shared = FrontParts { testbed, anycast, tasks: TaskTracker::new() };
     let testbed_routes = Router::new()
         .route("/", get(describe))
         .route("/down", post(down))
@@ -101,7 +101,7 @@ impl IntoResponse for TestbedError {
     }
 }
 
-async fn operator_only(State(shared): State<Shared>, request: Request, next: Next) -> Response {
+async fn operator_only(State(shared): State<FrontParts>, request: Request, next: Next) -> Response {
     if is_operator(request.headers(), shared.testbed.token()) {
         return next.run(request).await;
     }
@@ -117,16 +117,19 @@ fn is_operator(headers: &HeaderMap, token: &str) -> bool {
     presented.len() == token.len() && different == 0
 }
 
-async fn describe(State(shared): State<Shared>) -> Response {
+async fn describe(State(shared): State<FrontParts>) -> Response {
     Json(shared.testbed.describe()).into_response()
 }
 
-async fn down(State(shared): State<Shared>) -> Response {
+async fn down(State(shared): State<FrontParts>) -> Response {
     shared.testbed.request_shutdown();
     (StatusCode::ACCEPTED, Json(serde_json::json!({ "ok": true }))).into_response()
 }
 
-async fn change_node(State(shared): State<Shared>, Path((name, verb)): Path<(String, String)>) -> Response {
+async fn change_node(
+    State(shared): State<FrontParts>,
+    Path((name, verb)): Path<(String, String)>,
+) -> Response {
     let testbed = &shared.testbed;
     let result = match verb.as_str() {
         "restart" => {
@@ -156,7 +159,7 @@ struct TraceQuery {
 }
 
 async fn trace(
-    State(shared): State<Shared>,
+    State(shared): State<FrontParts>,
     Path(id): Path<String>,
     Query(TraceQuery { wait_ms }): Query<TraceQuery>,
 ) -> Response {
@@ -178,7 +181,7 @@ async fn trace(
 /// Handles a request for an app's local address. If the request names a region, the anycast front chooses the edge, and
 /// the address is the anycast front's own port. The anycast front serves only TCP, so for UDP the address is that of the
 /// edge.
-async fn endpoints(State(shared): State<Shared>, request: Request) -> Response {
+async fn endpoints(State(shared): State<FrontParts>, request: Request) -> Response {
     let (mut head, body) = request.into_parts();
     let Ok(bytes) = axum::body::to_bytes(body, MAX_ENDPOINT_BODY).await else {
         return refusal(StatusCode::PAYLOAD_TOO_LARGE, "the request has more than 1 MiB");
@@ -225,7 +228,10 @@ async fn endpoints(State(shared): State<Shared>, request: Request) -> Response {
 }
 
 /// Sends a request to an app as a client in one region would, and returns the response.
-async fn send_request(State(shared): State<Shared>, body: Result<Json<SendJson>, JsonRejection>) -> Response {
+async fn send_request(
+    State(shared): State<FrontParts>,
+    body: Result<Json<SendJson>, JsonRejection>,
+) -> Response {
     let json = match body {
         Ok(Json(json)) => json,
         Err(error) => return refusal(StatusCode::BAD_REQUEST, &error.body_text()),
@@ -255,7 +261,7 @@ async fn send_request(State(shared): State<Shared>, body: Result<Json<SendJson>,
     }
 }
 
-async fn forward(State(shared): State<Shared>, mut request: Request) -> Response {
+async fn forward(State(shared): State<FrontParts>, mut request: Request) -> Response {
     let upgrade = request.headers().get(header::UPGRADE).cloned();
     if let Some((protocol, client_upgrade)) = upgrade.zip(request.extensions_mut().remove::<OnUpgrade>()) {
         return forward_upgrade(&shared, request, protocol, client_upgrade).await;
@@ -298,7 +304,7 @@ async fn forward(State(shared): State<Shared>, mut request: Request) -> Response
 
 /// Forwards a request to upgrade the protocol, and connects the client to the node if the node agrees.
 async fn forward_upgrade(
-    shared: &Shared,
+    shared: &FrontParts,
     request: Request,
     protocol: HeaderValue,
     client_upgrade: OnUpgrade,
@@ -351,7 +357,7 @@ fn copy_head(request: &Request) -> Request {
 }
 
 async fn send_to_node(
-    shared: &Shared,
+    shared: &FrontParts,
     io: TokioIo<TcpStream>,
     request: Request,
 ) -> Result<Response, hyper::Error> {
@@ -381,8 +387,9 @@ fn no_node_message(nodes: &[NodeView], failure: Option<String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::http::HeaderValue;
+
+    use super::*;
 
     #[test]
     fn testbed_routes_require_the_operators_token() {

@@ -8,8 +8,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
-use skein_core::NodeName;
-use skein_core::api::ClusterJson;
+use skein_api_types::ClusterJson;
+use skein_model::NodeName;
 
 /// The name of a testbed, which is also the name of its directory: 1 to 40 lower-case letters, digits and
 /// inner dashes.
@@ -77,7 +77,6 @@ pub enum LockError {
         pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
     )]
     Held {
-        /// The testbed's name.
         name: ClusterName,
         /// The process id of the daemon, if known.
         pid: Option<i32>,
@@ -87,7 +86,6 @@ pub enum LockError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },

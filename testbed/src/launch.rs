@@ -8,8 +8,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::api::{AuthorityJson, CreateJoinToken, JoinTokenJson, RunningNodeJson};
-use skein_core::isolation::Isolation;
+use skein_api_types::{AuthorityJson, CreateJoinToken, JoinTokenJson, RunningNodeJson};
+use skein_model::isolation::Isolation;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -61,7 +61,6 @@ pub enum Latency {
 /// The options of a launch.
 #[derive(Debug, Clone)]
 pub struct LaunchOptions {
-    /// The testbed's name.
     pub name: ClusterName,
     /// The nodes, at least one. The first node creates the cluster.
     pub nodes: Vec<NodeSpec>,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skein_core::api::RunningNodeJson;
+use skein_api_types::RunningNodeJson;
 use tokio::time::Instant;
 
 use crate::home::ClusterDir;

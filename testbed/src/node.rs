@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
-use skein_core::api::RunningNodeJson;
-use skein_core::isolation::Isolation;
+use skein_api_types::RunningNodeJson;
+use skein_model::isolation::Isolation;
 
 use crate::process::Process;
 use crate::spec::NodeSpec;
@@ -32,7 +32,6 @@ pub struct NodeView {
     pub spec: NodeSpec,
     /// The addresses that the node reported at its last start, or `None` if it has not reported them yet.
     pub bound: Option<RunningNodeJson>,
-    /// The state of the node's process.
     pub process_state: ProcessState,
     /// The number of times that the node was started.
     pub incarnation: u64,
@@ -145,11 +144,11 @@ pub(crate) struct Node {
     pub(crate) dir: PathBuf,
     /// Held while the node restarts.
     pub(crate) restart_lock: tokio::sync::Mutex<()>,
-    state: Mutex<State>,
+    state: Mutex<NodeStatus>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct NodeStatus {
     pub(crate) process: Option<Process>,
     pub(crate) bound: Option<RunningNodeJson>,
     pub(crate) incarnation: u64,
@@ -158,10 +157,15 @@ pub(crate) struct State {
 
 impl Node {
     pub(crate) fn new(spec: NodeSpec, dir: PathBuf) -> Self {
-        Self { spec, dir, restart_lock: tokio::sync::Mutex::new(()), state: Mutex::new(State::default()) }
+        Self {
+            spec,
+            dir,
+            restart_lock: tokio::sync::Mutex::new(()),
+            state: Mutex::new(NodeStatus::default()),
+        }
     }
 
-    pub(crate) fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn with<T>(&self, f: impl FnOnce(&mut NodeStatus) -> T) -> T {
         let mut guard = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         f(&mut guard)
     }

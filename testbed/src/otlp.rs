@@ -12,10 +12,9 @@ mod store;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 
+pub use store::{Store, StoreLimits};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-
-pub use store::{Store, StoreLimits};
 
 /// The maximum size of a message after decompression, in bytes.
 const MAX_MESSAGE: usize = 16 << 20;

@@ -240,8 +240,9 @@ mod orphans {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Duration;
+
+    use super::*;
 
     async fn wait_for_state(process: &Process, condition: impl Fn(&ProcessState) -> bool) -> ProcessState {
         let mut process_state = process.process_state();

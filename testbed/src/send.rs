@@ -11,7 +11,7 @@ use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
-use skein_core::AppName;
+use skein_model::AppName;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -27,7 +27,6 @@ const MAX_SHOWN: usize = 2_000;
 /// A request to send.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct SendJson {
-    /// The app.
     pub(crate) app: AppName,
     /// The region of the client.
     pub(crate) from: String,
@@ -48,7 +47,6 @@ fn root() -> String {
 /// The response of the app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct SentJson {
-    /// The status of the response.
     status: u16,
     /// The request's id, for `skein explain`.
     request_id: Option<String>,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::region::{Region, Regions, UnknownRegion};
-use skein_core::{NodeName, RegionCode};
+use skein_model::region::{Region, Regions, UnknownRegion};
+use skein_model::{NodeName, RegionCode};
 
 /// The maximum number of nodes in a testbed.
 pub const MAX_NODES: usize = 200;
@@ -22,7 +22,6 @@ const SPREAD: [&str; 18] = [
 pub struct NodeSpec {
     /// The name `<region>-<n>`, where n starts at 1.
     pub name: NodeName,
-    /// The node's region.
     pub region: RegionCode,
 }
 

@@ -1,7 +1,7 @@
 //! The order in which the API front tries the nodes for a request.
 
-use skein_core::explain::RequestRef;
-use skein_core::{NodeName, RegionCode};
+use skein_model::{NodeName, RegionCode};
+use skein_routing::explain::RequestRef;
 
 use crate::node::NodeView;
 use crate::spec::NodeSpec;

@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use skein_core::NodeName;
-use skein_core::api::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
-use skein_core::isolation::Isolation;
+use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
+use skein_model::NodeName;
+use skein_model::isolation::Isolation;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

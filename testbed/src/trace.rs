@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skein_core::attr;
+use skein_model::attr;
 
 /// The width of the duration bars, in characters.
 const BAR_WIDTH: usize = 32;
@@ -30,7 +30,6 @@ pub struct SpanJson {
     pub span_id: String,
     /// The id of the parent span, or `null` for a root.
     pub parent_span_id: Option<String>,
-    /// The span's name.
     pub name: String,
     /// `internal`, `server`, `client`, `producer` or `consumer`.
     pub kind: String,
@@ -46,7 +45,6 @@ pub struct SpanJson {
     pub end_unix_ns: u64,
     /// The message of the error status, or `null` if there was no error.
     pub error: Option<String>,
-    /// The span's attributes.
     pub attributes: BTreeMap<String, Value>,
     /// The events during the span.
     #[serde(default)]
@@ -56,11 +54,9 @@ pub struct SpanJson {
 /// An event during a span.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct EventJson {
-    /// The name of the event.
     pub name: String,
     /// The time in nanoseconds since the Unix epoch.
     pub unix_ns: u64,
-    /// The attributes of the event.
     #[serde(default)]
     pub attributes: BTreeMap<String, Value>,
 }
@@ -245,8 +241,9 @@ fn bar(start: u64, duration: u64, total: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn span(id: &str, parent: Option<&str>, name: &str, from_ms: u64, to_ms: u64) -> SpanJson {
         SpanJson {

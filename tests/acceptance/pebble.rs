@@ -6,13 +6,12 @@
 //! round-robin DNS would.
 
 use std::fs::{self, File};
-use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
+use std::{io, thread};
 
 use serde_json::{Value, json};
 

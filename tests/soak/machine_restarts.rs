@@ -3,11 +3,10 @@
 
 use std::net::SocketAddr;
 
-use crate::explain;
 use crate::load::{Load, Traffic, rate};
-use crate::scale;
 use crate::support::process::{pids_with_env, signal};
 use crate::support::{Cluster, TIMEOUT, eventually, now};
+use crate::{explain, scale};
 
 /// Requests per second, for all edges together.
 const RATE: f64 = 500.0;

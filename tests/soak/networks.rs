@@ -3,9 +3,8 @@
 //! answer from another network is detected.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use serde_json::Value;
 

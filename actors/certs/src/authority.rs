@@ -10,9 +10,9 @@ use instant_acme::{
 use rustls::pki_types::CertificateDer;
 use skein_cluster::BoxFuture;
 use skein_cluster::certificates::CertificateRequest;
-use skein_core::HostName;
-use skein_core::domain::{Reason, Trouble};
-use skein_core::facts::{Challenge, ChallengeKind};
+use skein_model::HostName;
+use skein_model::domain::{Reason, Trouble};
+use skein_model::facts::{Challenge, ChallengeKind};
 
 use crate::AcmeConfig;
 use crate::http::Http;

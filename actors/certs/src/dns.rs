@@ -9,8 +9,8 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
 use hickory_resolver::{ResolverBuilder, TokioResolver};
-use skein_core::HostName;
-use skein_core::domain::Records;
+use skein_model::HostName;
+use skein_model::domain::Records;
 
 /// The timeout for one attempt of a query. There are two attempts.
 const TIMEOUT: Duration = Duration::from_secs(3);

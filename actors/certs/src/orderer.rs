@@ -1,7 +1,7 @@
 //! Verifies host names and orders and renews their certificates, while this node holds the lease for
 //! certificates.
 //!
-//! [`skein_core::domain::due::due`] decides which work is due and when. The lease is taken when work is due
+//! [`skein_model::domain::due::due`] decides which work is due and when. The lease is taken when work is due
 //! and released when none is left, so an idle cluster writes nothing to the registry. Each node asks the
 //! authority for the suggested renewal times itself, without the lease.
 
@@ -14,13 +14,13 @@ use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::DataKey;
 use skein_cluster::registry::{ProposeError, RaftRegistry, Registry as _};
 use skein_cluster::{BoxFuture, clock};
-use skein_core::domain::due::{self, DueHost, Need};
-use skein_core::domain::{Configured, ExpectedRecords, Reason, Records, Trouble};
-use skein_core::facts::{
-    AcmeAccount, Certificate, Challenge, ChallengeKind, Command, Duty, Issuance, Lease, Refusal, Source,
-    State,
+use skein_model::domain::due::{DueHost, Need};
+use skein_model::domain::{Configured, ExpectedRecords, Reason, Records, Trouble, due};
+use skein_model::facts::{
+    AcmeAccount, Certificate, Challenge, ChallengeKind, Command, Duty, Facts, Issuance, Lease, Refusal,
+    Source,
 };
-use skein_core::{AppId, HostName, NodeNumber, Random as _};
+use skein_model::{AppId, HostName, NodeNumber, Random as _};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -171,7 +171,7 @@ impl Orderer {
     }
 
     /// Takes or renews the lease. Returns the time at which it expires, or 0 if another node holds it.
-    async fn take_lease(&self, facts: &State, now_ms: u64) -> u64 {
+    async fn take_lease(&self, facts: &Facts, now_ms: u64) -> u64 {
         let held = facts.lease(Duty::Certificates);
         if held.is_some_and(|held| held.node != self.node && held.holds_at(now_ms)) {
             return 0;
@@ -218,7 +218,7 @@ impl Orderer {
     }
 
     /// Does the work that is due for one host name, and stores the result in the registry.
-    async fn process_host(self: &Arc<Self>, due: &DueHost, facts: &State) {
+    async fn process_host(self: &Arc<Self>, due: &DueHost, facts: &Facts) {
         let host = &due.host;
         let Some(hostname) = facts.hostname(host.as_str()) else { return };
         let Some(expected) = ExpectedRecords::of(facts, hostname) else { return };

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::HostName;
-use skein_core::domain::due::per_mille_of_name;
-use skein_core::facts::{Certificate, Source, State};
+use skein_model::HostName;
+use skein_model::domain::due::per_mille_of_name;
+use skein_model::facts::{Certificate, Facts, Source};
 
 /// The minimum and the maximum interval between two requests for a renewal window. `Retry-After` is clamped
 /// to this range.
@@ -50,7 +50,7 @@ impl Renewals {
     }
 
     /// Returns the certificate to ask about now, if any, and the time of the next request.
-    pub(crate) fn next(&mut self, facts: &State, now_ms: u64) -> (Option<Arc<Certificate>>, u64) {
+    pub(crate) fn next(&mut self, facts: &Facts, now_ms: u64) -> (Option<Arc<Certificate>>, u64) {
         let ordered = || {
             facts.hostnames().filter_map(|hostname| facts.certificate(hostname.name.as_str(), Source::Acme))
         };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::HostName;
+use skein_model::HostName;
 
 /// The maximum number of failed validations per host name within [`WINDOW_MS`]. This is Let's Encrypt's
 /// limit.
@@ -12,7 +12,7 @@ const MAX_FAILURES: usize = 5;
 const WINDOW_MS: u64 = 3_600_000;
 
 /// The times of failed validations by host name, in ascending order and in milliseconds since the Unix
-/// epoch. They are not stored, and the registry's [`Issuance`](skein_core::facts::Issuance) cannot replace
+/// epoch. They are not stored, and the registry's [`Issuance`](skein_model::facts::Issuance) cannot replace
 /// them: it also counts failures without a validation, and one attempt can fail several validations. After a
 /// restart or a failover the list is empty, and only the waiting time from the registry applies.
 #[derive(Debug, Default)]

@@ -6,18 +6,18 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::{LowerName, Name};
 use hickory_server::server::Request;
 use skein_cluster::{SnapshotReader, clock};
-use skein_core::NetworkId;
-use skein_core::api::faults::DnsFaults;
-use skein_core::dns::{self, Answer, Kind, NameServer, QueryContext, Question};
-use skein_core::sixpn::PrivateAddress;
-use skein_core::snapshot::Snapshot;
-use skein_core::suspicion::Proximity;
-use skein_core::tls::is_local;
+use skein_model::NetworkId;
+use skein_model::node_faults::DnsFaults;
+use skein_model::sixpn::PrivateAddress;
+use skein_model::snapshot::Snapshot;
+use skein_model::suspicion::Proximity;
+use skein_model::tls::is_local;
 
-use crate::Upstream;
+use crate::answer::{Answer, Kind, NameServer, QueryContext, Question};
 use crate::counters::{Counters, Outcome};
 use crate::message::{self, InvalidQuery, Reply};
 use crate::waiting::{WaitingQueries, WaitingQuery};
+use crate::{Upstream, answer as dns};
 
 /// The client that sent a query. It determines which names the answer can contain, and each client has its own limit
 /// of waiting queries.

@@ -1,9 +1,11 @@
 //! The DNS server of a node. It serves the private names of each network, and the cluster's base domain for
 //! all clients.
 //!
-//! [`skein_core::dns`] decides the answers. This crate reads and writes packets and forwards queries to
+//! [`crate::answer`] decides the answers. This crate reads and writes packets and forwards queries to
 //! upstream servers. [`Dns::answer`] takes the bytes of a query and needs no socket: the router of the
 //! private network calls it for Machines and WireGuard peers. [`serve`] answers on a port of this computer.
+
+pub mod answer;
 
 mod ask;
 mod counters;

@@ -10,9 +10,9 @@ use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_server::proto::serialize::binary::BinEncoder;
 use hickory_server::server::{Request, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
-use skein_core::dns::{self, Answer, Data, Kind, Zone};
 
-use crate::Transport;
+use crate::answer::{Answer, Data, Kind, Zone};
+use crate::{Transport, answer as dns};
 
 /// The maximum length of a response over UDP, in bytes. It avoids fragmentation on IPv6 links (DNS Flag Day
 /// 2020).

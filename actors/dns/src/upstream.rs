@@ -15,11 +15,11 @@ use std::time::Duration;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use skein_core::api::faults::DnsFaults;
+use servers::{Servers, SystemServers};
+use skein_model::node_faults::DnsFaults;
 use tokio::time::timeout;
 
 use crate::message::Reply;
-use servers::{Servers, SystemServers};
 
 /// The timeout for a query, including the lookups for the targets of CNAMEs. Most clients repeat their query
 /// after 5 seconds. Answers that arrived before the timeout are then in the cache.

@@ -16,13 +16,13 @@ use std::time::Duration;
 use ractor::ActorRef;
 use skein_cluster::backhaul::{Backhaul, FrameStream, Peers};
 use skein_cluster::{LocalReader, SnapshotReader, clock};
-use skein_core::explain::{RequestRecord, RequestRef};
-use skein_core::proxy_header::{self, ProxiedAddresses, Version};
-use skein_core::region::Regions;
-use skein_core::replay::cache::invalidation::{Invalidation, is_bounded};
-use skein_core::snapshot::Snapshot;
-use skein_core::wire::{FreeSlot, Preamble};
-use skein_core::{MachineId, NodeNumber};
+use skein_model::proxy_header::{ProxiedAddresses, Version};
+use skein_model::region::Regions;
+use skein_model::snapshot::Snapshot;
+use skein_model::wire::{FreeSlot, Invalidation, Preamble};
+use skein_model::{MachineId, NodeNumber, proxy_header};
+use skein_routing::explain::{RequestRecord, RequestRef};
+use skein_routing::replay::cache::invalidation::is_bounded;
 use skein_supervise::SupervisorMessage;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
@@ -73,10 +73,10 @@ pub struct EdgeCounts {
 /// A node's edge and worker: accepts client connections and serves requests from other edges. Clones share
 /// the same state.
 #[derive(Debug, Clone)]
-pub struct Edge(Arc<Shared>);
+pub struct Edge(Arc<EdgeParts>);
 
 #[derive(Debug)]
-struct Shared {
+struct EdgeParts {
     state: Arc<ProxyState>,
     supervisor: OnceCell<ActorRef<SupervisorMessage>>,
     /// Maps each public address to the local address of its listener.
@@ -84,7 +84,6 @@ struct Shared {
     /// As `mapped`, for the listeners whose connections all begin with a PROXY header.
     mapped_with_header: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     udp: Arc<UdpServices>,
-    /// As `mapped`, for UDP.
     mapped_udp: Mutex<BTreeMap<SocketAddr, (SocketAddr, ListenerHandle)>>,
     /// Addresses opened by [`Edge::listen`], where a connection's own destination is its public address.
     /// `None` after shutdown.
@@ -104,7 +103,7 @@ impl Edge {
         regions: Arc<Regions>,
     ) -> Self {
         let state = Arc::new(ProxyState::new(config, reader, local, backhaul, peers, regions));
-        Self(Arc::new(Shared {
+        Self(Arc::new(EdgeParts {
             udp: Arc::new(UdpServices::new(Arc::clone(&state))),
             mapped_udp: Mutex::default(),
             state,

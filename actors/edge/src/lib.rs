@@ -16,6 +16,8 @@
 //! | `body` | the bodies of requests and responses |
 //! | `shared` | configuration, counters, traces, and wrappers around connections |
 
+pub mod protocol;
+
 mod body;
 mod client;
 mod edge;

@@ -6,7 +6,7 @@ pub(crate) mod serve;
 pub(crate) mod tcp;
 
 use skein_cluster::admission::AdmissionRequest;
-use skein_core::wire::Preamble;
+use skein_model::wire::Preamble;
 
 /// Converts the preamble of another edge's stream to the arguments of an admission.
 fn admission_request(preamble: &Preamble) -> AdmissionRequest {

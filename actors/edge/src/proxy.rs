@@ -1,4 +1,4 @@
-//! Sends requests to Machines of this node and of other nodes, as [`skein_core::routing`] decides, and
+//! Sends requests to Machines of this node and of other nodes, as [`skein_routing::routing`] decides, and
 //! returns their responses.
 
 pub(crate) mod attempt;
@@ -11,8 +11,8 @@ pub(crate) mod instruction;
 pub(crate) mod replay_cache;
 pub(crate) mod reply;
 pub(crate) mod request_headers;
+pub(crate) mod resources;
 pub(crate) mod response_source;
 pub(crate) mod routing;
-pub(crate) mod shared;
 pub(crate) mod state;
 pub(crate) mod waiting;

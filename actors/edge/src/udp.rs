@@ -7,6 +7,7 @@
 mod choice;
 mod clients;
 mod counters;
+mod flows;
 mod machines;
 
 use std::collections::BTreeMap;
@@ -17,9 +18,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use skein_cluster::Upstream;
-use skein_core::NodeNumber;
-use skein_core::explain::{RequestRecord, RequestRecords, RequestRef};
-use skein_core::udp::{Direction, ServiceDatagram};
+use skein_model::NodeNumber;
+use skein_model::udp::{Direction, ServiceDatagram};
+use skein_routing::explain::{RequestRecord, RequestRecords, RequestRef};
 
 use crate::proxy::state::ProxyState;
 use crate::shared::estimates::SharedEstimates;

@@ -8,34 +8,38 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use skein_core::MachineId;
+use skein_model::MachineId;
 
-use self::state::State;
+use self::live_machine::LiveMachine;
 use crate::life::{Desired, Input, Source};
 use crate::processes::connection;
+use crate::state::host::MachineHost;
 use crate::state::message::Message;
-use crate::state::shared::Shared;
 
 mod calls;
 mod effects;
 mod events;
+mod live_machine;
 mod metadata;
 mod pauses;
 mod publish;
 mod save;
-mod state;
 
 /// The actor. Its argument is the id of a Machine that is in the table.
-pub(crate) struct MachineActor(pub(crate) Arc<Shared>);
+pub(crate) struct MachineActor(pub(crate) Arc<MachineHost>);
 
 impl Actor for MachineActor {
     type Msg = Message;
-    type State = State;
+    type State = LiveMachine;
     type Arguments = MachineId;
 
-    async fn pre_start(&self, _: ActorRef<Message>, id: MachineId) -> Result<State, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        _: ActorRef<Message>,
+        id: MachineId,
+    ) -> Result<LiveMachine, ActorProcessingErr> {
         let entry = self.0.table.entry(id).ok_or("the table does not have the Machine")?;
-        let mut state = State::new(Arc::clone(&self.0), entry)?;
+        let mut state = LiveMachine::new(Arc::clone(&self.0), entry)?;
         // The proxy and other nodes know the Machine once its actor has started.
         state.publish();
         Ok(state)
@@ -44,7 +48,7 @@ impl Actor for MachineActor {
     async fn post_start(
         &self,
         myself: ActorRef<Message>,
-        state: &mut State,
+        state: &mut LiveMachine,
     ) -> Result<(), ActorProcessingErr> {
         match state.lifecycle.desired() {
             Desired::Suspended => state.feed(&myself, Input::Reclaim)?,
@@ -76,7 +80,11 @@ impl Actor for MachineActor {
         Ok(())
     }
 
-    async fn post_stop(&self, _: ActorRef<Message>, state: &mut State) -> Result<(), ActorProcessingErr> {
+    async fn post_stop(
+        &self,
+        _: ActorRef<Message>,
+        state: &mut LiveMachine,
+    ) -> Result<(), ActorProcessingErr> {
         state.cancel();
         Ok(())
     }
@@ -85,7 +93,7 @@ impl Actor for MachineActor {
         &self,
         myself: ActorRef<Message>,
         message: Message,
-        state: &mut State,
+        state: &mut LiveMachine,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             Message::Call(call, reply) => state.call(&myself, call, reply),

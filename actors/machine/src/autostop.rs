@@ -1,6 +1,6 @@
 //! Starts Machines that traffic needs, and stops those that it does not need.
 //!
-//! [`run`] carries out what `skein_core::autostop` decides for the apps of this node's region. Edges, which
+//! [`run`] carries out what `skein_routing::autostop` decides for the apps of this node's region. Edges, which
 //! are the proxies of nodes, send it their demands: how many requests wait for a start, and how many are in
 //! flight. It looks for idle Machines in every interval. The node of a Machine makes the final decision:
 //! [`LocalAutostop`] on this node, and [`RemoteMachines`] for other nodes. Tasks send the requests to nodes,
@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::{BoxFuture, SnapshotReader, clock};
-use skein_core::autostop::start::{Demand, RegionalPort, Starter};
-use skein_core::autostop::{IdleAction, decider, stop};
-use skein_core::snapshot::{AppView, Snapshot};
-use skein_core::{MachineId, NodeNumber, RegionCode};
+use skein_model::snapshot::{AppView, Snapshot};
+use skein_model::{MachineId, NodeNumber, RegionCode};
+use skein_routing::autostop::start::{Demand, RegionalPort, Starter};
+use skein_routing::autostop::{IdleAction, decider, stop};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -29,7 +29,6 @@ const MAX_DEMANDS: usize = 1_024;
 /// The settings of autostop at a node.
 #[derive(Debug, Clone, Copy)]
 pub struct AutostopConfig {
-    /// The number of the node.
     pub node: NodeNumber,
     /// The region of the node. The nodes of a region divide its apps among themselves.
     pub region: RegionCode,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use skein_core::MachineId;
-use skein_core::machine::MachineState;
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
 
 /// A refusal of a call on Machines. Its text is the API's `error`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,7 +64,6 @@ pub enum MachineError {
     Unreachable {
         /// The states that were waited for.
         wanted: String,
-        /// The state it is in.
         current: MachineState,
         /// The reason: the last error of the Machine, if it has one.
         why: String,

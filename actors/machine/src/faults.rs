@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skein_core::MachineId;
-use skein_core::api::faults::MachineFaults;
+use skein_model::MachineId;
+use skein_model::node_faults::MachineFaults;
 use tokio::sync::watch;
 
 type Faults = Arc<BTreeMap<MachineId, MachineFaults>>;

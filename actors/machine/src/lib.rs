@@ -24,6 +24,8 @@ pub mod checks;
 pub mod init;
 pub mod life;
 pub mod protocol;
+pub mod restart;
+pub mod terminal;
 pub mod user_namespace;
 
 mod actor;

@@ -9,13 +9,12 @@
 //!   [`Input::Lost`] before the next one begins;
 //! - a Machine that has to stop ends even if its process ignores the stop signal, because SIGKILL follows.
 
-pub use skein_core::restart::SIGKILL;
-
 pub use self::effect::{Effect, Refusal, StateChange};
 pub use self::input::{Desired, Input, Source, StopOptions};
 pub use self::lifecycle::{Lifecycle, SIGTERM, TERM_WAIT};
 pub use self::settings::{KILL_TIMEOUT, MAX_KILL_TIMEOUT, Settings, signal_number};
 pub use self::transition::is_allowed;
+pub use crate::restart::SIGKILL;
 
 mod effect;
 mod exit_event;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
-use skein_core::{AppName, MachineId, RegionCode};
+use skein_model::{AppName, MachineId, RegionCode};
 
 use self::exit_reason::StderrTail;
 use crate::protocol::Output;
@@ -208,8 +208,9 @@ impl Drop for Writer<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn log() -> MachineLog {
         MachineLog::new("a".parse().unwrap(), MachineId::from_bits(1), "iad".parse().unwrap())

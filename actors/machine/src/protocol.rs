@@ -1,7 +1,7 @@
 //! The messages between a node and its `machine-init` processes, which are the parents of the Machines'
 //! processes.
 //!
-//! A message is a frame: its length in four bytes (big endian), and its content as `skein_core::codec`
+//! A message is a frame: its length in four bytes (big endian), and its content as `skein_model::codec`
 //! encodes it. Some messages of machine-init bring file descriptors, which the kernel sends with the first
 //! byte.
 
@@ -12,8 +12,10 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skein_core::codec::{self, CodecError, Encoded};
-use skein_core::restart::Exit;
+use skein_model::codec;
+use skein_model::codec::{CodecError, Encoded};
+
+use crate::restart::Exit;
 
 /// The longest frame, in bytes. Environment and arguments of a process fit: the kernel allows 2 MiB.
 pub const MAX_FRAME: usize = 4 << 20;
@@ -41,7 +43,6 @@ pub enum Program {
 /// A process to start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// The program.
     pub program: Program,
     /// The arguments, without the name of the program.
     pub args: Vec<String>,
@@ -251,7 +252,7 @@ mod bytes_vec {
 // A machine-init of an earlier release may read these messages, when an updated node takes its Machine over.
 // `Launch` and `Probe` can still get new fields, because a node sends them only to a machine-init that it has
 // started itself.
-skein_core::formats! {
+skein_model::formats! {
     ToInit: "message to machine-init",
     FromInit: "message of machine-init",
 }
@@ -296,8 +297,9 @@ pub fn take<T: Encoded + serde::de::DeserializeOwned>(buffer: &mut Vec<u8>) -> R
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     proptest! {
         #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use skein_cluster::{BoxFuture, Upstream, clock};
-use skein_core::machine::CheckStatus;
+use skein_model::machine::CheckStatus;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -18,9 +18,9 @@ use crate::log::MachineLog;
 use crate::processes::commands::CommandRunner;
 use crate::processes::{listing, out_of_memory};
 use crate::protocol::{Process, ToInit};
+use crate::state::host::MachineHost;
 use crate::state::message::Message;
 use crate::state::row::Adoptable;
-use crate::state::shared::Shared;
 use crate::state::stored::StoredMachine;
 
 mod driver;
@@ -69,7 +69,7 @@ impl Run {
     /// # Errors
     /// A message for the Machine's events.
     pub(crate) fn start(
-        shared: &Shared,
+        shared: &MachineHost,
         stored: &StoredMachine,
         plan: &Plan,
         log: &Arc<MachineLog>,

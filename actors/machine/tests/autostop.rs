@@ -10,17 +10,19 @@ use std::time::Duration;
 use common::{Node, eventually, merge};
 use serde_json::{Value, json};
 use skein_cluster::{BoxFuture, SnapshotReader, published_snapshot};
-use skein_core::autostop::IdleAction;
-use skein_core::autostop::decider::decides;
-use skein_core::autostop::start::Demand;
-use skein_core::load::Permit;
-use skein_core::machine::MachineState::{self, Started, Stopped, Suspended};
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, Snapshot, fold};
-use skein_core::{AppId, MachineId, NodeNumber, testing};
 use skein_machine::autostop::{
     AutostopConfig, Demands, LocalAutostop, RemoteMachines, RemoteStartError, demands, run,
 };
+use skein_model::load::Permit;
+use skein_model::machine::MachineState;
+use skein_model::machine::MachineState::{Started, Stopped, Suspended};
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, Snapshot, fold};
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::autostop::IdleAction;
+use skein_routing::autostop::decider::decides;
+use skein_routing::autostop::start::Demand;
+use skein_testing as testing;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

@@ -6,8 +6,8 @@ mod common;
 
 use common::{Node, make_readable_by_all_users, merge};
 use serde_json::json;
-use skein_core::load::LoadClass;
-use skein_core::machine::MachineState::{LaunchFailed, Started, Stopped};
+use skein_model::load::LoadClass;
+use skein_model::machine::MachineState::{LaunchFailed, Started, Stopped};
 
 /// A failing check stops the routing to the Machine, and a passing check resumes it. The check
 /// never restarts the Machine.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use common::{Node, NodeProcess, alive, pid_file, wait_for_exit, wait_for_pids};
 use serde_json::json;
-use skein_core::machine::MachineState::{Destroyed, Started, Stopped};
+use skein_model::machine::MachineState::{Destroyed, Started, Stopped};
 
 /// An app that ignores all signals that can be ignored, and leaves descendants in their own
 /// sessions. Each start appends four process ids to a file.

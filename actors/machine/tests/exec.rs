@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use common::{Node, TEST_TIMEOUT};
 use serde_json::{Value, json};
-use skein_core::MachineId;
-use skein_core::machine::MachineState::{Started, Stopped};
-use skein_core::restart::Exit;
 use skein_machine::privileged::Author;
+use skein_machine::restart::Exit;
 use skein_machine::{Exec, Executed, MAX_EXEC_OUTPUT, MachineError};
+use skein_model::MachineId;
+use skein_model::machine::MachineState::{Started, Stopped};
 
 /// A node with a Machine that does nothing. `config` is added to the Machine's configuration.
 async fn node_with_started_machine(config: Value) -> (Node, MachineId) {

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use common::{Node, TEST_TIMEOUT, make_readable_by_all_users, settings, skipped_without_root};
 use serde_json::{Value, json};
-use skein_core::MachineId;
-use skein_core::isolation::Isolation;
-use skein_core::machine::MachineState::Started;
 use skein_machine::privileged::Author;
 use skein_machine::{Exec, MachinesConfig};
+use skein_model::MachineId;
+use skein_model::isolation::Isolation;
+use skein_model::machine::MachineState::Started;
 use tempfile::TempDir;
 
 /// A node whose Machines have their own namespaces; `None` without root.

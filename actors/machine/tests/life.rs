@@ -10,8 +10,8 @@ use common::{Node, TEST_TIMEOUT, create_request, exit_event, merge, update_reque
 use nix::sys::signal::{SigHandler, Signal, signal};
 use serde_json::json;
 use skein_cluster::{Upstream, clock};
-use skein_core::machine::MachineState::{Destroyed, LaunchFailed, Started, Stopped};
 use skein_machine::{MachineError, Update, WaitFor};
+use skein_model::machine::MachineState::{Destroyed, LaunchFailed, Started, Stopped};
 
 const FOREVER: &str = "echo up; exec tail -f /dev/null";
 
@@ -181,7 +181,7 @@ async fn stop_waits_for_requests_in_flight() {
     let permit = node.locals.load()[&id].slots[0].try_acquire(None).unwrap();
     node.machines.stop(id, None, None).await.unwrap();
     let local = node.locals.load()[&id].clone();
-    assert_eq!(local.state, skein_core::machine::MachineState::Stopping);
+    assert_eq!(local.state, skein_model::machine::MachineState::Stopping);
     assert_eq!(local.slots[0].in_flight(), 1, "the same slots");
     // Without the request in flight, the Machine would have stopped within this time.
     let timeout = node.machines.wait(id, Stopped, Duration::from_millis(300)).await.unwrap_err();

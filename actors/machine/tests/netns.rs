@@ -15,9 +15,9 @@ use common::{Node, NodeProcess, PROGRAM, eventually, exit_event};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use skein_core::MachineId;
-use skein_core::isolation::Isolation;
-use skein_core::machine::MachineState::{Started, Stopped, Suspended};
+use skein_model::MachineId;
+use skein_model::isolation::Isolation;
+use skein_model::machine::MachineState::{Started, Stopped, Suspended};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Whether this test runs as root. Otherwise it is reported as skipped.

@@ -12,9 +12,10 @@ use common::{
     wait_for_pids,
 };
 use serde_json::json;
-use skein_core::api::faults::MachineFaults;
-use skein_core::machine::MachineState::{self, Destroyed, Started, Stopped, Suspended};
 use skein_machine::MachineError;
+use skein_model::machine::MachineState;
+use skein_model::machine::MachineState::{Destroyed, Started, Stopped, Suspended};
+use skein_model::node_faults::MachineFaults;
 
 /// A process, a child and a grandchild that count continuously. The descendants run in their own
 /// sessions.
@@ -23,14 +24,14 @@ const COUNTING: &str = "count() { i=0; while :; do i=$((i+1)); echo \"$1 $$ $i\"
     i=0; while :; do i=$((i+1)); echo b $$ $i; sleep 0.01; done' & count a";
 
 /// The process id and the number in the last line that a counter wrote.
-fn last_count(node: &Node, id: skein_core::MachineId, name: &str) -> Option<(String, u64)> {
+fn last_count(node: &Node, id: skein_model::MachineId, name: &str) -> Option<(String, u64)> {
     let lines = node.output(id);
     let line = lines.iter().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     let (pid, number) = line.split_once(' ')?;
     Some((pid.to_owned(), number.parse().ok()?))
 }
 
-async fn wait_for_counts(node: &Node, id: skein_core::MachineId, minimum: [u64; 3]) -> [(String, u64); 3] {
+async fn wait_for_counts(node: &Node, id: skein_model::MachineId, minimum: [u64; 3]) -> [(String, u64); 3] {
     let mut found = None;
     common::eventually(|| {
         let counts: Vec<_> = ["a", "b", "c"].iter().filter_map(|name| last_count(node, id, name)).collect();

@@ -15,11 +15,12 @@ use common::{
 };
 use serde_json::{Value, json};
 use skein_cluster::store::Store;
-use skein_core::facts::{Fact, Settings, State, Volume};
-use skein_core::machine::MachineState;
-use skein_core::{AppId, NodeNumber, VolumeId, testing};
 use skein_machine::privileged::Author;
 use skein_machine::{Exec, MachineError, MachinesConfig, VolumeApps};
+use skein_model::facts::{Fact, Facts, Settings, Volume};
+use skein_model::machine::MachineState;
+use skein_model::{AppId, NodeNumber, VolumeId};
+use skein_testing as testing;
 use ulid::Ulid;
 
 /// The app of [`create_request`].
@@ -268,7 +269,7 @@ async fn counted_age_of_a_snapshot_survives_a_restart() {
 #[tokio::test]
 async fn apps_of_a_store_from_another_cluster_do_not_count_as_destroyed() {
     let cluster =
-        |id| State::from_facts([Fact::Settings(Settings { cluster: Ulid(id), ..testing::settings() })]);
+        |id| Facts::from_facts([Fact::Settings(Settings { cluster: Ulid(id), ..testing::settings() })]);
     let node = node().await;
     node.machines.create_snapshot(&volume(1)).await.unwrap();
     assert!(node.machines.foreign_apps(&cluster(1)).await.unwrap().is_empty());

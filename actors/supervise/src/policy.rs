@@ -98,8 +98,9 @@ impl Restarts {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[expect(clippy::disallowed_methods, reason = "only differences count, and there is no other instant")]
     fn base() -> Instant {

@@ -8,12 +8,13 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwap;
 use skein_cluster::clock;
 use skein_cluster::interface::{Interface, Packet};
-use skein_core::NodeNumber;
-use skein_core::sixpn::{PrivateAddress, relay, reply};
+use skein_model::NodeNumber;
+use skein_model::sixpn::PrivateAddress;
 
 use crate::endpoints::TunnelRemote;
 use crate::mesh::Mesh;
 use crate::outcome::Outcome;
+use crate::packets::{relay, reply};
 use crate::peers::PeerLocations;
 
 /// The port of the discard protocol (RFC 863).
@@ -164,7 +165,7 @@ mod tests {
     use std::net::Ipv6Addr;
     use std::os::unix::net::UnixDatagram;
 
-    use skein_core::{MachineId, NetworkId};
+    use skein_model::{MachineId, NetworkId};
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use boringtun::x25519::{PublicKey, StaticSecret};
-use skein_core::NodeNumber;
-use skein_core::key::WireGuardEndpoint;
-use skein_core::sixpn::FIRST_PEER;
+use skein_model::NodeNumber;
+use skein_model::key::WireGuardEndpoint;
+use skein_model::sixpn::FIRST_PEER;
 
 /// The private key of a node.
 #[derive(Clone)]

@@ -8,9 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lru::LruCache;
-use skein_core::policy::Transport;
-use skein_core::sixpn::PrivateAddress;
-use skein_core::sixpn::transport::FlowAddresses;
+use skein_model::policy::Transport;
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use tokio::sync::mpsc;
 
 /// The maximum number of TCP connections and UDP flows from one client to one address. The number of TCP connections
@@ -46,7 +45,6 @@ struct Client {
     /// The number of UDP flows to all addresses.
     udp_count: usize,
     queries: usize,
-    /// The number of the last flow.
     last_flow: u64,
 }
 
@@ -298,7 +296,7 @@ impl Drop for QueryEntry {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::{NetworkId, NodeNumber};
+    use skein_model::{NetworkId, NodeNumber};
 
     use super::*;
 

@@ -7,10 +7,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::policy::Transport;
-use skein_core::sixpn::transport::FlowAddresses;
-use skein_core::sixpn::{PrivateAddress, reply};
-use skein_core::udp::MAX_PAYLOAD;
+use skein_model::policy::Transport;
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
+use skein_model::udp::MAX_PAYLOAD;
 use skein_splice::{Stream, splice};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
@@ -22,6 +21,7 @@ use crate::delivery::Delivery;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
 use crate::outcome::Outcome;
 use crate::outside::{OutboundFlow, OutsideNetwork};
+use crate::packets::reply;
 use crate::stack::{self, Opening};
 
 /// The first local port of connections that this node opens.

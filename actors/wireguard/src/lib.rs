@@ -1,7 +1,7 @@
 //! The private network of Machines: the router of a node, the WireGuard tunnels to other nodes and to users'
 //! computers, and connections that leave the network.
 //!
-//! `skein_core::sixpn::packet` decides how a packet is handled, and this crate carries out the decision.
+//! `crate::packets::packet` decides how a packet is handled, and this crate carries out the decision.
 //! Both ends of a tunnel check the source address of each packet: it must belong to a Machine of the other
 //! node or to a WireGuard peer, unless the other node relays the packet for a third one. The modules form
 //! layers. Each imports only from those below it:
@@ -16,6 +16,8 @@
 //! | `service_clients`, `stack` | the clients of UDP services; TCP |
 //! | `endpoints`, `outcome`, `outside` | remote sides of tunnels; outcomes; the interface to the program |
 
+pub mod packets;
+
 mod delivery;
 mod endpoints;
 mod flow_table;
@@ -29,6 +31,7 @@ mod policies;
 mod router;
 mod service_clients;
 mod stack;
+mod stand_in;
 
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
 pub use mesh::Mesh;

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_cluster::clock;
-use skein_core::NodeNumber;
-use skein_core::sixpn::probe::{self, TunnelChange, TunnelHealth};
+use skein_model::NodeNumber;
 
 use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;
 use crate::outcome::Outcome;
 use crate::outside::OutsideNetwork;
+use crate::packets::probe;
+use crate::packets::probe::{TunnelChange, TunnelHealth};
 
 /// Only tunnels that carried a packet within this time are probed, in milliseconds.
 const USED_MS: u64 = 60_000;

@@ -2,12 +2,11 @@
 //! or when the remote side begins a handshake.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use boringtun::noise::handshake::parse_handshake_anon;
@@ -16,14 +15,14 @@ use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::PublicKey;
 use skein_cluster::clock;
 use skein_cluster::mesh::MeshSocket;
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 use tokio_util::sync::CancellationToken;
 
 use crate::endpoints::{KnownEndpoints, MeshSecret, TunnelEndpoint, TunnelRemote};
 use crate::outcome::Outcome;
 
 /// The longest packet that a tunnel carries, in bytes. The packets of Machines have at most
-/// [`skein_core::sixpn::MTU`] bytes, and those that a third node relays 48 bytes more.
+/// [`skein_model::sixpn::MTU`] bytes, and those that a third node relays 48 bytes more.
 const MAX_PACKET: usize = 2_048;
 /// The longest datagram, in bytes. WireGuard adds a header and a tag of 16 bytes each to a packet.
 const MAX_DATAGRAM: usize = MAX_PACKET + 32;
@@ -340,8 +339,8 @@ mod tests {
     use std::net::UdpSocket;
 
     use skein_cluster::LinkTable;
-    use skein_core::key::WireGuardEndpoint;
-    use skein_core::sixpn::FIRST_PEER;
+    use skein_model::key::WireGuardEndpoint;
+    use skein_model::sixpn::FIRST_PEER;
     use tokio::sync::mpsc;
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skein_core::sixpn::packet::Dropped;
+use crate::packets::packet::Dropped;
 
 /// The outcomes as metrics call them, in the order of [`Outcome`].
 const NAMES: [&str; 15] = [
@@ -51,7 +51,7 @@ pub(crate) enum Outcome {
     Absent,
     /// The queue of its receiver was full, or its sender has too many connections or DNS queries.
     Full,
-    /// It is longer than [`skein_core::sixpn::MTU`], or than a tunnel can carry.
+    /// It is longer than [`skein_model::sixpn::MTU`], or than a tunnel can carry.
     TooBig,
     /// It was forwarded for a node that can't reach its receiver at present.
     PassedOn,

@@ -4,10 +4,9 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
 use skein_cluster::BoxFuture;
-use skein_core::NodeNumber;
-use skein_core::sixpn::PrivateAddress;
-use skein_core::sixpn::transport::FlowAddresses;
-use skein_core::udp::ServiceDatagram;
+use skein_model::NodeNumber;
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
+use skein_model::udp::ServiceDatagram;
 use skein_splice::Stream;
 use tokio::net::UdpSocket;
 

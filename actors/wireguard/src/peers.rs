@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use skein_core::NodeNumber;
-use skein_core::sixpn::PrivateAddress;
+use skein_model::NodeNumber;
+use skein_model::sixpn::PrivateAddress;
 
 /// How often a node announces to the other nodes that a peer is connected to it and not to the peer's
 /// gateway, in milliseconds. The announcement is repeated for new nodes, and because messages can be lost.

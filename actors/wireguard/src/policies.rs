@@ -12,9 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use lru::LruCache;
-use skein_core::policy::{Direction, PacketFilter, RuleRef, Transport};
-use skein_core::sixpn::PrivateAddress;
-use skein_core::sixpn::filter::{PacketKind, classify, is_probably_client};
+use skein_model::policy::{Direction, PacketFilter, RuleRef, Transport};
+use skein_model::sixpn::PrivateAddress;
+
+use crate::packets::filter::{PacketKind, classify, is_probably_client};
 
 /// The maximum number of connections whose direction is remembered, about 100 bytes each. The one unused for
 /// longest is forgotten first.
@@ -189,11 +190,11 @@ pub(crate) fn target_ip(bytes: &[u8]) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::policy::{NetworkPolicy, PortRange, Rule, Selector};
-    use skein_core::sixpn::reply;
-    use skein_core::{NetworkId, NodeNumber};
+    use skein_model::policy::{NetworkPolicy, PortRange, Rule, Selector};
+    use skein_model::{NetworkId, NodeNumber};
 
     use super::*;
+    use crate::packets::reply;
 
     fn machine(number: u32) -> PrivateAddress {
         PrivateAddress { network: NetworkId(1), node: NodeNumber(1), number }

@@ -1,23 +1,18 @@
 //! The packet router of a node: forwards, delivers, answers or drops each packet from the node's Machines, from
 //! WireGuard peers and from other nodes.
 
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use skein_cluster::clock;
 use skein_cluster::interface::{Interface, Packet};
 use skein_cluster::metrics::Families;
-use skein_core::NodeNumber;
-use skein_core::policy::{Direction, RuleRef, Transport};
-use skein_core::sixpn::filter::{PacketKind, classify};
-use skein_core::sixpn::packet::{self, Origin, PacketAction};
-use skein_core::sixpn::reassembly::{Fragment, Reassembler};
-use skein_core::sixpn::transport::{self, FlowAddresses, TransportPacket};
-use skein_core::sixpn::{self, PrivateAddress, probe, relay, reply};
-use skein_core::udp::ServiceDatagram;
+use skein_model::policy::{Direction, RuleRef, Transport};
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
+use skein_model::udp::ServiceDatagram;
+use skein_model::{NodeNumber, sixpn};
 use skein_splice::Stream;
 use tokio_util::sync::CancellationToken;
 
@@ -29,6 +24,11 @@ use crate::link_probes::LinkProbes;
 use crate::mesh::Mesh;
 use crate::outcome::{Outcome, OutcomeCounters};
 use crate::outside::{OutboundFlow, OutsideNetwork};
+use crate::packets::filter::{PacketKind, classify};
+use crate::packets::packet::{Origin, PacketAction};
+use crate::packets::reassembly::{Fragment, Reassembler};
+use crate::packets::transport::TransportPacket;
+use crate::packets::{packet, probe, relay, reply, transport};
 use crate::peers::Peer;
 use crate::policies::{self, Filters, Policies};
 use crate::service_clients::ServiceClients;

@@ -2,7 +2,7 @@
 //! of the Machine is a response if it goes from the service's port to the address of such a client.
 //!
 //! A program that listens on IPv4 only refuses the datagrams of IPv6 clients. It then sees these clients under
-//! IPv4 stand-ins ([`skein_core::udp::stand_in`]).
+//! IPv4 stand-ins ([`crate::stand_in`]).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lru::LruCache;
-use skein_core::sixpn::transport::FlowAddresses;
-use skein_core::sixpn::{GLOBAL_SERVICES, GLOBAL_SERVICES_V6, PrivateAddress, reply};
-use skein_core::udp::{Direction, FlowKey, ServiceDatagram, stand_in};
-use skein_core::{MachineId, NodeNumber};
+use skein_model::sixpn::{FlowAddresses, GLOBAL_SERVICES, GLOBAL_SERVICES_V6, PrivateAddress};
+use skein_model::udp::{Direction, FlowKey, ServiceDatagram};
+use skein_model::{MachineId, NodeNumber};
+
+use crate::packets::reply;
+use crate::stand_in;
 
 /// The maximum number of clients of one port of a Machine. A further one replaces the client that was idle for longest.
 const MAX_CLIENTS: NonZeroUsize = NonZeroUsize::new(65_536).unwrap();
@@ -182,10 +184,10 @@ impl ServiceClients {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::NetworkId;
-    use skein_core::sixpn::transport::{TransportPacket, read};
+    use skein_model::NetworkId;
 
     use super::*;
+    use crate::packets::transport::{TransportPacket, read};
 
     const IDLE: Duration = Duration::from_secs(1);
     const MACHINE: PrivateAddress = PrivateAddress { network: NetworkId(1), node: NodeNumber(1), number: 7 };

@@ -11,8 +11,8 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use skein_cluster::entropy;
-use skein_core::sixpn;
-use skein_core::sixpn::transport::FlowAddresses;
+use skein_model::sixpn;
+use skein_model::sixpn::FlowAddresses;
 use skein_splice::Stream;
 use smoltcp::iface::{Config, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
@@ -39,7 +39,6 @@ impl<T: Fn(&[u8]) -> bool> Deliver for T {}
 struct PacketDevice<F> {
     received: Option<Vec<u8>>,
     deliver: F,
-    /// Whether the Machine is gone.
     gone: bool,
 }
 

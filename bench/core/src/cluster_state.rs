@@ -3,14 +3,14 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skein_core::age::Confirmed;
-use skein_core::facts::{Command, Proposal, Scope, Settings, State, Token};
-use skein_core::id::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, ProcessGroup, TokenId, VersionId};
-use skein_core::key::NodeRecord;
-use skein_core::load::LoadClass;
-use skein_core::machine::{MachineConfig, MachineState};
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, NodeFacts, Snapshot, fold};
+use skein_model::age::Confirmed;
+use skein_model::facts::{Command, Facts, Proposal, Scope, Settings, Token};
+use skein_model::id::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, ProcessGroup, TokenId, VersionId};
+use skein_model::key::NodeRecord;
+use skein_model::load::LoadClass;
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
 use ulid::Ulid;
 
 /// The id of the app.
@@ -80,7 +80,7 @@ fn node_state(node: u64, machines: impl Iterator<Item = u64>) -> NodeFacts {
     }
 }
 
-fn registry() -> State {
+fn registry() -> Facts {
     let token = Token {
         id: TokenId(Ulid(1)),
         hash: [0; 32],
@@ -105,7 +105,7 @@ fn registry() -> State {
         Command::Init { settings, org, slug: "personal".parse().expect("invariant: a name"), token },
         Command::CreateApp { id: APP, name: name("bench"), org, network },
     ];
-    let mut state = State::default();
+    let mut state = Facts::default();
     for (request, command) in (1..).zip(commands) {
         let proposal = Proposal { request: Ulid(request), now_ms: 0, command };
         state.apply(&proposal).0.expect("invariant: an empty registry accepts these commands");

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 
 /// The nodes with calls that have not been handled. Clones share the set.
 #[derive(Debug, Clone, Default)]

@@ -9,13 +9,12 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::Tasks;
 use skein_cluster::gossip::Membership;
-use skein_cluster::{Gossip, GossipConfig, GossipTransport, Members};
-use skein_core::NodeNumber;
-use skein_core::fault::LinkRule;
-use skein_core::random::Seed;
-use skein_core::region::Regions;
+use skein_cluster::{Gossip, GossipConfig, GossipTransport, Members, Tasks};
+use skein_model::NodeNumber;
+use skein_model::fault::LinkRule;
+use skein_model::random::Seed;
+use skein_model::region::Regions;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -29,7 +28,7 @@ use crate::schedule::{Micros, SECOND, Schedule, micros};
 /// A message in flight: its arrival time, sender, receiver and content.
 type InFlight = (Micros, NodeNumber, NodeNumber, Bytes);
 
-struct Shared {
+struct GossipNetwork {
     epoch: Instant,
     network: Mutex<Network>,
     nodes: Mutex<BTreeMap<NodeNumber, Gossip>>,
@@ -37,7 +36,7 @@ struct Shared {
 }
 
 struct Transport {
-    shared: Weak<Shared>,
+    shared: Weak<GossipNetwork>,
     from: NodeNumber,
 }
 
@@ -54,7 +53,11 @@ impl GossipTransport for Transport {
     }
 }
 
-async fn deliver(shared: Weak<Shared>, epoch: Instant, mut messages: mpsc::UnboundedReceiver<InFlight>) {
+async fn deliver(
+    shared: Weak<GossipNetwork>,
+    epoch: Instant,
+    mut messages: mpsc::UnboundedReceiver<InFlight>,
+) {
     let mut schedule = Schedule::default();
     loop {
         let now = micros(epoch.elapsed());
@@ -79,7 +82,7 @@ async fn deliver(shared: Weak<Shared>, epoch: Instant, mut messages: mpsc::Unbou
 
 /// A cluster of nodes that run only the real gossip.
 pub struct ChitchatCluster {
-    shared: Arc<Shared>,
+    shared: Arc<GossipNetwork>,
     regions: Arc<Regions>,
     count: u32,
     generation: u64,
@@ -89,14 +92,14 @@ pub struct ChitchatCluster {
 impl ChitchatCluster {
     /// Starts the nodes 1 to `count` within one tick. Requires a runtime with a paused clock.
     pub async fn new(count: u32, seed: &Seed) -> Self {
-        use skein_core::Random;
+        use skein_model::Random;
         let regions: Arc<Regions> = Arc::default();
         let mut network = Network::new(Arc::clone(&regions), seed.child("network"));
         network.add((1..=count).map(NodeNumber).map(|number| (number, region_of(&regions, number))));
         let (sender, messages) = mpsc::unbounded_channel();
         let epoch = Instant::now();
         let shared =
-            Shared { epoch, network: Mutex::new(network), nodes: Mutex::default(), messages: sender };
+            GossipNetwork { epoch, network: Mutex::new(network), nodes: Mutex::default(), messages: sender };
         let shared = Arc::new(shared);
         let mut delivery = JoinSet::new();
         delivery.spawn(deliver(Arc::downgrade(&shared), epoch, messages));

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use skein_core::AppId;
-use skein_core::autostop::wake::StartTarget;
+use skein_model::AppId;
+use skein_routing::autostop::wake::StartTarget;
 
 /// An app, and the region or the Machine in which a start is needed.
 pub type DemandKey = (AppId, StartTarget);

@@ -1,7 +1,8 @@
 //! The initial registry state of a simulated cluster, and the commands that extend it.
 
-use skein_core::facts::{Command, Settings};
-use skein_core::{AppId, NodeNumber, RegionCode, testing};
+use skein_model::facts::{Command, Settings};
+use skein_model::{AppId, NodeNumber, RegionCode};
+use skein_testing as testing;
 use ulid::Ulid;
 
 const SECRET: [u8; 32] = [7; 32];

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use skein_core::NodeNumber;
-use skein_core::fault::LinkRule;
-use skein_core::random::Seed;
-use skein_core::suspicion::SILENCE;
-use skein_core::{Random, region::Regions};
+use skein_model::fault::LinkRule;
+use skein_model::random::Seed;
+use skein_model::region::Regions;
+use skein_model::suspicion::SILENCE;
+use skein_model::{NodeNumber, Random};
 
 use crate::fit::gossip::measure;
 use crate::gossip::Params;
@@ -18,7 +18,6 @@ use crate::schedule::{MS, Micros, SECOND, Schedule, micros};
 /// The measurements for one cluster size and loss rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Figure {
-    /// The number of nodes.
     pub nodes: u32,
     /// The fraction of packets that is lost.
     pub loss: f64,

@@ -7,18 +7,18 @@ mod node_state;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use member::Member;
+pub use node_state::NodeState;
 use skein_cluster::Members;
 use skein_cluster::gossip::push::{self, PushCandidate};
-use skein_core::age::Confirmed;
-use skein_core::random::Seed;
-use skein_core::snapshot::NodeFacts;
-use skein_core::{NodeNumber, Random};
+use skein_model::age::Confirmed;
+use skein_model::random::Seed;
+use skein_model::snapshot::NodeFacts;
+use skein_model::{NodeNumber, Random};
 
 use crate::async_bridge::{PendingNodes, lock};
 use crate::detector::Heartbeats;
 use crate::schedule::{MS, Micros};
-pub use member::Member;
-pub use node_state::NodeState;
 
 /// The number of live peers that chitchat gossips with at each tick.
 const FANOUT: usize = 3;
@@ -103,7 +103,6 @@ pub struct DigestMessage(Digest);
 pub struct Outgoing {
     /// The receiver.
     pub to: NodeNumber,
-    /// The message.
     pub message: Message,
     /// Its length in bytes.
     pub bytes: usize,

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use skein_cluster::Members;
 use skein_cluster::gossip::Membership as _;
-use skein_core::fault::LinkRule;
-use skein_core::key::NodeRecord;
-use skein_core::random::Seed;
-use skein_core::record::MachineRecord;
-use skein_core::region::Regions;
-use skein_core::{AppId, ConfigHash, NodeNumber, Random, RegionCode, VersionId, testing};
+use skein_model::fault::LinkRule;
+use skein_model::key::NodeRecord;
+use skein_model::random::Seed;
+use skein_model::record::MachineRecord;
+use skein_model::region::Regions;
+use skein_model::{AppId, ConfigHash, NodeNumber, Random, RegionCode, VersionId};
+use skein_testing as testing;
 
 use crate::facts;
 use crate::gossip::{Member, Params};

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use skein_cluster::Members;
-use skein_core::NodeNumber;
-use skein_core::random::Seed;
+use skein_model::NodeNumber;
+use skein_model::random::Seed;
 
 use crate::async_bridge::PendingNodes;
 use crate::gossip::{Gossiper, Member, Message, Outgoing, Params};
@@ -27,7 +27,6 @@ pub enum Event {
         from: NodeNumber,
         /// The receiver.
         to: NodeNumber,
-        /// The message.
         message: Message,
     },
 }

@@ -6,8 +6,8 @@
 
 use std::fmt;
 
-use skein_core::Random;
-use skein_core::random::Seed;
+use skein_model::Random;
+use skein_model::random::Seed;
 
 use crate::schedule::{MS, Micros};
 
@@ -87,7 +87,6 @@ pub enum Input {
     Machine {
         /// The alias of the Machine.
         machine: u8,
-        /// The change.
         change: Change,
     },
     /// Sends requests, all at the same time.
@@ -109,7 +108,6 @@ pub enum Input {
     Load {
         /// The node whose edge receives the first request.
         edge: u8,
-        /// The number of edges.
         edges: u8,
         /// The alias of the app.
         app: u8,
@@ -122,31 +120,22 @@ pub enum Input {
     },
     /// Starts or ends the draining of a node.
     Drain {
-        /// The node.
         node: u8,
         /// Whether the node is draining from now on.
         on: bool,
     },
     /// Kills a node's process.
-    Kill {
-        /// The node.
-        node: u8,
-    },
+    Kill { node: u8 },
     /// Starts a dead node.
-    Restart {
-        /// The node.
-        node: u8,
-    },
+    Restart { node: u8 },
     /// Pauses or resumes a node's process.
     Pause {
-        /// The node.
         node: u8,
         /// Whether the process is paused from now on.
         on: bool,
     },
     /// Sets the offset of a node's wall clock.
     Skew {
-        /// The node.
         node: u8,
         /// The offset in milliseconds. It is often larger than the time that a node is down, so a restarted
         /// node can have a start time before the end of its previous incarnation.
@@ -407,8 +396,9 @@ pub fn decode(bytes: &[u8], nodes: u8) -> Trace {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn trace_depends_only_on_the_seed_and_every_third_has_no_faults() {

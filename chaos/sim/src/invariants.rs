@@ -1,15 +1,15 @@
 //! The invariants that only the simulator can check, because they need its knowledge of the true state. Those
-//! that can also be observed from outside are in [`skein_core::invariants`].
+//! that can also be observed from outside are in [`skein_model::invariants`].
 
 use std::time::Duration;
 
-pub use skein_core::invariants::{
+pub use skein_model::invariants::{
     Verdict, View, Violation, delivered_to_its_app, executed_at_most_once, views_are_equal, within_hard_limit,
 };
-use skein_core::invariants::{difference, ensure};
-use skein_core::queue::MAX_REFUSALS_BY_FULL_MACHINES;
-use skein_core::region::Regions;
-use skein_core::{AppId, MachineId, NodeNumber, RegionCode};
+use skein_model::invariants::{difference, ensure};
+use skein_model::region::Regions;
+use skein_model::{AppId, MachineId, NodeNumber, RegionCode};
+use skein_routing::queue::MAX_REFUSALS_BY_FULL_MACHINES;
 
 use crate::reference::SlotState;
 use crate::schedule::{MS, Micros};
@@ -86,9 +86,7 @@ pub fn folds_are_equal(viewer: NodeNumber, incremental: &View, from_scratch: &Vi
 /// An edge's knowledge of a Machine at the time of a routing decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownMachine {
-    /// The Machine.
     pub machine: MachineId,
-    /// Its region.
     pub region: RegionCode,
     /// Whether the Machine is started, healthy and not cordoned, has a service on the port, and runs on a
     /// node that is not draining.
@@ -98,7 +96,6 @@ pub struct KnownMachine {
     pub excluded: bool,
     /// Whether the Machine's node counts as alive.
     pub alive: bool,
-    /// Whether the Machine's node is suspect.
     pub suspect: bool,
     /// Whether the edge has ejected the Machine, because it accepts no connections or does not respond.
     pub ejected: bool,
@@ -190,7 +187,6 @@ fn reason_to_prefer(
 /// The constraints and the result of one routing decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoutingDecision {
-    /// The number of the request.
     pub request: u64,
     /// The only Machine that may serve the request, if it names one.
     pub machine: Option<MachineId>,

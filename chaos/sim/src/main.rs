@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use skein_cluster::entropy::Entropy;
-use skein_core::Random;
-use skein_core::random::Seed;
+use skein_model::Random;
+use skein_model::random::Seed;
 use skein_sim::run::{Plan, shrink};
 use skein_sim::world::IncidentCounts;
 use skein_sim::{figures, fit};

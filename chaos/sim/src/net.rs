@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skein_cluster::LinkTable;
-use skein_core::fault::{LinkRule, PacketVerdict};
-use skein_core::random::Seed;
-use skein_core::region::Regions;
-use skein_core::{NodeNumber, RegionCode};
+use skein_model::fault::{LinkRule, PacketVerdict};
+use skein_model::random::Seed;
+use skein_model::region::Regions;
+use skein_model::{NodeNumber, RegionCode};
 
 use crate::schedule::{MS, Micros, micros};
 

@@ -14,18 +14,19 @@ use skein_cluster::local::Upstream;
 use skein_cluster::publish::SnapshotBuilder;
 use skein_cluster::registry::{ProposeError, Registry};
 use skein_cluster::{BoxFuture, LocalMachine, Members};
-use skein_core::autostop::IdleAction;
-use skein_core::autostop::start::Starter;
-use skein_core::budget::RetryBudget;
-use skein_core::estimate::Estimates;
-use skein_core::facts::{Outcome, Proposal, State};
-use skein_core::key::NodeRecord;
-use skein_core::load::{LoadClass, Permit, Slots};
-use skein_core::machine::{Autostop, Concurrency, MachineConfig, MachineState, Port, Service};
-use skein_core::queue::Bounds;
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, Snapshot, fold};
-use skein_core::{AppId, ConfigHash, MachineId, NodeNumber, RegionCode, VersionId, testing};
+use skein_model::facts::{Facts, Outcome, Proposal};
+use skein_model::key::NodeRecord;
+use skein_model::load::{LoadClass, Permit, Slots};
+use skein_model::machine::{Autostop, Concurrency, MachineConfig, MachineState, Port, Service};
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, Snapshot, fold};
+use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, RegionCode, VersionId};
+use skein_routing::autostop::IdleAction;
+use skein_routing::autostop::start::Starter;
+use skein_routing::budget::RetryBudget;
+use skein_routing::estimate::Estimates;
+use skein_routing::queue::Bounds;
+use skein_testing as testing;
 use tokio::sync::watch;
 use ulid::Ulid;
 
@@ -44,15 +45,11 @@ use crate::world::Preamble;
 /// A Machine and its state on the node that runs it.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    /// Its id.
     pub(crate) id: MachineId,
-    /// Its app.
     pub(crate) app: AppId,
-    /// Its configuration.
     pub(crate) config: Arc<MachineConfig>,
     /// The hash of [`Self::config`].
     pub(crate) hash: ConfigHash,
-    /// Its state.
     pub(crate) state: MachineState,
     /// Whether its health checks pass.
     pub(crate) healthy: bool,
@@ -203,9 +200,9 @@ pub(crate) struct NodeHandles {
     registry: Arc<dyn Registry>,
     /// Receives the members that are folded into the snapshot.
     members: watch::Receiver<Members>,
-    facts: watch::Receiver<(u64, Arc<State>)>,
+    facts: watch::Receiver<(u64, Arc<Facts>)>,
     /// Receives the registry's state, from which gossip takes its seeds.
-    pub(crate) nodes: watch::Receiver<(u64, Arc<State>)>,
+    pub(crate) nodes: watch::Receiver<(u64, Arc<Facts>)>,
     writes: Vec<(Ulid, BoxFuture<'static, Answer>)>,
 }
 
@@ -259,9 +256,7 @@ impl NodeHandles {
 /// A node.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// Its number.
     pub(crate) number: NodeNumber,
-    /// Its region.
     pub(crate) region: RegionCode,
     /// The number of its current incarnation, or `None` while the node is dead.
     pub(crate) incarnation: Option<u64>,
@@ -275,7 +270,6 @@ pub(crate) struct Node {
     pub(crate) skew: i64,
     /// A wrong load that its worker reports for every Machine, if set.
     pub(crate) false_load: Option<u32>,
-    /// Its Machines.
     pub(crate) machines: BTreeMap<MachineId, Machine>,
     /// Its Machines, as the worker publishes them.
     pub(crate) local: OrdMap<MachineId, Arc<LocalMachine>>,
@@ -289,7 +283,6 @@ pub(crate) struct Node {
     folded: Members,
     /// The earliest time of the next fold.
     pub(crate) next_fold: Micros,
-    /// Whether a fold is scheduled.
     pub(crate) is_fold_scheduled: bool,
     /// Configurations that the node is fetching from other nodes.
     pub(crate) config_fetches: BTreeMap<ConfigHash, ConfigFetch>,

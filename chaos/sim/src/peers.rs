@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use skein_core::region::Regions;
-use skein_core::suspicion::{Proximity, SuspicionDetector};
-use skein_core::{NodeNumber, RegionCode};
+use skein_model::region::Regions;
+use skein_model::suspicion::{Proximity, SuspicionDetector};
+use skein_model::{NodeNumber, RegionCode};
 
 use crate::net::IDLE_TIMEOUT;
 use crate::schedule::{Micros, SECOND, micros};

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use skein_core::queue::{Bounds, HintResult, MachineFilter, QueueFull, Queues, ServiceKey, Ticket};
+use skein_routing::queue::{Bounds, HintResult, MachineFilter, QueueFull, Queues, ServiceKey, Ticket};
 
 use crate::schedule::{Micros, SECOND};
 

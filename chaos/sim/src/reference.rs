@@ -11,13 +11,13 @@ mod slots;
 
 use std::collections::BTreeMap;
 
-use skein_core::queue::Bounds;
-use skein_core::{AppId, MachineId, NodeNumber, RegionCode};
-
-use crate::schedule::{MS, Micros, SECOND};
 use history::History;
 pub use request::Cause;
 pub use reservations::SlotState;
+use skein_model::{AppId, MachineId, NodeNumber, RegionCode};
+use skein_routing::queue::Bounds;
+
+use crate::schedule::{MS, Micros, SECOND};
 
 /// The longest time that a node's knowledge lags while there are no faults. It covers the spread of a change
 /// by gossip (about 0.5 s at 25 nodes), a fold, and the replication of a registry entry.
@@ -34,7 +34,6 @@ const FAULT_FREE: Micros = 10 * SECOND;
 /// The true state of a Machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Status {
-    /// The Machine exists.
     pub exists: bool,
     /// Its process runs.
     pub started: bool,
@@ -51,7 +50,6 @@ pub struct NodeStatus {
     pub runs: bool,
     /// Its process runs and is not paused.
     pub answers: bool,
-    /// It is draining.
     pub draining: bool,
 }
 

@@ -1,5 +1,5 @@
 //! A model of the registry: Raft as openraft 0.9 implements it, and the writes of
-//! `skein_cluster::registry`, over the virtual network. The replicated state is the production's [`State`].
+//! `skein_cluster::registry`, over the virtual network. The replicated state is the production's [`Facts`].
 //! [`RegistryReplicas`] describes how the model differs from the real implementation.
 
 mod cluster;
@@ -13,21 +13,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use cluster::RegistryCluster;
+pub use handle::RegistryHandle;
+use message::Kind;
+pub use message::{Answer, Event, FutureEvents, Message};
+use replica::Replica;
 use skein_cluster::registry::ElectionGuard;
-use skein_core::facts::{Command, Outcome, Proposal, Refusal, State};
-use skein_core::random::Seed;
-use skein_core::{NodeNumber, Random};
+use skein_model::facts::{Command, Facts, Outcome, Proposal, Refusal};
+use skein_model::random::Seed;
+use skein_model::{NodeNumber, Random};
 use tokio::sync::oneshot;
 use ulid::Ulid;
 
 use crate::async_bridge::PendingNodes;
 use crate::net::{Class, Network};
 use crate::schedule::{MS, Micros};
-pub use cluster::RegistryCluster;
-pub use handle::RegistryHandle;
-use message::Kind;
-pub use message::{Answer, Event, FutureEvents, Message};
-use replica::Replica;
 
 /// The parameters that are fitted to the real implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -196,7 +196,7 @@ impl RegistryReplicas {
     }
 
     /// Returns the index of the last entry that a node has applied, and the node's registry state.
-    pub fn state(&self, number: NodeNumber) -> Option<(u64, Arc<State>)> {
+    pub fn state(&self, number: NodeNumber) -> Option<(u64, Arc<Facts>)> {
         let replica = self.replicas.get(&number)?;
         Some((replica.applied as u64, Arc::clone(&replica.state)))
     }

@@ -9,28 +9,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::HeaderMap;
-use skein_core::autostop::wake;
-use skein_core::balance::Constraint;
-use skein_core::budget::RetryBudget;
-use skein_core::code::ErrorCode;
-use skein_core::estimate::{AttemptEnd, Estimate, Estimates};
-use skein_core::load::LoadClass;
-use skein_core::machine::MachineState;
-use skein_core::queue::{MachineFilter, QueueFull, ServiceKey};
-use skein_core::random::Seed;
-use skein_core::region::Regions;
-use skein_core::replay::Form;
-use skein_core::replay::cache::cache_fields::CacheFields;
-use skein_core::replay::client_selection::ClientSelection;
-use skein_core::retry::Failure;
-use skein_core::routing::{
-    self, AttemptTarget, Cause, Client, DecisionReport, Instruction, Repeatable, Routing, RoutingError,
-    RoutingInputs, Shared, Step, Timeouts, Wait, Woken,
+use skein_model::code::ErrorCode;
+use skein_model::load::LoadClass;
+use skein_model::machine::MachineState;
+use skein_model::random::Seed;
+use skein_model::region::Regions;
+use skein_model::snapshot::{MachineView, Snapshot};
+use skein_model::suspicion::Proximity;
+use skein_model::wire::RefuseReason;
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::autostop::wake;
+use skein_routing::balance::Constraint;
+use skein_routing::budget::RetryBudget;
+use skein_routing::estimate::{AttemptEnd, Estimate, Estimates};
+use skein_routing::queue::{MachineFilter, QueueFull, ServiceKey};
+use skein_routing::replay::Form;
+use skein_routing::replay::cache::cache_fields::CacheFields;
+use skein_routing::replay::client_selection::ClientSelection;
+use skein_routing::retry::Failure;
+use skein_routing::routing;
+use skein_routing::routing::{
+    AttemptTarget, Cause, Client, DecisionReport, EdgeResources, Instruction, Repeatable, Routing,
+    RoutingError, RoutingInputs, Step, Timeouts, Wait, Woken,
 };
-use skein_core::snapshot::{MachineView, Snapshot};
-use skein_core::suspicion::Proximity;
-use skein_core::wire::RefuseReason;
-use skein_core::{AppId, MachineId, NodeNumber};
 
 use crate::demand::{Demands, StartWait};
 use crate::invariants::{KnownMachine, RoutingDecision};
@@ -181,15 +182,10 @@ impl Default for Progress {
 /// The state of an edge that its requests share.
 #[derive(Debug, Clone)]
 pub struct Edge {
-    /// Its node.
     pub node: NodeNumber,
-    /// The clock.
     pub clock: Arc<Clock>,
-    /// Its peers.
     pub peers: Arc<Peers>,
-    /// The regions.
     pub regions: Arc<Regions>,
-    /// Whether the node is draining.
     pub draining: Arc<AtomicBool>,
     /// Its current snapshot.
     pub reader: Rc<RefCell<Arc<Snapshot>>>,
@@ -212,7 +208,7 @@ pub struct EdgeRecorder {
     progress: RefCell<Progress>,
 }
 
-impl Shared for EdgeRecorder {
+impl EdgeResources for EdgeRecorder {
     type Place = QueueGuard;
     type Start = StartWait;
 
@@ -301,7 +297,6 @@ struct Sent {
 /// A request that has not ended.
 #[derive(Debug)]
 pub struct RoutedRequest {
-    /// The client's request.
     pub client: ClientRequest,
     /// `None` when the edge does not know the app.
     routing: Option<Routing<EdgeRecorder>>,

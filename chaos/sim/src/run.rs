@@ -1,6 +1,6 @@
 //! Runs one seed. If an invariant is broken, finds the shortest trace that breaks it.
 
-use skein_core::random::Seed;
+use skein_model::random::Seed;
 
 use crate::input::{Input, Trace, decode, generate};
 use crate::invariants::Violation;
@@ -13,9 +13,7 @@ const SHARED: &[&str] = &["fra", "fra", "nrt", "fra", "nrt", "ams", "nrt", "ams"
 /// The parameters of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The seed.
     pub seed: u64,
-    /// The number of nodes.
     pub nodes: u8,
     /// The number of random inputs, in addition to those that set up the cluster.
     pub steps: usize,

@@ -29,11 +29,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use skein_core::machine::MachineConfig;
-use skein_core::queue::Bounds;
-use skein_core::random::Seed;
-use skein_core::region::Regions;
-use skein_core::{ConfigHash, MachineId, NodeNumber, RegionCode};
+pub(crate) use event::Preamble;
+use event::{Event, Packet};
+use skein_model::machine::MachineConfig;
+use skein_model::random::Seed;
+use skein_model::region::Regions;
+use skein_model::{ConfigHash, MachineId, NodeNumber, RegionCode};
+use skein_routing::queue::Bounds;
 
 use crate::facts;
 use crate::gossip::Params;
@@ -47,8 +49,6 @@ use crate::queue::BOUNDS;
 use crate::reference::Reference;
 use crate::registry::{self, RegistryReplicas};
 use crate::schedule::{Micros, SECOND, Schedule};
-pub(crate) use event::Preamble;
-use event::{Event, Packet};
 
 /// The number of Raft voters in the registry.
 const VOTERS: usize = 3;
@@ -63,7 +63,6 @@ const ELECTION_LIMIT: Micros = 5 * SECOND;
 /// The configuration of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
-    /// The number of nodes.
     pub nodes: u8,
     /// After every n-th fold, the node's incrementally updated snapshot is compared with one built from scratch.
     pub compare_every: u64,
@@ -110,7 +109,6 @@ impl Setup {
 pub struct Counts {
     /// Requests received.
     pub requests: u64,
-    /// Requests that an app answered.
     pub answered: u64,
     /// Requests that failed. The reference model verifies the cause of each failure.
     pub failed: u64,

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use skein_cluster::Members;
 use skein_cluster::gossip::Membership;
-use skein_core::fault::LinkRule;
-use skein_core::random::Seed;
-use skein_core::{MachineId, NodeNumber};
+use skein_model::fault::LinkRule;
+use skein_model::random::Seed;
+use skein_model::{MachineId, NodeNumber};
 use skein_sim::chitchat_cluster::ChitchatCluster;
 use skein_sim::gossip_cluster::record;
 use skein_sim::schedule::SECOND;

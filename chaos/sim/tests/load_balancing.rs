@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::queue::Bounds;
+use skein_routing::queue::Bounds;
 use skein_sim::input::{Auto, Change, Input, Reply};
 use skein_sim::run::{RunResult, run_trace};
 use skein_sim::schedule::{MS, SECOND};

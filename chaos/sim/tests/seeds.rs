@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use proptest::prelude::*;
 use skein_cluster::entropy::Entropy;
-use skein_core::Random;
+use skein_model::Random;
 use skein_sim::run::{Plan, shrink};
 
 fn check_seed(seed: u64) {

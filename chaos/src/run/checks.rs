@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skein_core::AppName;
-use skein_core::api::ClusterJson;
-use skein_core::invariants::Violation;
+use skein_api_types::ClusterJson;
+use skein_model::AppName;
+use skein_model::invariants::Violation;
 use skein_testbed::CallError;
 use tokio::task::JoinSet;
 

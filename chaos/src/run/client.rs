@@ -10,11 +10,12 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{self};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use skein_core::{AppName, RegionCode};
+use skein_model::{AppName, RegionCode};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -38,7 +39,6 @@ const MAX_PARSED: usize = 64 << 10;
 #[derive(Debug, Clone)]
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,
-    /// The app's host name.
     pub(super) host: String,
     /// The TLS configuration, if the app serves only HTTPS.
     pub(super) tls: Option<rustls::ClientConfig>,

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
-use skein_core::NodeName;
-use skein_core::api::RunningNodeJson;
+use skein_api_types::RunningNodeJson;
+use skein_model::NodeName;
 use skein_testbed::NODE_LOG;
 
 use super::RunError;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use skein_core::api::ClusterJson;
-use skein_core::explain::{RequestRecord, lines};
+use skein_api_types::ClusterJson;
+use skein_routing::explain::{RequestRecord, lines};
 use skein_testbed::{CallError, NodeClient};
 
 use super::traffic::Explained;

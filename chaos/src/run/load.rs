@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::Random as _;
-use skein_core::random::Seed;
+use skein_model::Random as _;
+use skein_model::random::Seed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

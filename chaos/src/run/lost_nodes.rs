@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_core::NodeName;
+use skein_model::NodeName;
 
 use crate::observation::Observation;
 

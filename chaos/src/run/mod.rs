@@ -27,9 +27,10 @@ mod tests;
 use std::io;
 use std::path::PathBuf;
 
-use skein_core::api::ClusterJson;
-use skein_core::{AppName, NodeName, RegionCode};
+use skein_api_types::ClusterJson;
+use skein_model::{AppName, NodeName, RegionCode};
 use skein_testbed::{CallError, NodeClient, NodeSpec};
+pub use step::Runner;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -39,12 +40,9 @@ use crate::record::{RunRecord, Second, TimelineEntry, Writes};
 use crate::scenario::Scenario;
 use crate::verdict::{Verdicts, judge};
 
-pub use step::Runner;
-
 /// How a scenario is run.
 #[derive(Clone)]
 pub struct RunOptions {
-    /// The name of the scenario.
     pub scenario: String,
     /// The seed of the random numbers.
     pub seed: u64,
@@ -79,45 +77,24 @@ pub enum RunProgress {
 pub enum RunError {
     /// The cluster has no app of this name.
     #[error("the cluster has no app {app}, to which the scenario sends requests")]
-    NoApp {
-        /// The app.
-        app: AppName,
-    },
+    NoApp { app: AppName },
     /// The app serves no HTTP on port 80.
     #[error(
         "app {app} has no Machine that serves HTTP on port 80, so the scenario can't send requests to it"
     )]
-    NoService {
-        /// The app.
-        app: AppName,
-    },
+    NoService { app: AppName },
     /// The app that a load calls has no Machine in the region.
     #[error("app {app} has no Machine in {region}, which a load of the scenario calls")]
-    NoCalledMachine {
-        /// The app.
-        app: AppName,
-        /// The region.
-        region: RegionCode,
-    },
+    NoCalledMachine { app: AppName, region: RegionCode },
     /// The log of a node could not be read.
     #[error("read {}: {cause}", path.display())]
-    Log {
-        /// The log.
-        path: PathBuf,
-        /// The cause.
-        cause: io::Error,
-    },
+    Log { path: PathBuf, cause: io::Error },
     /// A call of the API failed.
     #[error(transparent)]
     Call(#[from] CallError),
     /// The memory and the open files of a node could not be read.
     #[error("read the resources of {node} below /proc: {cause}")]
-    Resources {
-        /// The node.
-        node: NodeName,
-        /// The cause.
-        cause: io::Error,
-    },
+    Resources { node: NodeName, cause: io::Error },
     /// A client could not be set up.
     #[error("set up the clients of the load: {0}")]
     Client(String),

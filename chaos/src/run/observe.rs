@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use skein_core::NodeName;
-use skein_core::api::{ClusterJson, RunningNodeJson};
+use skein_api_types::{ClusterJson, RunningNodeJson};
+use skein_model::NodeName;
 use skein_testbed::NodeClient;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

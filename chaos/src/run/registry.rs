@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Deserialize;
-use skein_core::AppName;
-use skein_core::invariants::{Verdict, acknowledged_write_is_kept};
+use skein_model::AppName;
+use skein_model::invariants::{Verdict, acknowledged_write_is_kept};
 use skein_testbed::{CallError, NodeClient};
 use tokio::time::Instant;
 

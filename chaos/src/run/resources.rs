@@ -1,13 +1,12 @@
 //! Reads the processes, open files and memory of nodes, to find leaks.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
-use skein_core::NodeName;
-use skein_core::api::RunningNodeJson;
-use skein_core::invariants::{Resources, Verdict, nothing_leaks};
+use skein_api_types::RunningNodeJson;
+use skein_model::NodeName;
+use skein_model::invariants::{Resources, Verdict, nothing_leaks};
 
 use super::RunError;
 

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skein_core::code::ErrorCode;
-use skein_core::invariants::{self, Verdict, Violation};
-use skein_core::machine::MachineState;
-use skein_core::{AppName, MachineId, NodeName};
+use skein_model::code::ErrorCode;
+use skein_model::invariants::{Verdict, Violation};
+use skein_model::machine::MachineState;
+use skein_model::{AppName, MachineId, NodeName, invariants};
 use skein_testbed::{NodeSpec, TestbedError};
 
 use super::counts::MetricRises;

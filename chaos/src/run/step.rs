@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::AppName;
-use skein_core::api::SeenMachineJson;
+use skein_api_types::SeenMachineJson;
+use skein_model::AppName;
 use skein_testbed::NodeClient;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

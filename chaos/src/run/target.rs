@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use skein_core::api::{AuthorityJson, EndpointJson, EndpointRequest, StatusJson};
-use skein_core::machine::MachineJson;
-use skein_core::{AppName, MachineId, NetworkId, RegionCode, sixpn};
+use skein_api_types::{AuthorityJson, EndpointJson, EndpointRequest, StatusJson};
+use skein_model::machine::MachineJson;
+use skein_model::{AppName, MachineId, NetworkId, RegionCode, sixpn};
 use skein_testbed::{CallError, NodeClient};
 
 use super::RunError;

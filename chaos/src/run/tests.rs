@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skein_core::api::{NodeJson, SeenMachineJson};
-use skein_core::region::Regions;
-use skein_core::{MachineId, NodeName, NodeNumber};
+use skein_api_types::{NodeJson, SeenMachineJson};
+use skein_model::region::Regions;
+use skein_model::{MachineId, NodeName, NodeNumber};
 use tokio::task::JoinSet;
 
 use super::checks::check_writes;
@@ -50,7 +50,7 @@ fn healthy_cluster(at_ms: u64) -> Observation {
         app: Some("hello".parse().unwrap()),
         node: node.number,
         region: node.region,
-        state: skein_core::machine::MachineState::Started,
+        state: skein_model::machine::MachineState::Started,
         healthy: true,
         cordoned: false,
         changed_ms: 1,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use skein_core::{AppName, RegionCode};
+use skein_model::{AppName, RegionCode};
 
 use super::state::millis;
 use crate::record::{Failure, FailureKind, Outage, Second, Traffic};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skein_core::MachineId;
-use skein_core::invariants::{Verdict, acknowledged_write_is_kept, executed_at_most_once};
+use skein_model::MachineId;
+use skein_model::invariants::{Verdict, acknowledged_write_is_kept, executed_at_most_once};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

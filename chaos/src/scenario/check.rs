@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use skein_core::{AppName, RegionCode};
+use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::parse::Parts;

@@ -7,7 +7,6 @@ pub struct Builtin {
     pub name: &'static str,
     /// Its file below `chaos/scenarios`, without `.toml`.
     pub file: &'static str,
-    /// Its text.
     pub text: &'static str,
     /// The heading of its group in lists.
     pub group: &'static str,

@@ -17,17 +17,16 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use skein_core::{AppName, NetworkName, RegionCode};
-use skein_testbed::NodeSpec;
-
-use crate::fault::Fault;
-use crate::millis;
-
 pub use check::{MissingRegions, fits};
 pub use count::{Counted, ExpectedCount};
 pub use library::{Builtin, builtin, builtins};
 pub use parse::{MAX_FILE_BYTES, parse};
+use serde::{Deserialize, Serialize};
+use skein_model::{AppName, NetworkName, RegionCode};
+use skein_testbed::NodeSpec;
+
+use crate::fault::Fault;
+use crate::millis;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.
 pub const SAMPLE_APP: &str = "hello";
@@ -58,7 +57,6 @@ pub struct Scenario {
 /// The cluster that a scenario needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSpec {
-    /// The nodes.
     pub nodes: Vec<NodeSpec>,
     /// Whether the real latency between the regions is simulated.
     pub real_latency: bool,
@@ -69,7 +67,6 @@ pub struct ClusterSpec {
 /// An app that is deployed before the load begins.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AppSpec {
-    /// Its name.
     pub name: AppName,
     /// The regions with Machines. Empty means one Machine for each node.
     pub regions: Vec<RegionCode>,
@@ -109,19 +106,16 @@ impl AppSpec {
 /// Requests at a steady rate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Load {
-    /// The app.
     pub app: AppName,
     /// Requests per second, of all regions together.
     pub rate: f64,
     /// The regions of the clients.
     pub from: Vec<RegionCode>,
-    /// The method.
     pub method: String,
     /// The path, with its query.
     pub path: String,
     /// Additional headers.
     pub headers: BTreeMap<String, String>,
-    /// The body.
     pub body: String,
     /// A text that the body of a successful answer has to contain. Empty if any body is accepted.
     pub answer_contains: String,
@@ -142,9 +136,7 @@ pub struct Load {
 /// A Machine that is called at the private address that it has when the load begins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CalledMachine {
-    /// Its app.
     pub app: AppName,
-    /// Its region.
     pub region: RegionCode,
 }
 
@@ -172,7 +164,6 @@ pub struct TimedFault {
     pub at: Duration,
     /// After which time it is healed; `None` for faults that are over at once, such as a restart.
     pub lasts: Option<Duration>,
-    /// The fault.
     pub fault: Fault,
 }
 
@@ -181,7 +172,6 @@ pub struct TimedFault {
 pub struct Step {
     /// When it is run.
     pub at: Duration,
-    /// The command.
     pub command: Command,
     /// How often it is run, all at the same time.
     pub times: u32,
@@ -198,22 +188,18 @@ pub enum Command {
     Machines {
         /// `start`, `stop`, `suspend`, `restart`, `cordon`, `uncordon` or `destroy`.
         verb: String,
-        /// The app.
         app: AppName,
         /// The region; `None` means all.
         region: Option<RegionCode>,
     },
     /// `deploy APP`: deploys an app again as the scenario describes it.
-    Deploy {
-        /// The app.
-        app: AppName,
-    },
+    Deploy { app: AppName },
     /// Any other command, with its arguments as the command line expects them. `{n}` in an argument stands for the
     /// number of the run, from 1, of a command that is run several times.
     Other(Vec<String>),
 }
 
-/// What must hold. The invariants of [`skein_core::invariants`] must always hold, without being listed.
+/// What must hold. The invariants of [`skein_model::invariants`] must always hold, without being listed.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Expect {
     /// The maximum number of requests that may fail. Without this and `failed_percent`, none may.

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use fly_toml::Diagnostic;
-use skein_core::code::ErrorCode;
-use skein_core::region::Regions;
-use skein_core::{AppName, RegionCode};
+use skein_model::code::ErrorCode;
+use skein_model::region::Regions;
+use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 use toml::de::DeTable;
 

@@ -1,6 +1,6 @@
 //! Reads the commands of a scenario.
 
-use skein_core::region::Regions;
+use skein_model::region::Regions;
 
 use super::reader::Fields;
 use super::{Command, Step, value};

@@ -149,7 +149,7 @@ fn faults_of_one_process_exclude_each_other_at_the_same_time() {
 #[test]
 fn cluster_fits_if_it_has_all_needed_nodes() {
     let scenario = parse(BEGIN).unwrap();
-    let nodes = |list| skein_testbed::by_regions(list, &skein_core::region::Regions::default()).unwrap();
+    let nodes = |list| skein_testbed::by_regions(list, &skein_model::region::Regions::default()).unwrap();
     assert_eq!(fits(&scenario, &nodes("iad:3,lhr,nrt")), Ok(()));
     let error = fits(&scenario, &nodes("iad,lhr")).unwrap_err().to_string();
     assert!(error.contains("needs iad-1, iad-2, lhr-1") && error.contains("has iad-1, lhr-1"), "{error}");

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use fly_toml::did_you_mean;
-use skein_core::RegionCode;
-use skein_core::region::Regions;
+use skein_model::RegionCode;
+use skein_model::region::Regions;
 use toml::de::DeValue;
 
 use super::reader::Value;

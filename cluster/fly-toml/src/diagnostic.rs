@@ -30,7 +30,6 @@ impl fmt::Display for Severity {
 /// A message about a position in a file. Displayed as `line:column: severity: key: message`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnostic {
-    /// The severity.
     pub severity: Severity,
     /// The line, from 1.
     pub line: usize,

@@ -6,13 +6,13 @@ mod shapes;
 use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
+pub(crate) use shapes::{BUILD, DEPLOY, EXPERIMENTAL, Keys, MACHINE_CHECK, METRICS, MOUNT, Shape, TOP, VM};
 
 use crate::platform::Setting;
 use crate::report::Report;
 use crate::sizes::amount;
 use crate::tree::Value;
 use crate::value::{Fields, Item, NumberUnit};
-pub(crate) use shapes::{BUILD, DEPLOY, EXPERIMENTAL, Keys, MACHINE_CHECK, METRICS, MOUNT, Shape, TOP, VM};
 
 impl<'a> Fields<'a> {
     /// Keeps the value of a key under the first of its names.

@@ -60,7 +60,7 @@ pub use load::{Format, Loaded, MAX_BYTES, load, load_with};
 pub use model::{
     AppConfig, Autostop, Build, Concurrency, Deploy, Experimental, HttpOptions, HttpResponseOptions,
     HttpService, Port, Probe, ProxyProtoOptions, ReplayCacheRule, RestartSection, ServiceSection,
-    ServiceSettings, TlsOptions, TopLevelCheck, VmSection,
+    ServiceSettings, TlsOptions, TopLevelCheck, VmSection, null_default,
 };
 pub use platform::{Finding, Setting};
 pub use render::render;

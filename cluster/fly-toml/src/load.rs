@@ -3,13 +3,11 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use crate::conflicts;
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::model::AppConfig;
 use crate::platform::{Finding, Setting};
-use crate::read;
 use crate::report::Report;
-use crate::syntax;
+use crate::{conflicts, read, syntax};
 
 /// The longest file that is read, in bytes. A longer one is an error.
 pub const MAX_BYTES: usize = 1 << 20;

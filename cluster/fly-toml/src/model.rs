@@ -5,20 +5,19 @@ mod service;
 
 use std::collections::BTreeMap;
 
+pub use port::{
+    Autostop, Concurrency, HttpOptions, HttpResponseOptions, Port, ProxyProtoOptions, ReplayCacheRule,
+    TlsOptions, null_default,
+};
 use serde::Serialize;
 use serde_json::Value;
-
-pub use port::{HttpOptions, HttpResponseOptions, Port, ProxyProtoOptions, ReplayCacheRule, TlsOptions};
-pub use service::{
-    Autostop, Concurrency, HttpService, Probe, ServiceSection, ServiceSettings, TopLevelCheck,
-};
+pub use service::{HttpService, Probe, ServiceSection, ServiceSettings, TopLevelCheck};
 
 use crate::duration::GoDuration;
 
 /// A whole `fly.toml`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct AppConfig {
-    /// The name of the app.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     /// The region of the first Machines, and by convention the one that takes writes.
@@ -30,13 +29,10 @@ pub struct AppConfig {
     /// The time that a Machine has to stop after this signal; 5 s by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kill_timeout: Option<GoDuration>,
-    /// `[build]`.
     #[serde(skip_serializing_if = "Build::is_empty")]
     pub build: Build,
-    /// `[experimental]`.
     #[serde(skip_serializing_if = "Experimental::is_empty")]
     pub experimental: Experimental,
-    /// `[deploy]`.
     #[serde(skip_serializing_if = "Deploy::is_empty")]
     pub deploy: Deploy,
     /// `[env]`: the environment of every Machine.
@@ -57,7 +53,6 @@ pub struct AppConfig {
     /// `[[restart]]`. The last section of a process group counts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub restart: Vec<RestartSection>,
-    /// `[[vm]]`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vm: Vec<VmSection>,
     /// All other keys as JSON, for example `mounts` and `statics`.
@@ -156,7 +151,6 @@ pub struct VmSection {
     /// `shared` or `performance`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_kind: Option<String>,
-    /// The number of CPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus: Option<u32>,
     /// The memory in mebibytes.

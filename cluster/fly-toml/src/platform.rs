@@ -22,7 +22,6 @@ pub enum Setting<'a> {
     Handlers(&'a [String]),
     /// The public ports of a UDP service. Datagrams may reach the app only if it listens on the same port.
     UdpPorts {
-        /// The public ports.
         public: &'a RangeInclusive<u16>,
         /// The port that the app listens on.
         internal: u16,

@@ -6,11 +6,9 @@
 /// A named size of a Machine, for example `shared-cpu-1x`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preset {
-    /// The preset's name.
     pub name: &'static str,
     /// `shared` or `performance`.
     pub cpu_kind: &'static str,
-    /// The number of CPUs.
     pub cpus: u32,
     /// The memory in mebibytes.
     pub memory_mb: u32,

@@ -62,8 +62,9 @@ pub fn split_words(line: &str) -> Result<Vec<String>, UnbalancedWords> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn words(line: &str) -> Vec<String> {
         split_words(line).unwrap()

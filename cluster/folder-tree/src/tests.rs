@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{CWD, FileType, Gid, Mode, RenameFlags, Uid, XattrFlags};
-use skein_core::testing::skipped;
+use skein_testing::skipped;
 
 use super::*;
 

@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use skein_core::suspicion::Proximity as _;
-use skein_core::wire::{Frame, Open, Query, RefuseReason, Refused, RelayPolicy, RelayedQuery};
-use skein_core::{NodeNumber, relay};
+use skein_model::suspicion::Proximity as _;
+use skein_model::wire::{Frame, Open, Query, RefuseReason, Refused, RelayPolicy, RelayedQuery};
+use skein_model::{NodeNumber, relay};
 
 use super::stream::{self, FrameStream, StreamError};
-use super::{AskError, Backhaul, OpenError, Shared, count};
+use super::{AskError, Backhaul, BackhaulParts, OpenError, count};
 use crate::clock;
 
 /// The longest time that a relaying node waits for an answer, whatever deadline the query has.
@@ -176,7 +176,7 @@ impl Backhaul {
 }
 
 /// Answers a query.
-pub(super) async fn answer(shared: Arc<Shared>, stream: FrameStream, from: NodeNumber, query: Query) {
+pub(super) async fn answer(shared: Arc<BackhaulParts>, stream: FrameStream, from: NodeNumber, query: Query) {
     let Some(handlers) = shared.handlers().await else { return };
     let priority = priority(&query);
     let answer =
@@ -186,7 +186,7 @@ pub(super) async fn answer(shared: Arc<Shared>, stream: FrameStream, from: NodeN
 
 /// Answers a relayed query, or forwards it to its target. Members trust each other to name the
 /// sender correctly, but a removed node is not accepted as a sender.
-pub(super) async fn relay_query(shared: Arc<Shared>, mut stream: FrameStream, relayed: RelayedQuery) {
+pub(super) async fn relay_query(shared: Arc<BackhaulParts>, mut stream: FrameStream, relayed: RelayedQuery) {
     let RelayedQuery { from, to, deadline_ms, .. } = relayed;
     let priority = priority(&relayed.query);
     let refused = |reason: &str| Err(reason.to_owned());
@@ -233,7 +233,7 @@ async fn reply_unreachable(mut stream: FrameStream) {
 }
 
 /// Whether the node is in the registry or is connected with a valid certificate.
-fn is_member(shared: &Shared, node: NodeNumber) -> bool {
+fn is_member(shared: &BackhaulParts, node: NodeNumber) -> bool {
     shared.peers.load().get(&node).is_some_and(|peer| peer.is_registered() || peer.is_connected())
 }
 

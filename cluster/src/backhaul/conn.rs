@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quinn::Connection;
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 
 use super::datagram::Datagram;
 use super::peers::PeerStatus;

@@ -73,8 +73,9 @@ fn with_kind(kind: u8, message: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn every_datagram_round_trips() {

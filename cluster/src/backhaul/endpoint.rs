@@ -18,9 +18,8 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::BackhaulConfig;
-use crate::clock;
 use crate::identity::Identity;
-use crate::link;
+use crate::{clock, link};
 
 /// The maximum size of the datagrams that a connection queues in each direction, in bytes. When a queue
 /// is full, its oldest datagrams are dropped.

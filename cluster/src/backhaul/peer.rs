@@ -14,8 +14,8 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use quinn::{ConnectionError, PathStats, VarInt};
-use skein_core::wire::{Frame, Open};
-use skein_core::{NodeNumber, Random, RegionCode};
+use skein_model::wire::{Frame, Open};
+use skein_model::{NodeNumber, Random, RegionCode};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +23,7 @@ use super::conn::Conn;
 use super::datagram::{Datagram, HALF_HEADER_LENGTH, HEADER_LENGTH};
 use super::peers::PeerStatus;
 use super::stream::{FrameStream, InFlight, StreamError};
-use super::{OpenError, PeerRecord, REMOVED, REPLACED, Shared, count, halves, serve};
+use super::{BackhaulParts, OpenError, PeerRecord, REMOVED, REPLACED, count, halves, serve};
 use crate::clock;
 use crate::entropy::Entropy;
 use crate::identity::certificate_name;
@@ -146,7 +146,7 @@ impl Peer {
 
     /// Adds a connection whose certificate proves that the other end is this peer, and serves it
     /// until it ends.
-    pub(super) fn add_connection(self: &Arc<Self>, shared: &Arc<Shared>, conn: Arc<Conn>) {
+    pub(super) fn add_connection(self: &Arc<Self>, shared: &Arc<BackhaulParts>, conn: Arc<Conn>) {
         self.with_conns(|conns| {
             // A node dials only when it has no connection, so an older connection dialled by the
             // same node is dead.
@@ -191,7 +191,10 @@ impl Peer {
     }
 
     /// Opens a stream on the current connection. Dials if there is none.
-    pub(super) async fn open(self: &Arc<Self>, shared: &Arc<Shared>) -> Result<FrameStream, OpenError> {
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        shared: &Arc<BackhaulParts>,
+    ) -> Result<FrameStream, OpenError> {
         let now = clock::now();
         self.status.record_use(now);
         self.status.detector.message_sent(now);
@@ -227,7 +230,7 @@ impl Peer {
         self.current.store(preferred(conns));
     }
 
-    async fn connect(self: &Arc<Self>, shared: &Arc<Shared>) -> Result<Arc<Conn>, OpenError> {
+    async fn connect(self: &Arc<Self>, shared: &Arc<BackhaulParts>) -> Result<Arc<Conn>, OpenError> {
         if let Some(conn) = self.current.load_full() {
             return Ok(conn);
         }
@@ -256,7 +259,7 @@ impl Peer {
     }
 
     /// Starts a dial unless a dial is in progress.
-    fn dial(self: &Arc<Self>, shared: &Arc<Shared>) {
+    fn dial(self: &Arc<Self>, shared: &Arc<BackhaulParts>) {
         if self.dialling.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -278,7 +281,7 @@ impl Peer {
         });
     }
 
-    async fn dial_once(self: &Arc<Self>, shared: &Arc<Shared>) -> Result<(), String> {
+    async fn dial_once(self: &Arc<Self>, shared: &Arc<BackhaulParts>) -> Result<(), String> {
         let address = self.record.load_full().ok_or("its address is not known yet")?.addr;
         self.status.detector.message_sent(clock::now());
         let name = certificate_name(self.number);
@@ -306,7 +309,7 @@ impl Peer {
     /// Keeps a connection open until the peer is removed from the cluster or `cancel` is cancelled.
     pub(super) async fn keep_connected(
         self: Arc<Self>,
-        shared: Arc<Shared>,
+        shared: Arc<BackhaulParts>,
         cancel: CancellationToken,
     ) -> Result<(), String> {
         tokio::select! {
@@ -317,7 +320,7 @@ impl Peer {
     }
 
     /// Connects to the peer again whenever there is no connection.
-    async fn reconnect(self: &Arc<Self>, shared: &Arc<Shared>) -> Infallible {
+    async fn reconnect(self: &Arc<Self>, shared: &Arc<BackhaulParts>) -> Infallible {
         let mut entropy = Entropy::default();
         if shared.identity.number() > self.number {
             let changed = self.changed.notified();
@@ -350,7 +353,7 @@ impl Peer {
     }
 
     /// Implements [`super::Backhaul::send_gossip`].
-    pub(super) fn send_gossip(self: &Arc<Self>, shared: &Arc<Shared>, message: Bytes) {
+    pub(super) fn send_gossip(self: &Arc<Self>, shared: &Arc<BackhaulParts>, message: Bytes) {
         let Some(conn) = self.current.load_full() else {
             let mut queued_gossip = self.queued_gossip.lock().unwrap_or_else(PoisonError::into_inner);
             queued_gossip.push_back(message);
@@ -376,7 +379,7 @@ impl Peer {
     }
 
     /// Implements [`super::Backhaul::send_udp`].
-    pub(super) fn send_udp(self: &Arc<Self>, shared: &Arc<Shared>, message: Bytes) -> bool {
+    pub(super) fn send_udp(self: &Arc<Self>, shared: &Arc<BackhaulParts>, message: Bytes) -> bool {
         let Some(conn) = self.current.load_full() else {
             self.dial(shared);
             return false;

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use imbl::OrdMap;
-use skein_core::NodeNumber;
-use skein_core::RegionCode;
-use skein_core::region::Regions;
-use skein_core::suspicion::{Proximity, SuspicionDetector};
+use skein_model::region::Regions;
+use skein_model::suspicion::{Proximity, SuspicionDetector};
+use skein_model::{NodeNumber, RegionCode};
 use tokio::sync::Notify;
 
 use crate::clock;
@@ -30,7 +29,6 @@ pub struct Peers {
 /// The state of one peer, for reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerReport {
-    /// The peer's number.
     pub node: NodeNumber,
     /// The round trip time, measured or estimated.
     pub rtt: Duration,

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarInt};
 use rustls_pki_types::CertificateDer;
-use skein_core::NodeNumber;
-use skein_core::wire::{ALPN, Frame, JOIN_ALPNS, Open};
+use skein_model::NodeNumber;
+use skein_model::wire::{ALPN, Frame, JOIN_ALPNS, Open};
 
 use super::conn::{Conn, Probes};
 use super::datagram::Datagram;
@@ -18,7 +18,7 @@ use super::halves::WaitingHalves;
 use super::peer::Peer;
 use super::stream::{FrameReceiver, FrameStream, INVALID_FRAME, InFlight, NO_FIRST_FRAME};
 use super::unverified::{UnverifiedLimit, Verdict};
-use super::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED, Shared, ask, count, endpoint};
+use super::{BackhaulParts, NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED, ask, count, endpoint};
 use crate::identity::{PeerIdentity, UnreadableCertificate};
 use crate::link::canonical;
 use crate::{clock, join};
@@ -30,7 +30,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Accepts connections until the endpoint closes.
-pub(super) async fn accept(shared: Arc<Shared>) {
+pub(super) async fn accept(shared: Arc<BackhaulParts>) {
     let limit = UnverifiedLimit::default();
     while let Some(incoming) = shared.endpoint.accept().await {
         let from = canonical(incoming.remote_address());
@@ -57,7 +57,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
 
 /// Completes the handshake of an incoming connection. Adds the connection of a member to its peer, and answers a node
 /// that wants to join.
-async fn admit(shared: &Arc<Shared>, incoming: Incoming) {
+async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
     let from = incoming.remote_address();
     let Ok(connecting) = incoming.accept() else { return };
     let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
@@ -109,13 +109,13 @@ async fn admit(shared: &Arc<Shared>, incoming: Incoming) {
     }
 }
 
-fn is_own_identity(shared: &Shared, connection: &Connection) -> bool {
+fn is_own_identity(shared: &BackhaulParts, connection: &Connection) -> bool {
     identity(connection).is_ok_and(|peer_identity| peer_identity.key_hash == shared.identity.key_hash())
 }
 
 /// Returns the identity of the peer if it is an accepted member, otherwise the code and reason for
 /// closing the connection.
-fn verify_member(shared: &Shared, connection: &Connection) -> Result<PeerIdentity, (VarInt, String)> {
+fn verify_member(shared: &BackhaulParts, connection: &Connection) -> Result<PeerIdentity, (VarInt, String)> {
     let refused = |reason: String| Err((NOT_A_MEMBER, reason));
     let peer_identity = identity(connection).map_err(|error| (NOT_A_MEMBER, error.to_string()))?;
     if peer_identity.number == shared.identity.number() {
@@ -151,7 +151,7 @@ pub(super) fn identity(connection: &Connection) -> Result<PeerIdentity, Unreadab
 }
 
 /// Counts and logs a refused connection.
-pub(super) fn record_refusal(shared: &Shared, from: SocketAddr, reason: &str) {
+pub(super) fn record_refusal(shared: &BackhaulParts, from: SocketAddr, reason: &str) {
     count(&shared.counters.refused_connections);
     let refused_connections = shared.counters.refused_connections.load(Ordering::Relaxed);
     if shared.counters.may_log_refusal() {
@@ -163,7 +163,7 @@ pub(super) fn record_refusal(shared: &Shared, from: SocketAddr, reason: &str) {
 
 /// Serves a connection until it ends. Returns the reason of the end.
 pub(super) async fn serve_connection(
-    shared: &Arc<Shared>,
+    shared: &Arc<BackhaulParts>,
     peer: &Arc<Peer>,
     conn: &Arc<Conn>,
 ) -> ConnectionError {
@@ -231,7 +231,7 @@ enum Event {
 }
 
 fn handle_datagram(
-    shared: &Shared,
+    shared: &BackhaulParts,
     peer: &Peer,
     conn: &Conn,
     (probes, udp_halves): (&mut Probes, &mut WaitingHalves),
@@ -266,7 +266,7 @@ fn handle_datagram(
     }
 }
 
-async fn handle_stream(shared: Arc<Shared>, mut stream: FrameStream) {
+async fn handle_stream(shared: Arc<BackhaulParts>, mut stream: FrameStream) {
     let first = tokio::time::timeout(FIRST_FRAME_TIMEOUT, stream.recv.next()).await;
     let open = match first {
         Ok(Ok(Some(Frame::Open(open)))) => open,
@@ -301,7 +301,7 @@ async fn handle_stream(shared: Arc<Shared>, mut stream: FrameStream) {
     }
 }
 
-async fn handle_message(shared: Arc<Shared>, peer: Arc<Peer>, mut receiver: FrameReceiver) {
+async fn handle_message(shared: Arc<BackhaulParts>, peer: Arc<Peer>, mut receiver: FrameReceiver) {
     match tokio::time::timeout(FIRST_FRAME_TIMEOUT, receiver.next()).await {
         Ok(Ok(Some(Frame::Open(Open::Gossip(message))))) => {
             if let Some(handlers) = shared.handlers().await {

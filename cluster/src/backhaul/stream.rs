@@ -11,8 +11,8 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use skein_core::NodeNumber;
-use skein_core::wire::{Frame, FrameError, MAX_DATA, Open};
+use skein_model::NodeNumber;
+use skein_model::wire::{Frame, FrameError, MAX_DATA, Open};
 use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 

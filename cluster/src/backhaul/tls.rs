@@ -12,7 +12,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, UnixTime};
-use skein_core::wire::{ALPN, JOIN_ALPNS};
+use skein_model::wire::{ALPN, JOIN_ALPNS};
 
 use crate::clock;
 use crate::identity::Identity;

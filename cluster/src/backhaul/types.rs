@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_core::wire::{JoinRefusal, JoinReply, JoinRequest, OpenTerminal, Outbound, Preamble, Query};
-use skein_core::{NodeNumber, RegionCode};
+use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest, OpenTerminal, Outbound, Preamble, Query};
+use skein_model::{NodeNumber, RegionCode};
 
 use super::stream::{FrameStream, StreamError};
 use super::tls::TlsError;
@@ -59,7 +59,6 @@ pub trait JoinPolicy: Send + Sync + 'static {
 pub struct PeerRecord {
     /// The address on which the member's backhaul listens.
     pub addr: SocketAddr,
-    /// The member's region.
     pub region: RegionCode,
     /// The SHA-256 of the member's public key. A certificate with another key is refused.
     pub key_hash: [u8; 32],
@@ -152,7 +151,6 @@ pub enum OpenError {
     /// The peer could not be dialled.
     #[error("node {node} is not reachable: {reason}")]
     Unreachable {
-        /// The node.
         node: NodeNumber,
         /// The transport's reason.
         reason: String,
@@ -180,7 +178,6 @@ pub enum AskError {
     /// The peer answered with an error.
     #[error("node {node} answered: {reason}")]
     Refused {
-        /// The node.
         node: NodeNumber,
         /// The error text from the peer.
         reason: String,
@@ -195,7 +192,6 @@ pub struct BackhaulCounts {
     pub refused_connections: u64,
     /// Streams and datagrams that were not valid frames.
     pub invalid_frames: u64,
-    /// Dials that failed.
     pub failed_dials: u64,
     /// Connections that ended while this node used them for sending.
     pub lost_connections: u64,
@@ -203,6 +199,5 @@ pub struct BackhaulCounts {
     pub gossip_dropped: u64,
     /// Join requests answered with a certificate.
     pub joined: u64,
-    /// Join requests refused.
     pub joins_refused: u64,
 }

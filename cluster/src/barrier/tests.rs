@@ -1,14 +1,16 @@
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use skein_model::facts::Facts;
+use skein_model::snapshot::{Changes, NodeFacts, fold};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
 use super::*;
 use crate::gossip::net::{Net, config as gossip_config, node, record, until};
 use crate::gossip::{Gossip, Members, Membership as _};
 use crate::publish::{self, Inputs};
 use crate::published_snapshot::{self, SnapshotPublisher};
-use skein_core::facts::State;
-use skein_core::snapshot::{Changes, NodeFacts, fold};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
 
 fn versions_of(node: u32, version: u64, applied: u64) -> NodeVersions {
     NodeVersions { node: NodeNumber(node), generation: 1, version, applied }
@@ -27,7 +29,7 @@ fn snapshot(applied: u64, nodes: &[(u32, u64, bool)]) -> Snapshot {
     };
     let changes = Changes {
         nodes: nodes.iter().map(facts).collect(),
-        registry: Some((applied, Arc::new(State::default()))),
+        registry: Some((applied, Arc::new(Facts::default()))),
         ..Changes::default()
     };
     fold(&Snapshot::default(), changes)
@@ -71,8 +73,8 @@ impl BarrierPeers for Peers {
 #[test]
 fn removed_node_is_skipped() {
     // The numbers up to 3 were assigned, but the registry has no node, so node 3 was removed.
-    let counters = skein_core::facts::Counters { node: 3, ..Default::default() };
-    let removed = State::from_facts([skein_core::facts::Fact::Counters(counters)]);
+    let counters = skein_model::facts::Counters { node: 3, ..Default::default() };
+    let removed = Facts::from_facts([skein_model::facts::Fact::Counters(counters)]);
     let changes = Changes { registry: Some((4, Arc::new(removed))), ..Changes::default() };
     let snapshot = fold(&snapshot(3, &[(3, 1, true)]), changes);
     assert_eq!(check_seen(&snapshot, &[versions_of(3, 9, 4)]), Ok(()));
@@ -182,7 +184,7 @@ async fn node_that_dies_during_the_barrier_is_left_out() {
 struct TestNode {
     gossip: Gossip,
     reader: SnapshotReader,
-    registry: watch::Sender<(u64, Arc<State>)>,
+    registry: watch::Sender<(u64, Arc<Facts>)>,
 }
 
 /// Queries nodes in the same process.
@@ -221,7 +223,7 @@ async fn all_nodes_have_a_change_after_the_barrier() {
     let net = Net::new();
     let mut tasks = JoinSet::new();
     let test_node = |gossip: Gossip| {
-        let registry = watch::Sender::new((1, Arc::new(State::default())));
+        let registry = watch::Sender::new((1, Arc::new(Facts::default())));
         let (publisher, reader) = published_snapshot::channel(Snapshot::default());
         let configs = mpsc::channel(1).1;
         let (members, registry_facts) = (gossip.members(), registry.subscribe());

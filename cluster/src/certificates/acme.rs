@@ -7,8 +7,8 @@ use data_encoding::BASE64URL_NOPAD;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, KeyPair, SanType};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
-use skein_core::HostName;
-use skein_core::facts::{Certificate, Source};
+use skein_model::HostName;
+use skein_model::facts::{Certificate, Source};
 
 use super::authority::{RootError, not_made};
 use super::import::{ImportError, import};

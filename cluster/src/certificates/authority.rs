@@ -9,7 +9,7 @@ use rcgen::{
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use skein_core::facts::AppAuthority;
+use skein_model::facts::AppAuthority;
 use time::{Duration, OffsetDateTime};
 
 use crate::clock;
@@ -150,7 +150,6 @@ pub fn root_pem(authority: &AppAuthority) -> String {
 
 /// A server certificate and its key.
 pub struct ServerCertificate {
-    /// The certificate (DER).
     pub certificate: CertificateDer<'static>,
     /// The private key (PKCS#8).
     pub key: PrivateKeyDer<'static>,

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use skein_core::HostName;
-use skein_core::facts::{Certificate, Source};
+use skein_model::HostName;
+use skein_model::facts::{Certificate, Source};
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -82,7 +82,6 @@ pub enum KeyKind {
 pub struct CertificateDetails {
     /// The organization or common name of the issuer.
     pub issuer: String,
-    /// The kind of the certificate's key.
     pub kind: KeyKind,
 }
 

@@ -10,8 +10,8 @@ use imbl::OrdMap;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use skein_core::facts::{Certificate, Source, State};
-use skein_core::{AppId, HostName};
+use skein_model::facts::{Certificate, Facts, Source};
+use skein_model::{AppId, HostName};
 
 use super::import::key_context;
 use super::{LocalCertificates, RootError};
@@ -27,12 +27,7 @@ pub enum CertificateError {
     RootCa(#[from] RootError),
     /// A certificate in the registry is unusable: its key cannot be decrypted or does not match.
     #[error("the certificate of {host}: {reason}")]
-    Unusable {
-        /// The certificate's host name.
-        host: HostName,
-        /// The cause.
-        reason: String,
-    },
+    Unusable { host: HostName, reason: String },
 }
 
 /// All certificates of one edge. The caller passes the current facts, so the whole TLS handshake
@@ -93,7 +88,7 @@ impl ClusterCertificates {
     /// [`CertificateError`] if the certificate cannot be used.
     pub fn of(
         &self,
-        facts: &State,
+        facts: &Facts,
         app: AppId,
         name: &str,
         is_default_name: bool,
@@ -108,7 +103,7 @@ impl ClusterCertificates {
     /// Chooses between the certificates in the registry and those of the cluster's own authorities.
     fn choose(
         &self,
-        facts: &State,
+        facts: &Facts,
         app: AppId,
         name: &str,
         is_default_name: bool,
@@ -134,7 +129,7 @@ impl ClusterCertificates {
 
     fn open(
         &self,
-        facts: &State,
+        facts: &Facts,
         certificate: &Arc<Certificate>,
     ) -> Result<Arc<CertifiedKey>, CertificateError> {
         let cache_key = (certificate.host.clone(), certificate.source);

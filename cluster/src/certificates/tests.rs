@@ -1,13 +1,14 @@
-use super::*;
 use rustls::RootCertStore;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use skein_core::facts::{Command, Proposal, Scope, Settings, State, Token};
-use skein_core::{OrgId, TokenId};
+use skein_model::facts::{Command, Facts, Proposal, Scope, Settings, Token};
+use skein_model::{OrgId, TokenId};
 use ulid::Ulid;
 
-pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> State {
+use super::*;
+
+pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> Facts {
     let settings = Settings {
         cluster: Ulid(1),
         base_domain: base.into(),
@@ -27,7 +28,7 @@ pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> State {
     };
     let init = Command::Init { settings, org: OrgId(Ulid(1)), slug: "personal".parse().unwrap(), token };
     let add_authority = authority.map(|authority| Command::CreateAppAuthority { authority });
-    let mut state = State::default();
+    let mut state = Facts::default();
     for (request, command) in (1..).zip(std::iter::once(init).chain(add_authority)) {
         state.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
     }
@@ -35,7 +36,7 @@ pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> State {
 }
 
 /// An edge with these facts.
-struct Edge(LocalCertificates, State);
+struct Edge(LocalCertificates, Facts);
 
 impl Edge {
     fn certificate(&self, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
@@ -43,7 +44,7 @@ impl Edge {
     }
 }
 
-fn edge(registry: State, key: &DataKey) -> Edge {
+fn edge(registry: Facts, key: &DataKey) -> Edge {
     Edge(LocalCertificates::new(key.clone()), registry)
 }
 
@@ -70,7 +71,7 @@ fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
     let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let state = registry("localhost", Some(root.seal(&key)));
     // The second edge has loaded the registry from a snapshot, like a node that joined later.
-    let (first_edge, second_edge) = (edge(state.clone(), &key), edge(State::from_facts(state.facts()), &key));
+    let (first_edge, second_edge) = (edge(state.clone(), &key), edge(Facts::from_facts(state.facts()), &key));
     let first = first_edge.certificate("hello.localhost").unwrap().unwrap();
     assert!(
         Arc::ptr_eq(&first, &first_edge.certificate("hello.localhost").unwrap().unwrap()),
@@ -126,7 +127,7 @@ fn facts_contain_no_plain_text_key_of_the_root() {
     let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
     let secret = root.secret();
     let facts = registry("localhost", Some(root.seal(&key))).facts();
-    let bytes: Vec<u8> = facts.iter().flat_map(skein_core::codec::encode).collect();
+    let bytes: Vec<u8> = facts.iter().flat_map(skein_model::codec::encode).collect();
     assert!(bytes.windows(root.certificate().len()).any(|window| window == root.certificate()));
     assert!(!bytes.windows(secret.len()).any(|window| *window == secret));
 }

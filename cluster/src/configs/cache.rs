@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_core::ConfigHash;
-use skein_core::machine::MachineConfig;
-use skein_core::snapshot::Snapshot;
+use skein_model::ConfigHash;
+use skein_model::machine::MachineConfig;
+use skein_model::snapshot::Snapshot;
 use tokio::sync::mpsc;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;

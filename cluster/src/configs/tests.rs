@@ -1,12 +1,14 @@
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
+use proptest::prelude::*;
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, NodeFacts, fold};
+use skein_testing as testing;
+
 use super::*;
 use crate::gossip::net::{node, record};
 use crate::published_snapshot::{self, SnapshotPublisher};
-use proptest::prelude::*;
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, NodeFacts, fold};
-use skein_core::testing;
-use std::collections::VecDeque;
-use std::sync::Mutex;
 
 /// Returns the prepared answers of each node in order, then no answers.
 #[derive(Default)]
@@ -180,7 +182,7 @@ proptest! {
 
     #[test]
     fn pauses_stay_within_their_bounds(failures in 1u32..1_000_000, seed: u64) {
-        let mut rng = skein_core::random::Seed::new(seed);
+        let mut rng = skein_model::random::Seed::new(seed);
         let pause = pause(failures, &mut rng);
         prop_assert!(pause <= MAX_PAUSE && pause >= MIN_PAUSE.mul_f64(0.9));
     }

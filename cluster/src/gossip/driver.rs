@@ -7,8 +7,8 @@ use std::time::Duration;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat,
 };
-use skein_core::NodeNumber;
-use skein_core::key::GossipKey;
+use skein_model::NodeNumber;
+use skein_model::key::GossipKey;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{self, Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::socket::{self, SocketProvider};
 use super::view::{GossipView, number_of};
 use super::{
-    GossipTransport, OwnState, RestartState, Shared, UNREADABLE, VersionReply, count, machine_key, node_key,
-    push,
+    GossipNode, GossipTransport, OwnState, RestartState, UNREADABLE, VersionReply, count, machine_key,
+    node_key, push,
 };
 use crate::clock;
 use crate::entropy::Entropy;
@@ -46,7 +46,7 @@ enum End {
 }
 
 struct Driver<'s> {
-    shared: Arc<Shared>,
+    shared: Arc<GossipNode>,
     view: &'s mut GossipView,
     rng: Entropy,
     generation: u64,
@@ -59,7 +59,7 @@ struct Driver<'s> {
 /// Runs one instance of chitchat. Returns `Ok` after a shutdown, otherwise the reason of the
 /// failure.
 pub(super) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<GossipNode>,
     transport: Arc<dyn GossipTransport>,
     restart_state: Arc<Mutex<RestartState>>,
     cancel: CancellationToken,

@@ -3,7 +3,8 @@
 use data_encoding::BASE64URL_NOPAD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_core::codec::{self, CodecError, Encoded};
+use skein_model::codec;
+use skein_model::codec::{CodecError, Encoded};
 
 /// The maximum length of an encoded value, in bytes.
 pub const MAX_VALUE: usize = 8 << 10;
@@ -42,10 +43,11 @@ pub(super) fn from_text<T: Encoded + DeserializeOwned>(text: &str) -> Result<T, 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
-    use skein_core::key::NodeRecord;
-    use skein_core::record::MachineRecord;
+    use skein_model::key::NodeRecord;
+    use skein_model::record::MachineRecord;
+
+    use super::*;
 
     #[test]
     fn value_longer_than_the_limit_is_refused() {

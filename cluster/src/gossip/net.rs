@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_core::key::NodeRecord;
-use skein_core::random::Seed;
-pub(crate) use skein_core::testing::record;
-use skein_core::{NodeNumber, Random, testing};
+use skein_model::key::NodeRecord;
+use skein_model::random::Seed;
+use skein_model::{NodeNumber, Random};
+use skein_testing as testing;
+pub(crate) use skein_testing::record;
 use tokio::time;
 use ulid::Ulid;
 
-use crate::supervision::Tasks;
-
 use super::{Gossip, GossipConfig, GossipTransport, Members, Membership as _};
+use crate::supervision::Tasks;
 
 const REGIONS: [&str; 5] = ["iad", "ams", "nrt", "syd", "gru"];
 
@@ -24,10 +24,10 @@ pub(crate) fn node(number: u32) -> NodeRecord {
 }
 
 pub(crate) struct Net {
-    state: Mutex<State>,
+    state: Mutex<Topology>,
 }
 
-struct State {
+struct Topology {
     nodes: BTreeMap<NodeNumber, Gossip>,
     /// The cut links, as pairs of sender and receiver.
     cut: BTreeSet<(NodeNumber, NodeNumber)>,
@@ -57,7 +57,7 @@ impl GossipTransport for NetTransport {
 
 impl Net {
     pub(crate) fn new() -> Arc<Self> {
-        let state = State { nodes: BTreeMap::new(), cut: BTreeSet::new(), loss: 0.0, rng: Seed::new(1) };
+        let state = Topology { nodes: BTreeMap::new(), cut: BTreeSet::new(), loss: 0.0, rng: Seed::new(1) };
         Arc::new(Self { state: Mutex::new(state) })
     }
 

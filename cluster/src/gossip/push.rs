@@ -7,12 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::{NodeNumber, Random, RegionCode};
+use skein_model::{NodeNumber, Random, RegionCode};
 
 /// A node that can receive a push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PushCandidate {
-    /// The node's number.
     pub number: NodeNumber,
     /// The node's region; `None` until the node has published it.
     pub region: Option<RegionCode>,
@@ -74,10 +73,12 @@ pub fn sample(from: &mut Vec<NodeNumber>, count: usize, rng: &mut impl Random) -
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
-    use skein_core::random::Seed;
     use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+    use skein_model::random::Seed;
+
+    use super::*;
 
     fn cluster(nodes: u32, regions: &[&str]) -> Vec<PushCandidate> {
         let region = |n: u32| Some(regions[n as usize % regions.len()].parse().unwrap());

@@ -12,11 +12,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::{GossipTransport, Shared, count};
+use super::{GossipNode, GossipTransport, count};
 
 /// The port of all synthetic addresses. No socket listens on it.
 const PORT: u16 = 1;
@@ -44,7 +44,7 @@ pub(super) struct SocketProvider {
 
 impl SocketProvider {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<GossipNode>,
         transport: Arc<dyn GossipTransport>,
         waiting: MessageQueue,
     ) -> Self {
@@ -62,7 +62,7 @@ impl Transport for SocketProvider {
 }
 
 struct GossipSocket {
-    shared: Arc<Shared>,
+    shared: Arc<GossipNode>,
     transport: Arc<dyn GossipTransport>,
     waiting: MessageQueue,
     /// Whether the last message may have changed chitchat's state.
@@ -115,8 +115,9 @@ fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     proptest! {
         #[test]

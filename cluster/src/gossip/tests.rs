@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chitchat::Serializable;
-use skein_core::{MachineId, NodeNumber};
+use skein_model::{MachineId, NodeNumber};
 
 use super::net::{Net, assert_holds, config, node, record, until};
 use super::*;

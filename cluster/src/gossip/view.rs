@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatId, NodeState};
 use imbl::OrdMap;
-use skein_core::age::Confirmed;
-use skein_core::key::{GossipKey, NodeRecord};
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::NodeFacts;
-use skein_core::{MachineId, NodeNumber};
+use skein_model::age::Confirmed;
+use skein_model::key::{GossipKey, NodeRecord};
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::NodeFacts;
+use skein_model::{MachineId, NodeNumber};
 use tokio::time::Instant;
 
 use super::entry::{self, Skipped};
@@ -50,7 +50,6 @@ pub(super) struct NodeChanges {
 /// The result of applying new state.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// Whether the members changed.
     pub(super) changed: bool,
     /// Whether the version of another node increased.
     pub(super) learned: bool,

@@ -9,7 +9,7 @@ use rcgen::{
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
 
@@ -226,7 +226,6 @@ impl NodeKey {
 /// The node that a certificate identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// The node's number.
     pub number: NodeNumber,
     /// The SHA-256 of its public key.
     pub key_hash: [u8; 32],

@@ -13,7 +13,6 @@ use data_encoding::BASE64;
 pub struct IdentityFileError {
     /// The failed action.
     pub action: &'static str,
-    /// The path of the file.
     pub path: String,
     /// The error from the operating system.
     pub reason: String,

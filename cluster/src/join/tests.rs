@@ -1,6 +1,6 @@
 use std::sync::Mutex;
 
-use skein_core::{NodeNumber, TokenId};
+use skein_model::{NodeNumber, TokenId};
 
 use super::*;
 use crate::backhaul::{Backhaul, BackhaulConfig, FrameStream, Inbound};
@@ -15,7 +15,7 @@ impl Inbound for NoInbound {
     fn request(
         &self,
         _: NodeNumber,
-        _: skein_core::wire::Preamble,
+        _: skein_model::wire::Preamble,
         _: FrameStream,
     ) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
@@ -23,7 +23,7 @@ impl Inbound for NoInbound {
     fn answer(
         &self,
         _: NodeNumber,
-        _: skein_core::wire::Query,
+        _: skein_model::wire::Query,
     ) -> BoxFuture<'static, Result<bytes::Bytes, String>> {
         Box::pin(std::future::ready(Err("queries are not answered in this test".into())))
     }

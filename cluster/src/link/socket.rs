@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use skein_core::fault::PacketVerdict;
+use skein_model::fault::PacketVerdict;
 
 use super::queue::{DelayedBatch, Queue, queue};
 use super::{LinkTable, ShapedLink, canonical};

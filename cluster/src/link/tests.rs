@@ -2,7 +2,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use quinn::udp::Transmit;
-use skein_core::fault::LinkRule;
+use skein_model::fault::LinkRule;
 use tokio::task::JoinSet;
 
 use super::*;

@@ -1,15 +1,17 @@
+use proptest::prelude::*;
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{MachineView, NodeFacts};
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_testing as testing;
+use ulid::Ulid;
+
 use super::*;
 use crate::gossip::net::{node, record};
 use crate::published_snapshot::{self, SnapshotReader};
-use proptest::prelude::*;
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{MachineView, NodeFacts};
-use skein_core::{AppId, MachineId, NodeNumber, testing};
-use ulid::Ulid;
 
 struct Fixture {
     members: watch::Sender<Members>,
-    registry: watch::Sender<(u64, Arc<State>)>,
+    registry: watch::Sender<(u64, Arc<Facts>)>,
     configs: mpsc::Sender<(ConfigHash, Arc<MachineConfig>)>,
     status: Arc<PublishStatus>,
     reader: SnapshotReader,
@@ -18,7 +20,7 @@ struct Fixture {
 /// Runs the publisher with the given fold function.
 fn fixture(fold: Fold) -> (Fixture, impl Future<Output = ()> + Send) {
     let members = watch::Sender::new(Members::new());
-    let registry = watch::Sender::new((0, Arc::new(State::default())));
+    let registry = watch::Sender::new((0, Arc::new(Facts::default())));
     let (configs, fetched_configs) = mpsc::channel(16);
     let inputs = inputs(&members, &registry, fetched_configs);
     let (publisher, reader) = published_snapshot::channel(Snapshot::default());
@@ -30,7 +32,7 @@ fn fixture(fold: Fold) -> (Fixture, impl Future<Output = ()> + Send) {
 
 fn inputs(
     members: &watch::Sender<Members>,
-    registry: &watch::Sender<(u64, Arc<State>)>,
+    registry: &watch::Sender<(u64, Arc<Facts>)>,
     configs: mpsc::Receiver<(ConfigHash, Arc<MachineConfig>)>,
 ) -> Inputs {
     Inputs {
@@ -45,7 +47,7 @@ fn facts(number: u32, version: u64, alive: bool, machines: Vec<MachineRecord>) -
     Arc::new(NodeFacts { alive, ..testing::facts(node(number), version, machines) })
 }
 
-fn registry(apps: &[u128]) -> Arc<State> {
+fn registry(apps: &[u128]) -> Arc<Facts> {
     Arc::new(testing::apps(apps))
 }
 
@@ -208,7 +210,7 @@ async fn publisher_survives_the_end_of_a_source_and_stops_when_cancelled() {
     tokio::select! { () = test => {}, () = run => panic!("the publisher ended") }
 
     let members = watch::Sender::new(Members::new());
-    let registry = watch::Sender::new((0, Arc::new(State::default())));
+    let registry = watch::Sender::new((0, Arc::new(Facts::default())));
     let inputs = inputs(&members, &registry, mpsc::channel(1).1);
     let cancel = CancellationToken::new();
     cancel.cancel();

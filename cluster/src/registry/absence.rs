@@ -37,8 +37,9 @@ impl Absences {
 
 #[cfg(test)]
 mod tests {
+    use skein_testing::instant;
+
     use super::*;
-    use skein_core::testing::instant;
 
     const LIMIT: Duration = Duration::from_secs(60);
 

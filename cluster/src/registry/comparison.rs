@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use openraft::raft::AppendEntriesRequest;
 use openraft::{LogId, LogIdOptionExt as _, RaftLogReader as _, Vote};
-use skein_core::NodeNumber;
-use skein_core::facts::NEWEST_LEVEL;
+use skein_model::NodeNumber;
+use skein_model::facts::NEWEST_LEVEL;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

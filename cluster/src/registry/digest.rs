@@ -1,7 +1,7 @@
 //! A digest of the facts, by which two nodes find out that they differ after the same entry of the log.
 
 use serde::{Deserialize, Serialize};
-use skein_core::facts::{Fact, FactKey, State};
+use skein_model::facts::{Fact, FactKey, Facts};
 
 use crate::identity::sha256;
 
@@ -14,10 +14,10 @@ const HISTORY: usize = 1_024;
 pub(super) struct Digest(u128);
 
 impl Digest {
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn of(state: &Facts) -> Self {
         let mut digest = Self::default();
         for fact in state.facts() {
-            digest.toggle(&fact.key(), &skein_core::codec::encode::<Fact>(&fact));
+            digest.toggle(&fact.key(), &skein_model::codec::encode::<Fact>(&fact));
         }
         digest
     }

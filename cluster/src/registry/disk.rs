@@ -20,7 +20,7 @@ use redb::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_core::codec::{CodecError, Format};
+use skein_model::codec::{CodecError, Format};
 use tokio::sync::oneshot;
 
 use crate::database::{self, DiskSpace};

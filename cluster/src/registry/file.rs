@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use skein_core::{NodeNumber, Random as _};
+use skein_model::{NodeNumber, Random as _};
 use ulid::Ulid;
 
 use super::RegistryError;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use skein_core::{NodeNumber, codec};
+use skein_model::{NodeNumber, codec};
 use tokio::task::JoinSet;
 use ulid::Ulid;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote};
-use skein_core::codec::Format;
+use skein_model::codec::Format;
 use tokio::sync::watch;
 
 use super::disk::{Disk, DiskError, LOG, Meta, set_meta};

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
-use skein_core::codec::Format;
+use skein_model::codec::Format;
 use ulid::Ulid;
 
 use super::types::Id;

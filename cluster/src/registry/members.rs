@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::{ChangeMembers, EmptyNode};
-use skein_core::NodeNumber;
-use skein_core::facts::State;
+use skein_model::NodeNumber;
+use skein_model::facts::Facts;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -47,7 +47,7 @@ enum MembershipChange {
 /// The inputs of [`next`] besides Raft's own state.
 struct MembershipInputs<'a> {
     /// The facts, which list the nodes.
-    state: &'a State,
+    state: &'a Facts,
     /// The number of voters once the cluster has that many nodes.
     target_voters: usize,
     /// Whether a node can be reached now.
@@ -186,7 +186,7 @@ impl MembershipTask {
     fn next_step(
         &self,
         view: &RaftView,
-        state: &State,
+        state: &Facts,
         leaving: bool,
         absences: &mut Absences,
     ) -> Option<MembershipChange> {

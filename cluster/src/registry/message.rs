@@ -5,7 +5,7 @@ use bytes::Bytes;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
-use skein_core::facts::{Outcome, Proposal, Refusal};
+use skein_model::facts::{Outcome, Proposal, Refusal};
 use ulid::Ulid;
 
 use super::standing::Report;
@@ -44,7 +44,7 @@ pub(super) enum Response {
     Lent,
 }
 
-skein_core::formats! {
+skein_model::formats! {
     Request: "message of the registry",
     Response: "answer of the registry",
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use openraft::EmptyNode;
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
-use skein_core::facts::{Command, Outcome, Proposal, Refusal};
-use skein_core::{NodeNumber, Random, codec};
+use skein_model::facts::{Command, Outcome, Proposal, Refusal};
+use skein_model::{NodeNumber, Random, codec};
 use tokio::time::{Instant, timeout_at};
 use ulid::Ulid;
 

@@ -13,8 +13,8 @@ use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMa
 use openraft::{
     CommittedLeaderId, EmptyNode, EntryPayload, LogId, Membership, RaftLogReader as _, StorageError, Vote,
 };
-use skein_core::facts::{Command, Proposal, State};
-use skein_core::{NodeNumber, Random as _};
+use skein_model::facts::{Command, Facts, Proposal};
+use skein_model::{NodeNumber, Random as _};
 use ulid::Ulid;
 
 use super::disk::{FACTS, LOG, META, set_meta};
@@ -23,15 +23,14 @@ use super::mark::LogEnd;
 use super::state_machine::APPLIED;
 use super::types::{Entry, Id};
 use super::{RegistryError, file};
-use crate::clock;
-use crate::database;
 use crate::entropy::Entropy;
+use crate::{clock, database};
 
 /// The registry of a stopped node, opened for a recovery.
 pub struct Recovery {
     log: Log,
     node: NodeNumber,
-    state: Arc<State>,
+    state: Arc<Facts>,
     voters: BTreeSet<Id>,
     last: LogId<Id>,
     vote: Option<Vote<Id>>,
@@ -70,7 +69,7 @@ impl Recovery {
     }
 
     /// Returns the facts as of the last entry that the node has applied.
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &Facts {
         &self.state
     }
 

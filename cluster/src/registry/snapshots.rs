@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::Vote;
-use skein_core::facts::{Fact, State};
-use skein_core::{Random, codec};
+use skein_model::facts::{Fact, Facts};
+use skein_model::{Random, codec};
 use ulid::Ulid;
 
 use super::link::{CallError, Link};
@@ -50,7 +50,7 @@ async fn send_parts(link: &Link, vote: Vote<Id>, snapshot: Snapshot) -> Result<V
 }
 
 /// Encodes the facts and splits them into parts of about [`BATCH_BYTES`] bytes. Returns at least one part.
-fn split(state: &State) -> Vec<Vec<Bytes>> {
+fn split(state: &Facts) -> Vec<Vec<Bytes>> {
     let mut parts = vec![Vec::new()];
     let mut size = 0;
     for fact in state.facts() {
@@ -78,7 +78,7 @@ struct Transfer {
 
 impl SnapshotReceiver {
     /// Stores a part. Returns the complete state after the last part.
-    fn store_part(&self, from: Id, part: &SnapshotPart) -> Result<Option<State>, String> {
+    fn store_part(&self, from: Id, part: &SnapshotPart) -> Result<Option<Facts>, String> {
         let facts: Result<Vec<Fact>, _> = part.facts.iter().map(|bytes| codec::decode(bytes)).collect();
         let facts = facts.map_err(|error| format!("a fact of the snapshot: {error}"))?;
         let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -94,7 +94,7 @@ impl SnapshotReceiver {
         if part.end.is_none() {
             return Ok(None);
         }
-        Ok(slot.take().map(|transfer| State::from_facts(transfer.facts)))
+        Ok(slot.take().map(|transfer| Facts::from_facts(transfer.facts)))
     }
 
     pub(super) async fn receive(
@@ -118,14 +118,15 @@ impl SnapshotReceiver {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use skein_core::facts::{Command, Proposal};
+    use skein_model::facts::{Command, Proposal};
 
-    fn state(orgs: u128) -> State {
-        let mut state = State::default();
+    use super::*;
+
+    fn state(orgs: u128) -> Facts {
+        let mut state = Facts::default();
         for n in 0..orgs {
             let command = Command::CreateOrg {
-                id: skein_core::OrgId(Ulid(n)),
+                id: skein_model::OrgId(Ulid(n)),
                 slug: format!("org-{n}").parse().unwrap(),
                 name: "x".repeat(10_000),
             };
@@ -155,7 +156,7 @@ mod tests {
             reassembled = receiver.store_part(1, &part).unwrap();
         }
         assert_eq!(reassembled, Some(state));
-        assert_eq!(split(&State::default()).len(), 1, "an empty state is one part");
+        assert_eq!(split(&Facts::default()).len(), 1, "an empty state is one part");
     }
 
     #[test]

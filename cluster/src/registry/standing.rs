@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
-use skein_core::NodeName;
+use skein_model::NodeName;
 
 use super::digest::Digest;
 use super::mark::LogEnd;

@@ -1,4 +1,4 @@
-//! The replicated state machine: applies log entries to core's [`State`], stores the changed facts
+//! The replicated state machine: applies log entries to core's [`Facts`], stores the changed facts
 //! row by row, and publishes the result.
 
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use arc_swap::ArcSwapOption;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, LogId, RaftSnapshotBuilder, StorageError};
 use redb::{ReadableTable, WriteTransaction};
-use skein_core::codec;
-use skein_core::facts::{Fact, FactKey, State};
+use skein_model::codec;
+use skein_model::facts::{Fact, FactKey, Facts};
 use tokio::sync::watch;
 use ulid::Ulid;
 
@@ -22,7 +22,7 @@ use crate::entropy::Entropy;
 pub(super) const APPLIED: Meta<Position> = Meta::new("applied");
 
 /// The index of the last applied entry (0 for none) and the facts after it.
-pub(super) type Published = (u64, Arc<State>);
+pub(super) type Published = (u64, Arc<Facts>);
 
 /// The encoded key of a changed fact, and the encoded fact unless it was removed.
 type Row = (Vec<u8>, Option<Vec<u8>>);
@@ -31,13 +31,13 @@ type Row = (Vec<u8>, Option<Vec<u8>>);
 #[derive(Debug, Clone)]
 pub(super) struct AppliedLog {
     position: Position,
-    pub(super) state: State,
+    pub(super) state: Facts,
     pub(super) digests: Digests,
 }
 
 impl AppliedLog {
     /// Hashes all facts, so this blocks.
-    fn new(position: Position, state: State) -> Self {
+    fn new(position: Position, state: Facts) -> Self {
         let digests = Digests::new(position.0.map_or(0, |last| last.index), Digest::of(&state));
         Self { position, state, digests }
     }
@@ -75,7 +75,7 @@ impl AppliedLog {
 
     pub(super) fn snapshot(&self) -> Snapshot {
         let (last_log_id, last_membership) = self.position.clone();
-        let random = skein_core::Random::next_u64(&mut Entropy::default());
+        let random = skein_model::Random::next_u64(&mut Entropy::default());
         let snapshot_id = Ulid::from_parts(clock::unix_ms(), u128::from(random)).to_string();
         let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
         Snapshot { meta, snapshot: Box::new(SnapshotFacts(self.state.clone())) }
@@ -110,7 +110,7 @@ impl StateMachine {
             }
             Ok(facts)
         })?;
-        let applied = AppliedLog::new(position, State::from_facts(facts));
+        let applied = AppliedLog::new(position, Facts::from_facts(facts));
         let publisher = watch::Sender::new(applied.published());
         let applied = watch::Sender::new(Arc::new(applied));
         Ok(Self { disk, applied, last_snapshot: Arc::default(), publisher })
@@ -181,7 +181,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFacts>, StorageError<Id>> {
-        Ok(Box::new(SnapshotFacts(State::default())))
+        Ok(Box::new(SnapshotFacts(Facts::default())))
     }
 
     async fn install_snapshot(
@@ -211,7 +211,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-fn facts_by_key(state: &State) -> impl Iterator<Item = (FactKey, Fact)> {
+fn facts_by_key(state: &Facts) -> impl Iterator<Item = (FactKey, Fact)> {
     state.facts().into_iter().map(|fact| (fact.key(), fact))
 }
 

@@ -1,14 +1,17 @@
 //! Tests of several registries in one process. They exchange messages by function calls over links
 //! that can be cut.
 
-use super::*;
-use crate::supervision::Tasks;
-use skein_core::facts::{Command, Outcome, Proposal, Refusal};
-use skein_core::{AppId, testing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+
+use skein_model::AppId;
+use skein_model::facts::{Command, Outcome, Proposal, Refusal};
+use skein_testing as testing;
 use tempfile::TempDir;
 use ulid::Ulid;
+
+use super::*;
+use crate::supervision::Tasks;
 
 mod cluster;
 mod file;
@@ -222,7 +225,7 @@ async fn until(registry: &RaftRegistry, condition: impl Fn(&RegistryStatus) -> b
 }
 
 /// Waits until the registry's facts fulfil the condition.
-async fn until_facts(registry: &RaftRegistry, condition: impl Fn(&State) -> bool) {
+async fn until_facts(registry: &RaftRegistry, condition: impl Fn(&Facts) -> bool) {
     let mut facts = registry.watch();
     let waiting = facts.wait_for(|(_, state)| condition(state));
     if tokio::time::timeout(DEADLINE, waiting).await.is_err() {
@@ -249,6 +252,6 @@ async fn leader_first(registries: &[RaftRegistry]) -> Vec<u32> {
     [leader].into_iter().chain((1..=registries.len() as u32).filter(|n| *n != leader)).collect()
 }
 
-fn has_app(name: &'static str) -> impl Fn(&State) -> bool {
+fn has_app(name: &'static str) -> impl Fn(&Facts) -> bool {
     move |state| state.app_by_name(name).is_some()
 }

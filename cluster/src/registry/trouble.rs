@@ -3,9 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::RaftRegistry;
 use super::view::RaftView;
-use super::{Outdated, ProposeError};
+use super::{Outdated, ProposeError, RaftRegistry};
 
 /// The pause before each attempt to catch up.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -2,9 +2,9 @@
 
 use openraft::{EmptyNode, LogId, StorageError, StorageIOError, StoredMembership};
 use serde::{Deserialize, Serialize};
-use skein_core::facts::{Outcome, Proposal, Refusal, State};
+use skein_model::facts::{Facts, Outcome, Proposal, Refusal};
 
-/// The id of a node in openraft: the value of a [`skein_core::NodeNumber`].
+/// The id of a node in openraft: the value of a [`skein_model::NodeNumber`].
 pub(super) type Id = u32;
 pub(super) type Raft = openraft::Raft<Types>;
 pub(super) type Entry = openraft::Entry<Types>;
@@ -34,7 +34,7 @@ pub(super) struct Applied(pub(super) Option<Result<Outcome, Refusal>>);
 /// A snapshot of the facts. The facts are persistent maps, so a copy is cheap. They are encoded
 /// only when the snapshot is sent.
 #[derive(Debug, Clone)]
-pub(super) struct SnapshotFacts(pub(super) State);
+pub(super) struct SnapshotFacts(pub(super) Facts);
 
 /// Converts a disk error for openraft, which stops this node's Raft after it.
 pub(super) fn disk_failed(error: impl std::error::Error + 'static) -> StorageError<Id> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::{ServerState, Vote};
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 use tokio::sync::watch;
 
 use super::link::RaftTransport;

@@ -1,10 +1,11 @@
 use std::collections::BTreeMap;
 
-use skein_core::facts::State;
-use skein_core::machine::MachineConfig;
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, fold};
-use skein_core::{MachineId, testing};
+use skein_model::MachineId;
+use skein_model::facts::Facts;
+use skein_model::machine::MachineConfig;
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, fold};
+use skein_testing as testing;
 
 use super::*;
 use crate::published_snapshot::{self, SnapshotPublisher};
@@ -58,14 +59,14 @@ fn peers(nodes: &[(u32, Option<u64>)]) -> Arc<dyn StartupPeers> {
 }
 
 /// A registry with this number of nodes.
-fn registry(nodes: u8) -> (u64, Arc<State>) {
+fn registry(nodes: u8) -> (u64, Arc<Facts>) {
     let token = create_join_token();
     let nodes = (1..=nodes).map(|key| testing::add_node([9; 32], "iad", [key; 32]));
     (1, Arc::new(testing::state(std::iter::once(token).chain(nodes))))
 }
 
-fn create_join_token() -> skein_core::facts::Command {
-    skein_core::facts::Command::CreateJoinToken { token: testing::join_token([9; 32]) }
+fn create_join_token() -> skein_model::facts::Command {
+    skein_model::facts::Command::CreateJoinToken { token: testing::join_token([9; 32]) }
 }
 
 /// The snapshot of node 1 at its start.

@@ -14,10 +14,10 @@ use std::process::ExitCode;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use serde::Serialize;
+use skein_api_types::ClusterJson;
 use skein_chaos::{Lease, Outcome, RunOptions, RunRecord, builtins, parse_scenario};
 use skein_cluster::clock;
-use skein_core::AppName;
-use skein_core::api::ClusterJson;
+use skein_model::AppName;
 use skein_testbed::NodeClient;
 
 use self::display::{LiveDisplay, Terminal};

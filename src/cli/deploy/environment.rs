@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use skein_core::api::StatusJson;
-use skein_core::machine::{FOLDER_KEY, PATH_KEY};
+use skein_api_types::StatusJson;
+use skein_model::machine::{FOLDER_KEY, PATH_KEY};
 
 use crate::cli::client::Client;
 use crate::cli::out;

@@ -2,8 +2,8 @@
 
 use anyhow::Context as _;
 use fly_toml::{AppConfig, Mount};
-use skein_core::machine::{MachineConfig, MachineJson, MachineMount};
-use skein_core::{AppName, ProcessGroup, VolumeId};
+use skein_model::machine::{MachineConfig, MachineJson, MachineMount};
+use skein_model::{AppName, ProcessGroup, VolumeId};
 
 use crate::cli::client::Client;
 use crate::cli::out;

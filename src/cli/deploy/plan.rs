@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
 use fly_toml::AppConfig;
-use skein_core::address_check;
-use skein_core::config::machine_config;
-use skein_core::facts::AddressKind;
-use skein_core::machine::{CheckStatus, EXTERNAL_KEY, Init, MachineConfig, MachineJson, MachineState};
-use skein_core::region::Regions;
-use skein_core::service::HandlerChain;
-use skein_core::{MachineId, NodeName, ProcessGroup, RegionCode};
+use skein_api_types::address_check;
+use skein_app_config::machine_config;
+use skein_model::facts::AddressKind;
+use skein_model::machine::{CheckStatus, EXTERNAL_KEY, Init, MachineConfig, MachineJson, MachineState};
+use skein_model::region::Regions;
+use skein_model::service::HandlerChain;
+use skein_model::{MachineId, NodeName, ProcessGroup, RegionCode};
 
 use super::Configs;
 use crate::cli::ips::{self, IpRow};
@@ -70,7 +70,7 @@ pub(super) fn configs(file: &AppConfig, process: &Process) -> anyhow::Result<Con
             Process::Configured | Process::Command(_) => {}
         }
         // The API makes the same check, but only after the app was created.
-        crate::api::check_config(&config).with_context(|| format!("process group {group}"))?;
+        skein_api_server::check_config(&config).with_context(|| format!("process group {group}"))?;
         configs.insert(group.parse()?, config);
     }
     Ok(configs)

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use fly_toml::{AppConfig, split_words};
 use serde_json::Value;
-use skein_core::AppName;
-use skein_core::machine::{
+use skein_model::AppName;
+use skein_model::machine::{
     EXTERNAL_KEY, Init, MachineConfig, MachineJson, PROCESS_GROUP_KEY, Restart, RestartPolicy,
 };
 use tokio::time::Instant;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use serde::Deserialize;
-use skein_core::AppName;
-use skein_core::api::{SeenMachineJson, StatusJson};
-use skein_core::machine::{MachineJson, MachineState};
+use skein_api_types::{SeenMachineJson, StatusJson};
+use skein_model::AppName;
+use skein_model::machine::{MachineJson, MachineState};
 
 use super::plan;
 use crate::cli::client::{CallError, Client};

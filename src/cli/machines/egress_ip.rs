@@ -2,8 +2,8 @@
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use skein_core::api::egress::{AllocateEgress, EgressJson};
-use skein_core::{AppName, MachineId};
+use skein_api_types::egress::{AllocateEgress, EgressJson};
+use skein_model::{AppName, MachineId};
 
 use super::{app_of, no_machine};
 use crate::cli::app_arg::AppArg;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use skein_core::AppName;
-use skein_core::machine::GoDuration;
 use skein_machine::MAX_EXEC_OUTPUT;
+use skein_model::AppName;
+use skein_model::machine::GoDuration;
 
 use super::{app_of, path};
 use crate::cli::ctx::Ctx;

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use skein_core::machine::{Concurrency, Port, Service};
+use skein_model::machine::{Concurrency, Port, Service};
 
 /// The value of a `--port` option.
 #[derive(Debug, Clone, PartialEq, Eq)]

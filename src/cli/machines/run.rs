@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use clap::Args;
-use skein_core::machine::{EXTERNAL_KEY, Init, MachineConfig, MachineJson, Restart, RestartPolicy};
+use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig, MachineJson, Restart, RestartPolicy};
 
 use super::ports::{PortArg, services};
 use super::{path, table};

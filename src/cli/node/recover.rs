@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use skein_node::{NodeConfig, recover as offline};
 
 use crate::cli::out::{self, Confirmed};
-use crate::node::{NodeConfig, recover as offline};
 
 /// The arguments of `skein node recover`.
 #[derive(Debug, Args)]

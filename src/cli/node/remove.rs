@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
-use skein_core::NodeName;
-use skein_core::api::{NodeJson, SeenMachineJson};
+use skein_api_types::{NodeJson, SeenMachineJson};
+use skein_model::NodeName;
 
 use crate::cli::client::{Client, segment};
 use crate::cli::out::{self, Confirmed};

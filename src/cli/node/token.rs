@@ -2,10 +2,10 @@
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use skein_api_types::{CreateJoinToken, JoinTokenJson, ListedJoinTokenJson};
 use skein_cluster::token::JoinTokenText;
-use skein_core::TokenId;
-use skein_core::api::{CreateJoinToken, JoinTokenJson, ListedJoinTokenJson};
-use skein_core::machine::GoDuration;
+use skein_model::TokenId;
+use skein_model::machine::GoDuration;
 
 use crate::cli::client::Client;
 use crate::cli::ctx::Ctx;

@@ -3,7 +3,7 @@
 
 use clap::Subcommand;
 use http::Method;
-use skein_core::api::CrossNetworkReplays;
+use skein_api_types::CrossNetworkReplays;
 
 use super::OrgArg;
 use crate::cli::client::Client;

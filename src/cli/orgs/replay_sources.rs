@@ -2,8 +2,8 @@
 //! flyctl, it never asks which organization is meant.
 
 use clap::Subcommand;
-use skein_core::OrgSlug;
-use skein_core::api::ReplaySources;
+use skein_api_types::ReplaySources;
+use skein_model::OrgSlug;
 
 use super::OrgArg;
 use crate::cli::client::Client;

@@ -1,8 +1,8 @@
 //! Changes to Machines and nodes. The view asks for confirmation before it makes one.
 
 use http::Method;
-use skein_core::machine::MachineState;
-use skein_core::{AppName, MachineId, NodeName};
+use skein_model::machine::MachineState;
+use skein_model::{AppName, MachineId, NodeName};
 
 use crate::cli::client::{Client, segment};
 use crate::cli::machines;

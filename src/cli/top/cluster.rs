@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use skein_core::activity::{MAX_REPORTED_APPS, RequestSummary};
-use skein_core::api::events::{
+use skein_api_types::activity::{MAX_REPORTED_APPS, RequestSummary};
+use skein_api_types::events::{
     AppRow, EventJson, LinkRow, MachineRow, NodeRow, RegionRow, Rows, TrafficJson, TrafficRow,
 };
-use skein_core::{AppName, MachineId, NodeNumber, RegionCode};
+use skein_model::{AppName, MachineId, NodeNumber, RegionCode};
 
 /// The number of requests that are kept.
 const MAX_REQUESTS: usize = 500;

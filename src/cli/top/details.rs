@@ -1,11 +1,12 @@
 //! The texts that a table's row opens: logs, descriptions, and the decisions for a request.
 
 use serde_json::Value;
+use skein_api_types::LogLineJson;
 use skein_cluster::clock;
-use skein_core::api::LogLineJson;
-use skein_core::explain::{self, RequestRecord};
-use skein_core::machine::{MachineEvent, MachineJson};
-use skein_core::{AppName, MachineId, NodeName, RequestId};
+use skein_model::machine::{MachineEvent, MachineJson};
+use skein_model::{AppName, MachineId, NodeName, RequestId};
+use skein_routing::explain;
+use skein_routing::explain::RequestRecord;
 
 use super::describe;
 use crate::cli::printable::single_line;

@@ -1,7 +1,7 @@
 //! What each key does. The keys are those of k9s where it has the same function.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use skein_core::{AppName, MachineId};
+use skein_model::{AppName, MachineId};
 
 use super::change::{Action, Change};
 use super::help;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::{Value, json};
-use skein_core::api::LogLineJson;
-use skein_core::explain::RequestRecord;
-use skein_core::{AppName, MachineId};
+use skein_api_types::LogLineJson;
+use skein_model::{AppName, MachineId};
+use skein_routing::explain::RequestRecord;
 use tokio::sync::mpsc;
 
 use super::details::{self, Details, Loaded, Subject};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use skein_api_types::activity::{HopEnd, RequestSummary};
+use skein_api_types::events::{MachineRow, NodeRow};
 use skein_cluster::clock;
-use skein_core::activity::{HopEnd, RequestSummary};
-use skein_core::api::events::{MachineRow, NodeRow};
-use skein_core::machine::MachineState;
-use skein_core::{AppName, NodeNumber};
+use skein_model::machine::MachineState;
+use skein_model::{AppName, NodeNumber};
 
 use super::cluster::{Cluster, Rates};
 use super::table::{Cell, Column, Fit, Row, RowKey, Tone};

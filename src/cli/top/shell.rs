@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, bail};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
-use skein_core::{AppName, MachineId};
+use skein_model::{AppName, MachineId};
 use tokio::process::Command;
 
 use crate::cli::ctx::Ctx;

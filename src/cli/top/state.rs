@@ -2,7 +2,7 @@
 //! does I/O.
 
 use skein_cluster::clock;
-use skein_core::{AppName, MachineId};
+use skein_model::{AppName, MachineId};
 
 use super::change::{Action, Change};
 use super::cluster::{Cluster, Event, Rates};

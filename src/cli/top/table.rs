@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use skein_core::{AppName, MachineId, NodeNumber, RequestId};
+use skein_model::{AppName, MachineId, NodeNumber, RequestId};
 
 use super::text::width;
 

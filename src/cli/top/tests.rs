@@ -4,7 +4,7 @@ use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use serde_json::{Value, json};
-use skein_core::api::events::EventJson;
+use skein_api_types::events::EventJson;
 
 use super::cluster::Event;
 use super::details::{Details, Loaded, Subject};

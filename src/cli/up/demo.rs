@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use skein_core::AppName;
-use skein_core::api::SeenMachineJson;
-use skein_core::machine::MachineState;
+use skein_api_types::SeenMachineJson;
+use skein_model::AppName;
+use skein_model::machine::MachineState;
 use skein_testbed::{NodeSpec, Testbed};
 use tokio::time::Instant;
 

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use skein_core::AppName;
-use skein_core::api::ClusterJson;
-use skein_core::isolation::IsolationChoice;
+use skein_api_types::ClusterJson;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::choose;
+use skein_model::AppName;
+use skein_model::isolation::IsolationChoice;
 use skein_testbed::{
     AcmeOptions, ClusterName, Front, Home, Latency, LaunchOptions, NodeSpec, Progress, Testbed, TestbedError,
 };

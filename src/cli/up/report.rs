@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
-use skein_core::AppName;
-use skein_core::api::ClusterJson;
+use skein_api_types::ClusterJson;
+use skein_model::AppName;
 use tokio::sync::Notify;
 
 use super::client;

@@ -1,7 +1,7 @@
 use clap::Parser;
 use fly_toml::Format;
-use skein_core::api::{ApiJson, ClusterJson, EndpointJson, OtlpJson, RunningNodeJson};
-use skein_core::config::{load, machine_config};
+use skein_api_types::{ApiJson, ClusterJson, EndpointJson, OtlpJson, RunningNodeJson};
+use skein_app_config::{load, machine_config};
 
 use super::{App, UpArgs, daemon, demo, report};
 use crate::cli::Ctx;

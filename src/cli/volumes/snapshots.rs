@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
-use skein_core::{SnapshotId, VolumeId};
+use skein_model::{SnapshotId, VolumeId};
 
 use super::path;
 use crate::cli::app_arg::AppArg;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use skein_core::attr;
+use skein_model::attr;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

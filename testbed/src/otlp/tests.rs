@@ -1,3 +1,4 @@
+use std::io::Write as _;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -12,7 +13,6 @@ use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
 use prost::Message as _;
-use std::io::Write as _;
 
 use super::{Collector, StoreLimits};
 

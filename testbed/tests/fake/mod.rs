@@ -54,11 +54,11 @@ pub(crate) fn options(program: &Path, regions: &str) -> LaunchOptions {
     LaunchOptions {
         prepare: |_| {},
         name: "default".parse().unwrap(),
-        nodes: by_regions(regions, &skein_core::region::Regions::default()).unwrap(),
+        nodes: by_regions(regions, &skein_model::region::Regions::default()).unwrap(),
         exe: program.to_owned(),
         upgrade_from: None,
         latency: Latency::None,
-        isolation: skein_core::isolation::Isolation::Portable,
+        isolation: skein_model::isolation::Isolation::Portable,
         trace_sample: None,
         otlp: Vec::new(),
         acme: skein_testbed::AcmeOptions::default(),

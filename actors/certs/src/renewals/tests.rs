@@ -1,5 +1,5 @@
-use skein_core::AppId;
-use skein_core::facts::{Fact, HostnameEntry};
+use skein_model::AppId;
+use skein_model::facts::{Fact, HostnameEntry};
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn certificate(name: &str, created_ms: u64) -> Certificate {
     }
 }
 
-fn facts(certificates: &[Certificate]) -> State {
+fn facts(certificates: &[Certificate]) -> Facts {
     let facts = certificates.iter().flat_map(|certificate| {
         let hostname = HostnameEntry {
             name: certificate.host.clone(),
@@ -27,14 +27,14 @@ fn facts(certificates: &[Certificate]) -> State {
         };
         [Fact::Hostname(hostname), Fact::Certificate(certificate.clone())]
     });
-    State::from_facts(facts)
+    Facts::from_facts(facts)
 }
 
 #[test]
 fn each_certificate_is_polled_again_after_its_interval_and_after_renewal() {
     let (a, b) = (certificate("a.example.org", 1), certificate("b.example.org", 1));
     let (both, mut renewals) = (facts(&[a.clone(), b.clone()]), Renewals::default());
-    let ask = |facts: &State, renewals: &mut Renewals, now_ms| {
+    let ask = |facts: &Facts, renewals: &mut Renewals, now_ms| {
         renewals.next(facts, now_ms).0.map(|certificate| certificate.host.to_string())
     };
     assert_eq!(ask(&both, &mut renewals, 0).as_deref(), Some("a.example.org"));

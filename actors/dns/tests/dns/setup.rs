@@ -6,11 +6,12 @@ use std::time::Duration;
 use hickory_server::proto::op::{Edns, Message, Query};
 use hickory_server::proto::rr::{Name, RecordType};
 use skein_cluster::published_snapshot;
-use skein_core::dns::NameServer;
-use skein_core::snapshot::{Changes, Snapshot, fold};
-use skein_core::suspicion::Proximity;
-use skein_core::{AppId, NetworkId, NodeNumber, testing};
+use skein_dns::answer::NameServer;
 use skein_dns::{Dns, DnsClient, DnsConfig, Upstream};
+use skein_model::snapshot::{Changes, Snapshot, fold};
+use skein_model::suspicion::Proximity;
+use skein_model::{AppId, NetworkId, NodeNumber};
+use skein_testing as testing;
 use ulid::Ulid;
 
 /// A client in the private network of the app `hello`.
@@ -29,7 +30,7 @@ impl Proximity for NoLatency {
 /// Returns a server for a cluster in which `hello` has this number of Machines.
 pub(crate) fn server(machines: u32, upstream: Option<Upstream>, max_waiting_per_client: usize) -> Dns {
     let records = (1..=machines)
-        .map(|number| skein_core::record::MachineRecord { number, ..testing::record(number.into()) });
+        .map(|number| skein_model::record::MachineRecord { number, ..testing::record(number.into()) });
     let changes = Changes {
         registry: Some((1, Arc::new(testing::state([testing::create_app(AppId(Ulid(1)), "hello")])))),
         nodes: vec![testing::facts(testing::node(1, "iad"), 1, records)],

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Version};
 use http_body::{Body, Frame, SizeHint};
-use skein_core::headers::clean_trailers;
+use skein_routing::headers::clean_trailers;
 
 use crate::body::error::BodyError;
 use crate::body::frames::FrameBody;
@@ -64,7 +64,7 @@ pub(crate) struct BufferedBody<B = IncomingBody>(Arc<BodyBuffer<B>>);
 
 #[derive(Debug)]
 struct BodyBuffer<B> {
-    state: Mutex<State<B>>,
+    state: Mutex<BufferedSource<B>>,
     budget: Arc<Budget>,
     limit: usize,
     /// The exact length, if the client announced it.
@@ -74,7 +74,7 @@ struct BodyBuffer<B> {
 }
 
 #[derive(Debug)]
-struct State<B> {
+struct BufferedSource<B> {
     source: B,
     /// The buffered chunks, in order. The current reader has taken the first `chunks_read` of them.
     chunks: VecDeque<Bytes>,
@@ -121,7 +121,7 @@ impl Drop for BodyTimeout {
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> State<B> {
+impl<B: Body<Data = Bytes> + Unpin> BufferedSource<B> {
     /// Polls the client's body for the next frame, and fails if the body timed out.
     fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let polled = Pin::new(&mut self.source).poll_frame(cx);
@@ -162,7 +162,7 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
         let length = source.size_hint().exact();
         // A body whose announced length exceeds the limit is not buffered: that would only spend the budget.
         let too_long = length.is_some_and(|length| length > limit as u64);
-        let state = State {
+        let state = BufferedSource {
             source,
             chunks: VecDeque::new(),
             chunks_read: 0,
@@ -316,7 +316,7 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
 }
 
 impl<B> BodyBuffer<B> {
-    fn with<T>(&self, f: impl FnOnce(&mut State<B>) -> T) -> T {
+    fn with<T>(&self, f: impl FnOnce(&mut BufferedSource<B>) -> T) -> T {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -364,7 +364,7 @@ impl<B: Body<Data = Bytes> + Unpin> BodyBuffer<B> {
     }
 
     /// Adds a chunk to the buffer.
-    fn buffer_chunk(&self, state: &mut State<B>, data: &Bytes) -> Result<(), NotReplayable> {
+    fn buffer_chunk(&self, state: &mut BufferedSource<B>, data: &Bytes) -> Result<(), NotReplayable> {
         if !state.is_buffering || state.buffered_bytes + data.len() > self.limit {
             return Err(NotReplayable::Limit);
         }
@@ -377,7 +377,7 @@ impl<B: Body<Data = Bytes> + Unpin> BodyBuffer<B> {
     }
 
     /// Stops buffering and releases the buffer, because a chunk is sent that could not be buffered.
-    fn discard_buffer(&self, state: &mut State<B>, reason: NotReplayable) {
+    fn discard_buffer(&self, state: &mut BufferedSource<B>, reason: NotReplayable) {
         if state.is_buffering {
             state.is_buffering = false;
             self.budget.release(std::mem::take(&mut state.buffered_bytes));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Body, Frame as BodyFrame};
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, StreamError};
-use skein_core::wire::{Frame, MAX_DATA};
+use skein_model::wire::{Frame, MAX_DATA};
 use tokio_util::sync::ReusableBoxFuture;
 
 use crate::body::error::BodyError;

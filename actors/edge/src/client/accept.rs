@@ -7,19 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
-use skein_core::service::HandlerChain;
-use skein_core::snapshot::Snapshot;
+use skein_model::service::HandlerChain;
+use skein_model::snapshot::Snapshot;
 use skein_splice::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::client::config_wait;
-use crate::client::http;
-use crate::client::postgres;
-use crate::client::proxy_header;
-use crate::client::tls;
+use crate::client::{config_wait, http, postgres, proxy_header, tls};
 use crate::proxy::hosts::{self, PortHandlers};
 use crate::proxy::state::ProxyState;
 use crate::shared::batched_writer::BatchedWriter;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Version;
 use http_body::{Body, Frame, SizeHint};
-use skein_core::headers::clean_trailers;
+use skein_routing::headers::clean_trailers;
 use tokio::time::Sleep;
 
 use crate::body::error::BodyError;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use http::{Method, Uri, request};
 use rustls::server::ClientHello;
 use skein_cluster::certificates::ACME_ALPN;
-use skein_core::facts::{Challenge, ChallengeKind, Duty};
-use skein_core::snapshot::Snapshot;
-use skein_core::wire::Query;
-use skein_core::{HostName, codec};
+use skein_model::facts::{Challenge, ChallengeKind, Duty};
+use skein_model::snapshot::Snapshot;
+use skein_model::wire::Query;
+use skein_model::{HostName, codec};
 
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;

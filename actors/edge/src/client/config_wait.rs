@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::facts::AddressKind;
-use skein_core::snapshot::{AppView, Snapshot};
+use skein_model::facts::AddressKind;
+use skein_model::snapshot::{AppView, Snapshot};
 
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;

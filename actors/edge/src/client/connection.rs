@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use skein_core::headers::SharedHeaders;
+use skein_routing::headers::SharedHeaders;
 use tokio::sync::Notify;
 
 use crate::client::tls::TlsSession;

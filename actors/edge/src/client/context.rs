@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use http::{Method, Uri};
 use skein_cluster::clock;
-use skein_core::attr;
-use skein_core::code::ErrorCode;
-use skein_core::explain::{MAX_PATH, MAX_TEXT, RequestOutcome, RequestRecord, bounded, method};
-use skein_core::routing::Routing;
-use skein_core::{AppName, OrgId, RequestId};
+use skein_model::code::ErrorCode;
+use skein_model::{AppName, OrgId, RequestId, attr};
+use skein_routing::explain::{MAX_PATH, MAX_TEXT, RequestOutcome, RequestRecord, bounded, method};
+use skein_routing::routing::Routing;
 
 use crate::client::connection::Connection;
 use crate::proxy::state::ProxyState;
@@ -37,7 +36,6 @@ pub(crate) struct RequestContext {
     pub(crate) status: Option<u16>,
     /// The code of the proxy's own error.
     pub(crate) code: Option<&'static str>,
-    /// The text of that error.
     pub(crate) error_text: Option<Box<str>>,
     /// The routing decisions; `None` if the proxy responds itself without routing the request.
     pub(crate) routing: Option<Routing<ProxyState>>,

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use skein_core::head_scanner::{HeadFault, HeadScanner};
 use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::client::connection::Connection;
 use crate::client::refused_head;
+use crate::protocol::head_scanner::{HeadFault, HeadScanner};
 
 /// A stream whose bytes are counted for its connection.
 #[derive(Debug)]

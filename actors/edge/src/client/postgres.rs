@@ -1,17 +1,17 @@
 //! Serves PostgreSQL clients inside TLS. A client either asks for TLS in the PostgreSQL protocol or starts
-//! the handshake directly; `skein_core::pg_tls` decides what to answer.
+//! the handshake directly; `crate::protocol::pg_tls` decides what to answer.
 
 use std::io;
 use std::sync::Arc;
 
-use skein_core::code::ErrorCode;
-use skein_core::pg_tls::{MAX_DECISION_BYTES, Negotiation, NegotiationStep, tls_required_error};
-use skein_core::service::HandlerChain;
+use skein_model::code::ErrorCode;
+use skein_model::service::HandlerChain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::tls;
+use crate::protocol::pg_tls::{MAX_DECISION_BYTES, Negotiation, NegotiationStep, tls_required_error};
 use crate::proxy::state::ProxyState;
 use crate::shared::batched_writer::BatchedWriter;
 use crate::shared::client_addresses::ClientAddresses;

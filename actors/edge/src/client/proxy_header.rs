@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use ipnet::IpNet;
-use skein_core::proxy_header::{self, ParsedHeader};
+use skein_model::proxy_header;
+use skein_model::proxy_header::ParsedHeader;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 

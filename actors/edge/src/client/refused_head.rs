@@ -2,8 +2,8 @@
 //! head. hyper does not pass such a request to the proxy, and its own response has only a status.
 
 use bytes::Bytes;
-use skein_core::http_validation::InvalidRequest;
 
+use crate::protocol::http_validation::InvalidRequest;
 use crate::proxy::reply::Reply;
 use crate::shared::config::EdgeConfig;
 
@@ -34,7 +34,7 @@ pub(crate) fn explain(response: &[u8], config: &EdgeConfig) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::NodeNumber;
+    use skein_model::NodeNumber;
 
     use super::*;
 

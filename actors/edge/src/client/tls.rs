@@ -11,24 +11,23 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use config::config;
 use rustls::{HandshakeKind, ProtocolVersion, ServerConfig};
 use skein_cluster::clock;
-use skein_core::AppId;
-use skein_core::code::ErrorCode;
-use skein_core::service::HandlerChain;
-use skein_core::snapshot::Snapshot;
-use skein_core::tls::TlsSettings;
+use skein_model::AppId;
+use skein_model::code::ErrorCode;
+use skein_model::service::HandlerChain;
+use skein_model::snapshot::Snapshot;
+use skein_model::tls::TlsSettings;
+pub(crate) use stream::ClientTlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::challenge;
-use crate::client::config_wait;
+use crate::client::{challenge, config_wait};
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;
 use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::http_version::HttpVersion;
-use config::config;
-pub(crate) use stream::ClientTlsStream;
 
 /// The first byte of a TLS connection: the type of its first record (RFC 8446 section 5.1).
 pub(crate) const HANDSHAKE: u8 = 22;

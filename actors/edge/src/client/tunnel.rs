@@ -6,8 +6,8 @@
 use http::{HeaderValue, Response, Version, response};
 use hyper::upgrade::OnUpgrade;
 use skein_cluster::backhaul::raw_stream;
-use skein_core::headers;
-use skein_core::machine::HttpOptions;
+use skein_model::machine::HttpOptions;
+use skein_routing::headers;
 use skein_splice::Stream;
 
 use crate::client::body::ResponseBody;

@@ -1,8 +1,10 @@
 //! Reports what the edge and the worker are doing, for live views of the cluster. All numbers are read from counters
 //! and records that exist anyway, so live views add no work to requests.
 
-use skein_core::activity::{MAX_EARLIER_REQUESTS, MAX_REPORTED_REQUESTS, ObservedActivity, RequestSummary};
-use skein_core::explain::{Cursor, RequestRecord};
+use skein_api_types::activity::{
+    MAX_EARLIER_REQUESTS, MAX_REPORTED_REQUESTS, ObservedActivity, RequestSummary,
+};
+use skein_routing::explain::{Cursor, RequestRecord};
 
 use crate::edge::Edge;
 

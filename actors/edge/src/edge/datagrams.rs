@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skein_core::NodeNumber;
-use skein_core::service::PublicPort;
-use skein_core::udp::ServiceDatagram;
+use skein_model::NodeNumber;
+use skein_model::service::PublicPort;
+use skein_model::udp::ServiceDatagram;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 

@@ -3,9 +3,9 @@
 //! refuses streams that were relayed already, and those for nodes that it cannot reach.
 
 use skein_cluster::backhaul::{FrameStream, raw_stream};
-use skein_core::NodeNumber;
-use skein_core::suspicion::Proximity;
-use skein_core::wire::{Frame, Preamble, RefuseReason, Refused};
+use skein_model::NodeNumber;
+use skein_model::suspicion::Proximity;
+use skein_model::wire::{Frame, Preamble, RefuseReason, Refused};
 use skein_splice::splice_with;
 
 use crate::proxy::state::ProxyState;
@@ -26,9 +26,9 @@ pub(crate) async fn relay_stream(
     let span = preamble.traceparent.as_deref().and_then(Trace::resume);
     let hop = span.as_ref().map(Trace::backhaul);
     if let Some(span) = &span {
-        span.set(skein_core::attr::NODE, || state.config.node_name.to_string());
-        span.set(skein_core::attr::REGION, || state.config.region.to_string());
-        span.set(skein_core::attr::REQUEST_ID, || preamble.request_id.clone());
+        span.set(skein_model::attr::NODE, || state.config.node_name.to_string());
+        span.set(skein_model::attr::REGION, || state.config.region.to_string());
+        span.set(skein_model::attr::REQUEST_ID, || preamble.request_id.clone());
     }
     if let Some(context) = hop.as_ref().and_then(Trace::traceparent) {
         preamble.traceparent = Some(context);

@@ -11,10 +11,10 @@ use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, raw_stream};
 use skein_cluster::clock;
-use skein_core::code::ErrorCode;
-use skein_core::headers::TRACEPARENT;
-use skein_core::wire::{Admitted, Frame, Preamble, Protocol, RequestHead, Reset, ResponseHead};
-use skein_core::{MachineId, NodeNumber, attr};
+use skein_model::code::ErrorCode;
+use skein_model::wire::{Admitted, Frame, Preamble, Protocol, RequestHead, Reset, ResponseHead};
+use skein_model::{MachineId, NodeNumber, attr};
+use skein_routing::headers::TRACEPARENT;
 use tokio::sync::Notify;
 
 use crate::body::buffered::RequestBody;

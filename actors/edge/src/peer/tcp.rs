@@ -1,7 +1,7 @@
 //! Serves raw TCP connections that the edge of another node sends for a Machine of this node.
 
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, raw_stream};
-use skein_core::wire::{Admitted, Frame, Preamble};
+use skein_model::wire::{Admitted, Frame, Preamble};
 
 use crate::peer::admission_request;
 use crate::proxy::state::ProxyState;

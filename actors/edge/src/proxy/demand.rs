@@ -11,14 +11,14 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Peers;
-use skein_core::AppId;
-use skein_core::autostop::decider::deciders;
-use skein_core::autostop::start::Demand;
-use skein_core::autostop::wake::StartTarget;
-use skein_core::estimate::Estimates;
-use skein_core::region::RegionCode;
-use skein_core::snapshot::Snapshot;
-use skein_core::suspicion::Proximity as _;
+use skein_model::AppId;
+use skein_model::region::RegionCode;
+use skein_model::snapshot::Snapshot;
+use skein_model::suspicion::Proximity as _;
+use skein_routing::autostop::decider::deciders;
+use skein_routing::autostop::start::Demand;
+use skein_routing::autostop::wake::StartTarget;
+use skein_routing::estimate::Estimates;
 use tokio_util::task::TaskTracker;
 
 use crate::shared::estimates::SharedEstimates;
@@ -64,10 +64,10 @@ impl Drop for StartGuard {
 
 /// All demands of this edge.
 #[derive(Debug, Clone)]
-pub(crate) struct Demands(Arc<Shared>);
+pub(crate) struct Demands(Arc<DemandTable>);
 
 #[derive(Debug)]
-struct Shared {
+struct DemandTable {
     starts: Arc<dyn MachineStarter>,
     reader: SnapshotReader,
     peers: Arc<Peers>,
@@ -84,7 +84,7 @@ impl Demands {
         estimates: Arc<SharedEstimates>,
         tasks: TaskTracker,
     ) -> Self {
-        Self(Arc::new(Shared { starts, reader, peers, estimates, tasks, demands: ArcSwap::default() }))
+        Self(Arc::new(DemandTable { starts, reader, peers, estimates, tasks, demands: ArcSwap::default() }))
     }
 
     /// Asks for a start on behalf of a request that does not wait for it.
@@ -127,7 +127,7 @@ impl Demands {
     }
 }
 
-impl Shared {
+impl DemandTable {
     async fn report_repeatedly(&self, key: Key, state: &DemandState) {
         loop {
             state.is_requested.store(false, Ordering::Release);

@@ -15,9 +15,10 @@ use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Method, response};
 use http_body::Frame;
-use skein_core::encoding::{self, Coding};
 
 use crate::body::error::BodyError;
+use crate::protocol::encoding;
+use crate::protocol::encoding::Coding;
 use crate::proxy::request_headers::MachineHeaders;
 use crate::proxy::response_source::ResponseSource;
 use crate::proxy::state::ProxyState;
@@ -106,12 +107,12 @@ pub(crate) struct Encoded {
     /// Bytes of input since the last flush of the encoder.
     unflushed: usize,
     trailers: Option<HeaderMap>,
-    state: State,
+    state: EncoderPhase,
     _permit: CompressionPermit,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum EncoderPhase {
     Open,
     /// The encoder has finished. Trailers may follow its last output.
     Ended,
@@ -135,13 +136,13 @@ impl Encoded {
             output: BytesMut::new(),
             unflushed: 0,
             trailers: None,
-            state: State::Open,
+            state: EncoderPhase::Open,
             _permit: permit,
         }))
     }
 
     pub(crate) fn is_end_stream(&self) -> bool {
-        self.state == State::Done
+        self.state == EncoderPhase::Done
     }
 
     pub(crate) fn poll_frame(
@@ -150,12 +151,12 @@ impl Encoded {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         loop {
             match self.state {
-                State::Open => {}
-                State::Ended => {
-                    self.state = State::Done;
+                EncoderPhase::Open => {}
+                EncoderPhase::Ended => {
+                    self.state = EncoderPhase::Done;
                     return Poll::Ready(self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))));
                 }
-                State::Done => return Poll::Ready(None),
+                EncoderPhase::Done => return Poll::Ready(None),
             }
             let result = match self.source.poll_frame(cx) {
                 Poll::Pending if self.unflushed == 0 => return Poll::Pending,
@@ -166,13 +167,13 @@ impl Encoded {
                     Err(frame) => self.finish(frame.into_trailers().ok()),
                 },
                 Poll::Ready(Some(Err(error))) => {
-                    self.state = State::Done;
+                    self.state = EncoderPhase::Done;
                     return Poll::Ready(Some(Err(error)));
                 }
             };
             if let Err(error) = result {
                 tracing::warn!(%error, "a response could not be compressed");
-                self.state = State::Done;
+                self.state = EncoderPhase::Done;
                 return Poll::Ready(Some(Err(BodyError::Encoder)));
             }
             if !self.output.is_empty() && (self.unflushed == 0 || self.output.len() >= SEND_SIZE) {
@@ -201,7 +202,7 @@ impl Encoded {
         while !self.run_encoder(|encoder, output| encoder.finish(output))? {}
         self.unflushed = 0;
         self.trailers = trailers;
-        self.state = State::Ended;
+        self.state = EncoderPhase::Ended;
         Ok(())
     }
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use http::HeaderMap;
 use http::header::HOST;
 use http::uri::{Authority, Uri};
-use skein_core::facts::{AddressKind, FactKey, State};
-use skein_core::machine::Port;
-use skein_core::replay::client_selection::ClientSelection;
-use skein_core::service::{AppIdentifiedBy, HandlerChain};
-use skein_core::snapshot::{AppView, Snapshot};
+use skein_model::facts::{AddressKind, FactKey, Facts};
+use skein_model::machine::Port;
+use skein_model::service::{AppIdentifiedBy, HandlerChain};
+use skein_model::snapshot::{AppView, Snapshot};
+use skein_routing::replay::client_selection::ClientSelection;
 
 use crate::proxy::reply::Reply;
 
@@ -117,7 +117,7 @@ pub(crate) fn service(app: &AppView, port: u16) -> Option<(HandlerChain, &Port)>
 /// The public address of a connection to the local address `local`. An address of the cluster's pools is the
 /// public address itself. Any other address of this host is treated as the shared address, for example behind
 /// a router that translates addresses. `None` before the cluster is initialized.
-pub(crate) fn public_address(facts: &State, local: SocketAddr) -> Option<SocketAddr> {
+pub(crate) fn public_address(facts: &Facts, local: SocketAddr) -> Option<SocketAddr> {
     let (ip, pools) = (local.ip().to_canonical(), facts.pools()?);
     let is_pooled = match ip {
         IpAddr::V4(ip) => pools.v4.iter().any(|net| net.contains(&ip)),
@@ -159,9 +159,10 @@ pub(crate) fn port_handlers(snapshot: &Snapshot, public: SocketAddr) -> Option<P
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use http::HeaderValue;
-    use skein_core::testing;
+    use skein_testing as testing;
+
+    use super::*;
 
     fn host_of(uri: &str, hosts: &[&'static str]) -> Result<String, Reply> {
         let mut headers = HeaderMap::new();
@@ -186,7 +187,7 @@ mod tests {
         ] {
             assert_eq!(public_address(&facts, (local, 80).into()), Some((expected, 80).into()), "{local}");
         }
-        assert_eq!(public_address(&State::default(), (shared, 80).into()), None, "not initialized");
+        assert_eq!(public_address(&Facts::default(), (shared, 80).into()), None, "not initialized");
     }
 
     #[test]

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use skein_core::code::ErrorCode;
-use skein_core::routing::{AttemptTarget, Routing};
-use skein_core::snapshot::Snapshot;
+use skein_model::code::ErrorCode;
+use skein_model::snapshot::Snapshot;
+use skein_routing::routing::{AttemptTarget, Routing};
 use tokio::time::{Instant, sleep};
 
 use crate::body::buffered::BufferedBody;

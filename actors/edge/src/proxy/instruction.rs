@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue};
 use skein_cluster::clock;
-use skein_core::replay::cache::cache_fields::CacheFields;
-use skein_core::replay::{self, Form, MAX_INSTRUCTION};
-use skein_core::routing::{BodyError, Client, Instruction, Routing, RoutingError};
-use skein_core::snapshot::{AppView, MachineView, Snapshot};
+use skein_model::snapshot::{AppView, MachineView, Snapshot};
+use skein_routing::replay;
+use skein_routing::replay::cache::cache_fields::CacheFields;
+use skein_routing::replay::{Form, MAX_INSTRUCTION};
+use skein_routing::routing::{BodyError, Client, Instruction, Routing, RoutingError};
 
 use crate::body::buffered::NotReplayable;
 use crate::proxy::attempt::{MachineResponse, ProxiedRequest};

@@ -1,5 +1,5 @@
 //! The replay cache of this edge: `fly-replay` instructions that apply to later requests, too. All requests share
-//! one table of [`skein_core::replay::cache`]. Lookups take no lock: the table is immutable, and each change
+//! one table of [`skein_routing::replay::cache`]. Lookups take no lock: the table is immutable, and each change
 //! publishes a new one. A lock serializes the changes. Each request keeps the mark of its start, which is the number
 //! of invalidations until then, so that its response cannot restore an entry that was invalidated in the meantime.
 
@@ -10,16 +10,15 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
-use skein_cluster::metrics::Families;
-use skein_core::replay::Replay;
-use skein_core::replay::cache::cache_fields::{CacheKey, CachePlan};
-use skein_core::replay::cache::invalidation::{Invalidation, Route};
-use skein_core::replay::cache::table::{Bounds, Entry, InsertResult, Table};
-use skein_core::routing::Event;
-use skein_core::{AppId, MachineId};
-
 pub(crate) use edges::Edges;
 pub(crate) use key::{key, key_for_app};
+use skein_cluster::metrics::Families;
+use skein_model::wire::{Invalidation, Route};
+use skein_model::{AppId, MachineId};
+use skein_routing::replay::Replay;
+use skein_routing::replay::cache::cache_fields::{CacheKey, CachePlan};
+use skein_routing::replay::cache::table::{Bounds, Entry, InsertResult, Table};
+use skein_routing::routing::Event;
 
 /// The replay cache of an edge.
 #[derive(Debug)]

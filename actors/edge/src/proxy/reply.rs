@@ -6,9 +6,11 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, Version};
-use skein_core::code::ErrorCode;
-use skein_core::headers::{self, SKEIN_ERROR};
-use skein_core::http_validation::InvalidRequest;
+use skein_model::code::ErrorCode;
+use skein_routing::headers;
+use skein_routing::headers::SKEIN_ERROR;
+
+use crate::protocol::http_validation::InvalidRequest;
 
 /// Seconds after which a client may retry (`Retry-After`).
 const RETRY_AFTER_SECONDS: &str = "1";
@@ -51,9 +53,7 @@ pub(crate) enum Reply {
 /// The attempts that were made before the proxy gave up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AttemptSummary {
-    /// The number of attempts.
     pub(crate) attempts: u32,
-    /// The error code of the last attempt.
     pub(crate) last: ErrorCode,
 }
 

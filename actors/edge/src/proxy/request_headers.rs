@@ -6,7 +6,8 @@
 
 use http::header::TRANSFER_ENCODING;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use skein_core::headers::{self, Forward, RequestLoop};
+use skein_routing::headers;
+use skein_routing::headers::{Forward, RequestLoop};
 
 /// Bytes that the copy needs for a header in addition to its name and value: the length of the name, the
 /// length of the value, and the sensitive flag.
@@ -124,10 +125,11 @@ fn unpack_header(copy: &mut &[u8]) -> Option<(HeaderName, HeaderValue)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use http::Version;
     use proptest::prelude::*;
-    use skein_core::headers::SharedHeaders;
+    use skein_routing::headers::SharedHeaders;
+
+    use super::*;
 
     proptest! {
         #[test]

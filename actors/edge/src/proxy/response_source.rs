@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use hyper::upgrade::OnUpgrade;
 use skein_cluster::backhaul::{FrameReceiver, FrameSender};
-use skein_core::MachineId;
+use skein_model::MachineId;
 use tokio::task::JoinHandle;
 
 use crate::body::error::BodyError;

@@ -1,4 +1,4 @@
-//! Routes an HTTP request to a Machine: performs the steps that [`skein_core::routing`] decides, until a
+//! Routes an HTTP request to a Machine: performs the steps that [`skein_routing::routing`] decides, until a
 //! Machine responds or the routing gives up.
 
 use std::sync::Arc;
@@ -7,21 +7,19 @@ use std::time::Instant;
 use http::StatusCode;
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_core::attr;
-use skein_core::code::ErrorCode;
-use skein_core::machine::{HttpOptions, MachineConfig};
-use skein_core::retry::Failure;
-use skein_core::routing::{AttemptTarget, Failed, Repeatable, Routing, RoutingError, Step};
-use skein_core::snapshot::Snapshot;
-use skein_core::wire::RefuseReason;
+use skein_model::attr;
+use skein_model::code::ErrorCode;
+use skein_model::machine::{HttpOptions, MachineConfig};
+use skein_model::snapshot::Snapshot;
+use skein_model::wire::RefuseReason;
+use skein_routing::retry::Failure;
+use skein_routing::routing::{AttemptTarget, Failed, Repeatable, Routing, RoutingError, Step};
 
 use crate::proxy::attempt::{MachineResponse, Outcome, ProxiedRequest};
-use crate::proxy::idle_timeout;
-use crate::proxy::instruction;
 use crate::proxy::reply::Reply;
 use crate::proxy::response_source::ResponseSource;
 use crate::proxy::state::ProxyState;
-use crate::proxy::waiting;
+use crate::proxy::{idle_timeout, instruction, waiting};
 use crate::shared::estimates::InFlight;
 use crate::shared::trace::Trace;
 

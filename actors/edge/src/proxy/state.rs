@@ -11,11 +11,11 @@ use arc_swap::ArcSwap;
 use http::HeaderValue;
 use skein_cluster::backhaul::{Backhaul, Peers};
 use skein_cluster::{LocalReader, SnapshotReader, clock};
-use skein_core::estimate::Estimates;
-use skein_core::explain::RequestRecords;
-use skein_core::region::Regions;
-use skein_core::routing::{RoutingInputs, Timeouts};
-use skein_core::snapshot::Snapshot;
+use skein_model::region::Regions;
+use skein_model::snapshot::Snapshot;
+use skein_routing::estimate::Estimates;
+use skein_routing::explain::RequestRecords;
+use skein_routing::routing::{RoutingInputs, Timeouts};
 use tokio::sync::{Semaphore, watch};
 
 use crate::body::buffered::Budget;
@@ -55,7 +55,6 @@ pub(crate) struct ProxyState {
     pub(crate) sampler: Sampler,
     /// The routing decisions for recent requests.
     pub(crate) request_records: RequestRecords,
-    /// The value of the header `Server`.
     pub(crate) server: HeaderValue,
     pub(crate) drain: Drain,
     pub(crate) listeners: Listeners,

@@ -2,14 +2,14 @@
 //! fixed pause.
 
 use skein_cluster::clock;
-use skein_core::attr;
-use skein_core::routing::{Routing, Wait, Woken};
-use skein_core::snapshot::Snapshot;
+use skein_model::attr;
+use skein_model::snapshot::Snapshot;
+use skein_routing::routing::{Routing, Wait, Woken};
 
 use crate::proxy::state::ProxyState;
 use crate::shared::trace::Trace;
 
-/// Waits as [`skein_core::routing`] requested, and reports the result of a wait in the queue to the routing.
+/// Waits as [`skein_routing::routing`] requested, and reports the result of a wait in the queue to the routing.
 pub(crate) async fn wait(
     state: &ProxyState,
     wait: Wait,

@@ -37,13 +37,13 @@ pub(crate) struct BatchedWriter {
 
 #[derive(Debug)]
 struct PendingWrite {
-    state: Mutex<State>,
+    state: Mutex<UnsentBytes>,
     /// Whether the connection's task must send the rest itself, because a send failed or was incomplete.
     send_failed: AtomicBool,
 }
 
 #[derive(Debug)]
-struct State {
+struct UnsentBytes {
     /// `None` after the stream was dropped.
     fd: Option<RawFd>,
     bytes: Vec<u8>,
@@ -102,12 +102,12 @@ impl ThreadWrites {
 }
 
 impl PendingWrite {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, UnsentBytes> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl UnsentBytes {
     /// Sends the buffered bytes, and returns the buffer if all of them were sent.
     fn send(&mut self, send_failed: &AtomicBool) -> Option<Vec<u8>> {
         let fd = self.fd?;
@@ -133,7 +133,8 @@ impl State {
 
 impl BatchedWriter {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        let state = State { fd: Some(stream.as_raw_fd()), bytes: Vec::new(), task: None, is_reset: false };
+        let state =
+            UnsentBytes { fd: Some(stream.as_raw_fd()), bytes: Vec::new(), task: None, is_reset: false };
         let pending =
             Arc::new(PendingWrite { state: Mutex::new(state), send_failed: AtomicBool::new(false) });
         Self { stream, pending }

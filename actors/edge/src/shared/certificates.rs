@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
 use skein_cluster::certificates::ClusterCertificates;
-use skein_core::AppId;
-use skein_core::facts::State;
+use skein_model::AppId;
+use skein_model::facts::Facts;
 
 /// Provides the TLS certificates of an edge. The methods are called during a handshake, on the thread that
 /// serves the connection, and must not block.
@@ -17,7 +17,7 @@ pub trait Certificates: std::fmt::Debug + Send + Sync {
     /// The reason why the certificate cannot be used, for the log.
     fn of(
         &self,
-        facts: &State,
+        facts: &Facts,
         app: AppId,
         name: &str,
         is_default_name: bool,
@@ -33,7 +33,7 @@ pub trait Certificates: std::fmt::Debug + Send + Sync {
 impl Certificates for ClusterCertificates {
     fn of(
         &self,
-        facts: &State,
+        facts: &Facts,
         app: AppId,
         name: &str,
         is_default_name: bool,

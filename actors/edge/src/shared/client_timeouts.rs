@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use skein_core::machine::HttpOptions;
+use skein_model::machine::HttpOptions;
 use tokio::time::{Instant, sleep_until};
 
 /// Comparisons per shortest limit.

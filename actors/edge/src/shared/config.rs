@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use skein_core::queue::Bounds;
-use skein_core::replay::cache::table as replay_cache;
-use skein_core::{NodeName, NodeNumber, RegionCode};
+use skein_model::{NodeName, NodeNumber, RegionCode};
+use skein_routing::queue::Bounds;
+use skein_routing::replay::cache::table as replay_cache;
 
 use crate::shared::certificates::Certificates;
 use crate::shared::http2::Http2Limits;
@@ -85,7 +85,7 @@ pub struct EdgeConfig {
     pub max_compressions: usize,
     /// The number of recent requests whose routing decisions are kept for `skein explain`: 4,096. A quarter
     /// as many are kept in addition for requests that failed, were retried or were replayed. A record takes
-    /// about 0.5 KB for an app with three Machines, and at most [`skein_core::explain::MAX_BYTES`]. The same
+    /// about 0.5 KB for an app with three Machines, and at most [`skein_routing::explain::MAX_BYTES`]. The same
     /// numbers of records are kept for flows of UDP services.
     pub explained: usize,
     /// Which requests are traced.

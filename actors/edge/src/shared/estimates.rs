@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
 use skein_cluster::clock;
-use skein_core::MachineId;
-use skein_core::estimate::{AttemptEnd, Estimate, Estimates};
-use skein_core::snapshot::{MachineView, Snapshot};
+use skein_model::MachineId;
+use skein_model::snapshot::{MachineView, Snapshot};
+use skein_routing::estimate::{AttemptEnd, Estimate, Estimates};
 
 /// The table size from which estimates of removed Machines are cleaned up.
 const CLEANUP_SIZE: usize = 64;

@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use skein_cluster::clock;
-use skein_core::AppId;
-use skein_core::tls::limit::{Buckets, client_key};
+use skein_model::AppId;
+use skein_model::tls::limit::{Buckets, client_key};
 
 /// The maximum number of clients, or names, that are tracked at the same time: about 3 MB of memory for clients, and
 /// more for names.

@@ -99,8 +99,9 @@ fn is_request(line: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
 
     const HTTP1: Option<HttpVersion> = Some(HttpVersion::Http1);
     const HTTP2: Option<HttpVersion> = Some(HttpVersion::Http2);

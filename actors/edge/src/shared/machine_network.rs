@@ -5,8 +5,8 @@ use std::io;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
-use skein_core::NodeNumber;
-use skein_core::udp::ServiceDatagram;
+use skein_model::NodeNumber;
+use skein_model::udp::ServiceDatagram;
 
 /// Delivers datagrams to Machines that have a network of their own.
 pub trait MachineNetwork: std::fmt::Debug + Send + Sync {

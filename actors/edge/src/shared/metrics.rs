@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use skein_api_types::activity::Sums;
 use skein_cluster::metrics::{Durations, Table};
-use skein_core::AppId;
-use skein_core::activity::Sums;
-use skein_core::budget::RetryBudget;
-use skein_core::code::ErrorCode;
+use skein_model::AppId;
+use skein_model::code::ErrorCode;
+use skein_routing::budget::RetryBudget;
 
 use crate::shared::proxy_header_error::ProxyHeaderError;
 

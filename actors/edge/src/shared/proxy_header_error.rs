@@ -1,7 +1,7 @@
 //! The errors for which a load balancer's connection is closed before it is served.
 
-use skein_core::code::ErrorCode;
-use skein_core::proxy_header::InvalidHeader;
+use skein_model::code::ErrorCode;
+use skein_model::proxy_header::InvalidHeader;
 
 /// The reason why a load balancer's connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

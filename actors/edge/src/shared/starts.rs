@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 
 use skein_cluster::BoxFuture;
-use skein_core::autostop::start::{Demand, RegionalPort};
-use skein_core::{MachineId, NodeNumber};
+use skein_model::{MachineId, NodeNumber};
+use skein_routing::autostop::start::{Demand, RegionalPort};
 
 /// Sends an edge's requests for starts to the responsible nodes, which may include this node. Each
 /// returned future must complete within a second, because the edge waits for it before the next message.

@@ -9,7 +9,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use rustls::server::ProducesTickets;
 use skein_cluster::{clock, entropy};
-use skein_core::AppId;
+use skein_model::AppId;
 
 /// How long a key encrypts new tickets, in milliseconds: six hours. It decrypts them for another six hours.
 const EPOCH_MS: u64 = 6 * 3600 * 1000;
@@ -104,9 +104,10 @@ impl ProducesTickets for Tickets {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use ulid::Ulid;
+
+    use super::*;
 
     const NOW: u64 = 1_000 * EPOCH_MS;
 

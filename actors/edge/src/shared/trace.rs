@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use http::{HeaderMap, HeaderValue};
 use opentelemetry::trace::{SpanContext, SpanId, Status, TraceContextExt, TraceFlags, TraceId, TraceState};
 use opentelemetry::{Context, Value};
-use skein_core::Random;
-use skein_core::attr::SPAN_TARGET;
-use skein_core::headers::TRACEPARENT;
+use skein_model::Random;
+use skein_model::attr::SPAN_TARGET;
+use skein_routing::headers::TRACEPARENT;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
@@ -148,7 +148,7 @@ impl Trace {
     pub(crate) fn fail(&self, why: &'static str) {
         if let Self::Sampled(span) = self {
             span.set_status(Status::error(why));
-            span.set_attribute(skein_core::attr::ERROR_TYPE, why);
+            span.set_attribute(skein_model::attr::ERROR_TYPE, why);
         }
     }
 
@@ -162,12 +162,12 @@ impl Trace {
     }
 
     /// The trace id; `None` if the request is not traced.
-    pub(crate) fn id(&self) -> Option<skein_core::TraceId> {
+    pub(crate) fn id(&self) -> Option<skein_model::TraceId> {
         let Self::Sampled(span) = self else { return None };
         let context = span.context();
         let span = context.span();
         let context = span.span_context();
-        context.is_valid().then(|| skein_core::TraceId(u128::from_be_bytes(context.trace_id().to_bytes())))
+        context.is_valid().then(|| skein_model::TraceId(u128::from_be_bytes(context.trace_id().to_bytes())))
     }
 
     /// The context for another node; `None` if the request is not traced.
@@ -260,8 +260,9 @@ fn hex(digits: &mut [u8], mut number: u64) {
 
 #[cfg(test)]
 mod tests {
+    use skein_model::random::Seed;
+
     use super::*;
-    use skein_core::random::Seed;
 
     /// Traces only requests whose client has sampled them.
     const ONLY_SAMPLED_BY_CLIENT: Sampling = Sampling { per_second: 0, ratio: 0.0, follows_client: true };

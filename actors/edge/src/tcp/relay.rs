@@ -11,11 +11,12 @@ use http::HeaderMap;
 use http::header::UPGRADE;
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_core::Random as _;
-use skein_core::websocket::{FrameTracker, GOING_AWAY, SERVICE_RESTART, close_frame};
+use skein_model::Random as _;
 use skein_splice::{Progress, Side, Stream, splice_with};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
+
+use crate::protocol::websocket::{FrameTracker, GOING_AWAY, SERVICE_RESTART, close_frame};
 
 /// The size of the read buffer of each direction.
 const CHUNK: usize = 8 << 10;

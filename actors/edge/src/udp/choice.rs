@@ -3,17 +3,17 @@
 
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_core::AppId;
-use skein_core::autostop::wake::StartTarget;
-use skein_core::balance::{self, Constraint};
-use skein_core::code::ErrorCode;
-use skein_core::explain::Steps;
-use skein_core::queue::{MachineFilter, QueueFull, ServiceKey};
-use skein_core::replay::client_selection::ClientSelection;
-use skein_core::routing::{AttemptTarget, QueuePlace, Routing, RoutingInputs, Shared, Start, Step};
-use skein_core::service::PublicPort;
-use skein_core::snapshot::{AppView, Snapshot};
-use skein_core::{MachineId, NodeNumber};
+use skein_model::code::ErrorCode;
+use skein_model::service::PublicPort;
+use skein_model::snapshot::{AppView, Snapshot};
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::autostop::wake::StartTarget;
+use skein_routing::balance;
+use skein_routing::balance::Constraint;
+use skein_routing::explain::Steps;
+use skein_routing::queue::{MachineFilter, QueueFull, ServiceKey};
+use skein_routing::replay::client_selection::ClientSelection;
+use skein_routing::routing::{AttemptTarget, EdgeResources, QueuePlace, Routing, RoutingInputs, Start, Step};
 
 use crate::proxy::state::ProxyState;
 use crate::shared::estimates::SharedEstimates;
@@ -69,7 +69,7 @@ impl Start for Never {
     }
 }
 
-impl Shared for NoWaiting {
+impl EdgeResources for NoWaiting {
     type Place = Never;
     type Start = Never;
 

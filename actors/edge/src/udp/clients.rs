@@ -11,14 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_cluster::backhaul::enlarge_buffers;
 use skein_cluster::clock;
-use skein_core::explain::{MAX_PATH, RequestOutcome, RequestRecord, bounded};
-use skein_core::id::RequestId;
-use skein_core::routing::AttemptTarget;
-use skein_core::snapshot::{AppView, Snapshot};
-use skein_core::suspicion::Proximity as _;
-use skein_core::udp::flows::{Flows, Limits};
-use skein_core::udp::{Direction, FLOW_METHOD, FlowKey, MAX_PAYLOAD, ServiceDatagram};
-use skein_core::{AppId, MachineId, NodeNumber};
+use skein_model::id::RequestId;
+use skein_model::snapshot::{AppView, Snapshot};
+use skein_model::suspicion::Proximity as _;
+use skein_model::udp::{Direction, FLOW_METHOD, FlowKey, MAX_PAYLOAD, ServiceDatagram};
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::explain::{MAX_PATH, RequestOutcome, RequestRecord, bounded};
+use skein_routing::routing::AttemptTarget;
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::sync::{Mutex, mpsc};
@@ -28,6 +27,7 @@ use crate::shared::estimates::InFlight;
 use crate::udp::UdpServices;
 use crate::udp::choice::{self, CHOICE_INTERVAL_MS, Choice, ChoiceLimiter};
 use crate::udp::counters::DropReason;
+use crate::udp::flows::{Flows, Limits};
 
 /// The maximum number of flows of one public address and port that no Machine has answered yet. Further ones replace
 /// the flow that was idle for longest.

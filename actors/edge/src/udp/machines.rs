@@ -12,13 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_cluster::clock;
 use skein_cluster::descriptors::DescriptorShortage;
-use skein_core::udp::flows::{Flows, Limits};
-use skein_core::udp::{Direction, FlowKey, MAX_PAYLOAD, ServiceDatagram};
-use skein_core::{MachineId, NodeNumber};
+use skein_model::udp::{Direction, FlowKey, MAX_PAYLOAD, ServiceDatagram};
+use skein_model::{MachineId, NodeNumber};
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
+
+use crate::udp::flows::{Flows, Limits};
 
 /// The maximum number of flows of all Machines together that have not been answered. Each flow takes a file descriptor.
 const MAX_UNANSWERED: NonZeroUsize = NonZeroUsize::new(1_024).unwrap();

@@ -1,4 +1,4 @@
-//! Informs edges that a Machine of this node has capacity again. [`skein_core::slot_reservations`] decides which edge
+//! Informs edges that a Machine of this node has capacity again. [`skein_model::slot_reservations`] decides which edge
 //! is next. If a hint is lost, the edge tries again after 200 ms.
 
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use std::time::Duration;
 use skein_cluster::admission::AdmissionRequest;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::{LocalMachine, LocalReader, clock};
-use skein_core::region::Regions;
-use skein_core::wire::{FreeSlot, Query, Target};
-use skein_core::{MachineId, NodeNumber, RegionCode, codec};
+use skein_model::region::Regions;
+use skein_model::wire::{FreeSlot, Query, Target};
+use skein_model::{MachineId, NodeNumber, RegionCode, codec};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
@@ -36,7 +36,7 @@ pub(crate) struct Hints {
 
 impl Hints {
     /// Called after a request was refused because the Machines were full. From now on, hints are sent when one of the
-    /// requested Machines has capacity. Its [`Slots`](skein_core::load::Slots) have recorded which edges wait.
+    /// requested Machines has capacity. Its [`Slots`](skein_model::load::Slots) have recorded which edges wait.
     pub(crate) fn watch(self: &Arc<Self>, admission_request: AdmissionRequest) {
         let is_requested = |machine: &&Arc<LocalMachine>| {
             machine.app == admission_request.app && matches!(admission_request.target, Target::Any)

@@ -1,11 +1,11 @@
-//! The queues of requests that wait for a Machine. [`skein_core::queue`] decides the order. A lock is taken
+//! The queues of requests that wait for a Machine. [`skein_routing::queue`] decides the order. A lock is taken
 //! only to wait or to wake a request; while the queues are empty, a request reads one atomic.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use skein_core::AppId;
-use skein_core::queue::{
+use skein_model::AppId;
+use skein_routing::queue::{
     Bounds, HintResult, MachineFilter, POLL_INTERVAL, QueueFull, Queues, ServiceKey, Ticket,
 };
 use tokio::sync::Notify;

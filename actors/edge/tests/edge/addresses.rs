@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use skein_core::facts::Command;
+use skein_model::facts::Command;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use skein_cluster::backhaul::BackhaulConfig;
 use skein_cluster::{BoxFuture, clock};
-use skein_core::autostop::decider::decides;
-use skein_core::autostop::start::{Demand, RegionalPort, Starter};
-use skein_core::explain::{Awaited, RecordedStep};
-use skein_core::machine::MachineState::{self, Started, Starting, Stopped};
-use skein_core::{MachineId, NodeNumber};
 use skein_edge::{EdgeConfig, MachineStarter};
+use skein_model::machine::MachineState;
+use skein_model::machine::MachineState::{Started, Starting, Stopped};
+use skein_model::{MachineId, NodeNumber};
+use skein_routing::autostop::decider::decides;
+use skein_routing::autostop::start::{Demand, RegionalPort, Starter};
+use skein_routing::explain::{Awaited, RecordedStep};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

@@ -9,10 +9,9 @@ use http::Request;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
-use skein_core::AppId;
-use skein_core::NodeNumber;
-use skein_core::domain::Proof;
-use skein_core::facts::{Challenge, ChallengeKind, Command, Duty, Lease};
+use skein_model::domain::Proof;
+use skein_model::facts::{Challenge, ChallengeKind, Command, Duty, Lease};
+use skein_model::{AppId, NodeNumber};
 use tokio::io::AsyncReadExt;
 
 use crate::backend::{Server, full, send, text};

@@ -14,18 +14,19 @@ use skein_cluster::link::LinkTable;
 use skein_cluster::{
     LocalMachine, LocalPublisher, SnapshotPublisher, Upstream, clock, local, published_snapshot,
 };
-use skein_core::age::Confirmed;
-use skein_core::facts::{AddressKind, Challenge, Command, Outcome, Proposal, Scope, Settings, State, Token};
-use skein_core::fault::LinkRule;
-use skein_core::key::NodeRecord;
-use skein_core::load::Slots;
-use skein_core::machine::{MachineConfig, MachineState};
-use skein_core::record::MachineRecord;
-use skein_core::region::Regions;
-use skein_core::snapshot::{Changes, NodeFacts, Snapshot, fold};
-use skein_core::wire::{JoinRefusal, JoinReply, JoinRequest, Preamble, Query};
-use skein_core::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, RegionCode, TokenId, codec, testing};
 use skein_edge::{Edge, EdgeConfig, Sampling};
+use skein_model::age::Confirmed;
+use skein_model::facts::{AddressKind, Challenge, Command, Facts, Outcome, Proposal, Scope, Settings, Token};
+use skein_model::fault::LinkRule;
+use skein_model::key::NodeRecord;
+use skein_model::load::Slots;
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::record::MachineRecord;
+use skein_model::region::Regions;
+use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
+use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest, Preamble, Query};
+use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, RegionCode, TokenId, codec};
+use skein_testing as testing;
 use ulid::Ulid;
 
 type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;
@@ -63,7 +64,7 @@ pub struct Node {
 /// All nodes, the registry's state, and all Machines.
 pub struct TestCluster {
     pub nodes: Vec<Node>,
-    registry: State,
+    registry: Facts,
     machines: BTreeMap<MachineId, Machine>,
     version: u64,
     /// The ACME challenges that every node returns when another node asks for them.
@@ -137,7 +138,7 @@ impl TestCluster {
         for (index, region) in regions.iter().enumerate() {
             let number = NodeNumber(index as u32 + 1);
             let region: RegionCode = region.parse().unwrap();
-            let name: skein_core::NodeName = format!("{region}-{number}").parse().unwrap();
+            let name: skein_model::NodeName = format!("{region}-{number}").parse().unwrap();
             let identity = Arc::new(Identity::issue(&authority, &key, number, name.clone()).unwrap());
             let bind = "127.0.0.1:0".parse().unwrap();
             let key_hash = identity.key_hash();
@@ -184,7 +185,7 @@ impl TestCluster {
         }
         let mut cluster = Self {
             nodes,
-            registry: State::default(),
+            registry: Facts::default(),
             machines: BTreeMap::new(),
             version: 0,
             ordered_challenges,

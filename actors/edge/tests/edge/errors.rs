@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use http::Request;
-use skein_core::code::ErrorCode;
-use skein_core::machine::MachineState;
-use skein_core::{AppId, MachineId};
+use skein_model::code::ErrorCode;
+use skein_model::machine::MachineState;
+use skein_model::{AppId, MachineId};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -208,7 +208,7 @@ async fn case(code: &str, node: usize) -> ErrorCase {
         eventually("the first request is in flight", || cluster.in_flight(first) == 1).await;
     }
     if code == "PU03" {
-        let cut = skein_core::fault::LinkRule { cut: true, ..Default::default() };
+        let cut = skein_model::fault::LinkRule { cut: true, ..Default::default() };
         cluster.nodes[0].links.set_faults([(cluster.nodes[1].number, cut)].into());
         cluster.nodes[1].links.set_faults([(cluster.nodes[0].number, cut)].into());
     }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use skein_core::RequestId;
-use skein_core::balance::{PassedOver, PickReason};
-use skein_core::code::ErrorCode;
-use skein_core::explain::{NotChosenReason, RecordedStep, RequestRecord, RequestRef, Verdict};
-use skein_core::machine::MachineState;
-use skein_core::retry::Failure;
-use skein_core::wire::RefuseReason;
 use skein_edge::Edge;
+use skein_model::RequestId;
+use skein_model::code::ErrorCode;
+use skein_model::machine::MachineState;
+use skein_model::wire::RefuseReason;
+use skein_routing::balance::{PassedOver, PickReason};
+use skein_routing::explain::{NotChosenReason, RecordedStep, RequestRecord, RequestRef, Verdict};
+use skein_routing::retry::Failure;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tracing_subscriber::layer::SubscriberExt;

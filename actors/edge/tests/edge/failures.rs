@@ -10,9 +10,9 @@ use http::HeaderValue;
 use http_body_util::BodyExt;
 use skein_cluster::backhaul::BackhaulConfig;
 use skein_cluster::clock;
-use skein_core::MachineId;
-use skein_core::machine::MachineState;
-use skein_core::{budget, outlier};
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
+use skein_routing::{budget, outlier};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, Semaphore};
 
@@ -32,7 +32,7 @@ async fn request_refused_by_the_worker_is_retried_with_its_whole_body() {
         ("stopped", |machine| machine.state = MachineState::Stopped),
         ("cordoned", |machine| machine.cordoned = true),
         ("unhealthy", |machine| machine.healthy = false),
-        ("unknown", |machine| machine.app = skein_core::AppId(ulid::Ulid(9))),
+        ("unknown", |machine| machine.app = skein_model::AppId(ulid::Ulid(9))),
     ];
     for node in [0, 1] {
         for (name, change) in &changes {
@@ -184,7 +184,7 @@ async fn get_in_flight_at_an_unreachable_node_is_retried_elsewhere() {
     tasks.spawn(async move { get(edge, "/").await });
     eventually("the first app has the request", || requests_read.load(Ordering::SeqCst) == 1).await;
     // From here on, all packets between the edge and the Machine's node are lost.
-    let cut = skein_core::fault::LinkRule { cut: true, ..Default::default() };
+    let cut = skein_model::fault::LinkRule { cut: true, ..Default::default() };
     cluster.nodes[0].links.set_faults([(cluster.nodes[1].number, cut)].into());
     cluster.nodes[1].links.set_faults([(cluster.nodes[0].number, cut)].into());
     let response = tasks.join_next().await.unwrap().unwrap();

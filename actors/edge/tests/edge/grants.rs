@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::Request;
-use skein_core::facts::Command;
-use skein_core::{AppId, OrgId};
+use skein_model::facts::Command;
+use skein_model::{AppId, OrgId};
 use tokio::sync::Notify;
 use ulid::Ulid;
 

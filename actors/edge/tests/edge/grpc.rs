@@ -280,7 +280,7 @@ async fn http2_requests_share_connections_of_100_streams() {
     while let Some(status) = calls.join_next().await {
         assert_eq!(status.unwrap(), 200);
     }
-    assert_eq!(cluster.in_flight(skein_core::MachineId::from_bits(1)), 0);
+    assert_eq!(cluster.in_flight(skein_model::MachineId::from_bits(1)), 0);
 }
 
 #[tokio::test]

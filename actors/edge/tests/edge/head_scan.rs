@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use proptest::prelude::*;
-use skein_core::head_scanner::{HeadFault, HeadScanner};
+use skein_edge::protocol::head_scanner::{HeadFault, HeadScanner};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A stream that returns one byte per read, which shows how many bytes hyper has read when it

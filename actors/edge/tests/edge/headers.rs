@@ -120,8 +120,8 @@ async fn stopped_machine_is_pr01_with_retry_after_as_text_or_json() {
     let (mut cluster, server) = cluster_with_hello_app(&["iad"], 0).await;
     let edge = cluster.map_shared(0, 80).await;
     assert_eq!(get(edge, "/").await.status, 200);
-    cluster.change(skein_core::MachineId::from_bits(1), |machine| {
-        machine.state = skein_core::machine::MachineState::Stopped;
+    cluster.change(skein_model::MachineId::from_bits(1), |machine| {
+        machine.state = skein_model::machine::MachineState::Stopped;
     });
     cluster.publish();
     let response = get(edge, "/").await;

@@ -132,7 +132,7 @@ async fn client_without_tls_gets_error_28000_and_never_reaches_the_machine() {
         stream.write_all(STARTUP).await.unwrap();
         let mut error = Vec::new();
         stream.read_to_end(&mut error).await.unwrap();
-        assert_eq!(error, skein_core::pg_tls::tls_required_error());
+        assert_eq!(error, skein_edge::protocol::pg_tls::tls_required_error());
     }
     eventually("both failures are counted", || setup.handshake_failures("PT04") == 2).await;
     assert_eq!(setup.server.connections(), 0);

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skein_core::MachineId;
-use skein_core::explain::RecordedStep;
-use skein_core::queue::Bounds;
+use skein_model::MachineId;
+use skein_routing::explain::RecordedStep;
+use skein_routing::queue::Bounds;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 

@@ -1,6 +1,6 @@
 //! Raw TCP connections, without TLS and HTTP.
 
-use skein_core::machine::MachineState;
+use skein_model::machine::MachineState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

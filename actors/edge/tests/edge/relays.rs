@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use skein_cluster::backhaul::BackhaulConfig;
 use skein_cluster::clock;
-use skein_core::budget;
-use skein_core::fault::LinkRule;
-use skein_core::suspicion::{Proximity as _, RELAY_RETRY};
-use skein_core::wire::{Frame, Preamble, Protocol, RefuseReason, Target};
-use skein_core::{AppId, MachineId, NodeNumber};
+use skein_model::fault::LinkRule;
+use skein_model::suspicion::{Proximity as _, RELAY_RETRY};
+use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, Target};
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::budget;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

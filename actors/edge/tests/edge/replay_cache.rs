@@ -6,7 +6,7 @@ mod sessions;
 mod targets;
 
 use http::{HeaderValue, Request, Response};
-use skein_core::explain::lines;
+use skein_routing::explain::lines;
 
 use crate::backend::{Body, ReceivedRequest, ReceivedResponse, Server, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster};

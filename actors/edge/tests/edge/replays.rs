@@ -9,7 +9,7 @@ mod replay_limits;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use skein_core::machine::MachineState;
+use skein_model::machine::MachineState;
 
 use crate::backend::{Body, ReceivedRequest, Server, get, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster};
@@ -298,7 +298,7 @@ async fn preferred_region_is_tried_first_but_not_required() {
     };
     assert_eq!(send(edge, preferring_request()).await.text(), "far");
     assert_eq!(get(edge, "/").await.text(), "near");
-    cluster.change(skein_core::MachineId::from_bits(2), |machine| machine.state = MachineState::Stopped);
+    cluster.change(skein_model::MachineId::from_bits(2), |machine| machine.state = MachineState::Stopped);
     cluster.publish();
     assert_eq!(send(edge, preferring_request()).await.text(), "near");
     assert_eq!(far.requests().len(), 1);

@@ -13,9 +13,9 @@ use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use skein_cluster::certificates::{RootCa, ServerCertificate};
-use skein_core::AppId;
-use skein_core::facts::State;
 use skein_edge::{Certificates, EdgeConfig};
+use skein_model::AppId;
+use skein_model::facts::Facts;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -51,7 +51,7 @@ fn certified_key(certificate: ServerCertificate) -> Arc<CertifiedKey> {
 impl Certificates for TestAuthority {
     fn of(
         &self,
-        _: &State,
+        _: &Facts,
         _: AppId,
         name: &str,
         is_default_name: bool,

@@ -8,9 +8,9 @@ use rustls::version::{TLS12, TLS13};
 use skein_cluster::certificates::{ClusterCertificates, RootCa, import};
 use skein_cluster::clock;
 use skein_cluster::identity::DataKey;
-use skein_core::AppId;
-use skein_core::domain::Proof;
-use skein_core::facts::{Certificate, Command};
+use skein_model::AppId;
+use skein_model::domain::Proof;
+use skein_model::facts::{Certificate, Command};
 
 use crate::backend::{Server, send_raw, text};
 use crate::cluster::{TestCluster, eventually, handshake_errors};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use opentelemetry::trace::{SpanKind, TracerProvider};
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
-use skein_core::explain::RequestRef;
+use skein_routing::explain::RequestRef;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::SubscriberExt;
@@ -29,7 +29,7 @@ impl SpanCollector {
     /// Collects the spans of this thread until the guard is dropped.
     fn collect_on_this_thread(&self) -> (SdkTracerProvider, tracing::subscriber::DefaultGuard) {
         let provider = SdkTracerProvider::builder().with_simple_exporter(self.clone()).build();
-        let skein_spans = filter_fn(|span| span.target() == skein_core::attr::SPAN_TARGET);
+        let skein_spans = filter_fn(|span| span.target() == skein_model::attr::SPAN_TARGET);
         let layer =
             tracing_opentelemetry::layer().with_tracer(provider.tracer("test")).with_filter(skein_spans);
         let guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use skein_core::MachineId;
-use skein_core::machine::MachineState;
-use skein_core::websocket::{GOING_AWAY, SERVICE_RESTART, close_frame};
+use skein_edge::protocol::websocket::{GOING_AWAY, SERVICE_RESTART, close_frame};
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use ractor::ActorRef;
 use skein_cluster::clock;
-use skein_core::machine::{MachineConfig, MachineState};
+use skein_model::machine::{MachineConfig, MachineState};
 
 use super::metadata;
-use super::state::State;
+use crate::actor::live_machine::LiveMachine;
 use crate::config::{Update, plan};
 use crate::error::MachineError;
 use crate::life::{Input, Refusal, Source};
@@ -16,7 +16,7 @@ use crate::run::Run;
 use crate::state::message::{Call, CallReply, Message, MetadataChanges};
 use crate::state::stored::canonical;
 
-impl State {
+impl LiveMachine {
     /// Carries out a call, and answers it once the result is stored. A refusal is answered at once.
     pub(super) fn call(&mut self, myself: &ActorRef<Message>, call: Call, reply: CallReply) {
         let previous = self.lifecycle.state();

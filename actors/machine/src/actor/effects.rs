@@ -7,18 +7,17 @@ use std::time::Duration;
 
 use ractor::ActorRef;
 use skein_cluster::clock;
-use skein_core::load::Slots;
-use skein_core::machine::MachineState;
-use skein_core::restart::Exit;
+use skein_model::load::Slots;
+use skein_model::machine::MachineState;
 
-use super::state::{StartKind, State};
-use crate::config::AppSecrets;
+use crate::actor::live_machine::{LiveMachine, StartKind};
 use crate::config::influence::{Inputs, Secrets};
 use crate::config::plan::Plan;
-use crate::config::privileged;
+use crate::config::{AppSecrets, privileged};
 use crate::life::{Effect, Source};
 use crate::processes::supervise::ProcessEvent;
 use crate::protocol::{self, Output};
+use crate::restart::Exit;
 use crate::run::{Origin, Run, RunStart};
 use crate::state::message::Message;
 use crate::state::row::Adoptable;
@@ -26,7 +25,7 @@ use crate::state::row::Adoptable;
 /// The interval at which the requests in flight are counted while a Machine drains.
 const IDLE_INTERVAL: Duration = Duration::from_millis(10);
 
-impl State {
+impl LiveMachine {
     pub(super) fn carry_out(&mut self, myself: &ActorRef<Message>, effects: Vec<Effect>) {
         let (changes, orders): (Vec<_>, Vec<_>) =
             effects.into_iter().partition(|effect| matches!(effect, Effect::Changed(_)));

@@ -2,7 +2,7 @@
 
 use ractor::ActorRef;
 
-use super::state::State;
+use crate::actor::live_machine::LiveMachine;
 use crate::checks::check::Status;
 use crate::life::Input;
 use crate::processes::out_of_memory;
@@ -10,7 +10,7 @@ use crate::processes::supervise::ProcessEvent;
 use crate::run::Run;
 use crate::state::message::Message;
 
-impl State {
+impl LiveMachine {
     pub(super) fn on_process_event(&mut self, myself: &ActorRef<Message>, number: u64, event: ProcessEvent) {
         let input = match event {
             ProcessEvent::Suspended | ProcessEvent::SuspendFailed if self.pauses.is_pending() => {

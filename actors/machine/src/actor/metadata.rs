@@ -1,6 +1,6 @@
 //! Changes the metadata of a configuration.
 
-use skein_core::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY};
+use skein_model::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY};
 
 use crate::config::privileged::USER_KEY;
 use crate::error::MachineError;

@@ -2,7 +2,7 @@
 //! and connections to it wait.
 
 use ractor::ActorRef;
-use skein_core::machine::MachineState;
+use skein_model::machine::MachineState;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::MachineError;
@@ -12,7 +12,6 @@ use crate::state::message::{Message, Pause, PauseReply};
 /// The pauses of a Machine, of which there is one at a time.
 #[derive(Default)]
 pub(super) struct Pauses {
-    /// The number of the last pause.
     last: u64,
     current: Option<CurrentPause>,
 }

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use serde_json::Value;
 use skein_cluster::interface::NetworkMember;
 use skein_cluster::{LastExit, LocalMachine, Upstream, clock};
-use skein_core::load::Slots;
-use skein_core::machine::{MachineEvent, MachineState};
-use skein_core::sixpn::PrivateAddress;
+use skein_model::load::Slots;
+use skein_model::machine::{MachineEvent, MachineState};
+use skein_model::sixpn::PrivateAddress;
 
-use super::state::{StartKind, State};
+use crate::actor::live_machine::{LiveMachine, StartKind};
 use crate::life::Source;
 use crate::run::Run;
 use crate::state::stored::MachineStatus;
 
-impl State {
+impl LiveMachine {
     /// Adds an event, with the time of the exit if it has an `exit_event`. The caller publishes it.
     pub(super) fn add_event(&mut self, kind: &str, source: Source, mut request: Option<Value>) {
         let timestamp = clock::unix_ms();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_cluster::BoxFuture;
 use skein_cluster::store::Store;
-use skein_core::machine::MachineState;
+use skein_model::machine::MachineState;
 
 use crate::error::MachineError;
 use crate::state::message::CallReply;

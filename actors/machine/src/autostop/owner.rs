@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use skein_cluster::{LocalMachine, SnapshotReader, clock};
-use skein_core::MachineId;
-use skein_core::autostop::stop::{self, MachineActivity, StopRefusal, check_stop};
-use skein_core::autostop::{IdleAction, can_autostart};
-use skein_core::machine::MachineState;
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
+use skein_routing::autostop::stop::{MachineActivity, StopRefusal, check_stop};
+use skein_routing::autostop::{IdleAction, can_autostart, stop};
 
 use crate::error::MachineError;
 use crate::machines::Machines;
@@ -185,11 +185,12 @@ fn in_flight(local: &LocalMachine) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use skein_cluster::Upstream;
-    use skein_core::AppId;
-    use skein_core::load::Slots;
+    use skein_model::AppId;
+    use skein_model::load::Slots;
     use ulid::Ulid;
+
+    use super::*;
 
     #[test]
     fn machine_is_idle_only_without_requests_between_two_observations() {

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use skein_cluster::local;
 use skein_cluster::store::Store;
-use skein_core::NodeNumber;
-use skein_core::isolation::Isolation;
-use skein_core::machine::MachineState;
-use skein_machine::isolation;
-use skein_machine::{Machines, MachinesConfig, OWN_PROGRAM};
+use skein_machine::{Machines, MachinesConfig, OWN_PROGRAM, isolation};
+use skein_model::NodeNumber;
+use skein_model::isolation::Isolation;
+use skein_model::machine::MachineState;
 use tokio::io::AsyncBufReadExt as _;
 
 fn main() -> ExitCode {

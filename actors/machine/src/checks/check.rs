@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rustls::pki_types::ServerName;
-use skein_core::machine::{Check, CheckHeader, GoDuration, MachineConfig, READINESS};
+use skein_model::machine::{Check, CheckHeader, GoDuration, MachineConfig, READINESS};
 
 use crate::error::MachineError;
 
@@ -20,11 +20,8 @@ pub enum Kind {
     Tcp,
     /// The server answers a request with a status of 2xx. Redirects fail.
     Http {
-        /// The method of the request.
         method: String,
-        /// The path of the request.
         path: String,
-        /// The headers of the request.
         headers: Vec<CheckHeader>,
         /// The TLS settings; plain HTTP when `None`.
         tls: Option<Tls>,

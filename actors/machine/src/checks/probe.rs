@@ -157,9 +157,10 @@ fn connector(tls: &Tls, roots: impl FnOnce() -> RootCertStore) -> TlsConnector {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
+
+    use super::*;
 
     /// A server that answers each connection with these bytes.
     async fn server(answer: &'static str) -> (SocketAddr, JoinSet<()>) {

@@ -169,14 +169,14 @@ mod tests {
     use std::collections::BTreeMap;
     use std::net::SocketAddr;
 
+    use skein_model::MachineId;
+    use skein_model::node_faults::MachineFaults;
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
     use tokio::task::JoinSet;
 
     use super::*;
     use crate::faults::FaultTable;
-    use skein_core::MachineId;
-    use skein_core::api::faults::MachineFaults;
 
     fn spec(check: &str) -> Spec {
         let json = format!(r#"{{"services":[{{"internal_port":8080,"checks":[{check}]}}]}}"#);

@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use skein_core::machine::MachineConfig;
+use skein_model::machine::MachineConfig;
 
 use super::privileged::Privileged;
 use crate::protocol::RunAs;
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn volume_of_nobody_and_unknown_author_count_only_with_a_tenant() {
         if !nix::unistd::geteuid().is_root() {
-            return skein_core::testing::skipped("owners of volumes", "not root");
+            return skein_testing::skipped("owners of volumes", "not root");
         }
         let volumes = tempfile::tempdir().unwrap();
         let volumes = volumes.path();
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn folder_that_nobody_can_write_replace_or_create_is_found() {
         if !nix::unistd::geteuid().is_root() {
-            return skein_core::testing::skipped("owners of folders", "not root");
+            return skein_testing::skipped("owners of folders", "not root");
         }
         let top = tempfile::tempdir().unwrap();
         let at = |path: &str| top.path().join(path);

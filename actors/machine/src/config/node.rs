@@ -9,8 +9,8 @@ use std::time::Duration;
 use skein_cluster::BoxFuture;
 use skein_cluster::interface::{DropRouter, Router};
 use skein_cluster::store::{Store, StoreError};
-use skein_core::isolation::Isolation;
-use skein_core::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId};
+use skein_model::isolation::Isolation;
+use skein_model::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId};
 
 use super::influence::Secrets;
 
@@ -25,13 +25,10 @@ const LISTENS_WITHIN: Duration = Duration::from_secs(30);
 pub struct MachinesConfig {
     /// The number of the node, which is part of the Machines' addresses in the private network.
     pub node: NodeNumber,
-    /// The name of the node.
     pub node_name: NodeName,
-    /// The region of the node.
     pub region: RegionCode,
     /// The program that is `skein machine-init` and the sample app.
     pub exe: InitProgram,
-    /// Stores the Machines and their configurations.
     pub store: Store,
     /// The directory of the node. Volumes are in it, and the sockets by which a restarted node takes its
     /// Machines over.
@@ -120,7 +117,6 @@ impl InitProgram {
 /// A folder with a socket to the API, whose name is `api`, and other files for the Machine.
 #[derive(Clone)]
 pub struct ApiSocketFolder {
-    /// The folder.
     pub folder: PathBuf,
     /// Environment variables that name files in the folder. The Machine's configuration can replace them.
     pub variables: BTreeMap<String, String>,

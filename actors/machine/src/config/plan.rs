@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_core::machine::{ImageRef, MachineConfig};
-use skein_core::service::HandlerChain;
+use skein_model::machine::{ImageRef, MachineConfig};
+use skein_model::service::HandlerChain;
 
 use super::privileged::Privileged;
 use crate::checks::check;
@@ -17,7 +17,6 @@ use crate::protocol::Program;
 pub enum Plan {
     /// A process of this node.
     Process {
-        /// The program.
         program: Program,
         /// Its arguments.
         args: Vec<String>,

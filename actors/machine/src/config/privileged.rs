@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skein_core::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY, Process};
+use skein_model::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY, Process};
 
 pub use super::influence::Secrets;
 use crate::error::MachineError;

@@ -1,22 +1,19 @@
 //! The requests to create and to update a Machine.
 
-use skein_core::machine::MachineConfig;
-use skein_core::{AppId, AppName, NetworkId};
+use skein_model::machine::MachineConfig;
+use skein_model::{AppId, AppName, NetworkId};
 
 use super::privileged::Author;
 
 /// A Machine to create.
 #[derive(Debug, Clone)]
 pub struct Create {
-    /// The app of the Machine.
     pub app: AppId,
     /// The name of the app, which the process gets as `FLY_APP_NAME`.
     pub app_name: AppName,
-    /// The network of the app.
     pub network: NetworkId,
     /// The name of the Machine; a random one when `None`.
     pub name: Option<String>,
-    /// The configuration.
     pub config: MachineConfig,
     /// The owner of the token that authorized the call.
     pub author: Author,
@@ -32,7 +29,6 @@ pub struct Create {
 /// A new configuration of a Machine.
 #[derive(Debug, Clone)]
 pub struct Update {
-    /// The configuration.
     pub config: MachineConfig,
     /// The owner of the token that authorized the call.
     pub author: Author,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use skein_cluster::clock;
-use skein_core::codec::CodecError;
+use skein_model::codec::CodecError;
 
 use crate::protocol::{self, FromInit, ToInit};
 

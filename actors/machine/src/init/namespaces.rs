@@ -12,10 +12,9 @@ mod own_folders;
 mod root;
 mod volumes;
 
-use std::fs;
-use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::process::ExitCode;
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
@@ -25,7 +24,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::Ipv6V6Only;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{self, ForkResult, Pid};
-use skein_core::sixpn;
+use skein_model::sixpn;
 
 use self::mount_points::MountPoints;
 use self::root::WorkingDir;

@@ -18,9 +18,8 @@ use skein_cluster::sockets::MAX_BATCH;
 use super::adopt::AdoptionSocket;
 use super::app::{self, App};
 use super::control::{Control, poll_timeout};
-use super::descendants;
 use super::freeze::Frozen;
-use super::namespaces;
+use super::{descendants, namespaces};
 use crate::life::TERM_WAIT;
 use crate::protocol::{FromInit, Launch, MAX_OUTPUT, Output, Process, ProcessEnd, ToInit};
 

@@ -1,7 +1,7 @@
 //! The effects that the lifecycle orders its actor to carry out.
 
 use serde_json::Value;
-use skein_core::machine::MachineState;
+use skein_model::machine::MachineState;
 
 use super::input::Source;
 
@@ -16,37 +16,17 @@ pub enum Effect {
         run: u64,
     },
     /// Adopt the suspended or stopping process that an earlier process of the node left. Without one the run is lost.
-    Reclaim {
-        /// The number of the run.
-        run: u64,
-    },
+    Reclaim { run: u64 },
     /// Suspend all processes.
-    Suspend {
-        /// The number of the run.
-        run: u64,
-    },
+    Suspend { run: u64 },
     /// Resume all processes.
-    Resume {
-        /// The number of the run.
-        run: u64,
-    },
+    Resume { run: u64 },
     /// Send [`super::Input::Idle`] once no request is in flight.
-    AwaitIdle {
-        /// The number of the run.
-        run: u64,
-    },
+    AwaitIdle { run: u64 },
     /// Send the process a signal.
-    Signal {
-        /// The number of the run.
-        run: u64,
-        /// The number of the signal.
-        signal: i32,
-    },
+    Signal { run: u64, signal: i32 },
     /// Send all processes SIGKILL.
-    Kill {
-        /// The number of the run.
-        run: u64,
-    },
+    Kill { run: u64 },
     /// The Machine is destroyed: delete it from the store.
     Forget,
 }

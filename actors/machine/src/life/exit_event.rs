@@ -1,7 +1,8 @@
 //! Describes the exit of a process, for people and as an event of the API.
 
 use serde_json::{Value, json};
-use skein_core::restart::Exit;
+
+use crate::restart::Exit;
 
 /// Describes an exit. `last_output` is the reason from the standard error of the process.
 pub(super) fn describe(exit: Option<Exit>, last_output: &str) -> String {

@@ -3,8 +3,7 @@
 use std::time::Instant;
 
 use serde_json::json;
-use skein_core::machine::{MachineState as S, RestartPolicy};
-use skein_core::restart::{self, Decision, Exit, SIGKILL};
+use skein_model::machine::{MachineState as S, RestartPolicy};
 
 use super::effect::Effect;
 use super::exit_event::{ExitContext, describe, exit_event};
@@ -12,6 +11,8 @@ use super::input::{Desired, Source};
 use super::lifecycle::Lifecycle;
 use super::phase::{AfterRun, Phase};
 use super::settings::Settings;
+use crate::restart;
+use crate::restart::{Decision, Exit, SIGKILL};
 
 impl Lifecycle {
     /// The process could not be started.

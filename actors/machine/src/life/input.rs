@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use skein_core::restart::Exit;
-
 use super::settings::Settings;
+use crate::restart::Exit;
 
 /// The state that a Machine has to reach. It is persisted, so it survives a restart of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

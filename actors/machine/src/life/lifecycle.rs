@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use skein_core::machine::MachineState as S;
-use skein_core::restart::History;
+use skein_model::machine::MachineState as S;
 
 use super::effect::{Effect, Refusal, StateChange};
 use super::input::{Desired, Input, Source, StopOptions};
 use super::phase::{AfterRun, Phase};
 use super::settings::Settings;
 use super::transition::is_allowed;
+use crate::restart::History;
 
 /// The time between SIGTERM and SIGKILL.
 pub const TERM_WAIT: Duration = Duration::from_secs(1);

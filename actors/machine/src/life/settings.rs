@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use skein_core::machine::{GoDuration, MachineConfig, RestartPolicy};
-use skein_core::restart::DEFAULT_RETRIES;
+use skein_model::machine::{GoDuration, MachineConfig, RestartPolicy};
+
+use crate::restart::DEFAULT_RETRIES;
 
 /// The longest kill timeout.
 pub const MAX_KILL_TIMEOUT: Duration = Duration::from_secs(300);

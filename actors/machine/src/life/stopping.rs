@@ -4,13 +4,13 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use skein_core::machine::MachineState as S;
-use skein_core::restart::SIGKILL;
+use skein_model::machine::MachineState as S;
 
 use super::effect::{Effect, Refusal, StateChange};
 use super::input::{Desired, Source, StopOptions};
 use super::lifecycle::{Lifecycle, SIGTERM, TERM_WAIT};
 use super::phase::{AfterRun, Phase};
+use crate::restart::SIGKILL;
 
 impl Lifecycle {
     pub(super) fn stop(

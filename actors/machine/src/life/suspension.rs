@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use skein_core::machine::MachineState as S;
+use skein_model::machine::MachineState as S;
 
 use super::effect::{Effect, Refusal};
 use super::input::{Desired, Source, StopOptions};

@@ -1,10 +1,10 @@
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
-use skein_core::machine::{MachineConfig, MachineState, MachineState as S};
-use skein_core::restart::Exit;
+use skein_model::machine::{MachineConfig, MachineState, MachineState as S};
 
 use super::*;
+use crate::restart::Exit;
 
 fn settings(json: &str) -> Settings {
     let config: MachineConfig = serde_json::from_str(json).unwrap();

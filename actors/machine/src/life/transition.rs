@@ -1,8 +1,7 @@
 //! The transitions between the [states of a Machine](https://fly.io/docs/machines/machine-states/).
 
-use skein_core::machine::MachineState;
-
 use MachineState as S;
+use skein_model::machine::MachineState;
 
 /// Whether the state `to` may follow `from`.
 pub fn is_allowed(from: MachineState, to: MachineState) -> bool {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use skein_cluster::descriptors::DescriptorUse;
-use skein_core::MachineId;
-use skein_core::api::faults::MachineFaults;
-use skein_core::machine::{MachineJson, MachineState};
+use skein_model::MachineId;
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::node_faults::MachineFaults;
 use tokio::sync::OwnedMutexGuard;
 
 use super::handle::Machines;

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use skein_core::{SnapshotId, VolumeId};
+use skein_model::{SnapshotId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 

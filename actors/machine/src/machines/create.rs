@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_core::machine::{MachineJson, MachineState};
+use skein_model::machine::{MachineJson, MachineState};
 
 use super::handle::Machines;
 use super::{calls, random_name, volumes};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use ractor::rpc::CallResult;
 use ractor::{Actor, ActorRef, RpcReplyPort};
-use skein_core::MachineId;
-use skein_core::machine::MachineState;
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
 use skein_supervise::{
     Child, OnRestartLimit, RestartLimit, RestartPolicy, Start, SupervisorMessage, TaskGroup,
 };
@@ -15,15 +15,15 @@ use tokio::sync::watch;
 use crate::actor::MachineActor;
 use crate::error::MachineError;
 use crate::log::MachineLog;
+use crate::state::host::MachineHost;
 use crate::state::message::{Call, Message};
-use crate::state::shared::Shared;
 use crate::state::stored::{MachineStatus, StoredMachine};
 use crate::state::table::Entry;
 
 /// The Machines of a node. Clones share them.
 #[derive(Clone)]
 pub struct Machines {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<MachineHost>,
     pub(super) supervisor: ActorRef<SupervisorMessage>,
     pub(super) tasks: TaskGroup,
 }
@@ -119,7 +119,7 @@ mod tests {
 
     use skein_cluster::local;
     use skein_cluster::store::Store;
-    use skein_core::{AppId, NetworkId, NodeNumber};
+    use skein_model::{AppId, NetworkId, NodeNumber};
 
     use super::*;
     use crate::config::privileged::Author;

@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use skein_core::AppId;
-use skein_core::facts::State as Facts;
+use skein_model::AppId;
+use skein_model::facts::Facts;
 use ulid::Ulid;
 
 use super::handle::Machines;
 use super::snapshots::all_snapshots;
 use crate::error::MachineError;
-use crate::state::shared::META;
+use crate::state::host::META;
 use crate::volumes::records::store_error;
 
 /// The key of the [`Origin`] in the table of node-wide values.
@@ -25,7 +25,7 @@ struct Origin {
     foreign_apps: BTreeSet<AppId>,
 }
 
-skein_core::formats! {
+skein_model::formats! {
     Origin: "origin of a store",
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use imbl::OrdMap;
 use skein_cluster::{LocalMachine, clock};
-use skein_core::machine::{MachineJson, MachineState};
-use skein_core::record::MachineRecord;
-use skein_core::{AppId, AppName, ConfigHash, MachineId, RegionCode};
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::record::MachineRecord;
+use skein_model::{AppId, AppName, ConfigHash, MachineId, RegionCode};
 use tokio::sync::watch;
 
 use super::handle::Machines;

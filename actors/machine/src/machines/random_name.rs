@@ -1,6 +1,6 @@
 //! Random names for Machines.
 
-use skein_core::Random;
+use skein_model::Random;
 
 const FIRST: [&str; 24] = [
     "quiet", "bright", "cold", "warm", "swift", "still", "young", "old", "wild", "calm", "deep", "high",

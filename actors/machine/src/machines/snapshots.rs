@@ -11,13 +11,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_core::facts::Volume;
-use skein_core::{AppId, SnapshotId, VolumeId};
+use skein_model::facts::Volume;
+use skein_model::{AppId, SnapshotId, VolumeId};
 
 use super::copies::copy_error;
 use super::handle::Machines;
 use crate::error::MachineError;
-use crate::state::shared::Shared;
+use crate::state::host::MachineHost;
 use crate::volumes::files;
 use crate::volumes::records::store_error;
 
@@ -35,7 +35,6 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 pub struct VolumeSnapshot {
     /// Its id, which names its folder.
     pub id: SnapshotId,
-    /// The app of the volume.
     pub app: AppId,
     /// The volume. It may be destroyed.
     pub volume: VolumeId,
@@ -49,7 +48,7 @@ pub struct VolumeSnapshot {
     pub size: Option<u64>,
 }
 
-skein_core::formats! {
+skein_model::formats! {
     VolumeSnapshot: "snapshot of a volume",
 }
 
@@ -179,17 +178,17 @@ impl Machines {
     }
 }
 
-pub(super) async fn all_snapshots(shared: &Shared) -> Result<Vec<VolumeSnapshot>, MachineError> {
+pub(super) async fn all_snapshots(shared: &MachineHost) -> Result<Vec<VolumeSnapshot>, MachineError> {
     let listing = shared.config.store.list::<VolumeSnapshot>(TABLE).await.map_err(store_error)?;
     Ok(listing.rows.into_iter().map(|(_, snapshot)| snapshot).collect())
 }
 
-async fn ages(shared: &Shared) -> Result<BTreeMap<String, u32>, MachineError> {
+async fn ages(shared: &MachineHost) -> Result<BTreeMap<String, u32>, MachineError> {
     Ok(shared.config.store.list(AGES).await.map_err(store_error)?.rows.into_iter().collect())
 }
 
 /// Removes a snapshot. The row goes last, so that a snapshot whose files could not be removed is tried again.
-async fn remove(shared: &Shared, id: &SnapshotId) -> Result<(), MachineError> {
+async fn remove(shared: &MachineHost, id: &SnapshotId) -> Result<(), MachineError> {
     files::remove(&shared.snapshots.join(id.as_str()))
         .await
         .map_err(|error| MachineError::Unavailable(format!("snapshot {id} can't be removed: {error}")))?;

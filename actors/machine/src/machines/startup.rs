@@ -11,10 +11,10 @@ use super::volumes;
 use crate::config::{MachinesConfig, StartError};
 use crate::life::{MAX_KILL_TIMEOUT, TERM_WAIT};
 use crate::processes::orphans;
+use crate::state::host::MachineHost;
 use crate::state::load;
 use crate::state::message::Message;
 use crate::state::row::Row;
-use crate::state::shared::Shared;
 use crate::state::stored::{StoredMachine, TABLE};
 
 /// How long processes may take to end after SIGKILL.
@@ -29,7 +29,7 @@ impl Machines {
     /// # Errors
     /// [`StartError`]. A Machine whose row can't be read is skipped and logged.
     pub async fn start(config: MachinesConfig, publisher: LocalPublisher) -> Result<Self, StartError> {
-        let shared = Arc::new(Shared::new(config, publisher).await?);
+        let shared = Arc::new(MachineHost::new(config, publisher).await?);
         let rows = shared.config.store.list::<Row>(TABLE).await?.rows;
         let supervisor = skein_supervise::spawn(clock::now, None)
             .await

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::machine::{EXTERNAL_KEY, MachineConfig, MachineState};
-use skein_core::{AppId, MachineId, VolumeId};
+use skein_model::machine::{EXTERNAL_KEY, MachineConfig, MachineState};
+use skein_model::{AppId, MachineId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
 
 use super::handle::Machines;
 use crate::config::VolumeApps;
 use crate::error::MachineError;
+use crate::state::host::MachineHost;
 use crate::state::row::Row;
-use crate::state::shared::Shared;
 use crate::state::stored::StoredMachine;
 use crate::volumes::files;
 use crate::volumes::records::{self, FolderRecord, store_error};
@@ -69,7 +69,7 @@ impl Machines {
 }
 
 /// Deletes the files of a volume and their record. The caller holds the volume's lock.
-pub(super) async fn remove(shared: &Shared, id: &VolumeId) -> Result<(), MachineError> {
+pub(super) async fn remove(shared: &MachineHost, id: &VolumeId) -> Result<(), MachineError> {
     files::remove(&shared.volumes.join(id.as_str())).await.map_err(|error| {
         MachineError::Unavailable(format!("the files of volume {id} can't be removed: {error}"))
     })?;
@@ -82,7 +82,7 @@ pub(super) async fn remove(shared: &Shared, id: &VolumeId) -> Result<(), Machine
 /// # Errors
 /// [`MachineError`] names the volume, and the Machine that has it.
 pub(super) async fn reserve(
-    shared: &Shared,
+    shared: &MachineHost,
     app: AppId,
     config: &MachineConfig,
     machine: Option<MachineId>,
@@ -111,7 +111,7 @@ pub(super) async fn reserve(
 }
 
 fn check_available(
-    shared: &Shared,
+    shared: &MachineHost,
     app: AppId,
     volume: &str,
     machine: Option<MachineId>,
@@ -129,7 +129,7 @@ fn check_available(
 
 /// The Machine, other than `except`, that has a volume in its configuration or in its process.
 pub(super) fn machine_with_volume(
-    shared: &Shared,
+    shared: &MachineHost,
     volume: &str,
     except: Option<MachineId>,
 ) -> Option<MachineId> {
@@ -145,7 +145,7 @@ pub(super) fn machine_with_volume(
 
 /// Adds the records that the store lacks because an older release wrote it, or because it was replaced. Older
 /// releases create the folder of a volume only when a process starts with it.
-pub(super) async fn record_folders(shared: &Shared, rows: &[(String, Row)]) -> Result<(), MachineError> {
+pub(super) async fn record_folders(shared: &MachineHost, rows: &[(String, Row)]) -> Result<(), MachineError> {
     let store = &shared.config.store;
     let listing = files::list(&shared.volumes).await.map_err(|error| {
         MachineError::Unavailable(format!("{} can't be read: {error}", shared.volumes.display()))

@@ -1,7 +1,7 @@
 //! Decides when a call that waits for a state of a Machine returns.
 
-use skein_core::VersionId;
-use skein_core::machine::MachineState;
+use skein_model::VersionId;
+use skein_model::machine::MachineState;
 
 use crate::life::Desired;
 use crate::state::stored::{MachineStatus, StoredMachine};
@@ -74,7 +74,7 @@ impl WaitFor {
 /// The number of the Machine's events that happened after `event`.
 fn count_newer_events(machine: &StoredMachine, event: VersionId) -> usize {
     // The node creates the ids of events, so they are always valid.
-    let id = |event: &skein_core::machine::MachineEvent| event.id.parse::<VersionId>().ok();
+    let id = |event: &skein_model::machine::MachineEvent| event.id.parse::<VersionId>().ok();
     // Ids of the same millisecond are unordered, so the position in the list decides. The newest event is first.
     let position = machine.events.iter().position(|other| id(other) == Some(event));
     position.unwrap_or_else(|| machine.events.iter().take_while(|other| id(other) > Some(event)).count())
@@ -100,7 +100,7 @@ fn is_settled(machine: &StoredMachine) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::machine::MachineEvent;
+    use skein_model::machine::MachineEvent;
     use ulid::Ulid;
 
     use super::*;

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use skein_core::restart::Exit;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
@@ -19,6 +18,7 @@ use crate::config::influence::has_more_rights;
 use crate::config::privileged::{self, Author};
 use crate::error::MachineError;
 use crate::protocol::{Process, Program, ToInit};
+use crate::restart::Exit;
 
 /// The maximum number of bytes that are kept of each output. The rest is read and dropped.
 pub const MAX_OUTPUT: usize = 512 << 10;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::cmsg_space;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use skein_cluster::sockets::MAX_BATCH;
-use skein_core::codec::CodecError;
+use skein_model::codec::CodecError;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;

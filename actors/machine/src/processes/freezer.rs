@@ -58,10 +58,11 @@ fn phase_length(stopped: f64, is_frozen: bool) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use skein_model::MachineId;
+    use skein_model::node_faults::MachineFaults;
+
     use super::*;
     use crate::faults::FaultTable;
-    use skein_core::MachineId;
-    use skein_core::api::faults::MachineFaults;
 
     #[tokio::test(start_paused = true)]
     async fn processes_are_stopped_for_the_given_share_of_the_time() {

@@ -8,8 +8,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use skein_core::isolation::{Isolation, IsolationChoice};
-use skein_core::{NetworkId, NodeNumber, sixpn};
+use skein_model::isolation::{Isolation, IsolationChoice};
+use skein_model::{NetworkId, NodeNumber, sixpn};
 use tokio::io::AsyncWriteExt;
 
 use super::connection::InitConnection;
@@ -24,7 +24,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The isolation of Machines on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChosenIsolation {
-    /// The isolation.
     pub isolation: Isolation,
     /// A human-readable explanation of why this isolation was chosen.
     pub reason: String,

@@ -9,7 +9,7 @@ use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process};
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use serde::Serialize;
-use skein_core::MachineId;
+use skein_model::MachineId;
 
 /// Every process of a Machine has `FLY_MACHINE_ID=<id>` in its environment. This is the part before the id.
 const MACHINE_ID_ENV_PREFIX: &[u8] = b"FLY_MACHINE_ID=";

@@ -11,9 +11,8 @@ use procfs::net::TcpState;
 use procfs::process::Process;
 use skein_cluster::NamespaceSockets;
 use skein_cluster::interface::{Interface, Router};
-use skein_core::sixpn::GLOBAL_SERVICES_V6;
-use skein_core::sixpn::transport::FlowAddresses;
-use skein_core::{MachineId, NetworkId};
+use skein_model::sixpn::{FlowAddresses, GLOBAL_SERVICES_V6};
+use skein_model::{MachineId, NetworkId};
 
 use crate::config::ApiSocketFolder;
 use crate::protocol::ToInit;

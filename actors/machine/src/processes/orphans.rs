@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skein_core::MachineId;
+use skein_model::MachineId;
 
 use super::listing::processes_of;
 

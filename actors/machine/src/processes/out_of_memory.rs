@@ -1,8 +1,7 @@
 //! Detects processes that the kernel killed because memory ran out.
 
-use skein_core::restart::Exit;
-
 use crate::life::SIGKILL;
+use crate::restart::Exit;
 
 /// The kernel's count of such kills since the start of this computer; `None` if the kernel does not report
 /// it.

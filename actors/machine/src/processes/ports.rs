@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 
-use skein_core::Random;
+use skein_model::Random;
 
 /// The first port of the range, and its length.
 const FIRST: u16 = 20_000;
@@ -52,8 +52,9 @@ fn try_reserve(port: u16) -> Option<ReservedPort> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use skein_cluster::entropy::Entropy;
+
+    use super::*;
 
     #[test]
     fn reserved_port_is_not_reserved_twice_and_can_be_bound() {

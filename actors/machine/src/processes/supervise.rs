@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use skein_core::MachineId;
-use skein_core::restart::Exit;
+use skein_model::MachineId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -20,6 +19,7 @@ use super::spawner::Spawner;
 use super::{namespace_error, orphans};
 use crate::log::MachineLog;
 use crate::protocol::{self, FromInit, Launch, ToInit};
+use crate::restart::Exit;
 
 /// Orders that may wait for a machine-init that does not read.
 pub(crate) const MAX_ORDERS: usize = 64;

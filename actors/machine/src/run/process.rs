@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use skein_cluster::entropy::Entropy;
 use skein_cluster::{NamespaceSockets, OwnAddresses, Upstream};
-use skein_core::isolation::Isolation;
-use skein_core::machine::MachineConfig;
-use skein_core::{NodeNumber, sixpn};
+use skein_model::isolation::Isolation;
+use skein_model::machine::MachineConfig;
+use skein_model::{NodeNumber, sixpn};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -27,8 +27,8 @@ use crate::processes::network_access::NetworkAccess;
 use crate::processes::ports::{self, ReservedPort};
 use crate::processes::supervise::{self, MAX_ORDERS, Orders, ProcessEvent};
 use crate::protocol::{Launch, NamespaceSettings, Process, Program, RunAs};
+use crate::state::host::MachineHost;
 use crate::state::row::Adoptable;
-use crate::state::shared::Shared;
 use crate::state::stored::StoredMachine;
 use crate::volumes::folders;
 
@@ -57,7 +57,7 @@ pub(super) struct Command<'a> {
 /// # Errors
 /// A message for the Machine's events.
 pub(super) fn prepare(
-    shared: &Shared,
+    shared: &MachineHost,
     stored: &StoredMachine,
     command: &Command<'_>,
     log: &Arc<MachineLog>,
@@ -167,7 +167,7 @@ pub(super) fn prepare(
 }
 
 /// The node's access to the network of a Machine that has one of its own.
-fn network_access(shared: &Shared, stored: &StoredMachine) -> NetworkAccess {
+fn network_access(shared: &MachineHost, stored: &StoredMachine) -> NetworkAccess {
     let api = shared.config.api.as_ref().and_then(|ApiSockets(open)| {
         let socket = open(stored.id, stored.app);
         socket
@@ -188,7 +188,7 @@ fn network_access(shared: &Shared, stored: &StoredMachine) -> NetworkAccess {
 
 /// The process to start, and the namespaces for it if the Machine has a network of its own.
 fn build_process(
-    shared: &Shared,
+    shared: &MachineHost,
     stored: &StoredMachine,
     command: &Command<'_>,
     run_as: Option<RunAs>,
@@ -242,7 +242,7 @@ fn build_process(
 }
 
 /// The path at which machine-init waits for a restarted node; `None` if processes end with the node.
-fn adopt_at(shared: &Shared, stored: &StoredMachine) -> Option<PathBuf> {
+fn adopt_at(shared: &MachineHost, stored: &StoredMachine) -> Option<PathBuf> {
     if shared.config.adopt_grace.is_zero() {
         return None;
     }
@@ -277,7 +277,7 @@ fn stand_in_ip(node: NodeNumber) -> Ipv6Addr {
 }
 
 /// The [environment variables of the platform](https://fly.io/docs/machines/runtime-environment/).
-fn platform_variables(shared: &Shared, stored: &StoredMachine) -> Vec<(&'static str, String)> {
+fn platform_variables(shared: &MachineHost, stored: &StoredMachine) -> Vec<(&'static str, String)> {
     let config = &stored.config;
     let memory = config.guest.as_ref().and_then(|guest| guest.memory_mb).unwrap_or(256);
     let address = sixpn::machine(stored.network, shared.config.node, stored.number);

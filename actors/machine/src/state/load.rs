@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_core::MachineId;
-use skein_core::load::LoadClass;
+use skein_model::MachineId;
+use skein_model::load::LoadClass;
 
 use super::table::MachineTable;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ractor::{ActorRef, RpcReplyPort};
 use serde_json::Value;
-use skein_core::machine::MachineState;
+use skein_model::machine::MachineState;
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::check::Status;
@@ -38,7 +38,6 @@ pub(crate) enum Message {
     Listening(u64, Result<(), String>),
     /// The status or the output of a check has changed.
     Check {
-        /// The run.
         run: u64,
         /// The position of the check in the configuration.
         index: usize,

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skein_core::codec::{self, CodecError, Encoded, Format};
-use skein_core::machine::MachineState;
-use skein_core::{AppId, AppName, MachineId, NetworkId, VersionId};
+use skein_model::codec::{CodecError, Encoded, Format};
+use skein_model::machine::MachineState;
+use skein_model::{AppId, AppName, MachineId, NetworkId, VersionId, codec};
 
 use crate::config::privileged::Privileged;
 use crate::life::Desired;

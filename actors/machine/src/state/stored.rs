@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skein_cluster::clock;
 use skein_cluster::configs::hash_of;
-use skein_core::machine::{CheckStatus, ImageRef, MachineConfig, MachineEvent, MachineJson, MachineState};
-use skein_core::{
+use skein_model::machine::{CheckStatus, ImageRef, MachineConfig, MachineEvent, MachineJson, MachineState};
+use skein_model::{
     AppId, AppName, ConfigHash, MachineId, NetworkId, NodeName, NodeNumber, RegionCode, VersionId, sixpn,
 };
 
@@ -43,7 +43,7 @@ pub(crate) struct StoredMachine {
     pub(crate) updated_ms: u64,
     /// When the state or the cordon last changed, in milliseconds since 1970.
     pub(crate) changed_ms: u64,
-    /// How long the last start took, in milliseconds, as in [`skein_core::record::MachineRecord`].
+    /// How long the last start took, in milliseconds, as in [`skein_model::record::MachineRecord`].
     pub(crate) start_ms: u32,
     /// The same for the last resumption.
     pub(crate) resume_ms: u32,
@@ -192,7 +192,8 @@ pub(crate) fn sample(config: &str) -> StoredMachine {
 
 #[cfg(test)]
 mod tests {
-    use skein_core::codec::{self, Format};
+    use skein_model::codec;
+    use skein_model::codec::Format;
 
     use super::super::row::{RowV2, RowV3};
     use super::*;

@@ -11,10 +11,10 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use imbl::OrdMap;
 use ractor::ActorRef;
 use skein_cluster::{LocalMachine, LocalPublisher};
-use skein_core::MachineId;
-use skein_core::load::LoadClass;
-use skein_core::machine::MachineState;
-use skein_core::record::MachineRecord;
+use skein_model::MachineId;
+use skein_model::load::LoadClass;
+use skein_model::machine::MachineState;
+use skein_model::record::MachineRecord;
 use tokio::sync::watch;
 
 use super::message::Message;

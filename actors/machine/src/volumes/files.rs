@@ -1,8 +1,7 @@
 //! Copies and removes the folders of volumes and snapshots, on threads that may block.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use folder_tree::unfinished_name;
 use tokio_util::sync::CancellationToken;

@@ -1,11 +1,10 @@
 //! Prepares the folders of volumes for the processes of a Machine.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use skein_core::machine::MachineConfig;
+use skein_model::machine::MachineConfig;
 
 use super::records;
 use crate::protocol::RunAs;
@@ -110,7 +109,7 @@ mod tests {
     #[test]
     fn owner_is_changed_for_all_files_of_a_folder() {
         if !nix::unistd::geteuid().is_root() {
-            return skein_core::testing::skipped("owner of a volume's files", "not root");
+            return skein_testing::skipped("owner of a volume's files", "not root");
         }
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("sub")).unwrap();

@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use skein_core::MachineId;
-use skein_core::machine::MachineConfig;
+use skein_model::MachineId;
+use skein_model::machine::MachineConfig;
 
 /// The volumes of all processes of a node.
 #[derive(Debug, Default)]

@@ -21,7 +21,7 @@ pub(crate) enum FolderRecord {
     Unregistered,
 }
 
-skein_core::formats! {
+skein_model::formats! {
     FolderRecord: "folder of a volume",
 }
 

@@ -17,12 +17,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skein_cluster::store::Store;
 use skein_cluster::{LocalReader, local};
-use skein_core::isolation::Isolation;
-use skein_core::machine::{MachineConfig, MachineJson, MachineState};
-use skein_core::record::MachineRecord;
-use skein_core::{AppId, MachineId, NetworkId, NodeNumber};
 use skein_machine::privileged::Author;
 use skein_machine::{Create, InitProgram, Machines, MachinesConfig, Update};
+use skein_model::isolation::Isolation;
+use skein_model::machine::{MachineConfig, MachineJson, MachineState};
+use skein_model::record::MachineRecord;
+use skein_model::{AppId, MachineId, NetworkId, NodeNumber};
 use tempfile::TempDir;
 
 /// The timeout for each expected event, long enough for a busy computer.
@@ -273,5 +273,5 @@ pub fn make_readable_by_all_users(dir: &Path) {
 
 /// Reports that a test was skipped because it needs root.
 pub fn skipped_without_root(test: &str) {
-    skein_core::testing::skipped(test, "not root");
+    skein_testing::skipped(test, "not root");
 }

@@ -2,9 +2,9 @@
 
 use skein_cluster::Members;
 use skein_cluster::gossip::Membership;
-use skein_core::fault::LinkRule;
-use skein_core::random::Seed;
-use skein_core::{MachineId, NodeNumber, Random};
+use skein_model::fault::LinkRule;
+use skein_model::random::Seed;
+use skein_model::{MachineId, NodeNumber, Random};
 
 use super::stats::{Row, Samples};
 use crate::chitchat_cluster::ChitchatCluster;
@@ -63,7 +63,7 @@ impl MeasuredCluster for GossipCluster {
         Self::until(self, limit, condition)
     }
     fn change(&mut self, node: NodeNumber, number: u32) {
-        let record = skein_core::record::MachineRecord { number, ..record(u64::from(node.0)) };
+        let record = skein_model::record::MachineRecord { number, ..record(u64::from(node.0)) };
         self.set_machines(node, [record]);
     }
     async fn kill(&mut self, node: NodeNumber) {
@@ -95,7 +95,7 @@ impl MeasuredCluster for ChitchatCluster {
         Self::until(self, limit, condition).await
     }
     fn change(&mut self, node: NodeNumber, number: u32) {
-        let record = skein_core::record::MachineRecord { number, ..record(u64::from(node.0)) };
+        let record = skein_model::record::MachineRecord { number, ..record(u64::from(node.0)) };
         let result = self.gossip(node).map(|gossip| gossip.set_machine(&record));
         debug_assert!(result.is_none_or(|result| result.is_ok()), "a record is short");
     }

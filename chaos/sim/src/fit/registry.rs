@@ -10,12 +10,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::BoxFuture;
-use skein_cluster::Tasks;
 use skein_cluster::registry::{RaftRegistry, RaftTransport, Registry as _, RegistryConfig};
-use skein_core::random::Seed;
-use skein_core::region::Regions;
-use skein_core::{NodeNumber, Random};
+use skein_cluster::{BoxFuture, Tasks};
+use skein_model::random::Seed;
+use skein_model::region::Regions;
+use skein_model::{NodeNumber, Random};
 use tokio::time::Instant;
 
 use super::stats::{Row, Samples};
@@ -83,7 +82,7 @@ pub fn rows(count: u32, writes: u32, deaths: u32, seed: &Seed) -> anyhow::Result
 
 // The real registry.
 
-struct Shared {
+struct RegistryNetwork {
     epoch: Instant,
     network: Mutex<Network>,
     /// Whether messages arrive at once. This is set while the cluster is being created.
@@ -91,7 +90,7 @@ struct Shared {
     registries: Mutex<BTreeMap<NodeNumber, RaftRegistry>>,
 }
 
-impl Shared {
+impl RegistryNetwork {
     fn arrival(&self, from: NodeNumber, to: NodeNumber, bytes: usize) -> Option<Instant> {
         if self.instant_delivery.load(std::sync::atomic::Ordering::Relaxed) {
             return Some(Instant::now());
@@ -107,7 +106,7 @@ impl Shared {
 }
 
 struct Transport {
-    shared: Arc<Shared>,
+    shared: Arc<RegistryNetwork>,
     from: NodeNumber,
 }
 
@@ -144,7 +143,7 @@ impl RaftTransport for Transport {
 }
 
 struct RealCluster {
-    shared: Arc<Shared>,
+    shared: Arc<RegistryNetwork>,
     dir: tempfile::TempDir,
     /// The number of the last app that was created.
     last_app: u128,
@@ -181,7 +180,7 @@ fn ms_since(start: Instant) -> f64 {
 }
 
 async fn measure_real(count: u32, writes: u32, deaths: u32, seed: &Seed) -> anyhow::Result<Measured> {
-    let shared = Shared {
+    let shared = RegistryNetwork {
         epoch: Instant::now(),
         network: Mutex::new(network(count, seed)),
         instant_delivery: true.into(),
@@ -194,7 +193,7 @@ async fn measure_real(count: u32, writes: u32, deaths: u32, seed: &Seed) -> anyh
     // Node numbers are assigned in the order of these commands.
     let (add_nodes, initial_commands): (Vec<_>, Vec<_>) = facts::initial_commands(&nodes)
         .into_iter()
-        .partition(|command| matches!(command, skein_core::facts::Command::AddNode { .. }));
+        .partition(|command| matches!(command, skein_model::facts::Command::AddNode { .. }));
     first.bootstrap(initial_commands).await?;
     for (command, number) in add_nodes.into_iter().zip(1u32..) {
         first.propose(command).await?;

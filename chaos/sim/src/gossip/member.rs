@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use imbl::OrdMap;
 use skein_cluster::Members;
 use skein_cluster::gossip::{MAX_VALUE, Membership, ValueTooLong};
-use skein_core::key::NodeRecord;
-use skein_core::record::MachineRecord;
-use skein_core::{MachineId, NodeNumber, codec};
+use skein_model::key::NodeRecord;
+use skein_model::record::MachineRecord;
+use skein_model::{MachineId, NodeNumber, codec};
 use tokio::sync::watch;
 
 use super::node_state::base64_len;

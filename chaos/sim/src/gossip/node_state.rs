@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use skein_core::key::NodeRecord;
-use skein_core::record::MachineRecord;
-use skein_core::{MachineId, codec};
+use skein_model::key::NodeRecord;
+use skein_model::record::MachineRecord;
+use skein_model::{MachineId, codec};
 
 /// Returns the length of the base64 text for a number of bytes.
 pub(super) fn base64_len(bytes: usize) -> usize {

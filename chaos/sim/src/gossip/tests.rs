@@ -1,13 +1,14 @@
 //! Tests of the gossip model alone: changes spread, deaths are noticed, and partitions heal. `skein-sim
 //! fit` compares the model with the real implementation.
 
+use skein_cluster::gossip::{MAX_VALUE, Membership as _, ValueTooLong};
+use skein_model::MachineId;
+use skein_model::fault::LinkRule;
+use skein_model::key::NodeRecord;
+
 use super::*;
 use crate::gossip_cluster::{GossipCluster, node_record, record};
 use crate::schedule::SECOND;
-use skein_cluster::gossip::{MAX_VALUE, Membership as _, ValueTooLong};
-use skein_core::MachineId;
-use skein_core::fault::LinkRule;
-use skein_core::key::NodeRecord;
 
 const ALL: u32 = 30;
 

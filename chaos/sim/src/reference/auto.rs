@@ -1,7 +1,7 @@
 //! The running Machines and the load, with which the simulator checks autostart and autostop. "Recently" means
 //! within `DEMAND_VALIDITY`.
 
-use skein_core::{AppId, MachineId, RegionCode};
+use skein_model::{AppId, MachineId, RegionCode};
 
 use super::{LAG, Reference, Status, TrackedMachine};
 use crate::request::ClientRequest;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::{AppId, NodeNumber};
+use skein_model::{AppId, NodeNumber};
 
 use crate::schedule::{Micros, SECOND};
 

@@ -1,8 +1,8 @@
 //! The reference model of the edges' queues.
 
-use skein_core::balance::Constraint;
-use skein_core::queue::MachineFilter;
-use skein_core::{AppId, NodeNumber};
+use skein_model::{AppId, NodeNumber};
+use skein_routing::balance::Constraint;
+use skein_routing::queue::MachineFilter;
 
 use crate::schedule::Micros;
 

@@ -1,14 +1,14 @@
 //! Confirms the causes of failed attempts and requests.
 
-use skein_core::code::ErrorCode;
-use skein_core::estimate::WORKER_COUNT_VALID_MS;
-use skein_core::queue::{MAX_REFUSALS_BY_FULL_MACHINES, POLL_INTERVAL};
-use skein_core::region::Regions;
-use skein_core::retry::{Failure, MAX_ATTEMPTS, refusal_code};
-use skein_core::routing;
-use skein_core::slot_reservations::RESERVATION;
-use skein_core::wire::RefuseReason;
-use skein_core::{AppId, MachineId, NodeNumber};
+use skein_model::code::ErrorCode;
+use skein_model::region::Regions;
+use skein_model::slot_reservations::RESERVATION;
+use skein_model::wire::RefuseReason;
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::estimate::WORKER_COUNT_VALID_MS;
+use skein_routing::queue::{MAX_REFUSALS_BY_FULL_MACHINES, POLL_INTERVAL};
+use skein_routing::retry::{Failure, MAX_ATTEMPTS, refusal_code};
+use skein_routing::routing;
 
 use super::{CONFIGS_DELAY, FACTS_DELAY, LAG, Reference, SILENCE, Status, TrackedMachine};
 use crate::net::IDLE_TIMEOUT;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::NodeNumber;
-use skein_core::slot_reservations::{RESERVATION, WAITING_EXPIRY};
+use skein_model::NodeNumber;
+use skein_model::slot_reservations::{RESERVATION, WAITING_EXPIRY};
 
 use super::history::History;
 use crate::schedule::{Micros, micros};

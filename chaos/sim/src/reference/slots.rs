@@ -1,7 +1,7 @@
 //! The reference model of the slots of full Machines: which edge may take a free slot, and how long a slot
 //! stood free while a request waited for it.
 
-use skein_core::{MachineId, NodeNumber};
+use skein_model::{MachineId, NodeNumber};
 
 use super::queue::Waiter;
 use super::reservations::SlotState;
@@ -89,7 +89,7 @@ impl Reference {
         waiter: &Waiter,
         now: Micros,
         failed: impl Fn(MachineId) -> bool,
-        within: impl Fn(&str, skein_core::RegionCode) -> bool,
+        within: impl Fn(&str, skein_model::RegionCode) -> bool,
     ) -> Option<(Micros, MachineId)> {
         let first = waiter.first_since?;
         if self.broken.ever(first.saturating_sub(CONFIGS_DELAY), now, |broken| broken)

@@ -1,15 +1,16 @@
 //! Tests that the reference model confirms a cause only for the place and time at which it existed.
 
+use skein_model::code::ErrorCode;
+use skein_model::region::Regions;
+use skein_model::wire::RefuseReason;
+use skein_routing::balance::Constraint;
+use skein_routing::queue::MachineFilter;
+use skein_routing::retry::Failure;
+use skein_routing::routing;
+use ulid::Ulid;
+
 use super::*;
 use crate::request::{ClientRequest, End, Failed, Progress};
-use skein_core::balance::Constraint;
-use skein_core::code::ErrorCode;
-use skein_core::queue::MachineFilter;
-use skein_core::region::Regions;
-use skein_core::retry::Failure;
-use skein_core::routing;
-use skein_core::wire::RefuseReason;
-use ulid::Ulid;
 
 const EDGE: NodeNumber = NodeNumber(1);
 const UP: NodeStatus = NodeStatus { runs: true, answers: true, draining: false };

@@ -5,10 +5,10 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use skein_cluster::registry::{ProposeError, Registry as _};
-use skein_core::NodeNumber;
-use skein_core::facts::Proposal;
-use skein_core::random::Seed;
-use skein_core::region::Regions;
+use skein_model::NodeNumber;
+use skein_model::facts::Proposal;
+use skein_model::random::Seed;
+use skein_model::region::Regions;
 use ulid::Ulid;
 
 use super::{Answer, Event, FutureEvents, Params, RegistryHandle, RegistryReplicas};

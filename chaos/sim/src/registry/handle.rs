@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use skein_cluster::BoxFuture;
 use skein_cluster::registry::{ProposeError, Registry};
-use skein_core::NodeNumber;
-use skein_core::facts::{Outcome, Proposal, State};
+use skein_model::NodeNumber;
+use skein_model::facts::{Facts, Outcome, Proposal};
 use tokio::sync::{oneshot, watch};
 
 use super::message::Answer;
@@ -17,7 +17,7 @@ use crate::async_bridge::{PendingNodes, lock};
 #[derive(Debug, Clone)]
 pub struct RegistryHandle {
     number: NodeNumber,
-    published: watch::Sender<(u64, Arc<State>)>,
+    published: watch::Sender<(u64, Arc<Facts>)>,
     submitted: Arc<Mutex<Vec<Submitted>>>,
     pending: PendingNodes,
 }
@@ -26,12 +26,12 @@ pub struct RegistryHandle {
 pub(super) type Submitted = (Proposal, oneshot::Sender<Answer>);
 
 impl RegistryHandle {
-    pub(super) fn new(number: NodeNumber, applied: usize, state: &Arc<State>, pending: PendingNodes) -> Self {
+    pub(super) fn new(number: NodeNumber, applied: usize, state: &Arc<Facts>, pending: PendingNodes) -> Self {
         let published = watch::Sender::new((applied as u64, Arc::clone(state)));
         Self { number, published, submitted: Arc::default(), pending }
     }
 
-    pub(super) fn publish(&self, applied: usize, state: &Arc<State>) {
+    pub(super) fn publish(&self, applied: usize, state: &Arc<Facts>) {
         self.published.send_replace((applied as u64, Arc::clone(state)));
     }
 
@@ -41,7 +41,7 @@ impl RegistryHandle {
 }
 
 impl Registry for RegistryHandle {
-    fn watch(&self) -> watch::Receiver<(u64, Arc<State>)> {
+    fn watch(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
         self.published.subscribe()
     }
 

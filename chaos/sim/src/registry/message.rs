@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use skein_cluster::registry::ProposeError;
-use skein_core::NodeNumber;
-use skein_core::facts::{Outcome, Proposal, Refusal};
+use skein_model::NodeNumber;
+use skein_model::facts::{Outcome, Proposal, Refusal};
 use ulid::Ulid;
 
 use crate::schedule::Micros;
@@ -85,7 +85,6 @@ pub enum Event {
         from: NodeNumber,
         /// The receiver.
         to: NodeNumber,
-        /// The message.
         message: Message,
     },
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 
 use super::RegistryReplicas;
 use super::message::{Entry, FutureEvents, Kind};

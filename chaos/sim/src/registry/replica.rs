@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skein_cluster::registry::ElectionGuard;
-use skein_core::NodeNumber;
-use skein_core::facts::{Outcome, Proposal, Refusal, State};
+use skein_model::NodeNumber;
+use skein_model::facts::{Facts, Outcome, Proposal, Refusal};
 use ulid::Ulid;
 
 use super::handle::RegistryHandle;
@@ -19,7 +19,7 @@ pub(super) struct Replica {
     pub(super) voted: Option<NodeNumber>,
     pub(super) log: Vec<Entry>,
     pub(super) applied: usize,
-    pub(super) state: Arc<State>,
+    pub(super) state: Arc<Facts>,
     /// The leader of this term, once a majority has voted for it. openraft writes this to disk too.
     pub(super) leader: Option<NodeNumber>,
     // State in memory.
@@ -81,7 +81,7 @@ pub(super) fn next_term(term: u64, number: NodeNumber) -> u64 {
 impl Replica {
     /// Adds an entry that all nodes have from the start.
     pub(super) fn append_initial(&mut self, proposal: Proposal) {
-        let mut state = State::clone(&self.state);
+        let mut state = Facts::clone(&self.state);
         let (outcome, _) = state.apply(&proposal);
         debug_assert!(outcome.is_ok(), "the initial commands must be accepted: {outcome:?}");
         self.state = Arc::new(state);
@@ -154,7 +154,7 @@ impl Replica {
             let entry = self.log.get(self.applied).cloned();
             self.applied += 1;
             if let Some(proposal) = entry.and_then(|entry| entry.proposal) {
-                let mut state = State::clone(&self.state);
+                let mut state = Facts::clone(&self.state);
                 let (outcome, _) = state.apply(&proposal);
                 self.state = Arc::new(state);
                 done.push((proposal.request, outcome, self.applied));

@@ -1,10 +1,11 @@
 //! Tests of the guarantees of Raft on the model alone. `skein-sim fit` compares the model with the real
 //! registry.
 
+use skein_cluster::registry::ProposeError;
+use skein_model::fault::LinkRule;
+
 use super::*;
 use crate::schedule::SECOND;
-use skein_cluster::registry::ProposeError;
-use skein_core::fault::LinkRule;
 
 fn node(number: u32) -> NodeNumber {
     NodeNumber(number)

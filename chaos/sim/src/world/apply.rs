@@ -4,11 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use skein_core::facts::Proposal;
-use skein_core::fault::LinkRule;
-use skein_core::load::LoadClass;
-use skein_core::machine::MachineState;
-use skein_core::{ConfigHash, MachineId, NodeNumber};
+use skein_model::facts::Proposal;
+use skein_model::fault::LinkRule;
+use skein_model::load::LoadClass;
+use skein_model::machine::MachineState;
+use skein_model::{ConfigHash, MachineId, NodeNumber};
 use ulid::Ulid;
 
 use super::{ADMISSION_TIMEOUT, Event, Packet, World};

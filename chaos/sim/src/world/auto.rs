@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use skein_core::autostop::start::Demand;
-use skein_core::autostop::stop::{self, MachineActivity, check_stop};
-use skein_core::autostop::wake::StartTarget;
-use skein_core::autostop::{IdleAction, can_autostart, decider, min_running};
-use skein_core::machine::MachineState;
-use skein_core::suspicion::Proximity as _;
-use skein_core::{AppId, MachineId, NodeNumber, RegionCode};
+use skein_model::machine::MachineState;
+use skein_model::suspicion::Proximity as _;
+use skein_model::{AppId, MachineId, NodeNumber, RegionCode};
+use skein_routing::autostop::start::Demand;
+use skein_routing::autostop::stop::{MachineActivity, check_stop};
+use skein_routing::autostop::wake::StartTarget;
+use skein_routing::autostop::{IdleAction, can_autostart, decider, min_running, stop};
 
 use super::apply::STOP_TIME;
 use super::{Event, Packet, World};

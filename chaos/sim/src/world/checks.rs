@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 
 use super::{CONVERGENCE_LIMIT, ELECTION_LIMIT, Event, FollowedLeader, World};
 use crate::invariants;
@@ -89,7 +89,7 @@ impl World {
         for node in self.nodes.values() {
             let claim = |machine: &crate::node::Machine| {
                 let record = node.record(machine);
-                let load = skein_core::load::LoadClass::BelowSoft;
+                let load = skein_model::load::LoadClass::BelowSoft;
                 format!(
                     "{:?} healthy {} cordoned {} {load:?} {}",
                     record.state, record.healthy, record.cordoned, record.version

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use skein_core::NodeNumber;
-use skein_core::suspicion::Proximity as _;
+use skein_model::NodeNumber;
+use skein_model::suspicion::Proximity as _;
 
 use super::{Event, Packet, World};
 use crate::input::Reply;

@@ -1,10 +1,11 @@
 //! The edge's side of requests: sends attempts and passes their results to the request.
 
-use skein_core::NodeNumber;
-use skein_core::code::ErrorCode;
-use skein_core::retry::Failure;
-use skein_core::routing::{self, AttemptTarget};
-use skein_core::wire::RefuseReason;
+use skein_model::NodeNumber;
+use skein_model::code::ErrorCode;
+use skein_model::wire::RefuseReason;
+use skein_routing::retry::Failure;
+use skein_routing::routing;
+use skein_routing::routing::AttemptTarget;
 
 use super::{Event, Packet, Preamble, World};
 use crate::invariants;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use skein_core::autostop::IdleAction;
-use skein_core::autostop::start::Demand;
-use skein_core::code::ErrorCode;
-use skein_core::machine::MachineConfig;
-use skein_core::wire::RefuseReason;
-use skein_core::{AppId, ConfigHash, MachineId, NodeNumber, RegionCode};
+use skein_model::code::ErrorCode;
+use skein_model::machine::MachineConfig;
+use skein_model::wire::RefuseReason;
+use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, RegionCode};
+use skein_routing::autostop::IdleAction;
+use skein_routing::autostop::start::Demand;
 
 use crate::demand::DemandKey;
 use crate::request::WakeReason;

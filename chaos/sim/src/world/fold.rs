@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skein_cluster::configs::missing_by_hash;
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 
 use super::{Event, Packet, World};
 use crate::invariants;

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 
 use skein_cluster::gossip::Membership;
 use skein_cluster::registry::Registry;
-use skein_core::fault::LinkRule;
-use skein_core::{MachineId, NodeNumber};
+use skein_model::fault::LinkRule;
+use skein_model::{MachineId, NodeNumber};
 
 use super::{CONVERGENCE_LIMIT, Event, World};
 use crate::node::NodeHandles;

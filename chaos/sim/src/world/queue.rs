@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use skein_core::queue::POLL_INTERVAL;
-use skein_core::{AppId, MachineId, NodeNumber};
+use skein_model::{AppId, MachineId, NodeNumber};
+use skein_routing::queue::POLL_INTERVAL;
 
 use super::{Event, Packet, World};
 use crate::invariants;

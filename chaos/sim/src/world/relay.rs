@@ -1,9 +1,9 @@
 //! Relays requests for edges that cannot reach a Machine's node, as the edge's `relay_stream` does.
 
-use skein_core::NodeNumber;
-use skein_core::code::ErrorCode;
-use skein_core::suspicion::Proximity as _;
-use skein_core::wire::RefuseReason;
+use skein_model::NodeNumber;
+use skein_model::code::ErrorCode;
+use skein_model::suspicion::Proximity as _;
+use skein_model::wire::RefuseReason;
 
 use super::edge::DIAL_TIMEOUT;
 use super::{Event, Packet, Preamble, World};

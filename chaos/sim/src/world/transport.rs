@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skein_core::NodeNumber;
+use skein_model::NodeNumber;
 
 use super::{Event, Packet, World};
 use crate::net::{Class, IDLE_TIMEOUT};

@@ -1,9 +1,9 @@
 //! The worker's side of requests, which uses the production's [`admit`].
 
 use skein_cluster::admission::{AdmissionRequest, admit};
-use skein_core::code::ErrorCode;
-use skein_core::wire::{RefuseReason, Target};
-use skein_core::{MachineId, NodeNumber};
+use skein_model::code::ErrorCode;
+use skein_model::wire::{RefuseReason, Target};
+use skein_model::{MachineId, NodeNumber};
 
 use super::{Event, Packet, Preamble, World};
 use crate::invariants;

@@ -1,13 +1,85 @@
-//! Public ports and their options.
+//! The settings of a service that are the same in a file and in the JSON of the Machines API. Their comments give the
+//! API's names for them.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// `[[services.ports]]`: a public port, or a range of ports.
-#[derive(Debug, Clone, PartialEq, Default, Serialize)]
+/// Reads `null` as the default value. The clients that are written in Go send it for empty lists.
+///
+/// # Errors
+/// If the value is neither `null` nor a `T`.
+pub fn null_default<'de, D: serde::Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// The action of the proxy on an idle Machine. In JSON: `false` for none, `true` for stop, or `"suspend"`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Autostop {
+    /// Idle Machines keep running.
+    #[default]
+    Off,
+    /// Idle Machines are stopped.
+    Stop,
+    /// Idle Machines are suspended.
+    Suspend,
+}
+
+impl Serialize for Autostop {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Off => serializer.serialize_bool(false),
+            Self::Stop => serializer.serialize_bool(true),
+            Self::Suspend => serializer.serialize_str("suspend"),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Autostop {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Either {
+            Flag(bool),
+            Name(String),
+        }
+        match Either::deserialize(deserializer)? {
+            Either::Flag(false) => Ok(Self::Off),
+            Either::Flag(true) => Ok(Self::Stop),
+            Either::Name(name) => match name.as_str() {
+                "off" => Ok(Self::Off),
+                "stop" => Ok(Self::Stop),
+                "suspend" => Ok(Self::Suspend),
+                other => Err(serde::de::Error::custom(format!(
+                    "{other:?} is not an autostop setting; one of \"off\", \"stop\", \"suspend\", false, true is needed"
+                ))),
+            },
+        }
+    }
+}
+
+/// `fly.MachineServiceConcurrency`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Concurrency {
+    /// `connections` (default) or `requests`.
+    #[serde(rename = "type", skip_serializing_if = "String::is_empty")]
+    pub kind: String,
+    /// Maximum number of connections or requests in flight. Absent or 0: no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hard_limit: Option<u32>,
+    /// From this number in flight on, other Machines are preferred. Default: the smaller of 20 and
+    /// `hard_limit`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub soft_limit: Option<u32>,
+}
+
+/// `fly.MachinePort`.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Port {
     /// A single port.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -18,10 +90,10 @@ pub struct Port {
     /// The last port of a range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_port: Option<u16>,
-    /// Any of `http`, `tls`, `pg_tls` and `proxy_proto`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// Handlers: `http`, `tls`, `pg_tls`, `proxy_proto`.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "null_default")]
     pub handlers: Vec<String>,
-    /// Whether plain HTTP is redirected to HTTPS.
+    /// Whether plain HTTP requests are redirected to HTTPS with status 301.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force_https: bool,
     /// HTTP settings.
@@ -29,17 +101,19 @@ pub struct Port {
     pub http_options: Option<HttpOptions>,
     /// TLS settings.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tls_options: Option<TlsOptions>,
-    /// Settings of the PROXY protocol.
+    pub tls_options: Option<Box<TlsOptions>>,
+    /// Options of the PROXY header. Boxed: few ports have these options, and a file may list many ports.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub proxy_proto_options: Option<ProxyProtoOptions>,
+    pub proxy_proto_options: Option<Box<ProxyProtoOptions>>,
+    /// Other members of the JSON. Reading a file leaves this empty.
+    #[serde(flatten)]
+    pub rest: BTreeMap<String, Value>,
 }
 
 impl Port {
-    /// The range of public ports. A missing `start_port` is 0, a missing `end_port` is 65535.
-    /// Without any number the range is empty.
+    /// The range of public ports. A missing `start_port` is 0, a missing `end_port` is 65,535.
     #[expect(clippy::reversed_empty_ranges, reason = "a port without any number claims none")]
-    pub fn range(&self) -> RangeInclusive<u16> {
+    pub fn range(&self) -> std::ops::RangeInclusive<u16> {
         match (self.port, self.start_port, self.end_port) {
             (Some(port), _, _) => port..=port,
             (None, None, None) => 1..=0,
@@ -48,78 +122,104 @@ impl Port {
     }
 }
 
-/// `tls_options`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+/// `fly.TLSOptions`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct TlsOptions {
-    /// Protocols for ALPN, the preferred one first.
+    /// ALPN protocols in order of preference. Default: `h2` and `http/1.1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alpn: Option<Vec<String>>,
-    /// Versions such as `TLSv1.2`.
+    /// `TLSv1.2` and `TLSv1.3`. Default: both.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub versions: Option<Vec<String>>,
-    /// Whether a name without a certificate gets a self-signed one.
+    /// Whether a host name without a certificate gets a self-signed certificate. Default: false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_self_signed: Option<bool>,
+    /// Other members of the JSON. Reading a file leaves this empty.
+    #[serde(flatten)]
+    pub rest: BTreeMap<String, Value>,
 }
 
-/// `proxy_proto_options`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+/// `fly.ProxyProtoOptions`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ProxyProtoOptions {
     /// `v1` (default) or `v2`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Other members of the JSON. Reading a file leaves this empty.
+    #[serde(flatten)]
+    pub rest: BTreeMap<String, Value>,
 }
 
-/// `http_options`.
-#[derive(Debug, Clone, PartialEq, Default, Serialize)]
+/// `fly.HTTPOptions`.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct HttpOptions {
-    /// Whether the proxy compresses responses that the app did not compress.
+    /// Whether the proxy compresses responses that the app sent uncompressed. Default: true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compress: Option<bool>,
-    /// Whether the process speaks HTTP/2 without TLS instead of HTTP/1.1.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the proxy uses HTTP/2 with prior knowledge (h2c) to the process, instead of HTTP/1.1.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "null_default")]
     pub h2_backend: bool,
-    /// The seconds after which an idle connection is closed.
+    /// Idle timeout in seconds. It applies to a client connection without a request, to an upgraded
+    /// connection without traffic, and to a request while the Machine neither reads the body nor sends anything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<u64>,
-    /// The seconds that a client may take to send the headers of a request.
+    /// Timeout in seconds for reading a request head over HTTP/1. On a shared address, the timeout applies
+    /// only after a connection's first request, since the app is unknown before.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub headers_read_timeout: Option<u64>,
-    /// Changes to the headers of responses.
+    /// Changes to response headers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub response: Option<HttpResponseOptions>,
-    /// The rules by which replays are cached.
+    /// Rules for sessions whose replays are cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_cache: Option<Vec<ReplayCacheRule>>,
+    /// Other members of the JSON. Reading a file leaves this empty.
+    #[serde(flatten)]
+    pub rest: BTreeMap<String, Value>,
 }
 
-/// `http_options.response`.
-#[derive(Debug, Clone, PartialEq, Default, Serialize)]
-pub struct HttpResponseOptions {
-    /// By header name: a string or a list of strings sets the header, `false` removes it.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub headers: BTreeMap<String, Value>,
-    /// Whether the proxy leaves out its own headers.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub pristine: bool,
+impl HttpOptions {
+    /// The idle timeout, if there is one. The value 0 disables it.
+    pub fn effective_idle_timeout(&self) -> Option<std::time::Duration> {
+        self.idle_timeout.filter(|seconds| *seconds > 0).map(std::time::Duration::from_secs)
+    }
 }
 
-/// `http_options.replay_cache`. A rule has no effect if any key except `allow_bypass` is missing.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+/// `fly.HTTPOptions.ReplayCache` as the client sent it, including values that have no effect.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ReplayCacheRule {
-    /// Whether a client may bypass the cache; false by default.
+    /// Whether clients may bypass the cache. Default: false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow_bypass: Option<bool>,
-    /// The name of the cookie or header that identifies a session.
+    /// Name of the cookie or header that identifies the session.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The requests that the rule applies to: `[host]/path`.
+    /// Requests to which the rule applies: `[host]/path`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path_prefix: Option<String>,
-    /// The seconds that a replay is cached.
+    /// Time in seconds for which a replay is cached. Minimum: 10.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u64>,
     /// `cookie` or `header`.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
+    /// Other members of the JSON. Reading a file leaves this empty.
+    #[serde(flatten)]
+    pub rest: BTreeMap<String, Value>,
+}
+
+/// `fly.HTTPResponseOptions`.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HttpResponseOptions {
+    /// Changes by header name: a string or a list adds values, `false` removes the header.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, Value>,
+    /// Whether the proxy leaves out its own response headers (`server`, `via`, `fly-request-id`).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pristine: bool,
 }

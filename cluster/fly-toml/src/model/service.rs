@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::Value;
 
-use super::port::{HttpOptions, Port, TlsOptions};
+use super::port::{Autostop, Concurrency, HttpOptions, Port, TlsOptions};
 use crate::duration::GoDuration;
 
 /// The settings that both forms of a service have.
@@ -28,41 +28,6 @@ pub struct ServiceSettings {
     /// Limits of the load of one Machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub concurrency: Option<Concurrency>,
-}
-
-/// The action on a Machine without traffic. Serializes to `false`, `true` or `"suspend"`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Autostop {
-    /// The Machine keeps running.
-    Off,
-    /// The Machine is stopped.
-    Stop,
-    /// The Machine is suspended.
-    Suspend,
-}
-
-impl Serialize for Autostop {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Off => serializer.serialize_bool(false),
-            Self::Stop => serializer.serialize_bool(true),
-            Self::Suspend => serializer.serialize_str("suspend"),
-        }
-    }
-}
-
-/// `concurrency` of a service: limits of the load of one Machine.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
-pub struct Concurrency {
-    /// `connections` (default) or `requests`. Any other text has been reported, and means `connections`.
-    #[serde(rename = "type", skip_serializing_if = "String::is_empty")]
-    pub kind: String,
-    /// The maximum number in flight at a Machine; no limit by default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub hard_limit: Option<u32>,
-    /// Above this load other Machines are preferred.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub soft_limit: Option<u32>,
 }
 
 /// `[http_service]`.
@@ -138,7 +103,6 @@ pub struct Probe {
     /// The name that the certificate must have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_server_name: Option<String>,
-    /// The headers of the request.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
 }

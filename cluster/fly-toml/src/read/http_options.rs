@@ -18,7 +18,7 @@ pub(super) fn http_options(item: &Item<'_>, report: &mut Report<'_>) -> Option<H
         headers_read_timeout: fields
             .take("headers_read_timeout")
             .and_then(|item| whole_seconds(&item, report)),
-        replay_cache: None,
+        ..HttpOptions::default()
     };
     if let Some(item) = fields.take("replay_cache") {
         let tables = item.tables(report);
@@ -63,6 +63,7 @@ fn replay_cache(mut fields: Fields<'_>, report: &mut Report<'_>) -> ReplayCacheR
         path_prefix,
         ttl_seconds,
         kind: kind.and_then(|item| item.one_of(&["cookie", "header"], report)),
+        ..ReplayCacheRule::default()
     };
     fields.finish(report);
     rule

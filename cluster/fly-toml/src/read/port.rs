@@ -31,9 +31,9 @@ pub(super) fn port(
         }
     }
     port.http_options = fields.take("http_options").and_then(|item| http_options(&item, report));
-    port.tls_options = fields.take("tls_options").and_then(|item| tls_options(&item, report));
+    port.tls_options = fields.take("tls_options").and_then(|item| tls_options(&item, report)).map(Box::new);
     if let Some(item) = fields.take("proxy_proto_options") {
-        port.proxy_proto_options = proxy_proto_options(&item, report);
+        port.proxy_proto_options = proxy_proto_options(&item, report).map(Box::new);
         if handlers.as_ref().is_some_and(|handlers| !handlers.iter().any(|name| name == "proxy_proto")) {
             let message = "proxy_proto_options have no effect without the handler proxy_proto";
             report.warn(item.span(), &item.path, message.into());
@@ -113,7 +113,7 @@ pub(super) fn tls_options(item: &Item<'_>, report: &mut Report<'_>) -> Option<Tl
     let (alpn, versions) = (list("alpn"), list("versions"));
     let default_self_signed = fields.take("default_self_signed").and_then(|item| item.boolean(report));
     fields.finish(report);
-    let options = TlsOptions { alpn, versions, default_self_signed };
+    let options = TlsOptions { alpn, versions, default_self_signed, ..TlsOptions::default() };
     report.check_setting(Setting::TlsOptions(&options), item.span(), &item.path);
     Some(options)
 }
@@ -122,5 +122,5 @@ fn proxy_proto_options(item: &Item<'_>, report: &mut Report<'_>) -> Option<Proxy
     let mut fields = item.fields(report)?;
     let version = fields.take("version").and_then(|item| item.one_of(&["v1", "v2"], report));
     fields.finish(report);
-    Some(ProxyProtoOptions { version })
+    Some(ProxyProtoOptions { version, ..ProxyProtoOptions::default() })
 }

@@ -21,7 +21,7 @@ async fn refusal_reason(cluster: &Cluster, config: quinn::ClientConfig) -> quinn
 
 /// Creates a client that trusts `authority` and presents the certificate of `identity`, if any.
 fn client(authority: &Authority, identity: Option<&Identity>) -> quinn::ClientConfig {
-    client_with_protocol(skein_core::wire::ALPN, authority, identity)
+    client_with_protocol(skein_model::wire::ALPN, authority, identity)
 }
 
 fn client_with_protocol(
@@ -92,7 +92,7 @@ async fn unauthenticated_connections_are_refused_and_counted() {
 async fn nodes_can_connect_despite_many_silent_clients() {
     let (cluster, [a, b]) = Cluster::start_nodes();
     let address = a.backhaul.local_addr();
-    let join_config = client_with_protocol(skein_core::wire::JOIN_ALPNS[0].1, &cluster.authority, None);
+    let join_config = client_with_protocol(skein_model::wire::JOIN_ALPNS[0].1, &cluster.authority, None);
     let mut silent_connections = Vec::new();
     let refused = loop {
         let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -176,7 +176,7 @@ async fn random_packets_do_not_disturb_connections() {
     let address = cluster.peers[&number(1)].addr;
     let mut random = crate::entropy::Entropy::seeded(11);
     for length in 0..1_300usize {
-        use skein_core::Random;
+        use skein_model::Random;
         let bytes: Vec<u8> = (0..length).map(|_| random.next_u64() as u8).collect();
         socket.send_to(&bytes, address).await.unwrap();
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use skein_core::fault::LinkRule;
-use skein_core::suspicion::{Proximity, SILENCE};
+use skein_model::fault::LinkRule;
+use skein_model::suspicion::{Proximity, SILENCE};
 
 use super::super::*;
 use super::setup::*;

@@ -1,8 +1,8 @@
 //! Queries that are relayed around a cut link.
 
-use skein_core::fault::LinkRule;
-use skein_core::suspicion::Proximity as _;
-use skein_core::wire::{ApiCall, FreeSlot, RelayedQuery};
+use skein_model::fault::LinkRule;
+use skein_model::suspicion::Proximity as _;
+use skein_model::wire::{ApiCall, FreeSlot, RelayedQuery};
 
 use super::super::*;
 use super::setup::*;
@@ -29,7 +29,7 @@ fn stop_machine() -> Query {
 
 /// A hint of one free slot. A duplicate would wake two waiting requests.
 fn slot_hint() -> Query {
-    let (app, machine) = (skein_core::AppId(ulid::Ulid(9)), "148e21ea7de089".parse().unwrap());
+    let (app, machine) = (skein_model::AppId(ulid::Ulid(9)), "148e21ea7de089".parse().unwrap());
     Query::SlotFree(FreeSlot { app, machine, service: 0, load: 0 })
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-pub(super) use skein_core::wire::Query;
-use skein_core::wire::{JoinRefusal, JoinReply, JoinRequest};
+pub(super) use skein_model::wire::Query;
+use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest};
+use tokio::sync::mpsc;
 
 use super::super::*;
 use crate::BoxFuture;
 use crate::identity::{Authority, DataKey};
-use tokio::sync::mpsc;
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -183,10 +183,10 @@ impl Node {
 
 pub(super) fn preamble() -> Preamble {
     Preamble {
-        app: skein_core::AppId(ulid::Ulid(9)),
+        app: skein_model::AppId(ulid::Ulid(9)),
         port: 443,
-        protocol: skein_core::wire::Protocol::Http,
-        target: skein_core::wire::Target::Any,
+        protocol: skein_model::wire::Protocol::Http,
+        target: skein_model::wire::Target::Any,
         deadline_ms: DEADLINE.as_millis() as u32,
         relay_to: None,
         hops: 0,

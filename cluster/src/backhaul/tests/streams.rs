@@ -23,7 +23,7 @@ async fn query_returns_the_answer_or_the_error_of_the_peer() {
 #[tokio::test]
 async fn request_streams_in_both_directions() {
     let (_cluster, [a, mut b]) = Cluster::start_nodes();
-    let head = Frame::RequestHead(skein_core::wire::RequestHead {
+    let head = Frame::RequestHead(skein_model::wire::RequestHead {
         method: http::Method::POST,
         target: http::Uri::from_static("/echo"),
         headers: [(http::HeaderName::from_static("x"), http::HeaderValue::from_static("y"))]
@@ -36,7 +36,7 @@ async fn request_streams_in_both_directions() {
     assert_eq!(incoming.recv.next().await.unwrap(), Some(head));
 
     // Longer than the maximum frame, so it is split into several frames.
-    let body = Bytes::from(vec![7; 3 * skein_core::wire::MAX_DATA + 5]);
+    let body = Bytes::from(vec![7; 3 * skein_model::wire::MAX_DATA + 5]);
     outgoing.send.send_all([Frame::Data(body.clone()), Frame::Trailers(vec![])]).await.unwrap();
     outgoing.send.finish().unwrap();
     let mut received_body = Vec::new();

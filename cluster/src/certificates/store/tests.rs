@@ -1,16 +1,17 @@
 use rcgen::{CertificateParams, KeyPair};
-use skein_core::OrgId;
-use skein_core::domain::Proof;
-use skein_core::facts::{Command, Proposal};
+use skein_model::OrgId;
+use skein_model::domain::Proof;
+use skein_model::facts::{Command, Proposal};
 use ulid::Ulid;
 
 use super::*;
-use crate::certificates::{RootCa, import, tests::registry};
+use crate::certificates::tests::registry;
+use crate::certificates::{RootCa, import};
 
 const APP: AppId = AppId(Ulid(7));
 
 struct Fixture {
-    facts: State,
+    facts: Facts,
     edge: ClusterCertificates,
     key: DataKey,
     request: u128,

@@ -1,6 +1,6 @@
-use skein_core::record::MachineRecord;
-use skein_core::snapshot::{Changes, fold};
-use skein_core::testing;
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, fold};
+use skein_testing as testing;
 
 use super::*;
 use crate::configs::hash_of;

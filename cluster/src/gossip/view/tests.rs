@@ -1,10 +1,12 @@
-use super::*;
-use crate::clock;
-use crate::gossip::net::{node, record};
+use std::sync::atomic::Ordering;
+
 use chitchat::{ChitchatConfig, FailureDetectorConfig};
 use data_encoding::BASE64URL_NOPAD;
 use proptest::prelude::*;
-use std::sync::atomic::Ordering;
+
+use super::*;
+use crate::clock;
+use crate::gossip::net::{node, record};
 
 const FLOOR: Duration = Duration::from_secs(2);
 
@@ -45,7 +47,7 @@ fn apply(
 #[tokio::test]
 async fn malformed_entry_is_counted_and_the_other_entries_are_kept() {
     let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
-    let mut future = skein_core::codec::encode(&record(7));
+    let mut future = skein_model::codec::encode(&record(7));
     future[0] = 9;
     let entries = vec![
         node_entry(2),

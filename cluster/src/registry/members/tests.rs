@@ -1,9 +1,10 @@
-use super::*;
 use proptest::prelude::*;
-use skein_core::facts::{Fact, Node};
+use skein_model::facts::{Fact, Node};
 
-fn state(nodes: impl IntoIterator<Item = Id>) -> State {
-    State::from_facts(nodes.into_iter().map(|number| {
+use super::*;
+
+fn state(nodes: impl IntoIterator<Item = Id>) -> Facts {
+    Facts::from_facts(nodes.into_iter().map(|number| {
         Fact::Node(Node {
             number: NodeNumber(number),
             name: format!("iad-{number}").parse().unwrap(),
@@ -35,14 +36,14 @@ fn view(me: Id, voters: &[Id], learners: &[Id]) -> RaftView {
 }
 
 /// The next step towards three voters if no voter has been unreachable for long.
-fn decide(view: &RaftView, state: &State, reachable: impl Fn(Id) -> bool) -> Option<MembershipChange> {
+fn decide(view: &RaftView, state: &Facts, reachable: impl Fn(Id) -> bool) -> Option<MembershipChange> {
     decide_without(view, state, reachable, &[])
 }
 
 /// Like `decide`, after the voters in `lost` have been unreachable for long.
 fn decide_without(
     view: &RaftView,
-    state: &State,
+    state: &Facts,
     reachable: impl Fn(Id) -> bool,
     lost: &[Id],
 ) -> Option<MembershipChange> {

@@ -1,5 +1,5 @@
 use openraft::CommittedLeaderId;
-use skein_core::testing::instant;
+use skein_testing::instant;
 use ulid::Ulid;
 
 use super::*;

@@ -1,12 +1,13 @@
 use std::os::unix::fs::PermissionsExt as _;
 
+use redb::ReadableTable;
+use skein_model::facts::FactKey;
+
 use super::*;
 use crate::certificates::RootCa;
 use crate::identity::DataKey;
 use crate::registry::disk::{DiskError, FACTS, META, Meta};
 use crate::supervision::Tasks;
-use redb::ReadableTable;
-use skein_core::facts::FactKey;
 
 struct NoPeers;
 
@@ -27,7 +28,7 @@ async fn open_single_node(dir: &Path) -> RaftRegistry {
 async fn single_node_keeps_its_facts_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open_single_node(dir.path()).await;
-    assert_eq!(*registry.state(), State::default());
+    assert_eq!(*registry.state(), Facts::default());
     registry.bootstrap(bootstrap_commands()).await.unwrap();
     registry.propose(app(10, "web")).await.unwrap();
     let (facts, applied) = (registry.state(), registry.applied());

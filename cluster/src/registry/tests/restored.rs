@@ -1,8 +1,9 @@
 //! Nodes whose files are replaced by older copies.
 
+use skein_model::facts::FactKey;
+
 use super::*;
 use crate::registry::disk::FACTS;
-use skein_core::facts::FactKey;
 
 /// What an operator puts back.
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,8 @@
 //! Entries and snapshots that take longer than a heartbeat interval to send.
 
+use skein_model::OrgId;
+
 use super::*;
-use skein_core::OrgId;
 
 /// A command whose entry and fact have about this many bytes.
 fn large(n: u128, bytes: usize) -> Command {

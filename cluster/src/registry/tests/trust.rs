@@ -1,7 +1,8 @@
 //! How long a node trusts its facts without the others.
 
+use skein_model::facts::NEWEST_LEVEL;
+
 use super::*;
-use skein_core::facts::NEWEST_LEVEL;
 
 const BOUND: Duration = Duration::from_secs(2);
 const BEHIND: Option<Outdated> = Some(Outdated::Behind(BOUND));

@@ -1,9 +1,9 @@
 //! The text output of a run: the live time line on stderr, and the verdicts on stdout.
 
+use skein_api_types::ClusterJson;
 use skein_chaos::{
     Finding, Outcome, RunProgress, RunRecord, Scenario, Second, TimelineEntry, TimelineEntryKind,
 };
-use skein_core::api::ClusterJson;
 
 use super::find::Found;
 use crate::cli::out::{self, announce as note};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use skein_chaos::{Builtin, MAX_FILE_BYTES, Scenario, builtin, builtins, parse_scenario};
-use skein_core::AppName;
+use skein_model::AppName;
 
 use crate::cli::out;
 

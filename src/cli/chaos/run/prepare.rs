@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Parser as _;
+use skein_api_types::ClusterJson;
 use skein_chaos::{
     AppSpec, Command, Load, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, WritesPlace, fits,
 };
-use skein_core::AppName;
-use skein_core::api::ClusterJson;
-use skein_core::isolation::IsolationChoice;
+use skein_model::AppName;
+use skein_model::isolation::IsolationChoice;
 use skein_testbed::{Home, Latency, NodeSpec, Progress};
 
 use super::RunArgs;

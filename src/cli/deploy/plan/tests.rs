@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fly_toml::{AppConfig, Format};
-use skein_core::config::load;
-use skein_core::machine::{ImageRef, MachineJson, MachineState};
-use skein_core::{MachineId, VersionId};
+use skein_app_config::load;
+use skein_model::machine::{ImageRef, MachineJson, MachineState};
+use skein_model::{MachineId, VersionId};
 
 use super::{
     Action, Process, addresses_to_allocate, changes, check_addresses, check_regions, configs, failure_reason,
@@ -28,7 +28,7 @@ fn command() -> Process {
 }
 
 fn machine(id: u64, group: &str, region: &str) -> MachineJson {
-    let mut config = skein_core::machine::MachineConfig::default();
+    let mut config = skein_model::machine::MachineConfig::default();
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     config.metadata = BTreeMap::from([pair("fly_process_group", group), pair("fly_platform_version", "v2")]);
     MachineJson {
@@ -171,7 +171,7 @@ fn machines_of_removed_groups_are_destroyed_but_not_manual_ones() {
 #[test]
 fn deploy_waits_only_for_checks_of_services() {
     let mut running = machine(1, "app", "lhr");
-    let check = |name: &str, status: &str| skein_core::machine::CheckStatus {
+    let check = |name: &str, status: &str| skein_model::machine::CheckStatus {
         name: name.into(),
         status: status.into(),
         output: String::new(),

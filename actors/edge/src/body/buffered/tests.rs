@@ -1,6 +1,7 @@
-use super::*;
 use http_body_util::BodyExt;
 use proptest::prelude::*;
+
+use super::*;
 
 /// A client's body as a list of chunks that are all available at once.
 #[derive(Debug)]

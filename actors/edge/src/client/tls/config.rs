@@ -8,9 +8,9 @@ use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ServerConfig, SupportedProtocolVersion};
 use skein_cluster::certificates::{ACME_ALPN, challenge_certificate};
-use skein_core::AppId;
-use skein_core::facts::Challenge;
-use skein_core::tls::{SUITES, TlsSettings};
+use skein_model::AppId;
+use skein_model::facts::Challenge;
+use skein_model::tls::{SUITES, TlsSettings};
 use ulid::Ulid;
 
 use crate::shared::tickets::{TicketSecret, Tickets};

@@ -2,11 +2,11 @@
 //! to limit the number of series.
 
 use skein_cluster::metrics::Families;
-use skein_core::facts::{Source, State};
+use skein_model::facts::{Facts, Source};
 
 /// Renders the number of certificates that expire soon or have expired, and the seconds until each one expires.
 /// The seconds are negative for an expired certificate.
-pub(crate) fn render(facts: &State, now_ms: u64, region: &str, host: &str) -> String {
+pub(crate) fn render(facts: &Facts, now_ms: u64, region: &str, host: &str) -> String {
     let node_labels = || [("region", region.to_owned()), ("host", host.to_owned())];
     let mut families = Families::default();
     families.gauges(

@@ -8,12 +8,13 @@ use http::header::EXPECT;
 use http::{StatusCode, response};
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, OpenError, StreamError};
 use skein_cluster::clock;
-use skein_core::attr;
-use skein_core::code::ErrorCode;
-use skein_core::retry::{self, Failure};
-use skein_core::routing::{AttemptTarget, Failed, Routing};
-use skein_core::snapshot::Snapshot;
-use skein_core::wire::{Frame, Preamble, Protocol, RefuseReason, RequestHead, Reset, ResponseHead, Target};
+use skein_model::attr;
+use skein_model::code::ErrorCode;
+use skein_model::snapshot::Snapshot;
+use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, RequestHead, Reset, ResponseHead, Target};
+use skein_routing::retry;
+use skein_routing::retry::Failure;
+use skein_routing::routing::{AttemptTarget, Failed, Routing};
 
 use super::{
     MachineResponse, Outcome, ProxiedRequest, broken_attempt, note_attempt, note_status, refused_attempt,

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Backhaul;
-use skein_core::replay::cache::invalidation::{Invalidation, Outbox, Route};
-use skein_core::wire::Query;
-use skein_core::{AppId, NodeNumber};
+use skein_model::wire::{Invalidation, Query, Route};
+use skein_model::{AppId, NodeNumber};
+use skein_routing::replay::cache::invalidation::Outbox;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 

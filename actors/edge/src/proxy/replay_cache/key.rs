@@ -2,12 +2,13 @@
 
 use http::{HeaderMap, Uri};
 use ring::digest::{SHA256, digest};
-use skein_core::machine::Port;
-use skein_core::replay::cache::cache_fields::{CacheKey, RequestSession};
-use skein_core::replay::cache::invalidation::MAX_HOST;
-use skein_core::replay::cache::pattern::covered_part;
-use skein_core::replay::cache::session::{Kind, SessionKey, session};
-use skein_core::snapshot::AppView;
+use skein_model::machine::Port;
+use skein_model::snapshot::AppView;
+use skein_model::wire::SessionKey;
+use skein_routing::replay::cache::cache_fields::{CacheKey, RequestSession};
+use skein_routing::replay::cache::invalidation::MAX_HOST;
+use skein_routing::replay::cache::pattern::covered_part;
+use skein_routing::replay::cache::session::{Kind, session};
 
 use crate::proxy::hosts;
 

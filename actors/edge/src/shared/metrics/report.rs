@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use skein_cluster::metrics::{Durations, Families, Labels, Table};
 use skein_cluster::{LocalMachine, LocalReader};
-use skein_core::AppId;
-use skein_core::machine::MachineState;
-use skein_core::snapshot::Snapshot;
+use skein_model::AppId;
+use skein_model::machine::MachineState;
+use skein_model::snapshot::Snapshot;
 
 use super::{AppCounters, HANDSHAKE_ERRORS, Metrics};
 use crate::shared::proxy_header_error::ProxyHeaderError;

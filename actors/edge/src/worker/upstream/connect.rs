@@ -9,8 +9,8 @@ use hyper_util::rt::TokioIo;
 use skein_cluster::descriptors::DescriptorShortage;
 use skein_cluster::metrics::MachineConnection;
 use skein_cluster::{Destination, LocalMachine, clock};
-use skein_core::code::ErrorCode;
-use skein_core::wire::RefuseReason;
+use skein_model::code::ErrorCode;
+use skein_model::wire::RefuseReason;
 use tokio::net::TcpStream;
 
 use crate::shared::batched_writer::BatchedWriter;
@@ -131,8 +131,8 @@ mod tests {
     use std::sync::Arc;
 
     use skein_cluster::{NamespaceSockets, OwnAddresses, Upstream};
-    use skein_core::machine::{MachineConfig, MachineState};
-    use skein_core::{AppId, MachineId};
+    use skein_model::machine::{MachineConfig, MachineState};
+    use skein_model::{AppId, MachineId};
     use ulid::Ulid;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Raw TCP and TLS connections that start a Machine.
 
-use skein_core::MachineId;
-use skein_core::machine::MachineState::{Started, Stopped};
+use skein_model::MachineId;
+use skein_model::machine::MachineState::{Started, Stopped};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

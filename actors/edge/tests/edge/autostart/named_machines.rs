@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use skein_core::OrgId;
-use skein_core::facts::Command;
-use skein_core::machine::MachineState::{Started, Stopped};
+use skein_model::OrgId;
+use skein_model::facts::Command;
+use skein_model::machine::MachineState::{Started, Stopped};
 use tokio::task::JoinSet;
 use ulid::Ulid;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use skein_cluster::backhaul::BackhaulConfig;
-use skein_core::NodeNumber;
-use skein_core::machine::MachineState::{Started, Starting, Stopped};
-use skein_core::suspicion::Proximity as _;
+use skein_model::NodeNumber;
+use skein_model::machine::MachineState::{Started, Starting, Stopped};
+use skein_model::suspicion::Proximity as _;
 use tokio::task::JoinSet;
 
 use super::{AutostartCluster, StartMessage, spawn_request};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::Response;
-use skein_core::replay::cache::invalidation::{Invalidation, Route};
-use skein_core::{AppId, MachineId};
+use skein_model::wire::{Invalidation, Route};
+use skein_model::{AppId, MachineId};
 use tokio::sync::Semaphore;
 
 use super::{Apps, SESSION_RULES, cacheable_replay, last_cache_status, status, with_headers};

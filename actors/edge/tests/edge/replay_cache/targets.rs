@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use skein_core::MachineId;
+use skein_model::MachineId;
 
 use super::{Apps, cacheable_replay, last_cache_status, status};
 use crate::backend::{refusing_address, request};

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use skein_cluster::BoxFuture;
-use skein_core::autostop::start::{Demand, RegionalPort};
-use skein_core::code::ErrorCode;
-use skein_core::explain::RecordedStep;
-use skein_core::machine::MachineState;
-use skein_core::replay::fallback::Reason;
-use skein_core::{MachineId, NodeNumber};
 use skein_edge::{EdgeConfig, MachineStarter};
+use skein_model::code::ErrorCode;
+use skein_model::machine::MachineState;
+use skein_model::{MachineId, NodeNumber};
+use skein_routing::autostop::start::{Demand, RegionalPort};
+use skein_routing::explain::RecordedStep;
+use skein_routing::replay::fallback::Reason;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use http::Response;
+use skein_routing::explain::RecordedStep;
+use skein_routing::replay::{Form, JSON_TYPE};
 
 use super::{Body, near_and_far};
 use crate::backend::{ReceivedRequest, Server, full, get, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster};
 use crate::explain::explanation_of;
-use skein_core::explain::RecordedStep;
-use skein_core::replay::{Form, JSON_TYPE};
 
 /// A response whose body is a replay instruction.
 pub fn json(instruction: impl Into<Bytes>) -> Response<Body> {

@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 
 use http::Request;
-use skein_core::explain::{RecordedStep, Verdict};
-use skein_core::machine::MachineState;
-use skein_core::{MachineId, balance::PassedOver};
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
+use skein_routing::balance::PassedOver;
+use skein_routing::explain::{RecordedStep, Verdict};
 use tokio::task::JoinSet;
 
 use super::{Body, ONE_REQUEST_LIMIT, near_and_far};

@@ -1,6 +1,6 @@
 //! Many replays: of a single request in a loop, and of all requests at once.
 
-use skein_core::explain::RecordedStep;
+use skein_routing::explain::RecordedStep;
 use tokio::task::JoinSet;
 
 use crate::backend::{ReceivedRequest, ReceivedResponse, Server, get, read_head, replay, text};

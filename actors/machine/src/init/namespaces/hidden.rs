@@ -1,10 +1,9 @@
 //! Folders and files of this computer that a Machine must not see, such as the node's keys. If the node does
 //! not run as root, its Machines have the same user, so file permissions do not protect these files.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};

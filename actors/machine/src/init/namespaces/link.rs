@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::net::if_::if_nametoindex;
 use skein_cluster::netlink::{Netlink, Request};
-use skein_core::sixpn;
+use skein_model::sixpn;
 
 const NAME: &str = "eth0";
 /// The index of the loopback interface, which is the first one in every network namespace.

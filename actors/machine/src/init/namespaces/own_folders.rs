@@ -4,10 +4,9 @@
 //! `/run`) and other Machines (shared memory, terminals, temporary files), whatever network it is in. File
 //! permissions would not prevent that, because Machines of different tenants have the same user.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
 use std::path::Path;
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};

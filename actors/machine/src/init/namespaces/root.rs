@@ -4,11 +4,10 @@
 //! which programs reach services of the computer, or programs of other Machines, are the Machine's own.
 //! Nothing is left on the computer, because all mounts end with the namespace.
 
-use std::fs;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{chdir, pivot_root};

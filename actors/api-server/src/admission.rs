@@ -1,0 +1,278 @@
+//! Decides whether a call is admitted, and ends it when it would no longer be.
+//!
+//! A node checks tokens against its own copy of the registry. While it can't trust that copy, a token that it knows may
+//! have been revoked. It then admits only what keeps apps running and what the operator needs to deal with the node.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
+use axum::middleware::Next;
+use axum::response::Response;
+use skein_cluster::registry::{Outdated, Trouble};
+use skein_node::FromPeer;
+use tokio::time::{Instant, sleep};
+
+use super::ApiState;
+use super::auth::{Caller, has_token};
+use super::error::ApiError;
+
+/// How long a call waits for a node that has just started to compare its registry with the others.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const START_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// The interval at which a call in progress is checked again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a call may go on after its token was revoked. The call that revokes its own token gets its response in this
+/// time.
+const REVOCATION_GRACE: Duration = Duration::from_secs(1);
+
+/// The callers that a route admits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    /// Everyone, without a token. The route must return no data of the cluster.
+    Everyone,
+    /// Tokens for the whole cluster.
+    Operator,
+    /// All tokens.
+    Token,
+    /// All tokens, and programs in Machines, which have no token. The route must not reveal or change
+    /// other apps.
+    Machine,
+    /// Tokens for the whole cluster, and clients on the node's own computer without a token.
+    Loopback,
+}
+
+/// The access rule of a route.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rule {
+    pub(super) access: Access,
+    /// Whether the route changes nothing although its method is not GET, so that read-only tokens can call it.
+    pub(super) reads: bool,
+    /// Whether the operator can call the route also on a node that can't trust its registry.
+    pub(super) repairs: bool,
+}
+
+/// Middleware that runs the handler only while the route's rule admits the caller, and passes the [`Caller`] and the
+/// [`Grant`] to the handler.
+pub(super) async fn admit(
+    State((state, rule)): State<(ApiState, Rule)>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    if rule.access == Access::Everyone || (rule.access == Access::Loopback && is_from_loopback(&request)) {
+        return Ok(next.run(request).await);
+    }
+    let call = Call {
+        rule,
+        is_safe: request.method().is_safe(),
+        from_peer: request.extensions().get::<FromPeer>().is_some(),
+    };
+    let caller = authenticate(&state, call, request.headers()).await?;
+    rule.check(&caller, request.method())?;
+    let grant = Grant { state, caller, call };
+    request.extensions_mut().insert(caller);
+    request.extensions_mut().insert(grant.clone());
+    grant.during(next.run(request)).await
+}
+
+/// Whether the client is on this computer. Calls that other nodes forward, and calls over `/.fly/api`, have no client
+/// address.
+fn is_from_loopback(request: &Request) -> bool {
+    let client = request.extensions().get::<ConnectInfo<SocketAddr>>();
+    client.is_some_and(|ConnectInfo(client)| client.ip().to_canonical().is_loopback())
+}
+
+async fn authenticate(state: &ApiState, call: Call, headers: &HeaderMap) -> Result<Caller, ApiError> {
+    if !has_token(headers) {
+        return Err(ApiError::unauthenticated());
+    }
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        // The doubt is read first: facts that are read later are at least as new.
+        let doubt = Doubt::of(state);
+        let caller = Caller::authenticate(state, headers);
+        // An unknown token may only be too new for this node.
+        match doubt
+            .filter(|doubt| !caller.as_ref().is_ok_and(|caller| call.is_admitted_despite(doubt, caller)))
+        {
+            None => return caller,
+            Some(Doubt::Outdated(Outdated::Starting)) if Instant::now() < deadline => {
+                sleep(START_CHECK_INTERVAL).await
+            }
+            Some(doubt) => return Err(doubt.refusal(state)),
+        }
+    }
+}
+
+/// Why this node may not know of a revocation.
+#[derive(Debug)]
+enum Doubt {
+    /// The node can't store changes, so the other nodes should take the calls.
+    Disk(Trouble),
+    Outdated(Outdated),
+}
+
+impl Doubt {
+    fn of(state: &ApiState) -> Option<Self> {
+        let registry = &state.node().registry;
+        // The only node of a cluster is never behind another one.
+        let disk = registry.trouble().filter(|_| state.facts().nodes().nth(1).is_some());
+        disk.map(Self::Disk).or_else(|| registry.outdated().map(Self::Outdated))
+    }
+
+    fn refusal(&self, state: &ApiState) -> ApiError {
+        let node = state.node();
+        let reason = match self {
+            Self::Disk(trouble) => format!("{trouble}; ask another node"),
+            Self::Outdated(outdated) => node.registry.explain(outdated),
+        };
+        ApiError::unavailable(format!("{} can't tell which tokens and apps still exist: {reason}", node.name))
+    }
+}
+
+/// What the admission of a call depends on, besides its caller.
+#[derive(Debug, Clone, Copy)]
+struct Call {
+    rule: Rule,
+    is_safe: bool,
+    from_peer: bool,
+}
+
+impl Call {
+    fn is_admitted_despite(self, doubt: &Doubt, caller: &Caller) -> bool {
+        let is_operator = caller.is_operator();
+        match doubt {
+            _ if is_operator && self.rule.repairs => true,
+            Doubt::Disk(_) => false,
+            // A program in a Machine has no token that could be revoked. Another node has checked the operator's token
+            // against a registry that it trusts.
+            Doubt::Outdated(_) => {
+                caller.machine_app.is_some()
+                    || (is_operator && (self.is_safe || self.rule.reads || self.from_peer))
+            }
+        }
+    }
+}
+
+/// The permission for one call. A handler whose work outlives its response starts that work with [`Self::spawn`].
+#[derive(Clone)]
+pub(super) struct Grant {
+    state: ApiState,
+    caller: Caller,
+    call: Call,
+}
+
+impl Grant {
+    /// Runs `work` in a task, which ends when the call would no longer be admitted, or with the node.
+    pub(super) fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
+        self.state.tasks.clone().spawn(async move {
+            if let Err(refusal) = self.during(work).await {
+                tracing::info!(token = %self.caller.token, reason = refusal.message, "a stream of the API is ended");
+            }
+        });
+    }
+
+    /// Runs `work`, and drops it when the call would no longer be admitted.
+    ///
+    /// # Errors
+    /// The refusal that the call would get now.
+    async fn during<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            refusal = self.until_withdrawn() => Err(refusal),
+        }
+    }
+
+    async fn until_withdrawn(&self) -> ApiError {
+        let Self { state, caller, call } = self;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if caller.machine_app.is_none() && state.facts().token(caller.token).is_none() {
+                sleep(REVOCATION_GRACE).await;
+                return ApiError::unauthenticated();
+            }
+            if let Some(doubt) = Doubt::of(state).filter(|doubt| !call.is_admitted_despite(doubt, caller)) {
+                return doubt.refusal(state);
+            }
+        }
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Grant {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
+        let granted = parts.extensions.get::<Self>().cloned();
+        granted.ok_or_else(|| ApiError::internal("the route has not checked its caller"))
+    }
+}
+
+impl Rule {
+    fn check(self, caller: &Caller, method: &Method) -> Result<(), ApiError> {
+        if caller.machine_app.is_some() && self.access != Access::Machine {
+            return Err(ApiError::forbidden(
+                "without a token, a program in a Machine may look at its own app and start, stop or suspend its \
+                 Machines; changes, other apps and another organization need a token: make one with `skein tokens \
+                 create -o ORGANIZATION`, and send it to http://_api.internal:4280",
+            ));
+        }
+        if caller.read_only && !self.reads && !method.is_safe() {
+            return Err(ApiError::forbidden("this token may only read; use one made without --read-only"));
+        }
+        match self.access {
+            Access::Operator | Access::Loopback => caller.require_operator(),
+            Access::Everyone | Access::Token | Access::Machine => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_model::facts::Scope;
+    use skein_model::{AppId, OrgId, TokenId};
+    use ulid::Ulid;
+
+    use super::*;
+
+    /// Returns whether the operator, an organization and a program in a Machine are admitted.
+    fn admitted(doubt: &Doubt, call: Call) -> [bool; 3] {
+        let org = Scope::Org(OrgId(Ulid(1)));
+        [(Scope::Cluster, None), (org, None), (org, Some(AppId(Ulid(2))))].map(|(scope, machine_app)| {
+            call.is_admitted_despite(
+                doubt,
+                &Caller { scope, read_only: false, token: TokenId(Ulid(3)), machine_app },
+            )
+        })
+    }
+
+    #[test]
+    fn loopback_is_recognized_on_a_socket_for_both_families() {
+        for (client, expected) in
+            [("[::ffff:127.0.0.1]:1", true), ("[::1]:1", true), ("[::ffff:192.0.2.1]:1", false)]
+        {
+            let mut request = Request::default();
+            request.extensions_mut().insert(ConnectInfo(client.parse::<SocketAddr>().unwrap()));
+            assert_eq!(is_from_loopback(&request), expected, "{client}");
+        }
+    }
+
+    #[test]
+    fn node_in_doubt_admits_no_organization_and_the_operator_only_to_look_and_repair() {
+        let rule = Rule { access: Access::Machine, reads: false, repairs: false };
+        let change = Call { rule, is_safe: false, from_peer: false };
+        let (read, forwarded) = (Call { is_safe: true, ..change }, Call { from_peer: true, ..change });
+        let repair = Call { rule: Rule { repairs: true, ..rule }, ..change };
+        let (behind, full) =
+            (Doubt::Outdated(Outdated::Behind(Duration::ZERO)), Doubt::Disk(Trouble::DiskFull));
+        assert_eq!(admitted(&behind, change), [false, false, true]);
+        for call in [read, forwarded, repair] {
+            assert_eq!(admitted(&behind, call), [true, false, true], "{call:?}");
+        }
+        for call in [change, read, forwarded] {
+            assert_eq!(admitted(&full, call), [false; 3], "{call:?}");
+        }
+        assert_eq!(admitted(&full, repair), [true, false, false]);
+    }
+}

@@ -1,0 +1,209 @@
+//! Errors of the API. They have one JSON form. This module maps refusals of the registry and errors of Machines to HTTP
+//! statuses.
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use skein_api_types::address_check::AddressMismatch;
+use skein_cluster::registry::ProposeError;
+use skein_machine::MachineError;
+use skein_model::facts::Refusal;
+use skein_model::wire::TerminalRefusal;
+
+/// The error response of a failed call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ApiError {
+    /// The HTTP status, by which clients of the Machines API distinguish errors.
+    pub(crate) status: StatusCode,
+    /// The message for users: what happened and what to do next.
+    pub(crate) message: String,
+    /// A code for programs, for errors that have one in the Machines API.
+    pub(crate) code: Option<&'static str>,
+}
+
+/// The body of [`ApiError`].
+#[derive(Debug, Serialize)]
+struct Body<'a> {
+    error: &'a str,
+    /// [`ApiError::code`], which the Machines API calls `status`.
+    #[serde(rename = "status", skip_serializing_if = "Option::is_none")]
+    code: Option<&'static str>,
+}
+
+impl ApiError {
+    /// An error with this status.
+    pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into(), code: None }
+    }
+
+    /// Adds a code for programs.
+    pub(crate) fn with_code(self, code: &'static str) -> Self {
+        Self { code: Some(code), ..self }
+    }
+
+    /// 400: the request is malformed.
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// 401 with the text of the Machines API. The text does not reveal why the token is invalid.
+    pub(crate) fn unauthenticated() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "Authenticate: token validation error")
+    }
+
+    /// 403: the token is valid but does not permit this call.
+    pub(crate) fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, message)
+    }
+
+    /// 404 `<resource> not found`.
+    pub(crate) fn not_found(resource: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, format!("{resource} not found"))
+    }
+
+    /// 409: the request conflicts with the current state.
+    pub(crate) fn conflict(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    /// 422: the request is well-formed but cannot be carried out.
+    pub(crate) fn unprocessable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, message)
+    }
+
+    /// 501: this version does not support this part of the Machines API.
+    pub(crate) fn not_supported(feature: &str) -> Self {
+        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{feature} is not supported by this version of Skein"))
+    }
+
+    /// 503: a retry may succeed.
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// 504: the operation did not finish in time.
+    pub(crate) fn too_late(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, message)
+    }
+
+    /// 500: an internal error of Skein.
+    pub(crate) fn internal(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> Self {
+        let text = refusal.to_string();
+        match refusal {
+            Refusal::NameTaken(_) => Self::unprocessable(text).with_code("name_taken"),
+            Refusal::NotFound(_) => Self::new(StatusCode::NOT_FOUND, text),
+            Refusal::OwnReplaySource
+            | Refusal::TooManyReplaySources
+            | Refusal::TooManySecrets
+            | Refusal::TooManyFlycast
+            | Refusal::TooManyPolicies
+            | Refusal::TooManyEgress
+            | Refusal::EgressFull(_)
+            | Refusal::TooManyVolumes
+            | Refusal::BelowBaseDomain(_)
+            | Refusal::TooManyHostnames => Self::unprocessable(text),
+            Refusal::PoolEmpty(_) => Self::unprocessable(text).with_code("insufficient_capacity"),
+            Refusal::AlreadyInitialized
+            | Refusal::HostnameTaken(_)
+            | Refusal::LeaseHeld(_)
+            | Refusal::MachineHasEgress { .. }
+            | Refusal::EgressCannotMove(_)
+            | Refusal::SecretKindDiffers(_)
+            | Refusal::KeyTaken => Self::conflict(text),
+            Refusal::NotInitialized => Self::unavailable(text),
+            Refusal::JoinTokenInvalid | Refusal::JoinTokenExpired | Refusal::JoinTokenUsed => {
+                Self::forbidden(text)
+            }
+        }
+    }
+}
+
+impl From<AddressMismatch> for ApiError {
+    fn from(error: AddressMismatch) -> Self {
+        Self::unprocessable(error.to_string())
+    }
+}
+
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Refused(refusal) => refusal.into(),
+            ProposeError::NoMajority { .. }
+            | ProposeError::LevelTooLow { .. }
+            | ProposeError::Timeout
+            | ProposeError::DiskFull
+            | ProposeError::Stopped(_) => Self::unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<MachineError> for ApiError {
+    fn from(error: MachineError) -> Self {
+        let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        Self::new(status, error.to_string())
+    }
+}
+
+impl From<TerminalRefusal> for ApiError {
+    fn from(TerminalRefusal { status, error }: TerminalRefusal) -> Self {
+        Self::new(StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), error)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let body = Body { error: &self.message, code: self.code };
+        let mut response = super::body::json(self.status, &body);
+        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn status_and_body(error: ApiError) -> (u16, serde_json::Value) {
+        let response = error.into_response();
+        let status = response.status().as_u16();
+        let bytes = axum::body::to_bytes(response.into_body(), 10_000).await.unwrap();
+        (status, serde_json::from_slice(&bytes).unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_taken_name_is_422_with_the_code_that_clients_match() {
+        let (status, body) = status_and_body(Refusal::NameTaken("shop".into()).into()).await;
+        assert_eq!(status, 422);
+        assert_eq!(body, serde_json::json!({"error": "the name \"shop\" is taken", "status": "name_taken"}));
+    }
+
+    #[tokio::test]
+    async fn error_without_a_majority_names_the_number_of_reachable_voters() {
+        let (status, body) = status_and_body(ProposeError::NoMajority { reached: 1, voters: 3 }.into()).await;
+        assert_eq!(status, 503);
+        assert!(
+            body["error"].as_str().unwrap().contains("only 1 of the registry's 3 voters are reached"),
+            "{body}"
+        );
+    }
+
+    #[test]
+    fn error_for_a_machine_without_an_egress_address_is_a_plain_sentence() {
+        let error = ApiError::from(MachineError::NoEgressAddress("all are in use".into()));
+        assert_eq!((error.status.as_u16(), &*error.message), (412, "all are in use"));
+    }
+
+    #[tokio::test]
+    async fn an_error_without_a_code_has_no_status_member() {
+        let (status, body) = status_and_body(ApiError::not_found("machine")).await;
+        assert_eq!((status, body), (404, serde_json::json!({"error": "machine not found"})));
+    }
+}

@@ -1,0 +1,219 @@
+//! Creates Machines: chooses the node, and returns once this node's own snapshot has the new Machine, so that the
+//! caller can use it at once.
+
+use axum::extract::{Path, State};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_api_types::address_check::check_ports_for_shared_address;
+use skein_machine::Create;
+use skein_machine::privileged::{Author, Privileged};
+use skein_model::facts::{AddressKind, App};
+use skein_model::machine::{MachineConfig, MachineJson};
+use skein_model::wire::ApiCall;
+use skein_model::{AppId, MachineId, NodeNumber, RegionCode};
+
+use super::{leases, naming};
+use crate::auth::Caller;
+use crate::body::{JsonBody, ok};
+use crate::error::ApiError;
+use crate::forward::Forwarded;
+use crate::ips::check_app_ports;
+use crate::placement::choose_node;
+use crate::validate::check_and_set_defaults;
+use crate::volumes::mounts::node_for_new_machine;
+use crate::{ApiState, READ_YOUR_WRITES, forward};
+
+/// The environment variable that names the app's primary region.
+const PRIMARY_REGION: &str = "PRIMARY_REGION";
+
+/// The request `CreateMachineRequest` of the Machines API.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct CreateMachine {
+    name: Option<String>,
+    region: Option<String>,
+    config: Option<MachineConfig>,
+    skip_launch: bool,
+    skip_service_registration: bool,
+    lease_ttl: Option<u64>,
+    /// The user that the Machine's processes run as. An extension of Skein, and only for operators.
+    user: Option<String>,
+    lsvd: bool,
+}
+
+/// The new Machine, with the nonce of the lease if the caller requested one.
+#[derive(Debug, Serialize)]
+struct CreatedMachine {
+    #[serde(flatten)]
+    machine: MachineJson,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nonce: Option<String>,
+}
+
+pub(super) async fn create(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Forwarded(forwarded): Forwarded,
+    Path(app): Path<String>,
+    headers: HeaderMap,
+    JsonBody(mut body): JsonBody<CreateMachine>,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let app = caller.accessible_app(&facts, &app)?.clone();
+    let config = body.config.as_mut().ok_or_else(|| ApiError::bad_request("config is needed"))?;
+    // The Machine's own node checks this too, but that node may run an older release without the check.
+    Privileged::default().updated_by(author(caller), config, body.user.clone())?;
+    check_and_set_defaults(config)?;
+    check_public_ports(&state, app.id, config)?;
+    if body.lsvd {
+        return Err(lsvd_not_supported());
+    }
+    let primary: Option<RegionCode> = config.env.get(PRIMARY_REGION).and_then(|region| region.parse().ok());
+    let own = state.node().number;
+    let node = if forwarded {
+        own
+    } else {
+        let preferred_regions: Vec<RegionCode> = primary.into_iter().chain([state.node().region]).collect();
+        let requested_region = body.region.as_deref().filter(|region| !region.is_empty());
+        match node_for_new_machine(&state, &app, config, requested_region)? {
+            Some(node) => node,
+            None => choose_node(
+                &state.node().reader.load(),
+                &state.node().regions,
+                requested_region,
+                &preferred_regions,
+            )?,
+        }
+    };
+    let name = body.name.clone().filter(|name| !name.is_empty() && !forwarded);
+    let naming_leader = name.as_ref().and_then(|_| naming::naming_leader(&state));
+    if let Some(naming_leader) = naming_leader.filter(|_| !forward::is_decided_here(&headers)) {
+        // Without a region, the other node would choose the one that is nearest to itself.
+        let snapshot = state.node().reader.load();
+        body.region = snapshot.nodes.get(&node).map(|node| node.record.region.to_string());
+        let call = forward::call_to_decide(&state, &headers, "POST", target(&app), bytes(&body)?);
+        return create_at(&state, app.id, naming_leader, call).await;
+    }
+    // The name stays reserved until this node's snapshot has the new Machine.
+    let _name_guard = match name {
+        Some(name) => Some(naming::reserve(&state, &app, &headers, &name).await?),
+        None => None,
+    };
+    if node != own {
+        let call = forward::call(&state, &headers, "POST", target(&app), bytes(&body)?);
+        return create_at(&state, app.id, node, call).await;
+    }
+    let created = create_locally(&state, caller, &app, body).await?;
+    wait_until_visible(&state, app.id, created.machine.id).await?;
+    Ok(ok(&created))
+}
+
+fn target(app: &App) -> String {
+    format!("/v1/apps/{}/machines", app.name)
+}
+
+fn bytes(body: &CreateMachine) -> Result<Bytes, ApiError> {
+    let bytes = serde_json::to_vec(body).map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(Bytes::from(bytes))
+}
+
+/// Forwards the call to another node, which creates the Machine or chooses a node for it.
+async fn create_at(
+    state: &ApiState,
+    app: AppId,
+    node: NodeNumber,
+    call: ApiCall,
+) -> Result<Response, ApiError> {
+    let answer = forward::ask(state, node, call, forward::WRITE_TIMEOUT).await?;
+    if let Ok(created) = forward::parse_json::<MachineJson>(&answer) {
+        wait_until_visible(state, app, created.id).await?;
+    }
+    Ok(forward::response(answer))
+}
+
+/// Whether the caller is an operator or an organization.
+pub(super) fn author(caller: Caller) -> Author {
+    if caller.is_operator() { Author::Operator } else { Author::Organization }
+}
+
+pub(super) fn lsvd_not_supported() -> ApiError {
+    ApiError::not_supported("lsvd (volumes kept in object storage)")
+}
+
+/// Refuses a configuration that gives an app its first ports if the app's shared address leads to none of them, and
+/// one with a port that an app with a public address may not have.
+pub(super) fn check_public_ports(
+    state: &ApiState,
+    app: AppId,
+    config: &MachineConfig,
+) -> Result<(), ApiError> {
+    let facts = state.facts();
+    let addresses = facts.addresses_of(app);
+    if let Some(app) = facts.app(app).filter(|_| !addresses.is_empty()) {
+        check_app_ports(state, app, [config])?;
+    }
+    if addresses.iter().all(|address| address.kind != AddressKind::SharedV4) {
+        return Ok(());
+    }
+    let snapshot = state.node().reader.load();
+    let machines = snapshot.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
+    let configs = machines.filter_map(|machine| machine.config.as_deref()).chain([config]);
+    Ok(check_ports_for_shared_address(configs)?)
+}
+
+async fn create_locally(
+    state: &ApiState,
+    caller: Caller,
+    app: &App,
+    body: CreateMachine,
+) -> Result<CreatedMachine, ApiError> {
+    let config = body.config.unwrap_or_default();
+    let create = Create {
+        app: app.id,
+        app_name: app.name.clone(),
+        network: app.network,
+        name: body.name.filter(|name| !name.is_empty()),
+        config,
+        author: author(caller),
+        user: body.user,
+        skip_launch: body.skip_launch,
+        cordoned: body.skip_service_registration,
+    };
+    let machine = state.node().machines.create(create).await?;
+    let lease = body.lease_ttl.filter(|ttl| *ttl > 0);
+    let version = machine.instance_id.to_string();
+    let lease = lease.map(|ttl| leases::take_new(state, machine.id, caller, ttl, String::new(), version));
+    Ok(CreatedMachine { machine, nonce: lease.transpose()?.map(|lease| lease.nonce) })
+}
+
+/// Waits until this node's own snapshot has the Machine and its configuration, so that the client finds the Machine and
+/// its volumes with its next call. The Machine exists even if that times out.
+///
+/// # Errors
+/// 404 when the app was deleted in the meantime. The Machine's node then destroys the Machine.
+async fn wait_until_visible(state: &ApiState, app: AppId, id: MachineId) -> Result<(), ApiError> {
+    let reader = &state.node().reader;
+    let mut versions = reader.watch();
+    let exists = || state.facts().app(app).is_some();
+    let visible = async {
+        let mut was_seen = false;
+        while exists() {
+            match reader.load().machine(id) {
+                Some(machine) if machine.config.is_some() => break,
+                Some(_) => was_seen = true,
+                // The Machine has been destroyed since.
+                None if was_seen => break,
+                None => {}
+            }
+            if versions.changed().await.is_err() {
+                break;
+            }
+        }
+    };
+    if tokio::time::timeout(READ_YOUR_WRITES, visible).await.is_err() {
+        tracing::warn!(machine = %id, "the new Machine and its configuration have not reached this node yet");
+    }
+    if exists() { Ok(()) } else { Err(ApiError::not_found("app")) }
+}

@@ -1,0 +1,202 @@
+//! Lists the Machines of an app. The call is forwarded to every live node that has some of them. The Machines of
+//! nodes that do not answer are taken from this node's snapshot. If that has nothing of such a node, a header of the
+//! response says so.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::extract::{OriginalUri, Path, State};
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::Response;
+use serde::Serialize;
+use skein_cluster::clock;
+use skein_model::facts::App;
+use skein_model::machine::{ImageRef, MachineJson, MachineState};
+use skein_model::region::RegionCode;
+use skein_model::{MachineId, NodeNumber, VersionId};
+
+use super::owner::from_snapshot;
+use crate::auth::Caller;
+use crate::body::{Params, ok};
+use crate::error::ApiError;
+use crate::forward::Forwarded;
+use crate::silence::{OtherNodes, UNKNOWN_NODES};
+use crate::{ApiState, forward, silence};
+
+/// The filter of a list, from the query parameters.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Filter {
+    region: Option<RegionCode>,
+    states: Vec<MachineState>,
+    metadata: Vec<(String, String)>,
+    deleted: bool,
+}
+
+impl Filter {
+    fn parse(params: &Params) -> Result<Self, ApiError> {
+        let region = params.get("region").map(str::parse).transpose();
+        let states = params.all("state").flat_map(|list| list.split(',')).map(str::parse).collect();
+        let states: Result<Vec<MachineState>, _> = states;
+        Ok(Self {
+            region: region.map_err(|error| ApiError::bad_request(format!("{error}")))?,
+            states: states.map_err(|error| ApiError::bad_request(format!("{error}")))?,
+            metadata: params
+                .with_prefix("metadata.")
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect(),
+            deleted: params.flag("include_deleted"),
+        })
+    }
+
+    fn matches(&self, machine: &MachineJson) -> bool {
+        let config = &machine.config;
+        self.region.is_none_or(|region| machine.region == region)
+            && (self.states.is_empty() || self.states.contains(&machine.state))
+            && self.metadata.iter().all(|(key, value)| config.metadata.get(key) == Some(value))
+            && (self.deleted || machine.state != MachineState::Destroyed)
+    }
+}
+
+pub(super) async fn list(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Forwarded(forwarded): Forwarded,
+    Path(app): Path<String>,
+    OriginalUri(uri): OriginalUri,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let app = caller.accessible_app(&facts, &app)?;
+    let filter = Filter::parse(&params)?;
+    let mut machines = state.node().machines.list(Some(app.id));
+    let mut unknown_nodes = Vec::new();
+    if !forwarded {
+        let remote = remote_machines(&state, app, &headers, &forward::target(&uri)).await;
+        machines.extend(remote.current.into_iter().chain(remote.last_known));
+        unknown_nodes = remote.unknown_nodes;
+    }
+    machines.retain(|machine| filter.matches(machine) && !facts.is_destroyed(machine.id));
+    // As in the Machines API, the newest Machine comes first.
+    let creation = |machine: &MachineJson| (clock::sort_key(&machine.created_at).to_owned(), machine.id);
+    machines.sort_by_cached_key(|machine| std::cmp::Reverse(creation(machine)));
+    // A node that forwarded the call needs complete Machines. It shortens them for its client.
+    let mut response = if params.flag("summary") && !forwarded {
+        ok(&machines.iter().map(Summary::of).collect::<Vec<_>>())
+    } else {
+        ok(&machines)
+    };
+    if !unknown_nodes.is_empty() {
+        let names = HeaderValue::try_from(silence::names(&state, &unknown_nodes));
+        let names = names.map_err(|error| ApiError::internal(error.to_string()))?;
+        response.headers_mut().insert(UNKNOWN_NODES, names);
+    }
+    Ok(response)
+}
+
+/// A Machine without its configuration, checks and events.
+#[derive(Debug, Serialize)]
+struct Summary<'a> {
+    id: MachineId,
+    name: &'a str,
+    state: MachineState,
+    region: RegionCode,
+    instance_id: VersionId,
+    private_ip: &'a str,
+    image_ref: &'a ImageRef,
+    created_at: &'a str,
+    updated_at: &'a str,
+}
+
+impl<'a> Summary<'a> {
+    fn of(machine: &'a MachineJson) -> Self {
+        Self {
+            id: machine.id,
+            name: &machine.name,
+            state: machine.state,
+            region: machine.region,
+            instance_id: machine.instance_id,
+            private_ip: &machine.private_ip,
+            image_ref: &machine.image_ref,
+            created_at: &machine.created_at,
+            updated_at: &machine.updated_at,
+        }
+    }
+}
+
+/// What is known of an app's Machines on other nodes.
+pub(super) struct RemoteMachines {
+    /// The Machines of the nodes that have answered.
+    pub(super) current: Vec<MachineJson>,
+    /// The Machines of the other nodes, from the snapshot. They have no names.
+    pub(super) last_known: Vec<MachineJson>,
+    /// The nodes that have not answered and are not in the snapshot. They may have further Machines.
+    pub(super) unknown_nodes: Vec<NodeNumber>,
+}
+
+/// Asks the other nodes that have Machines of the app, or may have some because gossip has nothing of them.
+pub(super) async fn remote_machines(
+    state: &ApiState,
+    app: &App,
+    headers: &HeaderMap,
+    target: &str,
+) -> RemoteMachines {
+    let OtherNodes { mut alive, mut unheard, .. } = OtherNodes::of(state);
+    let snapshot = state.node().reader.load();
+    let known = || snapshot.apps.get(&app.id).into_iter().flat_map(|view| view.machines.values());
+    let with_machines: BTreeSet<NodeNumber> = known().map(|machine| machine.node).collect();
+    alive.retain(|node| with_machines.contains(node));
+    let answers: BTreeMap<NodeNumber, Vec<MachineJson>> =
+        forward::ask_all(state, alive.into_iter().chain(unheard.clone()), headers, target).await;
+    let is_silent = |node: &NodeNumber| *node != state.node().number && !answers.contains_key(node);
+    unheard.retain(is_silent);
+    let last_known = known()
+        .filter(|machine| is_silent(&machine.node))
+        .filter_map(|machine| Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?)))
+        .collect();
+    RemoteMachines { current: answers.into_values().flatten().collect(), last_known, unknown_nodes: unheard }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::extract::FromRequestParts;
+    use axum::http::Request;
+
+    use super::*;
+
+    async fn filter(query: &str) -> Result<Filter, ApiError> {
+        let (mut parts, ()) = Request::get(format!("/x?{query}")).body(()).unwrap().into_parts();
+        Filter::parse(&Params::from_request_parts(&mut parts, &()).await.unwrap())
+    }
+
+    fn machine(region: &str, state: MachineState) -> MachineJson {
+        serde_json::from_value(serde_json::json!({
+            "id": "0123456789abcd", "name": "n", "state": state, "region": region,
+            "instance_id": "01JNRQ9VVKJ7HZFMJWJB3M3RYN", "private_ip": "",
+            "config": {"metadata": {"role": "web"}},
+            "image_ref": {"registry": "", "repository": "", "tag": "", "digest": ""},
+            "created_at": "", "updated_at": "", "events": [], "checks": [], "host_status": "ok",
+        }))
+        .unwrap()
+    }
+
+    #[tokio::test]
+    async fn list_is_filtered_by_region_state_and_metadata() {
+        let running = machine("iad", MachineState::Started);
+        for query in
+            ["", "region=iad", "state=started", "state=stopped,started", "metadata.role=web", "summary=true"]
+        {
+            assert!(filter(query).await.unwrap().matches(&running), "{query}");
+        }
+        for query in ["region=lhr", "state=stopped", "metadata.role=worker"] {
+            assert!(!filter(query).await.unwrap().matches(&running), "{query}");
+        }
+        assert_eq!(filter("state=donuts").await.unwrap_err().status.as_u16(), 400);
+    }
+
+    #[tokio::test]
+    async fn destroyed_machines_are_listed_on_request() {
+        let destroyed = machine("iad", MachineState::Destroyed);
+        assert!(!filter("").await.unwrap().matches(&destroyed));
+        assert!(filter("include_deleted=true").await.unwrap().matches(&destroyed));
+    }
+}

@@ -1,0 +1,89 @@
+//! Chooses the node for a new Machine, as a pure function of one snapshot.
+
+use std::collections::BTreeSet;
+
+use skein_model::id::NodeNumber;
+use skein_model::region::{RegionCode, Regions, UnknownRegion};
+use skein_model::snapshot::Snapshot;
+
+use super::error::ApiError;
+
+/// Why no node was found for a new Machine.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PlacementError {
+    /// The caller named a region that does not exist.
+    #[error(transparent)]
+    Unknown(#[from] UnknownRegion),
+    /// No node in the region accepts Machines.
+    #[error("no node in {region} accepts Machines; there are nodes in {}", names(.others))]
+    Empty {
+        region: RegionCode,
+        /// Regions with a node that accepts Machines.
+        others: Vec<RegionCode>,
+    },
+    /// No node of the cluster accepts Machines.
+    #[error("no node accepts Machines: all are draining or dead; see `skein status`")]
+    Nowhere,
+}
+
+fn names(regions: &[RegionCode]) -> String {
+    let names: Vec<&str> = regions.iter().map(RegionCode::as_str).collect();
+    if names.is_empty() { "no other region".to_owned() } else { names.join(", ") }
+}
+
+impl From<PlacementError> for ApiError {
+    fn from(error: PlacementError) -> Self {
+        let text = error.to_string();
+        match error {
+            PlacementError::Unknown(_) => Self::bad_request(text),
+            PlacementError::Empty { .. } | PlacementError::Nowhere => {
+                Self::unprocessable(text).with_code("insufficient_capacity")
+            }
+        }
+    }
+}
+
+/// The regions with a node that accepts Machines.
+pub(crate) fn open_regions(snapshot: &Snapshot) -> BTreeSet<RegionCode> {
+    accepting_nodes(snapshot).map(|(_, region, _)| region).collect()
+}
+
+/// Returns the node for a new Machine. The region is `wanted` if that is given, else the first region in `preferred`
+/// that has a suitable node, else the region nearest to the first of them. Suitable nodes are live and not draining.
+/// Among them the node with the fewest Machines is chosen, then the one with the lowest number.
+pub(crate) fn choose_node(
+    snapshot: &Snapshot,
+    regions: &Regions,
+    wanted: Option<&str>,
+    preferred: &[RegionCode],
+) -> Result<NodeNumber, PlacementError> {
+    let wanted = wanted.map(|text| regions.find(text)).transpose()?.map(|region| region.code);
+    let open: Vec<RegionCode> = open_regions(snapshot).into_iter().collect();
+    let region = match wanted {
+        Some(region) if open.contains(&region) => region,
+        Some(region) => return Err(PlacementError::Empty { region, others: open }),
+        None => preferred
+            .iter()
+            .copied()
+            .find(|region| open.contains(region))
+            .or_else(|| nearest(regions, preferred.first().copied(), &open))
+            .ok_or(PlacementError::Nowhere)?,
+    };
+    let candidates = accepting_nodes(snapshot).filter(|(_, node_region, _)| *node_region == region);
+    let least_loaded = candidates.min_by_key(|(number, _, machines)| (*machines, *number));
+    least_loaded.map(|(number, _, _)| number).ok_or(PlacementError::Nowhere)
+}
+
+fn accepting_nodes(snapshot: &Snapshot) -> impl Iterator<Item = (NodeNumber, RegionCode, usize)> {
+    let accepting = snapshot.nodes.iter().filter(|(_, node)| node.alive && !node.record.draining);
+    accepting.map(|(number, node)| (*number, node.record.region, node.machines.len()))
+}
+
+fn nearest(regions: &Regions, from: Option<RegionCode>, open: &[RegionCode]) -> Option<RegionCode> {
+    let Some(from) = from else { return open.first().copied() };
+    let distance = |region: &RegionCode| regions.distance_km(from, *region);
+    open.iter().copied().min_by(|a, b| distance(a).total_cmp(&distance(b)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,305 @@
+//! Returns the local addresses that lead to an app's public address and port at a node.
+
+use std::net::{IpAddr, SocketAddr};
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use bytes::Bytes;
+use skein_api_types::{EndpointJson, EndpointRequest};
+use skein_model::anycast::Edge;
+use skein_model::facts::{AddressKind, App, Facts};
+use skein_model::region::{RegionCode, Regions};
+use skein_model::service::PublicPort;
+use skein_model::snapshot::{AppView, MachineView, Snapshot};
+use skein_model::suspicion::Proximity;
+use skein_model::{AppId, NodeName, NodeNumber, anycast};
+use tokio::task::JoinSet;
+
+use crate::auth::Caller;
+use crate::body::JsonBody;
+use crate::body::complete::ok;
+use crate::error::ApiError;
+use crate::forward::Forwarded;
+use crate::{ApiState, forward};
+
+pub(super) async fn endpoints(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Forwarded(forwarded): Forwarded,
+    headers: HeaderMap,
+    JsonBody(request): JsonBody<EndpointRequest>,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let app = caller.accessible_app(&facts, request.app.as_str())?;
+    let transport = requested_transport(&facts, app, &request)?;
+    if forwarded {
+        return Ok(ok(&local_endpoints(&state, app, request.port, transport).await?));
+    }
+    if matches!(transport, Transport::Udp) {
+        check_udp_service(&state.node().reader.load(), app, request.port)?;
+    }
+    Ok(ok(&endpoints_of_nodes(&state, &headers, app, &request, transport).await?))
+}
+
+/// Checks that the app can be reached with the request's protocol and port.
+fn requested_transport(facts: &Facts, app: &App, request: &EndpointRequest) -> Result<Transport, ApiError> {
+    let transport = match request.protocol.as_deref() {
+        None | Some("tcp") => Transport::Tcp { with_proxy_header: request.with_proxy_header },
+        Some("udp") => Transport::Udp,
+        Some(other) => {
+            return Err(ApiError::bad_request(format!("protocol {other:?} is neither tcp nor udp")));
+        }
+    };
+    if request.port == 0 {
+        return Err(ApiError::bad_request("a port from 1 to 65535 is needed"));
+    }
+    let name = &app.name;
+    if facts.addresses_of(app.id).is_empty() {
+        return Err(ApiError::unprocessable(format!(
+            "app {name} has no public address; `skein ips allocate-v6 -a {name}` allocates one"
+        )));
+    }
+    if matches!(transport, Transport::Udp) && udp_addresses(facts, app.id).is_empty() {
+        return Err(ApiError::unprocessable(format!(
+            "app {name} has only a shared address, and a datagram names no app; `skein ips allocate-v4 -a {name}` allocates \
+             one of its own"
+        )));
+    }
+    Ok(transport)
+}
+
+/// Refuses a UDP port that no Machine of the app serves. Before the first deploy, and until the configurations of all
+/// Machines have arrived, every port is accepted.
+fn check_udp_service(snapshot: &Snapshot, app: &App, port: u16) -> Result<(), ApiError> {
+    let Some(view) = snapshot.apps.get(&app.id) else { return Ok(()) };
+    let is_known =
+        !view.machines.is_empty() && view.machines.values().all(|machine| machine.config.is_some());
+    if !is_known || view.has_service(PublicPort::Udp(port)) {
+        return Ok(());
+    }
+    let name = &app.name;
+    Err(ApiError::unprocessable(format!(
+        "no service of app {name} has the UDP port {port}; name one of its `fly.toml` with --port, or deploy {name} with it"
+    )))
+}
+
+/// The endpoints at all nodes that the request selects.
+async fn endpoints_of_nodes(
+    state: &ApiState,
+    headers: &HeaderMap,
+    app: &App,
+    request: &EndpointRequest,
+    transport: Transport,
+) -> Result<Vec<EndpointJson>, ApiError> {
+    let nodes = nodes(state, request)?;
+    let is_single_node = nodes.len() == 1;
+    let mut queries = JoinSet::new();
+    for (number, name) in nodes.iter().cloned() {
+        let (state, app, headers) = (state.clone(), app.clone(), headers.clone());
+        let request = EndpointRequest { node: Some(name), from: None, ..request.clone() };
+        queries.spawn(async move {
+            let answer = match number == state.node().number {
+                true => local_endpoints(&state, &app, request.port, transport).await,
+                false => remote_endpoints(&state, number, &headers, &request).await,
+            };
+            (number, answer)
+        });
+    }
+    let mut found = Vec::new();
+    while let Some(answer) = queries.join_next().await {
+        match answer {
+            Ok((number, Ok(endpoints))) => found.push((number, endpoints)),
+            Ok((_, Err(error))) if is_single_node => return Err(error),
+            // A node that can't open its endpoints, or died after the snapshot was taken, is left out: no client could
+            // connect there.
+            Ok((number, Err(error))) => {
+                tracing::warn!(%number, error = error.message, "the endpoints of a node are missing from the result");
+            }
+            Err(error) => return Err(ApiError::internal(error.to_string())),
+        }
+    }
+    let position = |number: &NodeNumber| nodes.iter().position(|(node, _)| node == number);
+    found.sort_by_key(|(number, _)| position(number));
+    Ok(found.into_iter().flat_map(|(_, endpoints)| endpoints).collect())
+}
+
+/// How a client sends to an endpoint.
+#[derive(Debug, Clone, Copy)]
+enum Transport {
+    Tcp { with_proxy_header: bool },
+    Udp,
+}
+
+/// The addresses of an app that serve UDP, IPv4 first.
+fn udp_addresses(facts: &Facts, app: AppId) -> Vec<IpAddr> {
+    let addresses = facts.addresses_of(app);
+    let own = addresses.iter().filter(|address| address.kind != AddressKind::SharedV4);
+    let mut addresses: Vec<IpAddr> = own.map(|address| address.ip).collect();
+    addresses.sort();
+    addresses
+}
+
+/// This node's endpoints, one for each address of the app that serves the transport.
+async fn local_endpoints(
+    state: &ApiState,
+    app: &App,
+    port: u16,
+    transport: Transport,
+) -> Result<Vec<EndpointJson>, ApiError> {
+    match transport {
+        Transport::Tcp { with_proxy_header } => {
+            local_tcp_endpoints(state, app, port, with_proxy_header).await
+        }
+        Transport::Udp => local_udp_endpoints(state, app, port).await,
+    }
+}
+
+async fn local_udp_endpoints(state: &ApiState, app: &App, port: u16) -> Result<Vec<EndpointJson>, ApiError> {
+    let node = state.node();
+    let mut endpoints = Vec::new();
+    for ip in udp_addresses(&state.facts(), app.id) {
+        let mapped = node.mappings.map_udp(SocketAddr::new(ip, port)).await;
+        let connect = mapped.map_err(|error| {
+            ApiError::unavailable(format!("{}: UDP port {port} of {ip}: {error:#}", node.name))
+        })?;
+        let (node, region) = (node.name.clone(), node.region);
+        endpoints.push(EndpointJson { node, region, public: ip, port, connect, public_bind: None });
+    }
+    Ok(endpoints)
+}
+
+async fn local_tcp_endpoints(
+    state: &ApiState,
+    app: &App,
+    port: u16,
+    with_proxy_header: bool,
+) -> Result<Vec<EndpointJson>, ApiError> {
+    let node = state.node();
+    let mut endpoints = Vec::new();
+    let snapshot = node.reader.load();
+    let redirects = snapshot.apps.get(&app.id).is_some_and(|app| redirects_to_https(app, port));
+    for address in state.facts().addresses_of(app.id) {
+        let public = SocketAddr::new(address.ip, port);
+        let mapped = match with_proxy_header {
+            true => node.mappings.map_with_proxy_header(public).await,
+            false => node.mappings.map(public).await,
+        };
+        if redirects && !with_proxy_header {
+            // Port 443 needs a mapping too: clients that are redirected to HTTPS would otherwise reach a port without a
+            // listener.
+            node.mappings.map(SocketAddr::new(address.ip, 443)).await.map_err(|error| {
+                ApiError::unavailable(format!("{}: port 443 of {}: {error:#}", node.name, address.ip))
+            })?;
+        }
+        let connect = mapped.map_err(|error| {
+            ApiError::unavailable(format!("{}: port {port} of {}: {error:#}", node.name, address.ip))
+        })?;
+        let public_bind =
+            if address.kind == AddressKind::SharedV4 { node.edge.listening(port).await } else { None };
+        let (node, region) = (node.name.clone(), node.region);
+        endpoints.push(EndpointJson { node, region, public: address.ip, port, connect, public_bind });
+    }
+    Ok(endpoints)
+}
+
+/// Whether the port redirects clients to HTTPS.
+fn redirects_to_https(app: &AppView, port: u16) -> bool {
+    let force_https = |machine: &MachineView| {
+        machine.last_config()?.tcp_service(port).map(|(_, _, settings)| settings.force_https)
+    };
+    app.machines.values().any(|machine| force_https(machine) == Some(true))
+}
+
+async fn remote_endpoints(
+    state: &ApiState,
+    node: NodeNumber,
+    headers: &HeaderMap,
+    request: &EndpointRequest,
+) -> Result<Vec<EndpointJson>, ApiError> {
+    let body = serde_json::to_vec(request).map_err(|error| ApiError::internal(error.to_string()))?;
+    let call = forward::call(state, headers, "POST", "/skein/v1/endpoints", Bytes::from(body));
+    forward::parse_json(&forward::ask(state, node, call, forward::READ_TIMEOUT).await?)
+}
+
+/// The nodes that the request selects, by number.
+fn nodes(state: &ApiState, request: &EndpointRequest) -> Result<Vec<(NodeNumber, NodeName)>, ApiError> {
+    let snapshot = state.node().reader.load();
+    let with_name = |number: NodeNumber| Some((number, snapshot.nodes.get(&number)?.record.name.clone()));
+    if let Some(name) = &request.node {
+        let found = snapshot.nodes.values().find(|node| node.record.name == *name);
+        let names = || snapshot.nodes.values().map(|node| &node.record.name);
+        let found = found.ok_or_else(|| super::no_node(name.as_str(), names()))?;
+        return Ok(with_name(found.record.number).into_iter().collect());
+    }
+    if let Some(from) = &request.from {
+        let regions = &state.node().regions;
+        let from = regions.find(from).map_err(|error| ApiError::bad_request(error.to_string()))?.code;
+        let anycast_node = anycast_node(&snapshot, regions, from, &*state.node().peers);
+        let anycast_node = anycast_node.ok_or_else(|| ApiError::unavailable("no node accepts clients"))?;
+        return Ok(with_name(anycast_node).into_iter().collect());
+    }
+    let alive = snapshot.nodes.iter().filter(|(_, node)| node.alive);
+    Ok(alive.filter_map(|(number, _)| with_name(*number)).collect())
+}
+
+/// The node that anycast would choose for a client in a region: the nearest live node that is not draining. Nodes that
+/// are suspected to have failed are used only if there are no others.
+fn anycast_node(
+    snapshot: &Snapshot,
+    regions: &Regions,
+    from: RegionCode,
+    peers: &dyn Proximity,
+) -> Option<NodeNumber> {
+    let accepting = snapshot.nodes.iter().filter(|(_, node)| node.alive && !node.record.draining);
+    let edges = accepting.map(|(number, node)| Edge {
+        node: *number,
+        region: node.record.region,
+        suspect: peers.suspect(*number),
+    });
+    anycast::order(regions, from, edges).first().map(|edge| edge.node)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::test_nodes;
+
+    struct SuspectedPeers(Vec<u32>);
+    impl Proximity for SuspectedPeers {
+        fn rtt(&self, _node: NodeNumber) -> Duration {
+            Duration::ZERO
+        }
+        fn suspect(&self, node: NodeNumber) -> bool {
+            self.0.contains(&node.0)
+        }
+    }
+
+    fn choose_anycast_node(rows: &[(u32, &str, bool)], from: &str, suspects: &[u32]) -> Option<u32> {
+        let nodes = rows.iter().map(|&(number, region, draining)| {
+            let mut node = test_nodes::node(number, region);
+            node.record.draining = draining;
+            node
+        });
+        let snapshot = test_nodes::snapshot(nodes);
+        let suspects = SuspectedPeers(suspects.to_vec());
+        anycast_node(&snapshot, &Regions::default(), from.parse().unwrap(), &suspects).map(|number| number.0)
+    }
+
+    #[test]
+    fn anycast_selects_the_nearest_node_that_is_neither_draining_nor_suspect() {
+        let rows = [(1, "iad", false), (2, "lhr", false), (3, "nrt", false)];
+        assert_eq!(choose_anycast_node(&rows, "cdg", &[]), Some(2));
+        assert_eq!(choose_anycast_node(&rows, "syd", &[]), Some(3));
+        assert_eq!(choose_anycast_node(&rows, "cdg", &[2]), Some(1));
+        assert_eq!(
+            choose_anycast_node(&rows, "cdg", &[1, 2, 3]),
+            Some(2),
+            "when all are suspect the nearest is tried"
+        );
+        assert_eq!(choose_anycast_node(&[(1, "iad", true), (2, "lhr", false)], "iad", &[]), Some(2));
+        assert_eq!(choose_anycast_node(&[(1, "iad", true)], "iad", &[]), None);
+    }
+}

@@ -1,0 +1,72 @@
+//! The faults that `skein chaos` injects into this node and its links.
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+use axum::response::Response;
+use skein_api_types::{LinkJson, LinksJson};
+use skein_model::node_faults::NodeFaults;
+
+use crate::ApiState;
+use crate::body::JsonBody;
+use crate::body::complete::ok;
+use crate::error::ApiError;
+
+fn check_allowed(state: &ApiState) -> Result<(), ApiError> {
+    if state.node().faults.are_allowed {
+        return Ok(());
+    }
+    Err(ApiError::forbidden(
+        "no faults can be injected into this node: its node.toml has `allow_faults = false`",
+    ))
+}
+
+fn links_json(state: &ApiState) -> LinksJson {
+    let rules = state.node().links.chaos().into_iter();
+    LinksJson { rules: rules.map(|(peer, rule)| LinkJson { peer, rule }).collect() }
+}
+
+/// The faults that are injected into this node's links.
+pub(super) async fn links(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    Ok(ok(&links_json(&state)))
+}
+
+/// Replaces the faults that are injected into this node's links.
+pub(super) async fn set_links(
+    State(state): State<ApiState>,
+    JsonBody(body): JsonBody<LinksJson>,
+) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
+    let mut rules = BTreeMap::new();
+    for LinkJson { peer, rule } in body.rules {
+        let shares = [rule.loss, rule.duplicate, rule.reorder];
+        if shares.iter().any(|share| !(0.0..=1.0).contains(share)) {
+            return Err(ApiError::bad_request(format!(
+                "{peer}: loss, duplicate and reorder are from 0 to 1"
+            )));
+        }
+        if rules.insert(peer.clone(), rule).is_some() {
+            return Err(ApiError::bad_request(format!("{peer} has two rules")));
+        }
+    }
+    state.node().links.set_chaos(rules);
+    Ok(ok(&links_json(&state)))
+}
+
+/// The faults that are injected into this node itself.
+pub(super) async fn faults(State(state): State<ApiState>) -> Response {
+    ok(&state.node().faults.current())
+}
+
+/// Replaces all faults that are injected into this node itself. A missing member means no fault.
+pub(super) async fn set_faults(
+    State(state): State<ApiState>,
+    JsonBody(faults): JsonBody<NodeFaults>,
+) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
+    if let Some(problem) = faults.problem() {
+        return Err(ApiError::bad_request(problem));
+    }
+    state.node().faults.set(faults);
+    Ok(ok(&state.node().faults.current()))
+}

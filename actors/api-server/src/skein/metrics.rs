@@ -1,0 +1,88 @@
+//! `/metrics`: the metrics of the node's parts, and those of the node as a whole.
+
+use axum::extract::State;
+use axum::http::{HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+use skein_cluster::identity::expires_at_ms;
+use skein_cluster::metrics::Families;
+use skein_cluster::registry::Outdated;
+use skein_cluster::{clock, descriptors};
+use skein_node::{NodeHandle, policies};
+
+use crate::ApiState;
+
+/// Returns the node's metrics in the Prometheus text format.
+pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
+    let node = state.node();
+    let mut families = Families::default();
+    add_process(&mut families, node);
+    add_cluster_state(&mut families, node);
+    add_backhaul(&mut families, node);
+    let metrics = [
+        node.edge.metrics(),
+        node.dns.metrics(),
+        node.packet_router.metrics(),
+        policies::metrics(node.packet_router.denied(), &state.facts()),
+        node.links.metrics(),
+        families.text(),
+    ];
+    let mut response = metrics.concat().into_response();
+    let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, text);
+    response
+}
+
+/// The metrics of file descriptors have the names that Prometheus' own client libraries use.
+fn add_process(families: &mut Families, node: &NodeHandle) {
+    let open_descriptors = descriptors::used().map_or(f64::NAN, |used| used as f64);
+    families.gauges("process_open_fds", "Number of open file descriptors.", [(vec![], open_descriptors)]);
+    let limit = descriptors::limit() as f64;
+    families.gauges("process_max_fds", "Maximum number of open file descriptors.", [(vec![], limit)]);
+    let help = "This node's wall clock, in seconds since 1970.";
+    families.gauges("skein_time_seconds", help, [(vec![], clock::unix_us() as f64 / 1e6)]);
+    let help = "Time that work waited for a thread that handles requests, sampled once a second.";
+    families.histograms("skein_edge_thread_delay_seconds", help, [(vec![], &*node.thread_delays)]);
+}
+
+/// Gossip, the registry, and the snapshot that is made from them.
+fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
+    let gossip = node.gossip.counters();
+    let skipped = gossip.bad_entries + gossip.unknown_keys + gossip.unknown_versions;
+    let help = "Entries of other nodes in gossip that this node could not read.";
+    families.counters("skein_gossip_unreadable_entries", help, [(vec![], skipped)]);
+    let help = "Bytes of gossip that this node has sent.";
+    families.counters("skein_gossip_sent_bytes", help, [(vec![], gossip.sent_bytes)]);
+    let help = "Time until the disk had stored a write of the registry.";
+    families.histograms("skein_registry_sync_seconds", help, [(vec![], node.registry.disk_syncs())]);
+    let outdated = node.registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+    let help = "1 while this node can't trust its registry: it is behind, cut off, restored or differs from the leader's.";
+    families.gauges("skein_registry_outdated", help, [(vec![], f64::from(outdated.is_some()))]);
+    let help = "1 while this node and the leader have different facts after the same entry of the registry.";
+    let has_diverged = matches!(outdated, Some(Outdated::Diverged(_)));
+    families.gauges("skein_registry_diverged", help, [(vec![], f64::from(has_diverged))]);
+    let help = "Time since this node was last known to have all changes of the registry.";
+    let age = node.registry.current_ago().map(|ago| (vec![], ago.as_secs_f64()));
+    families.gauges("skein_registry_age_seconds", help, age);
+    let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
+    let help = "1 while the update of this node's view of the cluster is stuck.";
+    families.gauges("skein_view_stale", help, [(vec![], f64::from(is_stale))]);
+    let help = "Changes that this node could not apply to its view of the cluster.";
+    families.counters("skein_view_skipped_changes", help, [(vec![], node.publish_status.left_out())]);
+}
+
+fn add_backhaul(families: &mut Families, node: &NodeHandle) {
+    let counts = node.backhaul.counts();
+    let help =
+        "Backhaul connections that were refused: from removed nodes, copies of this node, or other clusters.";
+    families.counters("skein_backhaul_refused_connections", help, [(vec![], counts.refused_connections)]);
+    let help = "Attempts to connect to another node that failed.";
+    families.counters("skein_backhaul_failed_dials", help, [(vec![], counts.failed_dials)]);
+    let ends_ms = [node.identity.authority_certificate(), &node.identity.certificate()].map(expires_at_ms);
+    let remaining = ends_ms
+        .into_iter()
+        .flatten()
+        .min()
+        .map(|end_ms| (vec![], (end_ms as f64 - clock::node_certificate_time_ms() as f64) / 1e3));
+    let help = "Time until this node's certificate or the cluster's authority expires.";
+    families.gauges("skein_node_certificate_expires_seconds", help, remaining);
+}

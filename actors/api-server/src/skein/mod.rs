@@ -1,0 +1,92 @@
+//! `/skein/v1`, the calls that Skein adds to the Machines API, `/metrics`, `/ready` and the files of the dashboard.
+
+mod accounts;
+mod dig;
+mod egress;
+mod endpoints;
+mod events;
+mod explain;
+mod faults;
+mod logs;
+mod metrics;
+mod nodes;
+mod private;
+mod replay_settings;
+mod snapshot;
+mod streams;
+mod view;
+
+use axum::http::StatusCode;
+use skein_model::NodeName;
+pub use snapshot::{SecretFilter, SnapshotJson, html as snapshot_html, select};
+pub use streams::{FRAMED_HEADER, STREAM_PROTOCOL};
+
+use super::error::ApiError;
+use super::routes::{Access, Route, delete, get, post, put};
+
+/// The routes below `/skein/v1`, the dashboard, `/metrics` and `/ready`.
+pub(super) fn routes() -> Vec<Route> {
+    use Access::{Everyone, Loopback, Operator, Token};
+    vec![
+        get("/dashboard", Everyone, skein_dashboard::redirect),
+        get(skein_dashboard::PATH, Everyone, skein_dashboard::index),
+        get("/dashboard/{file}", Everyone, skein_dashboard::file),
+        get("/metrics", Loopback, metrics::metrics),
+        get("/ready", Everyone, view::ready),
+        get("/skein/v1/status", Token, view::status),
+        get("/skein/v1/authority", Token, view::authority),
+        get("/skein/v1/machines", Token, view::machines),
+        get("/skein/v1/events", Token, events::events),
+        get("/skein/v1/requests", Token, events::requests),
+        get("/skein/v1/snapshot", Token, snapshot::snapshot),
+        get("/skein/v1/explain/{request}", Token, explain::explain),
+        get("/skein/v1/logs", Token, logs::logs),
+        post("/skein/v1/connect", Token, streams::connect),
+        post("/skein/v1/machines/{machine}/terminal", Token, streams::terminal),
+        post("/skein/v1/barrier", Token, view::barrier).reads().repairs(),
+        get("/skein/v1/dig", Token, dig::dig),
+        post("/skein/v1/endpoints", Token, endpoints::endpoints).reads(),
+        get("/skein/v1/apps/{app}/egress_ips", Token, egress::list),
+        post("/skein/v1/apps/{app}/egress_ips", Token, egress::allocate),
+        delete("/skein/v1/apps/{app}/egress_ips/{ip}", Token, egress::release),
+        post("/skein/v1/apps/{app}/egress_ips/{ip}/promote", Token, egress::promote),
+        post("/skein/v1/apps/{app}/machines/{machine}/egress_check", Token, egress::check).at_owner(),
+        get("/skein/v1/orgs", Token, accounts::orgs),
+        post("/skein/v1/orgs", Operator, accounts::create_org),
+        get("/skein/v1/orgs/{org}/cross_network_replays", Token, replay_settings::cross_network),
+        put("/skein/v1/orgs/{org}/cross_network_replays", Token, replay_settings::set_cross_network),
+        get("/skein/v1/orgs/{org}/replay_sources", Token, replay_settings::sources),
+        post("/skein/v1/orgs/{org}/replay_sources/add", Token, replay_settings::add_sources),
+        post("/skein/v1/orgs/{org}/replay_sources/remove", Token, replay_settings::remove_sources),
+        get("/skein/v1/orgs/{org}/networks", Token, private::networks),
+        get("/skein/v1/orgs/{org}/wireguard_peers", Token, private::peers),
+        post("/skein/v1/orgs/{org}/wireguard_peers", Token, private::create_peer),
+        delete("/skein/v1/orgs/{org}/wireguard_peers/{peer}", Token, private::remove_peer),
+        get("/skein/v1/wireguard_gateways", Token, private::gateways),
+        get("/skein/v1/tokens", Token, accounts::tokens),
+        post("/skein/v1/tokens", Token, accounts::create_token),
+        delete("/skein/v1/tokens/{token}", Token, accounts::revoke_token),
+        get("/skein/v1/join_tokens", Operator, accounts::join_tokens),
+        post("/skein/v1/join_tokens", Operator, accounts::create_join_token),
+        delete("/skein/v1/join_tokens/{token}", Operator, accounts::revoke_join_token),
+        get("/skein/v1/nodes", Token, view::nodes),
+        delete("/skein/v1/nodes/{node}", Operator, nodes::remove),
+        post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain).repairs(),
+        post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain).repairs(),
+        get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
+        get("/skein/v1/links", Operator, faults::links).repairs(),
+        put("/skein/v1/links", Operator, faults::set_links).repairs(),
+        get("/skein/v1/faults", Operator, faults::faults).repairs(),
+        put("/skein/v1/faults", Operator, faults::set_faults).repairs(),
+    ]
+}
+
+/// 404 for an unknown node. The message lists the known nodes.
+fn no_node<'a>(name: &str, names: impl Iterator<Item = &'a NodeName>) -> ApiError {
+    let names: Vec<&str> = names.map(NodeName::as_str).collect();
+    let name: String = name.chars().take(80).collect();
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        format!("there is no node {name:?}; the nodes are {}", names.join(", ")),
+    )
+}

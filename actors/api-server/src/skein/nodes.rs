@@ -1,0 +1,173 @@
+//! Draining and removing nodes, and the limits of their proxies.
+
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use skein_cluster::clock;
+use skein_model::facts::Command;
+use skein_model::wire::ApiAnswer;
+use skein_node::config::EdgeLimits;
+
+use crate::body::complete::ok;
+use crate::body::ok_true;
+use crate::error::ApiError;
+use crate::forward::Forwarded;
+use crate::{ApiState, forward, silence};
+
+/// The timeout of a drain.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for the other nodes to learn that a node drains or is removed.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Forwards the call to the node `name`, with the caller's credentials. Returns `None` if `name` is this
+/// node.
+async fn forward_to_node(state: &ApiState, name: &str, parts: &Parts) -> Result<Option<Response>, ApiError> {
+    Ok(ask_node(state, name, parts).await?.map(forward::response))
+}
+
+/// As [`forward_to_node`], but returns the other node's answer as it was received.
+async fn ask_node(state: &ApiState, name: &str, parts: &Parts) -> Result<Option<ApiAnswer>, ApiError> {
+    let facts = state.facts();
+    let to = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
+    let to = to.ok_or_else(|| super::no_node(name, facts.nodes().map(|node| &node.name)))?;
+    if to == state.node().number {
+        return Ok(None);
+    }
+    let timeout = if parts.method.is_safe() { forward::READ_TIMEOUT } else { forward::WRITE_TIMEOUT };
+    let call = forward::call(state, &parts.headers, parts.method.as_str(), parts.uri.path(), Bytes::new());
+    forward::ask(state, to, call, timeout).await.map(Some)
+}
+
+/// Drains the node. Responds once the other nodes send no more requests to it and it has no requests in flight. The
+/// process keeps running. An unreachable node delays the drain by at most [`BARRIER_TIMEOUT`].
+pub(super) async fn drain(
+    State(state): State<ApiState>,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    if let Some(answer) = forward_to_node(&state, &name, &parts).await? {
+        return Ok(answer);
+    }
+    let node = state.node();
+    let deadline = clock::now() + DRAIN_TIMEOUT;
+    if let Err(error) = node.announce_drain(BARRIER_TIMEOUT).await {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "the drain begins although some nodes do not know of it yet"
+        );
+    }
+    if !node.is_draining() {
+        return Err(ApiError::conflict(format!("the drain of {name} was ended in the meantime")));
+    }
+    let remaining = deadline.saturating_duration_since(clock::now());
+    node.drain(remaining).await.map_err(|error| ApiError::too_late(format!("{name}: {error:#}")))?;
+    Ok(ok_true())
+}
+
+pub(super) async fn undrain(
+    State(state): State<ApiState>,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    if let Some(answer) = forward_to_node(&state, &name, &parts).await? {
+        return Ok(answer);
+    }
+    state.node().undrain();
+    Ok(ok_true())
+}
+
+/// Removes a node from the cluster for good, with its Machines, and refuses its identity from then on.
+///
+/// A dead node is removed at once. A live node must be drained first. If the node leads the registry, it must
+/// give up the leadership before it is removed. For this, the call is forwarded to the leader. A node that
+/// receives a forwarded call to remove itself only gives up the leadership; the node that forwarded the call
+/// then removes it.
+pub(super) async fn remove(
+    State(state): State<ApiState>,
+    Forwarded(forwarded): Forwarded,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    let (facts, this_node) = (state.facts(), state.node());
+    let number = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
+    let number = number.ok_or_else(|| super::no_node(&name, facts.nodes().map(|node| &node.name)))?;
+    if forwarded && number == this_node.number {
+        this_node.registry.hand_over().await?;
+        return Ok(ok_true());
+    }
+    if facts.nodes().count() == 1 {
+        return Err(ApiError::conflict(format!("{name} is the cluster's only node and can't be removed")));
+    }
+    let snapshot = this_node.reader.load();
+    let alive = snapshot.nodes.get(&number).filter(|node| node.alive);
+    if alive.is_some_and(|node| !node.record.draining) {
+        return Err(ApiError::conflict(format!(
+            "{name} is alive: drain it first with `skein node drain {name}`; if its server was just lost, try again in \
+             a few seconds"
+        )));
+    }
+    if alive.is_none() && number != this_node.number && silence::answers(&state, number).await {
+        return Err(ApiError::conflict(format!(
+            "{name} is alive, although gossip has not brought news of it to this node; try again in a few seconds, or \
+             stop {name} first"
+        )));
+    }
+    let registry = this_node.registry.status();
+    if alive.is_some()
+        && registry.leader == Some(number)
+        && let Err(error) = hand_over_leadership(&state, &name, &parts).await
+    {
+        if registry.voters.len() == 1 {
+            // Without its only voter, the registry could not elect another leader.
+            return Err(error);
+        }
+        tracing::warn!(
+            name,
+            error = error.message,
+            "the registry's leader is removed without handing over the leadership"
+        );
+    }
+    tokio::select! {
+        removed = state.propose(Command::RemoveNode { number }) => drop(removed?),
+        // The other nodes may close their connections to this removed node before the registry's response arrives.
+        () = this_node.until_removed(), if number == this_node.number => return Ok(ok_true()),
+    }
+    if let Err(error) = this_node.barrier(BARRIER_TIMEOUT).await {
+        tracing::warn!(
+            name,
+            error = format!("{error:#}"),
+            "some nodes do not know yet that the node was removed"
+        );
+    }
+    Ok(ok_true())
+}
+
+/// Moves the leadership of the registry from the node `name` to another node.
+async fn hand_over_leadership(state: &ApiState, name: &str, parts: &Parts) -> Result<(), ApiError> {
+    let Some(answer) = ask_node(state, name, parts).await? else {
+        return Ok(state.node().registry.hand_over().await?);
+    };
+    match forward::parse_json::<IgnoredAny>(&answer) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(ApiError::unavailable(format!(
+            "{name} did not hand over the leadership of the registry: {}",
+            error.message
+        ))),
+    }
+}
+
+/// The current limits of the node's proxy, by their keys in `node.toml`.
+pub(super) async fn limits(
+    State(state): State<ApiState>,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    if let Some(answer) = forward_to_node(&state, &name, &parts).await? {
+        return Ok(answer);
+    }
+    Ok(ok(&EdgeLimits::of(state.node().edge.config())))
+}

@@ -1,0 +1,124 @@
+//! Private networks of organizations and their WireGuard peers.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use data_encoding::BASE64;
+use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
+use skein_cluster::clock;
+use skein_model::facts::{Command, Facts, NewPeer, Outcome, Peer};
+use skein_model::snapshot::Snapshot;
+use skein_model::{NetworkName, PeerName, sixpn};
+
+use crate::ApiState;
+use crate::auth::Caller;
+use crate::body::complete::{json, ok};
+use crate::body::{JsonBody, no_content};
+use crate::error::ApiError;
+use crate::placement::choose_node;
+
+/// Lists the networks of an organization, the oldest first.
+pub(super) async fn networks(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(org): Path<String>,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let org = caller.org(&facts, Some(&org))?.id;
+    let networks = facts.networks().filter(|network| network.org == org).map(|network| {
+        let mut apps: Vec<_> =
+            facts.apps().filter(|app| app.network == network.id).map(|app| app.name.clone()).collect();
+        apps.sort_unstable();
+        NetworkJson {
+            name: network.name.clone(),
+            prefix: sixpn::prefix(network.id).to_string(),
+            apps,
+            peers: facts.peers().filter(|peer| peer.network == network.id).count(),
+        }
+    });
+    Ok(ok(&networks.collect::<Vec<_>>()))
+}
+
+fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson> {
+    let gateway = facts.node(peer.node)?;
+    let end = snapshot.nodes.get(&peer.node).and_then(|node| node.record.wireguard);
+    Some(PeerJson {
+        name: peer.name.clone(),
+        network: facts.network(peer.network)?.name.clone(),
+        node: gateway.name.clone(),
+        region: gateway.region,
+        address: peer.address(),
+        public_key: BASE64.encode(&peer.key),
+        endpoint: end.map(|end| end.at),
+        gateway_key: end.map(|end| BASE64.encode(&end.key)),
+        created_at: clock::rfc3339(peer.created_ms),
+    })
+}
+
+/// Lists the live nodes that WireGuard peers can connect to. Each of them accepts all peers.
+pub(super) async fn gateways(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let gateways = snapshot.nodes.iter().filter(|(_, node)| node.alive).filter_map(|(number, node)| {
+        let (end, facts) = (node.record.wireguard?, facts.node(*number)?);
+        let (node, region, key) = (facts.name.clone(), facts.region, BASE64.encode(&end.key));
+        Some(GatewayJson { node, region, endpoint: end.at, key })
+    });
+    Ok(ok(&gateways.collect::<Vec<_>>()))
+}
+
+/// Lists the WireGuard peers of an organization, by name.
+pub(super) async fn peers(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(org): Path<String>,
+) -> Result<Response, ApiError> {
+    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let org = caller.org(&facts, Some(&org))?.id;
+    let peers = facts.peers().filter(|peer| peer.org == org);
+    Ok(ok(&peers.filter_map(|peer| peer_json(&facts, &snapshot, peer)).collect::<Vec<_>>()))
+}
+
+pub(super) async fn create_peer(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(org): Path<String>,
+    JsonBody(body): JsonBody<CreatePeer>,
+) -> Result<Response, ApiError> {
+    let CreatePeer { name, region, network, public_key } = body;
+    let org = caller.org(&state.facts(), Some(&org))?.id;
+    let key = BASE64.decode(public_key.as_bytes()).ok().and_then(|key| key.try_into().ok());
+    let key = key.ok_or_else(|| {
+        ApiError::bad_request("public_key must be 32 bytes in base64, as `wg pubkey` writes them")
+    })?;
+    let node = {
+        let snapshot = state.node().reader.load();
+        let mut ends = snapshot.nodes.values().filter_map(|node| node.record.wireguard);
+        if ends.any(|end| end.key == key) {
+            return Err(ApiError::conflict("a node has that key; each peer needs its own"));
+        }
+        choose_node(&snapshot, &state.node().regions, region.as_deref(), &[state.node().region])?
+    };
+    let network = network.unwrap_or_else(NetworkName::default_network);
+    let peer = NewPeer { org, network, name, node, key };
+    let _running = state.peer_changes.enter(org).await?;
+    let Outcome::Peer(peer) = state.propose(Command::AddPeer { peer }).await? else {
+        return Err(ApiError::internal("the registry did not create the peer and gave no reason"));
+    };
+    let peer_json = peer_json(&state.facts(), &state.node().reader.load(), &peer);
+    let peer_json =
+        peer_json.ok_or_else(|| ApiError::unavailable("the peer's gateway or network is gone"))?;
+    Ok(json(StatusCode::CREATED, &peer_json))
+}
+
+/// Removes a peer. Its tunnel closes as soon as the nodes know of the removal; a barrier waits for that.
+pub(super) async fn remove_peer(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((org, name)): Path<(String, String)>,
+) -> Result<Response, ApiError> {
+    let org = caller.org(&state.facts(), Some(&org))?.id;
+    let name: PeerName = name.parse().map_err(|_| ApiError::not_found("WireGuard peer"))?;
+    let _running = state.peer_changes.enter(org).await?;
+    state.propose(Command::RemovePeer { org, name }).await?;
+    Ok(no_content())
+}

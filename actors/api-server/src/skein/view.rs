@@ -1,0 +1,173 @@
+//! This node's view of the cluster: its status, the nodes and all Machines.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use skein_api_types::certificates::ExpiringJson;
+use skein_api_types::{AuthorityJson, NodeJson, STALE_VIEW, SeenMachineJson, StatusJson};
+use skein_cluster::certificates::root_pem;
+use skein_cluster::clock;
+use skein_cluster::registry::Outdated;
+use skein_model::suspicion::Proximity;
+use skein_model::{MachineId, NodeNumber};
+
+use crate::ApiState;
+use crate::auth::Caller;
+use crate::body::complete::ok;
+use crate::body::{Params, ok_true};
+use crate::error::ApiError;
+
+/// The timeout of a barrier.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Response {
+    let (node, registry) = (state.node(), state.node().registry.status());
+    let facts = state.facts();
+    let settings =
+        facts.settings().map(|settings| (settings.cluster.to_string(), settings.base_domain.clone()));
+    let (cluster, base_domain) = settings.unwrap_or_default();
+    let expiring =
+        facts.expiring_certificates(clock::unix_ms()).filter(|(app, _)| caller.can_access_org(app.org));
+    let expiring = expiring.map(|(app, certificate)| ExpiringJson {
+        hostname: certificate.host.to_string(),
+        app: app.name.to_string(),
+        source: certificate.source,
+        expires_at: clock::rfc3339(certificate.not_after_ms),
+    });
+    ok(&StatusJson {
+        node: node.name.clone(),
+        region: node.region,
+        cluster,
+        base_domain,
+        isolation: node.isolation.to_string(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        snapshot: node.reader.load().version,
+        applied: registry.applied,
+        leader: registry.leader,
+        voters: registry.voters,
+        operator: caller.is_operator(),
+        expiring: expiring.collect(),
+    })
+}
+
+/// Tells a load balancer whether to send clients to this node.
+pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    let node = state.node();
+    // A node that is only cut off stays ready: its apps work, and all other nodes may be cut off as well.
+    let has_registry = state.facts().node(node.number).is_some();
+    match node.registry.outdated() {
+        Some(outdated @ (Outdated::Restored | Outdated::Diverged(_))) => {
+            return Err(ApiError::unavailable(node.registry.explain(&outdated)));
+        }
+        _ if !has_registry => {
+            return Err(ApiError::unavailable(node.registry.explain(&Outdated::NeverReceived)));
+        }
+        Some(Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_)) | None => {}
+    }
+    if !node.edge.accepts_clients() {
+        return Err(ApiError::unavailable("this node is starting"));
+    }
+    if node.is_draining() {
+        return Err(ApiError::unavailable("this node drains"));
+    }
+    if node.publish_status.is_stale(clock::monotonic_ms()) {
+        return Err(ApiError::unavailable("this node's view of the cluster is not updated"));
+    }
+    Ok(ok_true())
+}
+
+/// Returns the certificate of the authority for apps. It is public.
+pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let unavailable = || {
+        let error = "the cluster has no certificate authority for apps yet: its registry has no leader, or this node is behind";
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error)
+    };
+    Ok(ok(&AuthorityJson { pem: root_pem(facts.app_authority().ok_or_else(unavailable)?) }))
+}
+
+/// Lists all nodes of the cluster, by number. A lost node that gossip no longer knows is listed as dead.
+pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
+    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let registry = state.node().registry.status();
+    let role = |number: NodeNumber| {
+        if registry.leader == Some(number) {
+            "leader"
+        } else if registry.voters.contains(&number) {
+            "voter"
+        } else {
+            "learner"
+        }
+    };
+    // This node's own `trouble` can't reach its snapshot while the snapshot is stale.
+    let is_stale = state.node().publish_status.is_stale(clock::monotonic_ms());
+    let nodes = facts.nodes().map(|node| {
+        let (number, view) = (node.number, snapshot.nodes.get(&node.number));
+        NodeJson {
+            number,
+            name: node.name.clone(),
+            region: view.map_or(node.region, |view| view.record.region),
+            alive: view.is_some_and(|view| view.alive),
+            draining: view.is_some_and(|view| view.record.draining),
+            suspect: state.node().peers.suspect(number),
+            registry: role(number).to_owned(),
+            trouble: match is_stale && number == state.node().number {
+                true => Some(STALE_VIEW.to_owned()),
+                false => view.and_then(|view| view.trouble.clone()),
+            },
+            machines: view.map_or(0, |view| view.machines.len()),
+            rtt_ms: state.node().peers.rtt(number).as_secs_f64() * 1e3,
+            // Port 0 means an unknown API address.
+            api: view.map_or_else(|| SocketAddr::new(node.backhaul.ip(), 0), |view| view.record.api),
+        }
+    });
+    ok(&nodes.collect::<Vec<_>>())
+}
+
+/// Lists all Machines of this node's snapshot that the caller can see. The parameter `id` selects a single Machine.
+pub(super) async fn machines(
+    State(state): State<ApiState>,
+    caller: Caller,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let selected: Option<MachineId> = params.get("id").map(str::parse).transpose().map_err(|error| {
+        // No Machine can have a malformed id. The error tells the caller why.
+        ApiError::bad_request(format!("{error}"))
+    })?;
+    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
+    let machines = machines.filter(|machine| !facts.is_destroyed(machine.record.id));
+    let (unix_ms, monotonic_ms) = (clock::unix_ms(), clock::monotonic_ms());
+    let visible_machines =
+        machines.filter(|machine| selected.is_none_or(|id| machine.record.id == id)).filter_map(|machine| {
+            let app = facts.app(machine.record.app);
+            let is_visible = app.map_or(caller.is_operator(), |app| caller.can_access_org(app.org));
+            is_visible.then(|| SeenMachineJson {
+                id: machine.record.id,
+                app: app.map(|app| app.name.clone()),
+                node: machine.node,
+                region: machine.region,
+                state: machine.record.state,
+                healthy: machine.record.healthy,
+                cordoned: machine.record.cordoned,
+                changed_ms: machine.record.changed_ms,
+                seen_ms: unix_ms.saturating_sub(monotonic_ms.saturating_sub(machine.seen_ms)),
+                configured: machine.config.is_some(),
+            })
+        });
+    Ok(ok(&visible_machines.collect::<Vec<_>>()))
+}
+
+/// Responds once every live node has seen everything that any of them knew when the call began. With the parameter
+/// `gossip_only`, the registry is left out.
+pub(super) async fn barrier(State(state): State<ApiState>, params: Params) -> Result<Response, ApiError> {
+    let passed = match params.flag("gossip_only") {
+        true => state.node().gossip_barrier(BARRIER_TIMEOUT).await,
+        false => state.node().barrier(BARRIER_TIMEOUT).await,
+    };
+    passed.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
+    Ok(ok_true())
+}

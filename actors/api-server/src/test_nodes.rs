@@ -1,0 +1,36 @@
+//! Snapshots of small clusters, for tests.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use skein_model::NodeNumber;
+use skein_model::key::NodeRecord;
+use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
+
+/// A live node without Machines. Its name consists of the region and the number.
+pub(super) fn node(number: u32, region: &str) -> NodeFacts {
+    let record = NodeRecord {
+        number: NodeNumber(number),
+        name: format!("{region}-{number}").parse().unwrap(),
+        region: region.parse().unwrap(),
+        backhaul: "127.0.0.1:1".parse().unwrap(),
+        api: "127.0.0.1:2".parse().unwrap(),
+        draining: false,
+        build: String::new(),
+        wireguard: None,
+    };
+    NodeFacts {
+        record,
+        generation: 1,
+        version: 1,
+        alive: true,
+        confirmed: Arc::default(),
+        machines: OrdMap::new(),
+        trouble: None,
+    }
+}
+
+/// A snapshot of a cluster with these nodes.
+pub(super) fn snapshot(nodes: impl Iterator<Item = NodeFacts>) -> Snapshot {
+    fold(&Snapshot::default(), Changes { nodes: nodes.collect(), ..Changes::default() })
+}

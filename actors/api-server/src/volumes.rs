@@ -1,0 +1,388 @@
+//! `/v1/apps/{app}/volumes`: persistent directories for the files of Machines. Each volume is on one node.
+
+pub(super) mod mounts;
+mod org_list;
+mod snapshots;
+
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, Method, Uri};
+use axum::response::Response;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_cluster::clock;
+use skein_cluster::entropy::Entropy;
+use skein_machine::VolumeCopy;
+use skein_model::facts::{Command, Facts, Volume};
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::snapshot::Snapshot;
+use skein_model::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId, VolumeName};
+use snapshots::Source;
+pub use snapshots::VOLUME_COPY_TIMEOUT;
+
+use super::auth::Caller;
+use super::body::{JsonBody, ok};
+use super::error::ApiError;
+use super::placement::choose_node;
+use super::routes::{Access, Route, delete, get, post, put};
+use super::{ApiState, forward};
+
+/// The greatest size of a volume, in GB.
+const MAX_SIZE_GB: u32 = 500;
+/// The `fstype` of all volumes.
+const FOLDER: &str = "folder";
+/// The default retention of snapshots, as on the platform.
+const DEFAULT_RETENTION_DAYS: u32 = 5;
+
+/// The routes for volumes.
+pub(super) fn routes() -> Vec<Route> {
+    use Access::{Machine, Token};
+    vec![
+        get("/v1/apps/{app}/volumes", Machine, list),
+        post("/v1/apps/{app}/volumes", Token, create),
+        get("/v1/apps/{app}/volumes/{volume}", Machine, show),
+        put("/v1/apps/{app}/volumes/{volume}", Token, update),
+        delete("/v1/apps/{app}/volumes/{volume}", Token, destroy),
+        put("/v1/apps/{app}/volumes/{volume}/extend", Token, extend),
+        get("/v1/apps/{app}/volumes/{volume}/snapshots", Machine, snapshots::list),
+        post("/v1/apps/{app}/volumes/{volume}/snapshots", Token, snapshots::create),
+        get("/v1/orgs/{org}/volumes", Token, org_list::list),
+    ]
+}
+
+#[derive(Debug, Serialize)]
+struct VolumeJson {
+    id: VolumeId,
+    name: VolumeName,
+    state: &'static str,
+    region: Option<RegionCode>,
+    size_gb: u32,
+    /// The node that has the volume's files.
+    zone: Option<NodeName>,
+    encrypted: bool,
+    fstype: &'static str,
+    attached_machine_id: Option<MachineId>,
+    attached_alloc_id: Option<MachineId>,
+    auto_backup_enabled: bool,
+    snapshot_retention: u32,
+    created_at: String,
+    host_status: &'static str,
+    app_name: String,
+}
+
+/// The Machine that mounts a volume, as far as gossip has told. Only the node of the volume knows for certain.
+fn attached_machine(snapshot: &Snapshot, app: AppId, volume: &VolumeId) -> Option<MachineId> {
+    let machines = snapshot.apps.get(&app)?.machines.values();
+    let uses = |config: &MachineConfig| config.mounts.iter().any(|mount| mount.volume == volume.as_str());
+    let mut using = machines.filter(|machine| {
+        machine.record.state != MachineState::Destroyed
+            && machine.last_config().is_some_and(|config| uses(config))
+    });
+    using.next().map(|machine| machine.record.id)
+}
+
+fn state_name(volume: &Volume) -> &'static str {
+    if volume.is_destroyed { "destroyed" } else { "created" }
+}
+
+fn volume_json(facts: &Facts, snapshot: &Snapshot, volume: &Volume) -> VolumeJson {
+    let node = facts.node(volume.node);
+    let machine = attached_machine(snapshot, volume.app, &volume.id);
+    VolumeJson {
+        id: volume.id.clone(),
+        name: volume.name.clone(),
+        state: state_name(volume),
+        region: node.map(|node| node.region),
+        size_gb: volume.size_gb,
+        zone: node.map(|node| node.name.clone()),
+        encrypted: false,
+        fstype: FOLDER,
+        attached_machine_id: machine,
+        attached_alloc_id: machine,
+        auto_backup_enabled: volume.auto_backup,
+        snapshot_retention: volume.snapshot_retention,
+        created_at: clock::rfc3339(volume.created_ms),
+        host_status: match snapshot.nodes.get(&volume.node) {
+            Some(node) if node.alive => "ok",
+            Some(_) | None => "unreachable",
+        },
+        app_name: facts.app(volume.app).map(|app| app.name.to_string()).unwrap_or_default(),
+    }
+}
+
+async fn list(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(app): Path<String>,
+) -> Result<Response, ApiError> {
+    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let app = caller.accessible_app(&facts, &app)?.id;
+    let volumes: Vec<VolumeJson> =
+        facts.volumes_of(app).map(|volume| volume_json(&facts, &snapshot, volume)).collect();
+    Ok(ok(&volumes))
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct CreateVolume {
+    name: String,
+    region: Option<String>,
+    size_gb: Option<u32>,
+    snapshot_retention: Option<u32>,
+    auto_backup_enabled: Option<bool>,
+    fstype: Option<String>,
+    snapshot_id: Option<String>,
+    source_volume_id: Option<String>,
+    /// The node for the new volume. An extension of Skein: an existing Machine needs its volumes on its own node.
+    node: Option<NodeName>,
+}
+
+fn size(requested: Option<u32>) -> Result<u32, ApiError> {
+    let size = requested.filter(|size| *size > 0).unwrap_or(1);
+    if size > MAX_SIZE_GB {
+        return Err(ApiError::unprocessable(format!("size_gb is {size}, but the maximum is {MAX_SIZE_GB}")));
+    }
+    Ok(size)
+}
+
+/// The number of days for which snapshots are kept.
+fn retention(requested: Option<u32>, default: u32) -> Result<u32, ApiError> {
+    if requested == Some(0) {
+        return Err(ApiError::unprocessable(
+            "snapshot_retention is 0, but snapshots are kept for at least 1 day",
+        ));
+    }
+    Ok(requested.unwrap_or(default))
+}
+
+/// Refuses a volume without a file system (`raw`), and unknown kinds. Clients ask for `ext4` by default.
+fn check_file_system(fstype: Option<&str>) -> Result<(), ApiError> {
+    match fstype {
+        None | Some("" | "ext4" | FOLDER) => Ok(()),
+        Some(other) => Err(ApiError::not_supported(&format!("fstype {other:?} (volumes are folders)"))),
+    }
+}
+
+async fn create(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(app): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+    JsonBody(body): JsonBody<CreateVolume>,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let app = caller.accessible_app(&facts, &app)?.id;
+    check_file_system(body.fstype.as_deref())?;
+    let snapshot_retention = retention(body.snapshot_retention, DEFAULT_RETENTION_DAYS)?;
+    let source = Source::named(body.snapshot_id.as_deref(), body.source_volume_id.as_deref())?;
+    let name = body
+        .name
+        .parse()
+        .map_err(|error: skein_model::id::InvalidId| ApiError::bad_request(error.to_string()))?;
+    let node = node_for_new_volume(&state, &facts, &body, source.as_ref())?;
+    if source.is_some() && node != state.node().number {
+        let body = serde_json::to_vec(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+        let call = forward::call(&state, &headers, "POST", uri.path(), body.into());
+        return forward::ask(&state, node, call, VOLUME_COPY_TIMEOUT).await.map(forward::response);
+    }
+    let volume = Volume {
+        id: VolumeId::generate(clock::unix_ms(), &mut Entropy::default()),
+        app,
+        node,
+        name,
+        size_gb: size(body.size_gb)?,
+        snapshot_retention,
+        auto_backup: body.auto_backup_enabled.unwrap_or(true),
+        created_ms: clock::unix_ms(),
+        is_destroyed: false,
+    };
+    let Some(source) = source else { return put_volume(&state, volume).await };
+    let copy_state = state.clone();
+    snapshots::run_to_completion(&state, async move {
+        let copy = source.copy(&copy_state, caller, &volume).await?;
+        register_copy(&copy_state, volume, copy).await
+    })
+    .await?
+}
+
+/// Adds a volume whose files were copied to the registry. If that has no clear result, the cleanup of volumes
+/// decides about the files later.
+async fn register_copy(state: &ApiState, volume: Volume, copy: VolumeCopy) -> Result<Response, ApiError> {
+    let response = put_volume(state, volume).await;
+    let decided = match &response {
+        Ok(_) => copy.keep().await,
+        Err(error) if error.status.is_client_error() => copy.discard().await,
+        Err(_) => Ok(()),
+    };
+    if let Err(error) = decided {
+        tracing::warn!(%error, "the files of a new volume are left to the cleanup of volumes");
+    }
+    response
+}
+
+/// Chooses the node for a new volume: the node of the files that are copied to it, else the requested node, else a
+/// node in the requested region.
+fn node_for_new_volume(
+    state: &ApiState,
+    facts: &Facts,
+    body: &CreateVolume,
+    source: Option<&Source>,
+) -> Result<NodeNumber, ApiError> {
+    let requested_node = match &body.node {
+        Some(name) => {
+            let found = facts.nodes().find(|node| node.name == *name).map(|node| node.number);
+            Some(found.ok_or_else(|| ApiError::not_found("node"))?)
+        }
+        None => None,
+    };
+    let region = body.region.as_deref().filter(|region| !region.is_empty());
+    let Some(source) = source else {
+        if let Some(requested_node) = requested_node {
+            return Ok(requested_node);
+        }
+        let own = [state.node().region];
+        return Ok(choose_node(&state.node().reader.load(), &state.node().regions, region, &own)?);
+    };
+    let number = source.node(facts)?;
+    let node = facts.node(number).ok_or_else(|| ApiError::not_found("node"))?;
+    let is_other_region = region.is_some_and(|region| !region.eq_ignore_ascii_case(node.region.as_str()));
+    if is_other_region || requested_node.is_some_and(|requested_node| requested_node != number) {
+        return Err(ApiError::unprocessable(format!(
+            "the files are on {} in {}, and are not copied to other nodes; leave out region and node",
+            node.name, node.region
+        )));
+    }
+    Ok(number)
+}
+
+async fn put_volume(state: &ApiState, volume: Volume) -> Result<Response, ApiError> {
+    state.propose(Command::PutVolume { volume: volume.clone() }).await?;
+    Ok(ok(&volume_json(&state.facts(), &state.node().reader.load(), &volume)))
+}
+
+/// Finds a volume of an app that the caller can access.
+fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Result<Arc<Volume>, ApiError> {
+    let app = caller.accessible_app(facts, app)?.id;
+    let found = volume.parse().ok().and_then(|id| facts.volume(&id));
+    found.filter(|volume| volume.app == app).cloned().ok_or_else(|| ApiError::not_found("volume"))
+}
+
+async fn show(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((app, volume)): Path<(String, String)>,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let volume = find(&facts, caller, &app, &volume)?;
+    Ok(ok(&volume_json(&facts, &state.node().reader.load(), &volume)))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct UpdateVolume {
+    snapshot_retention: Option<u32>,
+    auto_backup_enabled: Option<bool>,
+}
+
+async fn update(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((app, volume)): Path<(String, String)>,
+    JsonBody(body): JsonBody<UpdateVolume>,
+) -> Result<Response, ApiError> {
+    let volume = find(&state.facts(), caller, &app, &volume)?;
+    let changed = Volume {
+        snapshot_retention: retention(body.snapshot_retention, volume.snapshot_retention)?,
+        auto_backup: body.auto_backup_enabled.unwrap_or(volume.auto_backup),
+        ..Volume::clone(&volume)
+    };
+    put_volume(&state, changed).await
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ExtendVolume {
+    size_gb: Option<u32>,
+}
+
+async fn extend(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((app, volume)): Path<(String, String)>,
+    JsonBody(body): JsonBody<ExtendVolume>,
+) -> Result<Response, ApiError> {
+    let volume = find(&state.facts(), caller, &app, &volume)?;
+    let size_gb = size(body.size_gb)?;
+    if size_gb < volume.size_gb {
+        let current = volume.size_gb;
+        return Err(ApiError::unprocessable(format!(
+            "size_gb is {size_gb}: a volume does not shrink, and this one has {current}"
+        )));
+    }
+    let changed = Volume { size_gb, ..Volume::clone(&volume) };
+    state.propose(Command::PutVolume { volume: changed.clone() }).await?;
+    let volume = volume_json(&state.facts(), &state.node().reader.load(), &changed);
+    Ok(ok(&serde_json::json!({ "needs_restart": false, "volume": volume })))
+}
+
+/// Destroys a volume on its own node, because no other node can know that no Machine has it.
+async fn destroy(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((app, volume)): Path<(String, String)>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let volume = find(&state.facts(), caller, &app, &volume)?;
+    if volume.node != state.node().number {
+        let call =
+            forward::call(&state, &headers, Method::DELETE.as_str(), forward::target(&uri), Bytes::new());
+        return forward::ask_unless_dead(&state, volume.node, call).await.map(forward::response).map_err(
+            |error| {
+                ApiError::unavailable(format!(
+                    "volume {} can only be destroyed by its node, and {}",
+                    volume.id, error.message
+                ))
+            },
+        );
+    }
+    let unused = state.node().machines.lock_unused_volume(&volume.id).await?;
+    let task_state = state.clone();
+    // A client that disconnects must not release the lock while the registry decides.
+    snapshots::run_to_completion(&state, async move {
+        let _unused = unused;
+        put_volume(&task_state, Volume { is_destroyed: true, ..Volume::clone(&volume) }).await
+    })
+    .await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_retention_of_zero_is_refused() {
+        assert_eq!((retention(None, 5), retention(Some(1), 5)), (Ok(5), Ok(1)));
+        assert_eq!(retention(Some(0), 5).unwrap_err().status, 422);
+    }
+
+    #[test]
+    fn requests_of_flyctl_are_accepted_and_raw_volumes_are_refused() {
+        let check = |fstype: serde_json::Value| {
+            // The members that flyctl sends with each request.
+            let body: CreateVolume = serde_json::from_value(serde_json::json!({
+                "name": "data", "region": "iad", "size_gb": 1, "encrypted": true, "require_unique_zone": true,
+                "unique_zone_app_wide": false, "compute": {"cpus": 1}, "compute_image": "nginx", "fstype": fstype,
+            }))
+            .unwrap();
+            check_file_system(body.fstype.as_deref())
+        };
+        for fstype in [serde_json::Value::Null, "".into(), "ext4".into(), "folder".into()] {
+            assert!(check(fstype.clone()).is_ok(), "{fstype}");
+        }
+        let error = check("raw".into()).unwrap_err();
+        assert!(error.status == 501 && error.message.contains("fstype \"raw\""), "{}", error.message);
+    }
+}

@@ -1,0 +1,188 @@
+//! Snapshots of volumes, and new volumes with the files of a snapshot or of another volume.
+//!
+//! The snapshots of a volume are on the same node as the volume. Files are not copied between nodes.
+
+use std::future::Future;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, Method, Uri};
+use axum::response::Response;
+use bytes::Bytes;
+use serde::Serialize;
+use skein_cluster::clock;
+use skein_machine::{VolumeCopy, VolumeSnapshot};
+use skein_model::facts::{Facts, Volume};
+use skein_model::{NodeNumber, SnapshotId, VolumeId};
+
+use super::find;
+use crate::auth::Caller;
+use crate::body::ok;
+use crate::error::ApiError;
+use crate::{ApiState, forward};
+
+/// The timeout for copying a volume.
+pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// A new snapshot that takes longer is returned with the status `running`.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A snapshot in the API's form, with sizes in bytes.
+#[derive(Debug, Serialize)]
+struct SnapshotJson {
+    id: SnapshotId,
+    created_at: String,
+    /// `running` while the files are copied, then `created`.
+    status: &'static str,
+    size: u64,
+    volume_size: u64,
+    retention_days: u32,
+    /// Clients expect this member. There are no digests.
+    digest: &'static str,
+}
+
+impl From<VolumeSnapshot> for SnapshotJson {
+    fn from(snapshot: VolumeSnapshot) -> Self {
+        Self {
+            id: snapshot.id,
+            created_at: clock::rfc3339(snapshot.created_ms),
+            status: if snapshot.size.is_some() { "created" } else { "running" },
+            size: snapshot.size.unwrap_or_default(),
+            volume_size: u64::from(snapshot.volume_size_gb) << 30,
+            retention_days: snapshot.retention_days,
+            digest: "",
+        }
+    }
+}
+
+pub(super) async fn list(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((app, volume)): Path<(String, String)>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let volume = find(&state.facts(), caller, &app, &volume)?;
+    if volume.node != state.node().number {
+        return forward_to_node(&state, volume.node, &headers, Method::GET, &uri, forward::READ_TIMEOUT)
+            .await;
+    }
+    let snapshots = state.node().machines.snapshots(&volume.id).await?;
+    Ok(ok(&snapshots.into_iter().map(SnapshotJson::from).collect::<Vec<_>>()))
+}
+
+pub(super) async fn create(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path((app, volume)): Path<(String, String)>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let volume = find(&state.facts(), caller, &app, &volume)?;
+    if volume.node != state.node().number {
+        return forward_to_node(&state, volume.node, &headers, Method::POST, &uri, VOLUME_COPY_TIMEOUT).await;
+    }
+    let (machines, id) = (state.node().machines.clone(), volume.id.clone());
+    let copying = run_to_completion(&state, async move { machines.create_snapshot(&volume).await });
+    if let Ok(snapshot) = tokio::time::timeout(CREATE_TIMEOUT, copying).await {
+        return Ok(ok(&SnapshotJson::from(snapshot??)));
+    }
+    // The copy continues in the background. Clients see its completion in the list.
+    let newest = state.node().machines.snapshots(&id).await?.pop();
+    let newest = newest.ok_or_else(|| ApiError::internal("the snapshot is gone"))?;
+    Ok(ok(&SnapshotJson::from(newest)))
+}
+
+/// Forwards a call without a body to the node of a volume.
+async fn forward_to_node(
+    state: &ApiState,
+    node: NodeNumber,
+    headers: &HeaderMap,
+    method: Method,
+    uri: &Uri,
+    timeout: Duration,
+) -> Result<Response, ApiError> {
+    let target = forward::target(uri);
+    let call = forward::call(state, headers, method.as_str(), target, Bytes::new());
+    forward::ask(state, node, call, timeout).await.map(forward::response)
+}
+
+/// Runs a future to its end even if the client disconnects.
+pub(super) async fn run_to_completion<T: Send + 'static>(
+    state: &ApiState,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, ApiError> {
+    state
+        .tasks
+        .spawn(work)
+        .await
+        .map_err(|error| ApiError::internal(format!("the work ended early: {error}")))
+}
+
+/// The source of a new volume's files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Source {
+    Snapshot(SnapshotId),
+    Volume(VolumeId),
+}
+
+impl Source {
+    /// The source that a client has named, if any.
+    ///
+    /// # Errors
+    /// 400 when it names both; 404 for a malformed id.
+    pub(super) fn named(snapshot: Option<&str>, volume: Option<&str>) -> Result<Option<Self>, ApiError> {
+        let snapshot = snapshot.filter(|id| !id.is_empty());
+        match (snapshot, volume.filter(|id| !id.is_empty())) {
+            (None, None) => Ok(None),
+            (Some(id), None) => {
+                id.parse().map(|id| Some(Self::Snapshot(id))).map_err(|_| ApiError::not_found("snapshot"))
+            }
+            (None, Some(id)) => {
+                id.parse().map(|id| Some(Self::Volume(id))).map_err(|_| ApiError::not_found("source volume"))
+            }
+            (Some(_), Some(_)) => {
+                Err(ApiError::bad_request("both snapshot_id and source_volume_id are given; leave one out"))
+            }
+        }
+    }
+
+    /// The node that has the files.
+    pub(super) fn node(&self, facts: &Facts) -> Result<NodeNumber, ApiError> {
+        match self {
+            Self::Snapshot(id) if facts.node(id.node()).is_some() => Ok(id.node()),
+            Self::Snapshot(_) => Err(ApiError::not_found("snapshot")),
+            Self::Volume(id) => {
+                facts.volume(id).map(|volume| volume.node).ok_or_else(|| ApiError::not_found("source volume"))
+            }
+        }
+    }
+
+    /// Copies the files, which must be on this node, to a new volume.
+    ///
+    /// # Errors
+    /// 404 when the caller cannot access the app that the files belong to.
+    pub(super) async fn copy(
+        self,
+        state: &ApiState,
+        caller: Caller,
+        to: &Volume,
+    ) -> Result<VolumeCopy, ApiError> {
+        let machines = &state.node().machines;
+        let facts = state.facts();
+        let can_access =
+            |app| facts.app(app).is_some_and(|app| caller.accessible_app(&facts, app.name.as_str()).is_ok());
+        match self {
+            Self::Snapshot(id) => {
+                let found = machines.snapshot(&id).await?.filter(|snapshot| can_access(snapshot.app));
+                found.ok_or_else(|| ApiError::not_found("snapshot"))?;
+                Ok(machines.restore_snapshot(&id, &to.id).await?)
+            }
+            Self::Volume(id) => {
+                let found = facts.volume(&id).filter(|volume| can_access(volume.app));
+                found.ok_or_else(|| ApiError::not_found("source volume"))?;
+                Ok(machines.fork_volume(&id, &to.id).await?)
+            }
+        }
+    }
+}

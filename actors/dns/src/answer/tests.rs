@@ -1,0 +1,392 @@
+//! Tests of the answers to questions of Machines, WireGuard peers and public clients.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use skein_model::facts::{Address, AddressKind, Challenge, ChallengeKind, Command, Facts};
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::record::MachineRecord;
+use skein_model::snapshot::{Changes, Snapshot, fold};
+use skein_model::suspicion::Proximity;
+use skein_model::{AppId, ConfigHash, MachineId, NetworkId, NodeNumber, OrgId};
+use skein_testing as testing;
+use skein_testing::{facts, node};
+use ulid::Ulid;
+
+use super::*;
+
+/// The round trip to node n is (n - 1) × 10 ms.
+struct TestProximity;
+impl Proximity for TestProximity {
+    fn rtt(&self, node: NodeNumber) -> Duration {
+        Duration::from_millis(u64::from(node.0 - 1) * 10)
+    }
+    fn suspect(&self, _node: NodeNumber) -> bool {
+        false
+    }
+}
+
+const DEFAULT: NetworkId = NetworkId(1);
+
+fn registry() -> Facts {
+    let app = |id: u128, name: &str, org, network: &str| Command::CreateApp {
+        id: AppId(Ulid(id)),
+        name: name.parse().unwrap(),
+        org,
+        network: network.parse().unwrap(),
+    };
+    let other = OrgId(Ulid(2));
+    testing::state([
+        Command::CreateOrg { id: other, slug: "other".parse().unwrap(), name: String::new() },
+        app(1, "shop", testing::ORG, "default"),
+        app(2, "empty", testing::ORG, "default"),
+        app(3, "tenant", testing::ORG, "tenants"),
+        app(4, "foreign", other, "default"),
+    ])
+}
+
+fn machine(id: u64, app: u128, number: u32) -> MachineRecord {
+    MachineRecord { app: AppId(Ulid(app)), number, ..testing::record(id) }
+}
+
+/// `shop` has Machines in iad (1, and a stopped worker 2), in lhr (3) and on a dead node in nrt (4). Machine 5
+/// belongs to `tenant`, and Machine 6 to `foreign`.
+fn snapshot() -> Snapshot {
+    let mut stopped = machine(2, 1, 2);
+    stopped.state = MachineState::Stopped;
+    stopped.group = "worker".parse().unwrap();
+    let mut labelled = machine(3, 1, 7);
+    labelled.config = ConfigHash([3; 16]);
+    let mut dead = facts(node(3, "nrt"), 1, [machine(4, 1, 1)]);
+    dead.alive = false;
+    let nodes = vec![
+        facts(node(1, "iad"), 1, [machine(1, 1, 1), stopped, machine(5, 3, 3), machine(6, 4, 4)]),
+        facts(node(2, "lhr"), 1, [labelled]),
+        dead,
+    ];
+    let metadata = [("Role", "primary"), ("version", "1.2.3")];
+    let metadata: BTreeMap<_, _> = metadata.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    let config = Arc::new(MachineConfig { metadata, ..MachineConfig::default() });
+    let changes = Changes {
+        registry: Some((1, Arc::new(registry()))),
+        nodes,
+        configs: vec![(ConfigHash([3; 16]), config)],
+        ..Changes::default()
+    };
+    fold(&Snapshot::default(), changes)
+}
+
+fn ask(snapshot: &Snapshot, network: NetworkId, name: &str, kind: Kind) -> Answer {
+    let context = QueryContext { network, snapshot, proximity: &TestProximity };
+    answer_private(&Question { name: &labels(name), kind, rotation: 0 }, &context)
+}
+
+/// The records in one line, or the kind of answer if there are none.
+fn answer_text(answer: Answer) -> String {
+    match answer {
+        Answer::Records { records, .. } => {
+            let texts = records.iter().map(|record| match record {
+                Data::A(ip) => ip.to_string(),
+                Data::Aaaa(ip) => ip.to_string(),
+                Data::Txt(text) | Data::Ns(text) => text.clone(),
+                Data::Soa => "SOA".to_owned(),
+            });
+            texts.collect::<Vec<_>>().join(" ")
+        }
+        Answer::NoData(_) => "NODATA".to_owned(),
+        Answer::NxDomain(_) => "NXDOMAIN".to_owned(),
+        Answer::NotInZone => "not in zone".to_owned(),
+    }
+}
+
+/// The address of Machine 1.
+const ONE: &str = "fdaa:0:1:0:1:0:1:2";
+/// The address of Machine 3.
+const THREE: &str = "fdaa:0:1:0:2:0:7:2";
+
+#[test]
+fn names_resolve_to_started_machines_on_live_nodes() {
+    let snapshot = snapshot();
+    let both = format!("{ONE} {THREE}");
+    for (name, expected) in [
+        ("shop.internal", &*both),
+        ("global.shop.internal", &both),
+        ("iad.shop.internal", ONE),
+        ("lhr.shop.internal", THREE),
+        ("nrt.shop.internal", "NODATA"),
+        ("syd.shop.internal", "NXDOMAIN"),
+        ("app.process.shop.internal", &both),
+        ("worker.process.shop.internal", "NODATA"),
+        ("web.process.shop.internal", "NXDOMAIN"),
+        ("00000000000003.vm.shop.internal", THREE),
+        ("00000000000002.vm.shop.internal", "NODATA"),
+        ("00000000000004.vm.shop.internal", "NODATA"),
+        ("00000000000009.vm.shop.internal", "NXDOMAIN"),
+        ("3.vm.shop.internal", "NXDOMAIN"),
+        ("top1.nearest.of.shop.internal", ONE),
+        ("top9.nearest.of.shop.internal", &both),
+        ("top0.nearest.of.shop.internal", "NXDOMAIN"),
+        ("top01.nearest.of.shop.internal", "NXDOMAIN"),
+        ("top.nearest.of.shop.internal", "NXDOMAIN"),
+        ("top99999999999999999999.nearest.of.shop.internal", "NXDOMAIN"),
+        ("top2.nearest.of.empty.internal", "NODATA"),
+        ("primary.role.kv._metadata.shop.internal", THREE),
+        ("1.2.3.version.kv._metadata.shop.internal", THREE),
+        ("1.2.version.kv._metadata.shop.internal", "NXDOMAIN"),
+        ("replica.role.kv._metadata.shop.internal", "NXDOMAIN"),
+        ("empty.internal", "NODATA"),
+        ("unknown.internal", "NXDOMAIN"),
+        ("a.b.c.shop.internal", "NXDOMAIN"),
+        ("internal", "NODATA"),
+    ] {
+        assert_eq!(answer_text(ask(&snapshot, DEFAULT, name, Kind::Aaaa)), expected, "{name}");
+    }
+}
+
+#[test]
+fn txt_lists_have_started_machines_or_with_all_every_deployed_one() {
+    let snapshot = snapshot();
+    let (id1, id2, id3) = ("00000000000001 iad", "00000000000002 iad", "00000000000003 lhr");
+    let entry = |id: &str, ip: &str, region: &str| format!("instance={id},app=shop,ip={ip},region={region}");
+    let first = entry("00000000000001", ONE, "iad");
+    let second = entry("00000000000002", "fdaa:0:1:0:1:0:2:2", "iad");
+    let third = entry("00000000000003", THREE, "lhr");
+    for (name, expected) in [
+        ("vms.shop.internal", format!("{id1},{id3}")),
+        ("all.vms.shop.internal", format!("{id1},{id2},{id3}")),
+        ("regions.shop.internal", "iad,lhr".into()),
+        ("all.regions.shop.internal", "iad,lhr".into()),
+        ("_apps.internal", "empty,shop".into()),
+        ("_instances.internal", format!("{first};{third}")),
+        ("all._instances.internal", format!("{first};{second};{third}")),
+        ("vms.empty.internal", "NODATA".into()),
+        ("shop.internal", "NODATA".into()),
+        ("vms.unknown.internal", "NXDOMAIN".into()),
+    ] {
+        assert_eq!(answer_text(ask(&snapshot, DEFAULT, name, Kind::Txt)), expected, "{name}");
+    }
+}
+
+#[test]
+fn names_of_other_networks_are_nxdomain_and_missing_types_nodata() {
+    let snapshot = snapshot();
+    let tenants = snapshot.registry.app_by_name("tenant").unwrap().network;
+    let foreign = snapshot.registry.app_by_name("foreign").unwrap().network;
+    for (network, name) in [(DEFAULT, "shop"), (tenants, "tenant"), (foreign, "foreign")] {
+        for (client, is_visible) in [DEFAULT, tenants, foreign].map(|client| (client, client == network)) {
+            for form in ["", "vms.", "iad.", "top1.nearest.of.", "app.process."] {
+                let answer = ask(&snapshot, client, &format!("{form}{name}.internal"), Kind::Any);
+                assert_eq!(
+                    matches!(answer, Answer::Records { .. }),
+                    is_visible,
+                    "{form}{name} from {client}"
+                );
+                assert_eq!(matches!(answer, Answer::NxDomain(_)), !is_visible, "{form}{name} from {client}");
+            }
+        }
+    }
+    assert_eq!(answer_text(ask(&snapshot, tenants, "_apps.internal", Kind::Txt)), "tenant");
+    for kind in [Kind::A, Kind::Txt, Kind::Ns, Kind::Soa, Kind::Other] {
+        assert_eq!(answer_text(ask(&snapshot, DEFAULT, "shop.internal", kind)), "NODATA", "{kind:?}");
+        assert_eq!(answer_text(ask(&snapshot, DEFAULT, "unknown.internal", kind)), "NXDOMAIN", "{kind:?}");
+    }
+    let Answer::Records { ttl, zone, .. } = ask(&snapshot, DEFAULT, "shop.internal", Kind::Aaaa) else {
+        panic!()
+    };
+    assert_eq!((ttl, zone.ttl, zone.label_count), (5, 5, 1));
+    assert_eq!(answer_text(ask(&snapshot, DEFAULT, "internal", Kind::Soa)), "SOA");
+}
+
+#[test]
+fn names_of_private_zones_are_never_forwarded() {
+    let snapshot = snapshot();
+    for name in ["x.internal", "internal", "shop.flycast", "2.0.a.a.d.f.ip6.arpa"] {
+        assert_ne!(ask(&snapshot, DEFAULT, name, Kind::Other), Answer::NotInZone, "{name}");
+    }
+    for name in ["", "example.com", "internal.example.com", "xinternal", "b.a.d.f.ip6.arpa"] {
+        assert_eq!(ask(&snapshot, DEFAULT, name, Kind::Aaaa), Answer::NotInZone, "{name}");
+    }
+}
+
+#[test]
+fn address_order_rotates_except_for_nearest_machines() {
+    let snapshot = snapshot();
+    let context = QueryContext { network: DEFAULT, snapshot: &snapshot, proximity: &TestProximity };
+    let answer = |name: &str, rotation| {
+        answer_text(answer_private(&Question { name: &labels(name), kind: Kind::Aaaa, rotation }, &context))
+    };
+    assert_eq!(answer("shop.internal", 3), format!("{THREE} {ONE}"));
+    assert_eq!(answer("top2.nearest.of.shop.internal", 3), format!("{ONE} {THREE}"));
+}
+
+#[test]
+fn long_list_is_truncated_after_a_complete_entry() {
+    let machines = (1..=5_000).map(|id| machine(id, 1, id as u32));
+    let changes = Changes {
+        registry: Some((1, Arc::new(registry()))),
+        nodes: vec![facts(node(1, "iad"), 1, machines)],
+        ..Changes::default()
+    };
+    let snapshot = fold(&Snapshot::default(), changes);
+    let answer = ask(&snapshot, DEFAULT, "vms.shop.internal", Kind::Txt);
+    assert!(matches!(answer, Answer::Records { truncated: true, .. }));
+    let text = answer_text(answer);
+    assert!(text.len() <= MAX_TEXT && text.split(',').all(|entry| entry.len() == 18), "{}", text.len());
+}
+
+fn registry_with_addresses() -> Facts {
+    let mut facts = registry();
+    for (request, kind) in (100u128..).zip([AddressKind::V4, AddressKind::SharedV4, AddressKind::V6]) {
+        let command = Command::Allocate { app: AppId(Ulid(1)), kind };
+        facts.apply(&skein_model::facts::Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
+    }
+    facts
+}
+
+#[test]
+fn base_domain_serves_app_addresses_soa_and_name_servers() {
+    let facts = registry_with_addresses();
+    let servers = [
+        NameServer { name: "ns1.localhost".into(), addresses: vec!["192.0.2.1".parse().unwrap()] },
+        NameServer { name: "ns2.example.net".into(), addresses: Vec::new() },
+    ];
+    let ask = |name: &str, kind| {
+        answer_text(answer_public(&Question { name: &labels(name), kind, rotation: 0 }, &facts, 7, &servers))
+    };
+    let app_addresses = |v4: bool| {
+        let list = facts.addresses_of(AppId(Ulid(1)));
+        let list =
+            list.iter().map(|address: &&Arc<Address>| address.ip).filter(|ip: &IpAddr| ip.is_ipv4() == v4);
+        list.map(|ip| ip.to_string()).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(app_addresses(true).split(' ').count(), 2);
+    for (name, kind, expected) in [
+        ("shop.localhost", Kind::A, &*app_addresses(true)),
+        ("shop.localhost", Kind::Aaaa, &app_addresses(false)),
+        ("shop.localhost", Kind::Txt, "NODATA"),
+        ("empty.localhost", Kind::A, "NODATA"),
+        ("unknown.localhost", Kind::A, "NXDOMAIN"),
+        ("www.shop.localhost", Kind::A, "NXDOMAIN"),
+        ("localhost", Kind::Soa, "SOA"),
+        ("localhost", Kind::Ns, "ns1.localhost ns2.example.net"),
+        ("localhost", Kind::A, "NODATA"),
+        ("ns1.localhost", Kind::A, "192.0.2.1"),
+        ("ns1.localhost", Kind::Aaaa, "NODATA"),
+        ("shop.internal", Kind::Aaaa, "not in zone"),
+        ("example.com", Kind::A, "not in zone"),
+    ] {
+        assert_eq!(ask(name, kind), expected, "{name} {kind:?}");
+    }
+}
+
+#[test]
+fn delegated_challenge_is_answered_with_a_short_ttl() {
+    let mut facts = registry_with_addresses();
+    let host: skein_model::HostName = "*.example.org".parse().unwrap();
+    let (kind, token, answer) = (ChallengeKind::Dns01, "t".to_owned(), "digest".to_owned());
+    let challenge = Challenge { host: host.clone(), kind, token, answer, created_ms: 0 };
+    let app = AppId(Ulid(1));
+    for (request, command) in (200u128..).zip([
+        Command::ClaimHostname { app, name: host.clone(), acme: true, proof: None, from: None },
+        Command::PutChallenge { challenge },
+    ]) {
+        facts.apply(&skein_model::facts::Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
+    }
+    let target = facts.acme_target(facts.hostname(host.as_str()).unwrap()).unwrap();
+    let ask = |name: &str, kind| {
+        answer_public(&Question { name: &labels(name), kind, rotation: 0 }, &facts, 7, &[])
+    };
+    let Answer::Records { records, ttl, .. } = ask(&target, Kind::Txt) else { panic!("{target}") };
+    assert_eq!((records, ttl), (vec![Data::Txt("digest".into())], 1));
+    let below = target.split_once('.').unwrap().1;
+    for (name, kind, expected) in [
+        (&*target, Kind::A, "NODATA"),
+        (below, Kind::Txt, "NODATA"),
+        ("_acme.localhost", Kind::Txt, "NODATA"),
+        ("example.org.unknown._acme.localhost", Kind::Txt, "NXDOMAIN"),
+    ] {
+        assert_eq!(answer_text(ask(name, kind)), expected, "{name} {kind:?}");
+    }
+    let Answer::NoData(zone) = ask(below, Kind::Txt) else { panic!("{below}") };
+    assert_eq!(zone.ttl, 1, "a negative answer has a short TTL");
+}
+
+/// Generates a label of an existing name six times as often as a random label.
+fn label() -> impl Strategy<Value = Vec<u8>> {
+    const KNOWN: &[&str] = &[
+        "internal",
+        "shop",
+        "tenant",
+        "foreign",
+        "vm",
+        "vms",
+        "all",
+        "iad",
+        "top1",
+        "nearest",
+        "of",
+        "process",
+        "kv",
+        "_metadata",
+        "_instances",
+        "regions",
+        "00000000000005",
+        "app",
+    ];
+    prop_oneof![
+        6 => proptest::sample::select(KNOWN).prop_map(|label| label.as_bytes().to_vec()),
+        1 => proptest::collection::vec(any::<u8>(), 0..64),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn answers_never_reveal_another_network(
+        below in proptest::collection::vec(label(), 0..6),
+        rotation: u16
+    ) {
+        let snapshot = snapshot();
+        let mut name: Vec<&[u8]> = below.iter().map(Vec::as_slice).collect();
+        name.push(b"internal");
+        let context = QueryContext { network: DEFAULT, snapshot: &snapshot, proximity: &TestProximity };
+        let question = Question { name: &name, kind: Kind::Any, rotation };
+        let text = answer_text(answer_private(&question, &context));
+        let others = [MachineId::from_bits(5).to_string(), MachineId::from_bits(6).to_string()];
+        prop_assert!(others.iter().all(|id| !text.contains(id)), "{text}");
+        prop_assert!(!text.contains("tenant") && !text.contains("foreign"), "{text}");
+        prop_assert!(text.matches("fdaa:").count() == text.matches("fdaa:0:1:").count(), "{text}");
+    }
+
+    #[test]
+    fn txt_strings_join_to_the_original_text(text in "[a-z0-9,; ]{0,2000}") {
+        let split: Vec<&[u8]> = strings(&text).collect();
+        prop_assert!(split.iter().all(|string| (1..=255).contains(&string.len())));
+        prop_assert_eq!(split.concat(), text.as_bytes());
+    }
+}
+
+#[test]
+fn flycast_name_resolves_only_in_the_network_of_the_address() {
+    let mut registry = registry();
+    let (tenants, other) =
+        (registry.app_by_name("tenant").unwrap().network, registry.app_by_name("foreign").unwrap().network);
+    for (request, network) in (100u128..).zip([tenants, other]) {
+        let command = Command::AllocateFlycast { app: AppId(Ulid(1)), network, region: None };
+        registry
+            .apply(&skein_model::facts::Proposal { request: Ulid(request), now_ms: 0, command })
+            .0
+            .unwrap();
+    }
+    let changes = Changes { registry: Some((1, Arc::new(registry))), ..Changes::default() };
+    let snapshot = fold(&Snapshot::default(), changes);
+    for (network, expected) in [(DEFAULT, "NXDOMAIN"), (tenants, "fdaa:0:3::1:2"), (other, "fdaa:0:2::2:2")] {
+        assert_eq!(answer_text(ask(&snapshot, network, "shop.flycast", Kind::Aaaa)), expected);
+        assert_eq!(answer_text(ask(&snapshot, network, "empty.flycast", Kind::Aaaa)), "NXDOMAIN");
+    }
+    assert_eq!(answer_text(ask(&snapshot, tenants, "shop.flycast", Kind::A)), "NODATA");
+    assert_eq!(answer_text(ask(&snapshot, tenants, "iad.shop.flycast", Kind::Aaaa)), "NXDOMAIN");
+    assert_eq!(answer_text(ask(&snapshot, tenants, "flycast", Kind::Soa)), "SOA");
+}

@@ -1,0 +1,84 @@
+//! The cluster's certificate authorities for clients: one for names below the base domain, one for private names. The
+//! founding node creates them; in a cluster without them, the registry's leader does.
+
+use std::time::Duration;
+
+use skein_cluster::certificates::{RootCa, RootError};
+use skein_cluster::identity::DataKey;
+use skein_cluster::registry::{ProposeError, RaftRegistry, Registry as _};
+use skein_model::NodeNumber;
+use skein_model::facts::{Command, Refusal};
+use tokio_util::sync::CancellationToken;
+
+/// The pause before the leader retries, and before a node checks again whether it is the leader.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The format level from which the registry can store the authority for private names.
+const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
+
+/// The command that creates the authority. Each call generates a new key.
+pub(super) fn app_authority_command(base_domain: &str, data_key: &DataKey) -> Result<Command, RootError> {
+    let authority = RootCa::generate(base_domain)?.seal(data_key);
+    Ok(Command::CreateAppAuthority { authority })
+}
+
+/// The command that creates the authority for `<app>.flycast`. Each call generates a new key.
+pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, RootError> {
+    let authority = RootCa::generate("flycast")?.seal(data_key);
+    Ok(Command::CreatePrivateAuthority { authority })
+}
+
+/// Creates the authorities that the cluster lacks because an older release founded it. Runs until cancelled.
+pub(super) async fn run(
+    registry: RaftRegistry,
+    own: NodeNumber,
+    data_key: DataKey,
+    cancel: CancellationToken,
+) {
+    let creation = async {
+        let mut states = registry.watch();
+        loop {
+            let (_, state) = states.borrow_and_update().clone();
+            if state.app_authority().is_some() && state.private_authority().is_some() {
+                return;
+            }
+            if let Some(settings) = state.settings()
+                && registry.status().leader == Some(own)
+            {
+                if state.app_authority().is_none() {
+                    create_authority(&registry, app_authority_command(&settings.base_domain, &data_key))
+                        .await;
+                }
+                if state.private_authority().is_none() && state.level() >= PRIVATE_AUTHORITY_LEVEL {
+                    create_authority(&registry, create_private_command(&data_key)).await;
+                }
+            }
+            // The leader is not part of the registry's state, so `changed` does not report a new leader. The timeout
+            // repeats the check.
+            let changed = tokio::time::timeout(CHECK_INTERVAL, states.changed()).await;
+            if matches!(changed, Ok(Err(_))) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = cancel.cancelled() => return,
+        () = creation => {}
+    }
+    cancel.cancelled().await;
+}
+
+async fn create_authority(registry: &RaftRegistry, command: Result<Command, RootError>) {
+    let command = match command {
+        Ok(command) => command,
+        Err(error) => return tracing::error!(%error, "an authority for apps could not be created"),
+    };
+    match registry.propose(command).await {
+        Ok(_) => tracing::info!("an authority for apps was created"),
+        Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
+        Err(error) => tracing::warn!(%error, "an authority for apps was not created; trying again"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! Table `dns` of `node.toml`: the node's DNS servers. `docs/dns.md` lists the keys.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Deserializer, Serialize};
+use skein_dns::answer::NameServer;
+
+/// The port of DNS.
+const DNS_PORT: u16 = 53;
+
+/// Table `dns`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DnsSettings {
+    /// The address of the private DNS server, for UDP and TCP. It answers like the nameserver of the default network of
+    /// the organization `personal`. Default `127.0.0.1:0`: any free port, which is kept across restarts.
+    pub bind: SocketAddr,
+    /// Upstream resolvers for names outside the private network, as addresses with or without a port. When absent, the
+    /// resolvers of this computer; with an empty list, such names are refused.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "servers")]
+    pub upstreams: Option<Vec<SocketAddr>>,
+    /// The address of the public DNS server for the base domain, for example `203.0.113.5:53`; none by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_bind: Option<SocketAddr>,
+    /// The base domain's servers as its NS records name them, each with its addresses; the first by name is the
+    /// zone's primary.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub name_servers: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl Default for DnsSettings {
+    fn default() -> Self {
+        Self { bind: super::loopback(), upstreams: None, public_bind: None, name_servers: BTreeMap::new() }
+    }
+}
+
+impl DnsSettings {
+    /// Whether all keys have their default values.
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The name servers of the base domain.
+    pub fn servers(&self) -> Vec<NameServer> {
+        let server = |(name, addresses): (&String, &Vec<IpAddr>)| NameServer {
+            name: name.trim_end_matches('.').to_ascii_lowercase(),
+            addresses: addresses.clone(),
+        };
+        self.name_servers.iter().map(server).collect()
+    }
+
+    /// Checks that the keys are consistent.
+    ///
+    /// # Errors
+    /// Names the missing or wrong key.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.public_bind.is_none() || !self.name_servers.is_empty(),
+            "`dns.public_bind` serves the base domain, whose NS records must name at least one server: add \
+             `name_servers`, for example {{ \"ns1.example.net\" = [\"203.0.113.5\"] }}"
+        );
+        let bad = self.name_servers.keys().find(|name| {
+            let labels = name.trim_end_matches('.').split('.');
+            name.len() > 253
+                || !name.is_ascii()
+                || labels.clone().any(|label| label.is_empty() || label.len() > 63)
+        });
+        anyhow::ensure!(
+            bad.is_none(),
+            "`dns.name_servers`: {:?} is not a valid server name",
+            bad.map_or("", |name| name)
+        );
+        Ok(())
+    }
+}
+
+fn servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<SocketAddr>>, D::Error> {
+    let texts = Vec::<String>::deserialize(deserializer)?;
+    let server = |text: &String| {
+        let address = text.parse().or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, DNS_PORT)));
+        address.map_err(|_| {
+            serde::de::Error::custom(format!(
+                "{text:?} is not the address of a DNS server, such as \"9.9.9.9\""
+            ))
+        })
+    };
+    texts.iter().map(server).collect::<Result<_, _>>().map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(table: &str) -> Result<DnsSettings, String> {
+        let keys: DnsSettings = toml::from_str(table).map_err(|error| error.to_string())?;
+        keys.check().map_err(|error| error.to_string())?;
+        Ok(keys)
+    }
+
+    #[test]
+    fn upstreams_are_addresses_with_or_without_a_port() {
+        assert_eq!(read("").unwrap(), DnsSettings::default());
+        assert_eq!(read("upstreams = []").unwrap().upstreams, Some(Vec::new()));
+        let upstreams = read("upstreams = [\"9.9.9.9\", \"[2001:db8::1]:5353\"]").unwrap().upstreams.unwrap();
+        assert_eq!(upstreams, ["9.9.9.9:53".parse().unwrap(), "[2001:db8::1]:5353".parse().unwrap()]);
+        assert!(read("upstreams = [\"dns.example\"]").unwrap_err().contains("dns.example"));
+        assert!(read("upstream = []").unwrap_err().contains("upstream"));
+    }
+
+    #[test]
+    fn public_bind_requires_name_servers() {
+        assert!(read("public_bind = \"0.0.0.0:53\"").unwrap_err().contains("name_servers"));
+        let keys = "public_bind = \"0.0.0.0:53\"\nname_servers = { \"NS1.example.net.\" = [\"192.0.2.1\"] }";
+        assert_eq!(read(keys).unwrap().servers()[0].name, "ns1.example.net");
+        assert!(read("name_servers = { \"a..b\" = [] }").unwrap_err().contains("a..b"));
+    }
+}

@@ -1,0 +1,120 @@
+//! The node's DNS server and its sockets.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use skein_cluster::SnapshotReader;
+use skein_cluster::backhaul::Peers;
+use skein_cluster::registry::{RaftRegistry, Registry as _};
+use skein_dns::{Dns, DnsClient, DnsConfig, Sockets, Upstream};
+use skein_model::NetworkId;
+use skein_model::facts::Facts;
+use skein_supervise::SupervisorMessage;
+use tokio_util::sync::CancellationToken;
+
+use super::config::DnsSettings;
+use super::supervised_task;
+
+/// The bound sockets of the DNS server, before it answers queries.
+pub(super) struct BoundSockets {
+    private: Sockets,
+    public: Option<Sockets>,
+}
+
+impl BoundSockets {
+    /// Binds the sockets. If the configuration leaves the port open, the private socket gets the port of the last run
+    /// if that is free.
+    pub(super) fn new(settings: &DnsSettings, last_port: u16) -> anyhow::Result<Self> {
+        let last_address = SocketAddr::new(settings.bind.ip(), last_port);
+        let reused =
+            (settings.bind.port() == 0 && last_port != 0).then(|| Sockets::bind(last_address).ok()).flatten();
+        let private = reused.map_or_else(|| bind(settings.bind, "dns.bind"), Ok)?;
+        let public = settings.public_bind.map(|at| bind(at, "dns.public_bind")).transpose()?;
+        Ok(Self { private, public })
+    }
+
+    /// The address of the private socket.
+    pub(super) fn local_addr(&self) -> anyhow::Result<SocketAddr> {
+        Ok(self.private.local_addr()?)
+    }
+
+    /// Answers queries until the node shuts down.
+    pub(super) async fn serve(
+        self,
+        root: &ractor::ActorRef<SupervisorMessage>,
+        dns: &Dns,
+        registry: &RaftRegistry,
+    ) -> anyhow::Result<()> {
+        let Self { private, public } = self;
+        let (server, registry) = (dns.clone(), registry.clone());
+        supervised_task::add(root, "dns", move |cancel| {
+            let (dns, sockets, registry) = (server.clone(), private.try_clone(), registry.clone());
+            Box::pin(async move {
+                // Answers depend on the client's network, so the server waits until the default network is known.
+                let Some(network) = cancel.run_until_cancelled(default_network(registry)).await.flatten()
+                else {
+                    return;
+                };
+                serve_sockets(dns, sockets, DnsClient::Network(network), cancel).await;
+            })
+        })
+        .await?;
+        let Some(public) = public else { return Ok(()) };
+        tracing::info!(at = %public.local_addr()?, "public DNS for the base domain is served");
+        let server = dns.clone();
+        supervised_task::add(root, "public dns", move |cancel| {
+            Box::pin(serve_sockets(server.clone(), public.try_clone(), DnsClient::Public, cancel))
+        })
+        .await
+    }
+}
+
+fn bind(at: SocketAddr, key: &str) -> anyhow::Result<Sockets> {
+    Sockets::bind(at).with_context(|| {
+        format!("DNS can't listen on {at}; is the port in use, or does it need a privilege? Set `{key}` to another address")
+    })
+}
+
+async fn serve_sockets(
+    dns: Dns,
+    sockets: std::io::Result<Sockets>,
+    client: DnsClient,
+    cancel: CancellationToken,
+) {
+    let result = match sockets {
+        Ok(sockets) => skein_dns::serve(dns, sockets, client, cancel).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = result {
+        tracing::error!(%error, "the DNS server failed");
+    }
+}
+
+/// Creates the DNS server.
+pub(super) fn server(
+    settings: &DnsSettings,
+    reader: SnapshotReader,
+    peers: Arc<Peers>,
+) -> anyhow::Result<Dns> {
+    let upstream = match &settings.upstreams {
+        Some(servers) if servers.is_empty() => None,
+        Some(servers) => Some(Upstream::new(servers)?),
+        // A computer without a configured resolver can still serve private names.
+        None => Upstream::system()
+            .inspect_err(|error| tracing::warn!(%error, "queries for public names are refused: there is no upstream DNS server"))
+            .ok(),
+    };
+    Ok(Dns::new(DnsConfig { upstream, servers: settings.servers(), ..DnsConfig::default() }, reader, peers))
+}
+
+/// The default network of the organization `personal`, once the registry has it.
+async fn default_network(registry: RaftRegistry) -> Option<NetworkId> {
+    let mut states = registry.watch();
+    let found = states.wait_for(|(_, state)| find_default_network(state).is_some()).await.ok()?.clone();
+    find_default_network(&found.1)
+}
+
+fn find_default_network(state: &Facts) -> Option<NetworkId> {
+    Some(state.network_by_name(state.org_by_slug("personal")?.id, "default")?.id)
+}

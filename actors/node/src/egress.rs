@@ -1,0 +1,235 @@
+//! Static egress addresses: a Machine to which the registry has given a pair of them connects to other computers from
+//! these addresses only.
+//!
+//! The node whose server has the pair opens the connections, also those of Machines on other nodes of its region, which
+//! reach it through the backhaul ([`relay`]). If it cannot be reached, the connections fail, and [`reachability`] adds
+//! an event to the Machines. [`assignments`] assigns pairs to Machines. [`node_address`] finds the address for Machines
+//! without a pair.
+
+pub(super) mod assignments;
+mod node_address;
+pub(super) mod reachability;
+mod relay;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use skein_cluster::BoxFuture;
+use skein_cluster::backhaul::Backhaul;
+use skein_cluster::descriptors::{self, DescriptorUse};
+use skein_cluster::entropy::Entropy;
+use skein_cluster::registry::{RaftRegistry, Registry as _};
+use skein_machine::EgressAddresses;
+use skein_model::facts::{AddressPair, Command, EgressPair};
+use skein_model::isolation::Isolation;
+use skein_model::wire::EgressOffer;
+use skein_model::{AppId, MachineId, NodeNumber, Random as _};
+use skein_splice::Stream;
+use skein_supervise::TaskGroup;
+use tokio::net::UdpSocket;
+
+use super::outside_address;
+
+/// The longest wait until this node knows which pair a new Machine has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// An address of no computer, from the documentation prefix of RFC 9637. Only the route to it matters.
+const ELSEWHERE: Ipv6Addr = Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1);
+
+/// The static egress addresses of a node. Clones share them.
+#[derive(Clone)]
+pub struct Egress {
+    pub(super) own: NodeNumber,
+    pub(super) registry: RaftRegistry,
+    pub(super) backhaul: Backhaul,
+    /// The addresses of this server that apps can get: `egress_addresses` in the configuration.
+    pub(super) pool: Arc<[AddressPair]>,
+    pub(super) isolation: Isolation,
+    /// Owns the tasks that carry datagrams to other nodes.
+    pub(super) tasks: TaskGroup,
+}
+
+impl std::fmt::Debug for Egress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Egress").field("pool", &self.pool).finish_non_exhaustive()
+    }
+}
+
+/// A connection to another computer.
+pub(super) struct OutsideConnection {
+    pub(super) stream: Box<dyn Stream>,
+    /// The address that the other computer sees.
+    pub(super) source: SocketAddr,
+}
+
+impl Egress {
+    /// What this node offers to apps of its region.
+    pub fn offer(&self) -> EgressOffer {
+        let mut offer = EgressOffer { pairs: Vec::new(), missing: Vec::new(), isolation: self.isolation };
+        for pair in self.pool.iter() {
+            let missing = missing_addresses(pair);
+            if missing.is_empty() {
+                offer.pairs.push(*pair);
+            }
+            offer.missing.extend(missing);
+        }
+        offer
+    }
+
+    /// Logs the configured addresses that this server does not have.
+    pub(super) fn check_pool(&self) {
+        let missing = self.offer().missing;
+        if !missing.is_empty() {
+            tracing::warn!(
+                ?missing,
+                "no interface has these addresses of `egress_addresses`, so apps can't use them; add them with `ip addr add`"
+            );
+        }
+    }
+
+    /// Connects a Machine of this node to another computer: from its pair, or from the address of this node if it has
+    /// none.
+    ///
+    /// # Errors
+    /// If the other computer or the node of the pair can't be reached.
+    pub(super) async fn connect(
+        &self,
+        machine: Option<MachineId>,
+        to: SocketAddr,
+    ) -> io::Result<OutsideConnection> {
+        match self.pair_of(machine) {
+            Some((machine, pair)) if pair.node != self.own => self.connect_remote(machine, &pair, to).await,
+            pair => self.connect_here(pair.map(|(_, pair)| pair.addresses), to).await,
+        }
+    }
+
+    /// Connects a Machine of this node to another computer, and returns the source address that the
+    /// other computer sees.
+    ///
+    /// # Errors
+    /// As for the Machine's own connections.
+    pub async fn source_address(&self, machine: MachineId, to: SocketAddr) -> io::Result<SocketAddr> {
+        self.connect(Some(machine), to).await.map(|connection| connection.source)
+    }
+
+    /// As [`Self::connect`], by UDP.
+    ///
+    /// # Errors
+    /// If the node of the pair can't be reached, or no route leads to `to`.
+    pub(super) async fn open_udp(&self, machine: Option<MachineId>, to: SocketAddr) -> io::Result<UdpSocket> {
+        match self.pair_of(machine) {
+            Some((machine, pair)) if pair.node != self.own => self.open_remote_udp(machine, &pair, to).await,
+            pair => self.open_udp_here(pair.map(|(_, pair)| pair.addresses), to).await,
+        }
+    }
+
+    /// Returns the loopback address that stands for a Machine's pair in a testbed, after asking the node of the pair
+    /// whether it is in service. `None` if the Machine has no such pair.
+    ///
+    /// # Errors
+    /// If the node of the pair can't be reached. Any node of a testbed could bind the address, but on servers the
+    /// connection would fail.
+    pub(super) async fn check_stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
+        let facts = self.registry.state();
+        let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_simulated()) else {
+            return Ok(None);
+        };
+        reachability::check(self, &facts, pair).await?;
+        Ok(Some(pair.addresses.v4.into()))
+    }
+
+    fn pair_of(&self, machine: Option<MachineId>) -> Option<(MachineId, Arc<EgressPair>)> {
+        let machine = machine?;
+        self.registry.state().egress_of_machine(machine).map(|pair| (machine, Arc::clone(pair)))
+    }
+
+    async fn connect_here(&self, pair: Option<AddressPair>, to: SocketAddr) -> io::Result<OutsideConnection> {
+        let to = outside_address::check(to)?;
+        let stream = match self.source(pair, to.ip())? {
+            Some(source) => descriptors::connect_from(source, to, DescriptorUse::Client).await?,
+            None => descriptors::connect(to, DescriptorUse::Client).await?,
+        };
+        Ok(OutsideConnection { source: stream.local_addr()?, stream: Box::new(stream) })
+    }
+
+    async fn open_udp_here(&self, pair: Option<AddressPair>, to: SocketAddr) -> io::Result<UdpSocket> {
+        let to = outside_address::check(to)?;
+        udp_socket(self.source(pair, to.ip())?, to).await
+    }
+
+    /// The address that a connection from this node is bound to; `None` to let the kernel choose.
+    fn source(&self, pair: Option<AddressPair>, to: IpAddr) -> io::Result<Option<IpAddr>> {
+        // Stand-ins are loopback addresses, which no other computer could answer.
+        if let Some(pair) = pair.filter(|pair| !pair.is_simulated()) {
+            return Ok(Some(pair.source_for(to)));
+        }
+        if self.pool.iter().all(AddressPair::is_simulated) {
+            return Ok(None);
+        }
+        node_address::source_for(to, |ip| self.is_reserved(ip)).map(Some)
+    }
+
+    /// Whether an app has the address, or can get it from this node.
+    fn is_reserved(&self, ip: IpAddr) -> bool {
+        let facts = self.registry.state();
+        let allocated = facts.egress().map(|pair| &pair.addresses);
+        self.pool.iter().chain(allocated).any(|pair| pair.source_for(ip) == ip)
+    }
+}
+
+impl EgressAddresses for Egress {
+    fn assign(&self, machine: MachineId, app: AppId) -> BoxFuture<'static, Result<(), String>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let facts = this.registry.state();
+            let region = facts.node(this.own).map(|node| node.region);
+            if !region.is_some_and(|region| facts.has_shared_egress(app, region)) {
+                return Ok(());
+            }
+            if this.isolation == Isolation::Portable {
+                return Err(format!(
+                    "the app has static egress addresses in this region, and {PORTABLE_HAS_NO_EGRESS}"
+                ));
+            }
+            let (machines, random) = ([machine].into(), Entropy::default().next_u64() as u32);
+            let command = Command::AssignEgress { app, node: this.own, machines, random };
+            let (_, index) = this.registry.propose(command).await.map_err(|error| error.to_string())?;
+            let mut applied = this.registry.watch();
+            let caught_up = applied.wait_for(|(applied, _)| *applied >= index);
+            match tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) | Err(_) => Err("this node does not follow the registry; try again".to_owned()),
+            }
+        })
+    }
+
+    fn public_ip(&self, machine: MachineId) -> Option<Ipv6Addr> {
+        let pair = self.registry.state().egress_of_machine(machine).map(|pair| pair.addresses.v6);
+        pair.or_else(|| match node_address::source_for(ELSEWHERE.into(), |ip| self.is_reserved(ip)) {
+            Ok(IpAddr::V6(source)) if !source.is_loopback() => Some(source),
+            Ok(_) | Err(_) => None,
+        })
+    }
+}
+
+/// Why `portable` Machines can't have static egress addresses.
+pub const PORTABLE_HAS_NO_EGRESS: &str = "this node's Machines can't use static egress addresses: with the \
+    isolation `portable` they connect from the node's address (`skein doctor` shows what `netns` needs)";
+
+/// The addresses of the pair that no interface of this server has.
+fn missing_addresses(pair: &AddressPair) -> Vec<IpAddr> {
+    if pair.is_simulated() {
+        return Vec::new();
+    }
+    let addresses = [IpAddr::V4(pair.v4), IpAddr::V6(pair.v6)];
+    addresses.into_iter().filter(|ip| StdUdpSocket::bind((*ip, 0)).is_err()).collect()
+}
+
+/// A UDP socket with this address that is connected to `to`.
+pub(super) async fn udp_socket(source: Option<IpAddr>, to: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((source.unwrap_or(any), 0)).await?;
+    socket.connect(to).await?;
+    Ok(socket)
+}

@@ -1,0 +1,71 @@
+//! Raises the cluster's format level once every node runs a release that can read the next level.
+
+use std::time::Duration;
+
+use skein_cluster::backhaul::Backhaul;
+use skein_cluster::registry::{RaftRegistry, Registry as _};
+use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
+use skein_model::wire::Query;
+use skein_model::{NodeNumber, codec};
+use tokio_util::sync::CancellationToken;
+
+/// The pause before nodes are asked again, and before a node checks again whether it is the leader.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout for a node's answer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Raises the level whenever this node is the leader, until cancelled.
+pub(super) async fn run(
+    registry: RaftRegistry,
+    own: NodeNumber,
+    backhaul: Backhaul,
+    cancel: CancellationToken,
+) {
+    let raising = async {
+        let mut states = registry.watch();
+        loop {
+            let state = states.borrow_and_update().1.clone();
+            if state.level() >= NEWEST_LEVEL {
+                return;
+            }
+            if registry.status().leader == Some(own) {
+                let level = common_level(&state, own, &backhaul).await;
+                if level > state.level() {
+                    match registry.propose(Command::RaiseLevel { level }).await {
+                        Ok(_) => {
+                            tracing::info!(level, "all nodes support this format level; it is now used")
+                        }
+                        Err(error) => {
+                            tracing::warn!(%error, level, "the format level was not raised; it is retried")
+                        }
+                    }
+                }
+            }
+            // A new leader does not change the registry's state, so `changed` does not report it. The timeout repeats
+            // the check.
+            if matches!(tokio::time::timeout(CHECK_INTERVAL, states.changed()).await, Ok(Err(_))) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = cancel.cancelled() => return,
+        () = raising => {}
+    }
+    cancel.cancelled().await;
+}
+
+/// The newest level that every node of the registry can read. A node that does not answer, or whose release does not
+/// know the request, counts as level 1.
+async fn common_level(state: &Facts, own: NodeNumber, backhaul: &Backhaul) -> u32 {
+    let mut level = NEWEST_LEVEL;
+    for node in state.nodes().filter(|node| node.number != own) {
+        let answer = backhaul.ask(node.number, Query::Level, RESPONSE_TIMEOUT).await.ok();
+        let read = answer.and_then(|answer| codec::decode::<u32>(&answer).ok()).unwrap_or(1);
+        if read < NEWEST_LEVEL {
+            tracing::debug!(node = %node.name, read, "the format level is not raised before this node supports it");
+        }
+        level = level.min(read);
+    }
+    level
+}

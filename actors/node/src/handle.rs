@@ -1,0 +1,178 @@
+//! The handle through which the API and peers reach the parts of a running node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use skein_cluster::backhaul::{Backhaul, Peers};
+use skein_cluster::gossip::{Gossip, Membership as _};
+use skein_cluster::identity::Identity;
+use skein_cluster::metrics::Durations;
+use skein_cluster::publish::PublishStatus;
+use skein_cluster::registry::{RaftRegistry, Registry as _};
+use skein_cluster::{SnapshotReader, barrier};
+use skein_dns::Dns;
+use skein_edge::Edge;
+use skein_machine::Machines;
+use skein_model::isolation::Isolation;
+use skein_model::key::NodeRecord;
+use skein_model::region::Regions;
+use skein_model::wire::NodeVersions;
+use skein_model::{NodeName, NodeNumber, RegionCode};
+use skein_wireguard::PacketRouter;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::activity::ActivityFeed;
+use super::autostop::Autostop;
+use super::config::AppPorts;
+use super::egress::Egress;
+use super::faults::InjectedFaults;
+use super::links::LinkRules;
+use super::mappings::Mappings;
+use super::transport::{BackhaulTransport, GossipOnly};
+
+/// The parts of a running node.
+#[derive(Clone)]
+pub struct NodeHandle {
+    pub name: NodeName,
+    pub number: NodeNumber,
+    pub region: RegionCode,
+    /// The node's identity. Join tokens contain the hash of its authority.
+    pub identity: Arc<Identity>,
+    /// Snapshots of the cluster as this node sees it.
+    pub reader: SnapshotReader,
+    /// The replicated registry of organizations, apps and nodes.
+    pub registry: RaftRegistry,
+    /// The Machines of this node.
+    pub machines: Machines,
+    /// Connections to other nodes.
+    pub backhaul: Backhaul,
+    /// Round-trip times and failure suspicion of the other nodes.
+    pub peers: Arc<Peers>,
+    /// How long work has waited for the threads that handle requests.
+    pub thread_delays: Arc<Durations>,
+    /// Whether the snapshots are up to date, and counters of their updates.
+    pub publish_status: Arc<PublishStatus>,
+    /// The edge proxy.
+    pub edge: Edge,
+    /// The ports that this node opens for apps; `None` without `public_bind`.
+    pub app_ports: Option<AppPorts>,
+    /// The DNS server.
+    pub dns: Dns,
+    /// The router of the Machines' private network.
+    pub packet_router: PacketRouter,
+    /// The static egress addresses of Machines.
+    pub egress: Egress,
+    /// Autostop and autostart of Machines.
+    pub autostop: Autostop,
+    /// The resolver that checks the DNS records of host names.
+    pub resolver: skein_certs::Resolver,
+    /// The local addresses to which public addresses are mapped in a testbed.
+    pub mappings: Arc<Mappings>,
+    /// The rules of this node's links: simulated latency and injected faults.
+    pub links: Arc<LinkRules>,
+    /// The injected faults of the node itself.
+    pub faults: Arc<InjectedFaults>,
+    /// The known regions.
+    pub regions: Arc<Regions>,
+    /// How the Machines are isolated.
+    pub isolation: Isolation,
+    /// Gossip, which publishes this node's record and its Machines.
+    pub gossip: Gossip,
+    /// The record of this node that gossip publishes.
+    pub record: watch::Sender<NodeRecord>,
+    /// The activity of the cluster, for live views.
+    pub activity: ActivityFeed,
+}
+
+impl NodeHandle {
+    /// The versions of gossip and the registry that this node has reached.
+    ///
+    /// # Errors
+    /// When gossip has ended.
+    pub async fn own_versions(&self) -> anyhow::Result<NodeVersions> {
+        let (generation, version) = self.gossip.own_version().await.context("gossip has ended")?;
+        Ok(NodeVersions { node: self.number, generation, version, applied: self.registry.applied() })
+    }
+
+    /// Returns once every live node has seen everything that this node and each of them knew at the time of the call.
+    ///
+    /// # Errors
+    /// When `timeout` has passed; the error names the nodes that are behind.
+    pub async fn barrier(&self, timeout: Duration) -> anyhow::Result<()> {
+        let own = self.own_versions().await?;
+        let transport = BackhaulTransport(self.backhaul.clone());
+        barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
+        Ok(())
+    }
+
+    /// As [`Self::barrier`], without the registry, so that a node which is behind the registry can be drained.
+    ///
+    /// # Errors
+    /// As [`Self::barrier`].
+    pub async fn gossip_barrier(&self, timeout: Duration) -> anyhow::Result<()> {
+        let own = NodeVersions { applied: 0, ..self.own_versions().await? };
+        let transport = GossipOnly(BackhaulTransport(self.backhaul.clone()));
+        barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
+        Ok(())
+    }
+
+    /// Marks this node as draining, and returns once every live node has seen that. Until then the node still accepts
+    /// requests that the others send.
+    ///
+    /// # Errors
+    /// When some node has not seen the mark after `timeout`. The node stays marked as draining.
+    pub async fn announce_drain(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.set_draining(true);
+        {
+            // The barrier covers only records that gossip already has. The borrow is held meanwhile, so that this
+            // record cannot overwrite a later one.
+            let record = self.record.borrow();
+            self.gossip.set_node(&record).context("this node's record can't be gossiped")?;
+        }
+        self.gossip_barrier(timeout).await
+    }
+
+    /// Whether this node is drained or draining.
+    pub fn is_draining(&self) -> bool {
+        self.record.borrow().draining
+    }
+
+    /// Sends the node's Machines no new requests and waits, at most `timeout`, for those in flight; the edge serves
+    /// later clients through other nodes. The process keeps running.
+    ///
+    /// # Errors
+    /// When requests were still in flight after `timeout`.
+    pub async fn drain(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.set_draining(true);
+        let remaining = self.edge.drain(timeout).await;
+        anyhow::ensure!(remaining == 0, "{remaining} requests were still in flight after {timeout:?}");
+        Ok(())
+    }
+
+    /// Returns once this node was removed from the cluster: its own registry says so, or the other members refuse its
+    /// connections.
+    pub async fn until_removed(&self) {
+        let mut states = self.registry.watch();
+        let removed_in_registry = async {
+            if states.wait_for(|(_, state)| state.was_removed(self.number)).await.is_err() {
+                std::future::pending().await
+            }
+        };
+        tokio::select! {
+            () = removed_in_registry => {}
+            () = self.backhaul.until_removed() => {}
+        }
+    }
+
+    /// Ends the drain: the node accepts requests again.
+    pub fn undrain(&self) {
+        self.edge.undrain();
+        self.set_draining(false);
+    }
+
+    fn set_draining(&self, draining: bool) {
+        self.record.send_if_modified(|record| std::mem::replace(&mut record.draining, draining) != draining);
+    }
+}

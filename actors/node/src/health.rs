@@ -1,0 +1,112 @@
+//! Informs the other nodes through gossip while this node can't follow the registry or trust its copy of it,
+//! or while its snapshot is stale.
+//!
+//! A node with a stale snapshot keeps serving, because all nodes may be stuck on the same change. It only asks its
+//! clients to connect again, so that they can reach another node.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use skein_api_types::STALE_VIEW;
+use skein_cluster::clock;
+use skein_cluster::registry::{Outdated, RaftRegistry};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{NodeHandle, reserve};
+
+/// The interval between two checks of the snapshot, and of the registry's copy.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The current problems of the node.
+#[derive(Debug, Default)]
+struct Problems {
+    /// Why the node can't follow the registry.
+    registry: Option<String>,
+    outdated: Option<Outdated>,
+    is_stale: bool,
+}
+
+/// Follows the node's problems until cancelled.
+pub(super) async fn run(node: NodeHandle, data_dir: PathBuf, cancel: CancellationToken) {
+    let problems = watch::Sender::new(Problems::default());
+    tokio::select! {
+        () = cancel.cancelled() => {}
+        never = follow_registry(&node.registry, &data_dir, &problems) => match never {},
+        never = follow_outdated(&node.registry, &problems) => match never {},
+        never = follow_snapshots(&node, &problems) => match never {},
+        () = publish(&node, problems.subscribe()) => {}
+    }
+}
+
+/// Also creates the disk reserve if it is missing: at the start, and when the registry works again.
+async fn follow_registry(
+    registry: &RaftRegistry,
+    data_dir: &Path,
+    problems: &watch::Sender<Problems>,
+) -> Infallible {
+    loop {
+        if let Err(error) = reserve::create_if_missing(data_dir) {
+            tracing::warn!(%error, "no disk space could be reserved for a start on a full disk");
+        }
+        let trouble = registry.until_trouble().await;
+        tracing::warn!(%trouble, "this node can't follow the registry; until it can, it refuses tokens, unless it is the only node");
+        problems.send_modify(|problems| problems.registry = Some(trouble.to_string()));
+        registry.until_caught_up().await;
+        tracing::info!("this node follows the registry again");
+        problems.send_modify(|problems| problems.registry = None);
+    }
+}
+
+async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
+    loop {
+        let outdated = registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+        if problems.borrow().outdated != outdated {
+            match &outdated {
+                Some(outdated) => tracing::error!(
+                    reason = registry.explain(outdated),
+                    "this node can't trust its registry; until it can, it refuses the tokens of organizations"
+                ),
+                None => tracing::info!("this node's registry is up to date again"),
+            }
+            problems.send_modify(|problems| problems.outdated = outdated);
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn follow_snapshots(node: &NodeHandle, problems: &watch::Sender<Problems>) -> Infallible {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
+        if !problems
+            .send_if_modified(|problems| std::mem::replace(&mut problems.is_stale, is_stale) != is_stale)
+        {
+            continue;
+        }
+        if is_stale {
+            tracing::error!(
+                "the update of this node's view of the cluster is stuck; requests use the last view; restart the node if this lasts"
+            );
+            node.edge.disable_keep_alive();
+        } else {
+            tracing::info!("this node's view of the cluster is updated again");
+            node.edge.enable_keep_alive();
+        }
+    }
+}
+
+async fn publish(node: &NodeHandle, mut problems: watch::Receiver<Problems>) {
+    while problems.changed().await.is_ok() {
+        let trouble = match &*problems.borrow_and_update() {
+            Problems { is_stale: true, .. } => Some(STALE_VIEW.to_owned()),
+            Problems { registry, outdated, .. } => {
+                registry.clone().or(outdated.as_ref().map(Outdated::to_string))
+            }
+        };
+        if let Err(error) = node.gossip.set_trouble(trouble) {
+            tracing::warn!(%error, "the other nodes were not informed");
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Connections from Machines that the router of the private network does not carry itself: to this node's DNS and API,
+//! to public and Flycast addresses of apps (served by this node's edge), to Machines of this node without a network of
+//! their own, and to other computers.
+
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::extract::ConnectInfo;
+use axum::{Extension, Router};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use skein_cluster::descriptors::{self, DescriptorUse};
+use skein_cluster::local::LocalMachine;
+use skein_cluster::{BoxFuture, LocalReader, Peers, SnapshotReader, Upstream};
+use skein_dns::{Dns, DnsClient, Transport};
+use skein_edge::Edge;
+use skein_model::region::Regions;
+use skein_model::sixpn::PrivateAddress;
+use skein_model::suspicion::Proximity;
+use skein_model::udp::ServiceDatagram;
+use skein_model::{MachineId, NodeNumber, relay, sixpn};
+use skein_splice::Stream;
+use skein_supervise::TaskGroup;
+use skein_wireguard::{OutboundFlow, OutsideNetwork};
+use tokio::io::DuplexStream;
+use tokio::net::UdpSocket;
+
+use super::egress::{self, Egress};
+
+/// The port of DNS.
+const DNS_PORT: u16 = 53;
+/// The buffer of an in-process connection, in bytes for each direction.
+const STREAM_BUFFER_BYTES: usize = 16 << 10;
+
+/// Opens connections for Machines. Clones share their state.
+#[derive(Debug, Clone)]
+pub(super) struct OutsideConnector {
+    pub(super) own: NodeNumber,
+    /// Connects Machines to other computers.
+    pub(super) egress: Egress,
+    pub(super) dns: Dns,
+    pub(super) reader: SnapshotReader,
+    /// Round-trip times and failure suspicion of the other nodes.
+    pub(super) peers: Arc<Peers>,
+    pub(super) regions: Arc<Regions>,
+    pub(super) local: LocalReader,
+    /// Owns the tasks that serve connections to the node's own servers.
+    pub(super) tasks: TaskGroup,
+    /// Set when the node begins to serve. Earlier connections are refused.
+    pub(super) servers: Arc<OnceLock<NodeServers>>,
+}
+
+/// The servers of this node that Machines can reach.
+#[derive(Debug)]
+pub(super) struct NodeServers {
+    pub(super) edge: Edge,
+    pub(super) api: Router,
+}
+
+/// The other nodes as packets reach them: a link can be cut for packets while the backhaul still works.
+struct PacketProximity<'a> {
+    peers: &'a Peers,
+    cut: &'a [NodeNumber],
+}
+
+impl Proximity for PacketProximity<'_> {
+    fn rtt(&self, node: NodeNumber) -> Duration {
+        self.peers.rtt(node)
+    }
+
+    fn suspect(&self, node: NodeNumber) -> bool {
+        self.cut.contains(&node) || self.peers.suspect(node)
+    }
+}
+
+impl OutsideNetwork for OutsideConnector {
+    fn is_machine_without_network(&self, machine: PrivateAddress) -> bool {
+        self.machine(machine).is_some()
+    }
+
+    fn serves_flycast(&self, address: Ipv6Addr) -> bool {
+        self.reader.load().registry.flycast_at(address.into()).is_some()
+    }
+
+    fn is_proxied(&self, address: IpAddr) -> bool {
+        self.reader.load().registry.is_proxied(address)
+    }
+
+    fn relay_node(&self, to: NodeNumber, unreachable: &[NodeNumber]) -> Option<NodeNumber> {
+        let seen = PacketProximity { peers: &self.peers, cut: unreachable };
+        relay::via(&self.reader.load(), &seen, &self.regions, self.own, to)
+    }
+
+    fn resolve(&self, client: PrivateAddress, query: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let dns = self.dns.clone();
+        Box::pin(async move { dns.answer(&query, DnsClient::Member(client), Transport::Udp).await })
+    }
+
+    fn connect(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
+        let this = self.clone();
+        Box::pin(async move { this.open_connection(flow).await })
+    }
+
+    fn respond(&self, edge: NodeNumber, response: ServiceDatagram) {
+        if let Some(servers) = self.servers.get() {
+            servers.edge.respond(edge, &response);
+        }
+    }
+
+    fn open_udp(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<UdpSocket>> {
+        let this = self.clone();
+        Box::pin(async move {
+            let (caller, to) = (flow.caller, flow.addresses.to);
+            if let Some(destination) = this.private_destination(to) {
+                let (machine, to) = destination?;
+                return egress::udp_socket(this.stand_in(caller, &machine, to).await?, to).await;
+            }
+            if this.is_proxied(to.ip()) {
+                let to = this.servers()?.edge.local_udp_address(to).await?;
+                return egress::udp_socket(None, to).await;
+            }
+            this.egress.open_udp(this.egress_machine(caller)?, to).await
+        })
+    }
+}
+
+impl OutsideConnector {
+    async fn open_connection(
+        &self,
+        OutboundFlow { caller, addresses }: OutboundFlow,
+    ) -> io::Result<Box<dyn Stream>> {
+        let to = addresses.to;
+        // The Machine's IPv4 address is the same in every Machine, so its unique IPv6 address is used.
+        let from = SocketAddr::new(caller.address().into(), addresses.from.port());
+        if to.ip() == sixpn::NAMESERVER || to.ip() == sixpn::server(caller.network) {
+            return match to.port() {
+                DNS_PORT => Ok(Box::new(self.serve_dns(caller))),
+                sixpn::API_PORT => Ok(Box::new(serve_api(&self.tasks, self.servers()?.api.clone(), from))),
+                _ => Err(io::ErrorKind::ConnectionRefused.into()),
+            };
+        }
+        let registry = Arc::clone(&self.reader.load().registry);
+        if registry.flycast_at(to.ip()).is_some_and(|address| address.network == caller.network) {
+            return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
+        }
+        if let Some(destination) = self.private_destination(to) {
+            let (machine, to) = destination?;
+            return Ok(match self.stand_in(caller, &machine, to).await? {
+                Some(source) => {
+                    Box::new(descriptors::connect_from(source, to, DescriptorUse::Machine).await?)
+                }
+                None => Box::new(machine.upstream.connect(to.into()).await?),
+            });
+        }
+        if registry.is_proxied(to.ip()) {
+            return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
+        }
+        Ok(self.egress.connect(self.egress_machine(caller)?, to).await?.stream)
+    }
+
+    /// The calling Machine, whose static egress addresses the connection must use if it has some. `None` if no Machine
+    /// has any, and for users' computers.
+    ///
+    /// # Errors
+    /// If this node has no such Machine. It could have static addresses, and must not connect from another.
+    fn egress_machine(&self, caller: PrivateAddress) -> io::Result<Option<MachineId>> {
+        if caller.is_peer() || self.egress.registry.state().egress().next().is_none() {
+            return Ok(None);
+        }
+        let machines = self.local.load();
+        let address = caller.address();
+        let is_caller = |machine: &&Arc<LocalMachine>| matches!(&machine.upstream, Upstream::Inside(own, _) if own.v6 == address);
+        let found = machines.iter().map(|(_, machine)| machine).find(is_caller).map(|machine| machine.id);
+        found.map(Some).ok_or_else(|| io::ErrorKind::HostUnreachable.into())
+    }
+
+    /// The source address of a connection to `server` if it is a server on this computer (`--external`) and the caller
+    /// has static egress addresses of a testbed. These are loopback addresses, which only such servers can see.
+    ///
+    /// # Errors
+    /// If the node of the caller's addresses can't be reached.
+    async fn stand_in(
+        &self,
+        caller: PrivateAddress,
+        server: &LocalMachine,
+        to: SocketAddr,
+    ) -> io::Result<Option<IpAddr>> {
+        let is_external = matches!(server.upstream, Upstream::External(_));
+        if !is_external || !to.ip().is_loopback() || !to.is_ipv4() {
+            return Ok(None);
+        }
+        match self.machine_id(caller) {
+            Some(machine) => self.egress.check_stand_in(machine).await,
+            None => Ok(None),
+        }
+    }
+
+    /// The id of the Machine with this address, on any node.
+    fn machine_id(&self, address: PrivateAddress) -> Option<MachineId> {
+        let snapshot = self.reader.load();
+        let mut machines = snapshot.nodes.get(&address.node)?.machines.iter();
+        machines.find(|(_, machine)| machine.record.number == address.number).map(|(id, _)| *id)
+    }
+
+    fn servers(&self) -> io::Result<&NodeServers> {
+        self.servers.get().ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+    }
+
+    /// The Machine of this node with the address `private_address`, if it runs without a network namespace of its own.
+    fn machine(&self, private_address: PrivateAddress) -> Option<Arc<LocalMachine>> {
+        let snapshot = self.reader.load();
+        let node = snapshot.nodes.get(&self.own).filter(|_| private_address.node == self.own)?;
+        let (id, machine) =
+            node.machines.iter().find(|(_, machine)| machine.record.number == private_address.number)?;
+        let app = snapshot.registry.app(machine.record.app)?;
+        let local = self.local.load().get(id).map(Arc::clone)?;
+        let inside = matches!(local.upstream, Upstream::Inside(..));
+        (app.network == private_address.network && !inside).then_some(local)
+    }
+
+    /// The Machine and local address that serve a port of the private network. `None` if `to` is not a private address.
+    fn private_destination(&self, to: SocketAddr) -> Option<io::Result<(Arc<LocalMachine>, SocketAddr)>> {
+        let IpAddr::V6(ip) = to.ip() else { return None };
+        let private_address = PrivateAddress::of(ip)?;
+        let found = self.machine(private_address).and_then(|machine| {
+            let at = machine.upstream.destination(to.port())?.address;
+            Some((machine, at))
+        });
+        Some(found.ok_or_else(|| io::ErrorKind::ConnectionRefused.into()))
+    }
+
+    /// Serves DNS over an in-process connection.
+    fn serve_dns(&self, client: PrivateAddress) -> DuplexStream {
+        let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);
+        let dns = self.dns.clone();
+        let shutdown = self.tasks.shutdown_token().clone();
+        // The task ends when the client disconnects or is idle, and when the node shuts down.
+        self.tasks.spawn(async move {
+            let result = shutdown
+                .run_until_cancelled(dns.serve_connection(server_end, DnsClient::Member(client)))
+                .await;
+            if let Some(Err(error)) = result {
+                tracing::debug!(%error, "the DNS connection of a Machine failed");
+            }
+        });
+        client_end
+    }
+}
+
+/// Serves the API over an in-process connection until the node shuts down. The connection avoids this computer's
+/// loopback, because callers on loopback have more rights.
+fn serve_api(tasks: &TaskGroup, api: Router, client: SocketAddr) -> DuplexStream {
+    let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);
+    let service = TowerToHyperService::new(api.layer(Extension(ConnectInfo(client))));
+    let shutdown = tasks.shutdown_token().clone();
+    tasks.spawn(async move {
+        let serving = http1::Builder::new().serve_connection(TokioIo::new(server_end), service);
+        if let Some(Err(error)) = shutdown.run_until_cancelled(serving).await {
+            tracing::debug!(%error, %client, "the connection of a Machine to the API failed");
+        }
+    });
+    client_end
+}

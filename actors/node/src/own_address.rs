@@ -1,0 +1,102 @@
+//! Keeps the registry's address of this node up to date, and detects a second process with the same identity, as a
+//! copied data directory causes. Of two such processes, one ends.
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use skein_cluster::registry::{RaftRegistry, Registry as _};
+use skein_cluster::{Backhaul, DuplicateProcess};
+use skein_model::facts::Command;
+use skein_model::wire::Query;
+use skein_model::{NodeName, NodeNumber, codec};
+
+/// The pause before a failed update of the registry is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which another node is asked for the address that its registry has for this node.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Fails if another process with this node's identity answers at the address that the registry has for this node.
+///
+/// # Errors
+/// When there is such a process.
+pub(super) async fn check_no_duplicate(
+    registry: &RaftRegistry,
+    backhaul: &Backhaul,
+    number: NodeNumber,
+    name: &NodeName,
+) -> anyhow::Result<()> {
+    let registered = registry.state().node(number).map(|node| node.backhaul);
+    match registered.filter(|registered| *registered != backhaul.local_addr()) {
+        Some(other_address) if backhaul.find_duplicate(other_address).await.is_some() => anyhow::bail!(
+            "the node {name} runs already: a process with its identity answers at {other_address}; a copy of its data \
+             directory is no node of its own: give this one an empty directory and `--join`, or end the other first"
+        ),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Keeps this node's address in the registry up to date. Returns when another process has taken over the identity, with
+/// the address of that process.
+///
+/// This detects copies that could not reach each other when the later one started. A process whose registered address
+/// differs from its own contacts that address. Only the older process ends, so the two never both end.
+pub(super) async fn run(registry: RaftRegistry, backhaul: Backhaul, number: NodeNumber) -> SocketAddr {
+    tokio::select! {
+        other_address = update_registry(&registry, &backhaul, number) => other_address,
+        other_address = poll_other_nodes(&registry, &backhaul, number) => other_address,
+    }
+}
+
+/// Asks the other nodes in turn, because a copy with this node's identity may keep registry updates from arriving here.
+async fn poll_other_nodes(registry: &RaftRegistry, backhaul: &Backhaul, number: NodeNumber) -> SocketAddr {
+    let own = backhaul.local_addr();
+    let mut last = number;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let state = registry.state();
+        let others = || state.nodes().map(|node| node.number).filter(|other| *other != number);
+        let Some(next) = others().find(|other| *other > last).or_else(|| others().next()) else { continue };
+        last = next;
+        // A node that does not answer is asked again in a later round.
+        let Ok(answer) = backhaul.ask(next, Query::ListenAddress, CHECK_INTERVAL).await else { continue };
+        if let Ok(other_address) = codec::decode::<SocketAddr>(&answer)
+            && other_address != own
+            && backhaul.find_duplicate(other_address).await == Some(DuplicateProcess::StartedLater)
+        {
+            return other_address;
+        }
+    }
+}
+
+async fn update_registry(registry: &RaftRegistry, backhaul: &Backhaul, number: NodeNumber) -> SocketAddr {
+    let own = backhaul.local_addr();
+    let mut states = registry.watch();
+    // [`check_no_duplicate`] has just checked the address.
+    let mut is_checked = true;
+    loop {
+        let (_, state) = states.borrow_and_update().clone();
+        let registered = state.node(number).map(|node| node.backhaul);
+        if let Some(other_address) = registered.filter(|registered| *registered != own) {
+            if !is_checked
+                && backhaul.find_duplicate(other_address).await == Some(DuplicateProcess::StartedLater)
+            {
+                return other_address;
+            }
+            if let Err(error) = registry.propose(Command::MoveNode { number, backhaul: own }).await {
+                tracing::warn!(%error, "this node's address was not stored in the registry");
+            }
+        }
+        is_checked = false;
+        let changed = states.changed();
+        let changed = match registered {
+            Some(registered) if registered == own => changed.await,
+            // The update failed: it is retried after the pause.
+            Some(_) | None => tokio::time::timeout(RETRY_INTERVAL, changed).await.unwrap_or(Ok(())),
+        };
+        if changed.is_err() {
+            return pending().await;
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The private network of this node's Machines: the packet router, its tunnels, and the tasks that keep the router's
+//! peers and packet filters up to date.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use skein_cluster::identity::Identity;
+use skein_cluster::mesh::MeshSocket;
+use skein_cluster::registry::RaftRegistry;
+use skein_cluster::{LinkTable, SnapshotReader};
+use skein_model::NodeNumber;
+use skein_model::key::WireGuardEndpoint;
+use skein_model::sixpn::PrivateAddress;
+use skein_model::snapshot::Snapshot;
+use skein_supervise::{SupervisorMessage, TaskGroup};
+use skein_wireguard::{Mesh, MeshSecret, PacketRouter, Peer};
+use tokio_util::sync::CancellationToken;
+
+use super::outside_network::OutsideConnector;
+use super::policies::FilteringRouter;
+use super::supervised_task;
+
+/// How long the packets of Machines wait for the registry after a start. Then the policies on this node's disk apply,
+/// so that apps do not depend on the other nodes.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before the registry is asked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The private network, as the rest of the node uses it.
+pub(super) struct PrivateNetwork {
+    /// The router that receives the packets of Machines.
+    pub(super) router: PacketRouter,
+    /// The same router, for the actors of Machines.
+    pub(super) filtering: Arc<FilteringRouter>,
+    /// The WireGuard address and key that other nodes connect to.
+    pub(super) endpoint: WireGuardEndpoint,
+    own: NodeNumber,
+    links: LinkTable,
+    registry: RaftRegistry,
+}
+
+impl PrivateNetwork {
+    /// Creates the network on `socket`. No packets are carried before [`Self::serve`].
+    pub(super) fn new(
+        socket: UdpSocket,
+        identity: &Identity,
+        links: LinkTable,
+        outside: OutsideConnector,
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<Self> {
+        let at = socket.local_addr()?;
+        let (socket, delivery) =
+            MeshSocket::new(socket, links.clone()).context("use the socket of the private network")?;
+        let shutdown = tasks.shutdown_token().clone();
+        tasks.spawn(async move {
+            shutdown.run_until_cancelled(delivery).await;
+        });
+        let secret = MeshSecret::new(identity.wireguard_secret());
+        let endpoint = WireGuardEndpoint { at, key: secret.public() };
+        let own = identity.number();
+        let registry = outside.egress.registry.clone();
+        let router = PacketRouter::new(own, Mesh::new(secret, socket), Arc::new(outside));
+        let filtering = Arc::new(FilteringRouter::new(router.clone(), registry.clone()));
+        Ok(Self { router, filtering, endpoint, own, links, registry })
+    }
+
+    /// Carries packets until the node shuts down.
+    pub(super) async fn serve(
+        self,
+        root: &ractor::ActorRef<SupervisorMessage>,
+        reader: &SnapshotReader,
+    ) -> anyhow::Result<()> {
+        let router = self.router.clone();
+        supervised_task::add(root, "private network", move |cancel| {
+            let router = router.clone();
+            Box::pin(async move {
+                if let Err(error) = router.run(cancel).await {
+                    tracing::error!(%error, "the socket of the private network failed");
+                }
+            })
+        })
+        .await?;
+        let (router, filtering, own, snapshots) =
+            (self.router.clone(), self.filtering, self.own, reader.clone());
+        let registry = self.registry;
+        supervised_task::add(root, "network policies", move |cancel| {
+            let opening =
+                open(router.clone(), Arc::clone(&filtering), registry.clone(), snapshots.clone(), own);
+            let filtering = Arc::clone(&filtering);
+            Box::pin(async move {
+                cancel.run_until_cancelled(opening).await;
+                filtering.follow_registry(cancel).await;
+            })
+        })
+        .await?;
+        let (router, own, links, reader) = (self.router, self.own, self.links, reader.clone());
+        supervised_task::add(root, "private network peers", move |cancel| {
+            Box::pin(update_peers(router.clone(), own, links.clone(), reader.clone(), cancel))
+        })
+        .await
+    }
+}
+
+/// Opens the router once it knows what the packets of Machines may reach. After a start, the registry can lack policies:
+/// those that were made while the node was away, and those that it applied just before a crash.
+async fn open(
+    router: PacketRouter,
+    filtering: Arc<FilteringRouter>,
+    registry: RaftRegistry,
+    reader: SnapshotReader,
+    own: NodeNumber,
+) {
+    let catching_up = async {
+        while let Err(error) = registry.catch_up().await {
+            tracing::debug!(%error, "the packets of Machines wait for the registry");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        // The first snapshot tells which addresses the proxy serves.
+        let mut versions = reader.watch();
+        while !reader.load().nodes.contains_key(&own) && versions.changed().await.is_ok() {}
+    };
+    if filtering.has_members() && tokio::time::timeout(CATCH_UP_TIMEOUT, catching_up).await.is_err() {
+        tracing::warn!(
+            "the registry has not caught up; Machines have the network policies that this node has stored"
+        );
+    }
+    filtering.refresh();
+    router.open();
+}
+
+/// Keeps the router up to date with the tunnel endpoints of other nodes, which gossip publishes, and with the WireGuard
+/// peers in the registry, whichever gateway they use.
+async fn update_peers(
+    router: PacketRouter,
+    own: NodeNumber,
+    links: LinkTable,
+    reader: SnapshotReader,
+    cancel: CancellationToken,
+) {
+    let mut versions = reader.watch();
+    let mut applied = None;
+    loop {
+        versions.mark_unchanged();
+        let current = tunnel_endpoints(&reader.load(), own);
+        if applied.as_ref() != Some(&current) {
+            let (nodes, peers) = &current;
+            links.set_mesh_addresses(nodes.iter().map(|(number, end)| (*number, end.at)).collect());
+            router.set_endpoints(nodes.iter().map(|(number, end)| (*number, (*end).into())), peers);
+            applied = Some(current);
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            changed = versions.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// The tunnel endpoints of the other nodes, and all WireGuard peers.
+fn tunnel_endpoints(
+    snapshot: &Snapshot,
+    own: NodeNumber,
+) -> (BTreeMap<NodeNumber, WireGuardEndpoint>, Vec<Peer>) {
+    let others = snapshot.nodes.iter().filter(|(number, _)| **number != own);
+    let nodes = others.filter_map(|(number, node)| Some((*number, node.record.wireguard?)));
+    let peers = snapshot.registry.peers().map(|peer| {
+        let address = PrivateAddress { network: peer.network, node: peer.node, number: peer.number };
+        Peer { address, key: peer.key }
+    });
+    (nodes.collect(), peers.collect())
+}
+
+/// Binds the socket. If the configuration leaves the port open, the port of the last run is reused if it is free.
+pub(super) fn bind(address: SocketAddr, last_port: u16) -> anyhow::Result<UdpSocket> {
+    let last_address = SocketAddr::new(address.ip(), last_port);
+    let reused =
+        (address.port() == 0 && last_port != 0).then(|| UdpSocket::bind(last_address).ok()).flatten();
+    reused.map_or_else(|| UdpSocket::bind(address), Ok).with_context(|| {
+        format!(
+            "the private network can't listen on {address}; is the port in use? Set `wireguard_bind` to another address, or to port 0"
+        )
+    })
+}

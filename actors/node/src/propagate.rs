@@ -1,0 +1,95 @@
+//! Tasks that pass changes of the registry, of Machines and of this node's record on to other parts of the node.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use skein_cluster::backhaul::{Backhaul, PeerRecord};
+use skein_cluster::gossip::{Gossip, Membership as _};
+use skein_cluster::registry::{RaftRegistry, Registry as _};
+use skein_machine::Machines;
+use skein_model::NodeNumber;
+use skein_model::facts::Facts;
+use skein_model::key::NodeRecord;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::links::LinkRules;
+
+/// Passes the registry's nodes, and the keys of removed nodes, to the backhaul, the link rules and gossip.
+pub(super) fn apply_nodes(
+    state: &Facts,
+    own: NodeNumber,
+    backhaul: &Backhaul,
+    links: &LinkRules,
+    gossip: &Gossip,
+) {
+    let others = || state.nodes().filter(|node| node.number != own);
+    let peers: OrdMap<NodeNumber, PeerRecord> = others()
+        .map(|node| {
+            let record = PeerRecord { addr: node.backhaul, region: node.region, key_hash: node.key };
+            (node.number, record)
+        })
+        .collect();
+    // The certificate of a removed node is still valid. It is fenced before it leaves the list of peers, or else the
+    // backhaul could take it for a new node that this registry does not know yet.
+    backhaul.set_fenced(state.fenced().iter().copied().collect());
+    backhaul.set_peers(&peers);
+    links.update_peers(state, own);
+    gossip.set_seeds(others().map(|node| node.number).collect());
+}
+
+/// Follows the registry's nodes until cancelled.
+pub(super) async fn nodes(
+    registry: RaftRegistry,
+    own: NodeNumber,
+    backhaul: Backhaul,
+    links: Arc<LinkRules>,
+    gossip: Gossip,
+    cancel: CancellationToken,
+) {
+    let mut states = registry.watch();
+    loop {
+        let (_, state) = states.borrow_and_update().clone();
+        apply_nodes(&state, own, &backhaul, &links, &gossip);
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            changed = states.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Publishes the records of this node's Machines through gossip until cancelled.
+pub(super) async fn machines(machines: Machines, gossip: Gossip, cancel: CancellationToken) {
+    let mut records = machines.records();
+    loop {
+        let current = records.borrow_and_update().clone();
+        if let Err(error) = gossip.set_machines(&current) {
+            tracing::error!(%error, "a Machine's record can't be gossiped");
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            changed = records.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Publishes this node's own record through gossip until cancelled.
+pub(super) async fn record(
+    mut record: watch::Receiver<NodeRecord>,
+    gossip: Gossip,
+    cancel: CancellationToken,
+) {
+    loop {
+        let current = record.borrow_and_update().clone();
+        if let Err(error) = gossip.set_node(&current) {
+            tracing::error!(%error, "this node's record can't be gossiped");
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            changed = record.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,265 @@
+//! Recovery of a stopped node: the operator can make it the registry's only voter after a majority was lost for good,
+//! give up Machines whose store is lost, or decide about a registry that is restored or has diverged.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use skein_cluster::clock;
+use skein_cluster::entropy::Entropy;
+use skein_cluster::identity::Identity;
+use skein_cluster::registry::Recovery;
+use skein_cluster::store::{Store, StoreError};
+use skein_model::facts::{Command, Scope, Token};
+use skein_model::{NodeName, TokenId};
+
+use super::bootstrap::{MACHINES, REGISTRY};
+use super::{OPERATOR_TOKEN, files};
+use crate::TokenText;
+
+/// The missing or damaged Machine store of a stopped node. Its `Display` output explains the consequences of giving the
+/// Machines up.
+#[derive(Debug)]
+pub struct LostMachines {
+    name: NodeName,
+    path: PathBuf,
+}
+
+impl fmt::Display for LostMachines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, path) = (&self.name, self.path.display());
+        write!(
+            f,
+            "The Machines of {name} are given up for good, and {path} is reset. Apps and everything else stay."
+        )
+    }
+}
+
+impl LostMachines {
+    /// Checks the files of a node that does not run.
+    ///
+    /// # Errors
+    /// When there is no node, the node runs, or its Machine store is neither missing nor damaged.
+    pub fn inspect(data_dir: &Path) -> anyhow::Result<Self> {
+        let name = identity(data_dir)?.name().clone();
+        let path = data_dir.join(MACHINES);
+        match Store::open_existing(&path) {
+            Ok(_) => bail!("{name} has its Machines: {} can be opened; start the node", path.display()),
+            Err(StoreError::InUse(_)) => bail!(
+                "{name} runs with its Machines in {}; to check the file for damage, stop the node first",
+                path.display()
+            ),
+            Err(error) if error.is_loss() => Ok(Self { name, path }),
+            Err(error) => Err(error).with_context(|| {
+                format!("{name} may still have its Machines; remove the cause, then start the node")
+            }),
+        }
+    }
+
+    /// Creates an empty store. A damaged old store is kept beside it as `machines.redb.damaged`.
+    ///
+    /// # Errors
+    /// When a file can't be renamed or written.
+    pub fn give_up(self) -> anyhow::Result<()> {
+        if self.path.exists() {
+            let backup = self.path.with_extension("redb.damaged");
+            std::fs::rename(&self.path, &backup)
+                .with_context(|| format!("rename it to {}", backup.display()))?;
+        }
+        Store::open(&self.path).map(drop).context("begin a new store")
+    }
+}
+
+fn identity(data_dir: &Path) -> anyhow::Result<Identity> {
+    Identity::load(data_dir)?.with_context(|| format!("there is no node in {}", data_dir.display()))
+}
+
+/// Opens the registry of a node that does not run, and returns it with the node's name.
+async fn open_registry(data_dir: &Path) -> anyhow::Result<(NodeName, Recovery)> {
+    let identity = identity(data_dir)?;
+    Ok((identity.name().clone(), Recovery::open(&data_dir.join(REGISTRY), identity.number()).await?))
+}
+
+/// The registry of a stopped node that is an older copy. Its `Display` output explains the consequences of accepting it.
+#[derive(Debug)]
+pub struct RestoredCopy {
+    name: NodeName,
+    missing: u64,
+    registry: Recovery,
+}
+
+impl fmt::Display for RestoredCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, missing, .. } = self;
+        write!(
+            f,
+            "The registry of {name} lacks the last {missing} entries that the node has confirmed. Unless a node that runs \
+             has them, they are lost for good: later apps disappear and their Machines are destroyed, and tokens that \
+             were revoked later are valid again."
+        )
+    }
+}
+
+impl RestoredCopy {
+    /// Opens the files of a node that does not run.
+    ///
+    /// # Errors
+    /// When there is no node, the node runs, or its registry lacks nothing.
+    pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        let (name, registry) = open_registry(data_dir).await?;
+        let missing = registry.missing_entries();
+        let missing =
+            missing.with_context(|| format!("the registry of {name} is no older copy; start the node"))?;
+        Ok(Self { name, missing, registry })
+    }
+
+    /// Lets the node go on with the copy.
+    ///
+    /// # Errors
+    /// When a file can't be written.
+    pub async fn accept(self) -> anyhow::Result<()> {
+        Ok(self.registry.accept_copy().await?)
+    }
+}
+
+/// The registry of a stopped node that is to be replaced by the leader's. Its `Display` output explains the consequences.
+#[derive(Debug)]
+pub struct DivergedRegistry {
+    name: NodeName,
+    registry: Recovery,
+}
+
+impl fmt::Display for DivergedRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "The registry of {} is emptied, and the node gets that of the leader. Changes that only this node has are lost \
+             for good, and its Machines of apps that the leader does not know are destroyed.",
+            self.name
+        )
+    }
+}
+
+impl DivergedRegistry {
+    /// Opens the files of a node that does not run.
+    ///
+    /// # Errors
+    /// When there is no node, the node runs, or no other node can lead.
+    pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        let (name, registry) = open_registry(data_dir).await?;
+        ensure!(
+            !registry.other_voters().is_empty(),
+            "{name} is the registry's only voter, so no leader could send it the registry"
+        );
+        Ok(Self { name, registry })
+    }
+
+    /// Empties the registry.
+    ///
+    /// # Errors
+    /// When a file can't be written.
+    pub async fn discard(self) -> anyhow::Result<()> {
+        Ok(self.registry.discard().await?)
+    }
+}
+
+/// A stopped node that can become the registry's only voter. Its `Display` output explains the consequences.
+#[derive(Debug)]
+pub struct Survivor {
+    data_dir: PathBuf,
+    name: NodeName,
+    registry: Recovery,
+}
+
+impl fmt::Display for Survivor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self { name, registry, .. }, (term, index)) = (self, self.registry.last_entry());
+        let name_of = |number| {
+            registry
+                .state()
+                .node(number)
+                .map_or_else(|| format!("node {number}"), |node| node.name.to_string())
+        };
+        let lost: Vec<String> = registry.other_voters().into_iter().map(name_of).collect();
+        write!(
+            f,
+            "{name} becomes the registry's only voter. These nodes are removed for good with their Machines and volumes, even if \
+             they still run: {}. What they agreed on and {name} has not received is lost. {name} knows all up to entry \
+             {index} of term {term}: if several nodes are left, recover the one with the highest term, and of these the \
+             one with the highest entry.",
+            lost.join(", ")
+        )
+    }
+}
+
+impl Survivor {
+    /// Opens the files of a node that does not run.
+    ///
+    /// # Errors
+    /// When there is no node, the node runs, or it is the registry's only voter already.
+    pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        let (name, registry) = open_registry(data_dir).await?;
+        ensure!(!registry.other_voters().is_empty(), "{name} is the registry's only voter already; start it");
+        Ok(Self { data_dir: data_dir.to_owned(), name, registry })
+    }
+
+    /// The node's name.
+    pub fn name(&self) -> &NodeName {
+        &self.name
+    }
+
+    /// Makes the node the only voter and creates a new operator token, because the file with the old one may be lost
+    /// with its server. Returns the path of the new token's file.
+    ///
+    /// # Errors
+    /// When a file can't be written.
+    pub async fn recover(self) -> anyhow::Result<PathBuf> {
+        let now_ms = clock::unix_ms();
+        let text = TokenText::generate(TokenId::generate(now_ms, &mut Entropy::default()));
+        let path = self.data_dir.join(OPERATOR_TOKEN);
+        files::write_bytes(&path, text.to_string().as_bytes())?;
+        let token = Token {
+            id: text.id,
+            hash: text.hash(),
+            scope: Scope::Cluster,
+            read_only: false,
+            name: "operator".into(),
+            created_ms: now_ms,
+        };
+        let lost = self.registry.other_voters().into_iter().map(|number| Command::RemoveNode { number });
+        let commands = lost.chain([Command::CreateToken { token }]).collect();
+        self.registry.become_only_voter(commands).await?;
+        Ok(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machines_are_given_up_only_if_their_store_is_missing_or_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        Identity::create_cluster(dir.path(), "iad-1".parse().unwrap()).unwrap();
+        let path = dir.path().join(MACHINES);
+        let refusal = || format!("{:#}", LostMachines::inspect(dir.path()).unwrap_err());
+
+        let running = Store::open(&path).unwrap();
+        assert!(
+            refusal().contains("iad-1 runs") && refusal().contains("stop the node first"),
+            "{}",
+            refusal()
+        );
+        drop(running);
+        assert!(refusal().contains("iad-1 has its Machines"), "{}", refusal());
+
+        std::fs::write(&path, [7; 10_000]).unwrap();
+        LostMachines::inspect(dir.path()).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        LostMachines::inspect(dir.path()).unwrap();
+
+        // The operating system refuses to open a link to itself, even for root.
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert!(refusal().contains("may still have its Machines"), "{}", refusal());
+    }
+}

@@ -1,0 +1,81 @@
+//! Runs a node from start to end. [`run`] goes through these phases:
+//!
+//! | phase | file |
+//! |---|---|
+//! | checks the settings and the data directory, binds the sockets | `prepare.rs`, `sockets.rs` |
+//! | connects the node to its cluster: backhaul, registry, gossip | `cluster.rs` |
+//! | starts the private network, the Machines and the edge | `services.rs` |
+//! | publishes the snapshots of the cluster, then serves nodes and clients | `serve.rs`, `background_tasks.rs` |
+//! | waits for a cause to shut down, and stops the components | `shutdown.rs` |
+
+mod background_tasks;
+mod cluster;
+mod prepare;
+mod serve;
+mod services;
+mod shutdown;
+mod sockets;
+
+use anyhow::Context as _;
+use skein_cluster::{descriptors, published_snapshot};
+use skein_model::snapshot::Snapshot;
+use skein_supervise::TaskGroup;
+use tokio::runtime::{Builder, Runtime};
+
+use self::cluster::Cluster;
+use self::prepare::Prepared;
+pub use self::serve::ApiRouter;
+use self::services::Services;
+use self::shutdown::{ShutdownCause, stop};
+use self::sockets::Sockets;
+use super::config::NodeConfig;
+use super::{bootstrap, cores, files};
+
+/// Creates the Tokio runtime for [`run`].
+///
+/// # Errors
+/// When the system can't create the runtime.
+pub fn runtime(config: &NodeConfig) -> anyhow::Result<Runtime> {
+    if config.threads.is_some_and(|threads| threads.get() == 1) {
+        return cores::single();
+    }
+    Builder::new_multi_thread().enable_all().build().context("start the runtime")
+}
+
+/// Runs a node until a signal, the end of its standard input (with `exit_with_stdin`), its removal from the cluster,
+/// a second process with its identity, or a background task that keeps failing ends it.
+///
+/// # Errors
+/// When the node can't start, or when its removal, a second process or a failing task has ended it. The message names
+/// the cause and what to do next.
+pub async fn run(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
+    let raised = descriptors::raise_limit();
+    let prepared = Prepared::new(config)?;
+    let sockets = Sockets::bind(&prepared.config, prepared.last_ports)?;
+    let ports = sockets.ports()?;
+
+    let found = bootstrap::obtain_identity(&prepared.config, sockets.backhaul.local_addr()?).await?;
+    let telemetry = prepared.start_telemetry(&found)?;
+    if let Err(error) = raised {
+        tracing::warn!(%error, "the limit of open files can't be raised");
+    }
+    let store = prepared.open_machines(found.fresh)?;
+    let Sockets { api, backhaul, dns, wireguard, socks } = sockets;
+    let cluster = Cluster::join(&prepared, found, backhaul).await?;
+    files::write(&prepared.data_dir.join("ports.json"), &ports)?;
+
+    let (publisher, reader) = published_snapshot::channel(Snapshot::default());
+    let tasks = TaskGroup::new();
+    let socks_port = socks.local_addr()?.port();
+    let services =
+        Services::start(&prepared, &cluster, (store, wireguard, socks_port), &reader, &tasks).await?;
+
+    let listeners = serve::Listeners { api, dns, socks };
+    let node =
+        serve::serve(&prepared, &cluster, services, listeners, (publisher, reader), &tasks, router).await?;
+
+    let cause = ShutdownCause::wait(&prepared.config, &node, &cluster.root).await?;
+    stop(cause, &prepared.config, &node, &cluster.root, &tasks).await;
+    telemetry.shutdown();
+    cause.result(&node)
+}

@@ -1,0 +1,94 @@
+//! Starts the background tasks that follow the registry, gossip and the Machines. They run under the supervisor until
+//! the node ends. `serve.rs` starts the others.
+
+use std::sync::Arc;
+
+use ractor::ActorRef;
+use skein_cluster::configs::{self, ConfigCounters};
+use skein_model::key::NodeRecord;
+use skein_supervise::SupervisorMessage;
+use tokio::sync::watch;
+
+use crate::handle::NodeHandle;
+use crate::transport::ConfigFetcher;
+use crate::{
+    authority, deferred, egress, expiry, format_level, orphans, propagate, supervised_task, volume_cleanup,
+};
+
+/// Starts the tasks that react to changes of the registry, gossip and the Machines.
+pub(super) async fn start(
+    root: &ActorRef<SupervisorMessage>,
+    node: &NodeHandle,
+    record: watch::Receiver<NodeRecord>,
+    outputs: configs::Outputs,
+) -> anyhow::Result<()> {
+    let this = node.clone();
+    supervised_task::add(root, "nodes", move |cancel| {
+        let this = this.clone();
+        Box::pin(propagate::nodes(this.registry, this.number, this.backhaul, this.links, this.gossip, cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "app authority", move |cancel| {
+        let data_key = this.identity.data_key().clone();
+        Box::pin(authority::run(this.registry.clone(), this.number, data_key, cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "format level", move |cancel| {
+        Box::pin(format_level::run(this.registry.clone(), this.number, this.backhaul.clone(), cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "certificate expiry", move |cancel| {
+        Box::pin(expiry::run(this.registry.clone(), Arc::clone(&this.identity), cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "machine records", move |cancel| {
+        Box::pin(propagate::machines(this.machines.clone(), this.gossip.clone(), cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "deferred work", move |cancel| {
+        Box::pin(deferred::run(this.machines.clone(), this.registry.clone(), this.number, cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "destroyed volumes", move |cancel| {
+        let (machines, registry) = (this.machines.clone(), this.registry.clone());
+        Box::pin(volume_cleanup::run(machines, registry, this.number, cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "orphaned Machines", move |cancel| {
+        Box::pin(orphans::destroy(this.machines.clone(), this.registry.clone(), cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "egress addresses", move |cancel| {
+        let (egress, machines) = (this.egress.clone(), this.machines.clone());
+        Box::pin(egress::assignments::run(egress, machines, this.packet_router.clone(), cancel))
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "egress reachability", move |cancel| {
+        Box::pin(egress::reachability::run(this.egress.clone(), this.machines.clone(), cancel))
+    })
+    .await?;
+    let gossip = node.gossip.clone();
+    supervised_task::add(root, "node record", move |cancel| {
+        Box::pin(propagate::record(record.clone(), gossip.clone(), cancel))
+    })
+    .await?;
+    let fetcher =
+        ConfigFetcher { own: node.number, machines: node.machines.clone(), backhaul: node.backhaul.clone() };
+    let (reader, fetcher, counters) =
+        (node.reader.clone(), Arc::new(fetcher), Arc::new(ConfigCounters::default()));
+    supervised_task::add(root, "configurations", move |cancel| {
+        let source = Arc::clone(&fetcher) as Arc<dyn configs::ConfigSource>;
+        Box::pin(configs::run(reader.clone(), source, outputs.clone(), Arc::clone(&counters), cancel))
+    })
+    .await?;
+    Ok(())
+}

@@ -1,0 +1,243 @@
+//! The fourth phase of a start: the node publishes its record and begins to serve.
+
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use axum::serve::ListenerExt as _;
+use skein_api_types::RunningNodeJson;
+use skein_cluster::configs::{self, ConfigCache};
+use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_cluster::gossip::Membership as _;
+use skein_cluster::publish::PublishStatus;
+use skein_cluster::registry::Registry as _;
+use skein_cluster::{SnapshotPublisher, SnapshotReader, publish};
+use skein_model::key::NodeRecord;
+use skein_supervise::TaskGroup;
+use tokio::sync::{mpsc, watch};
+
+use super::background_tasks;
+use super::cluster::Cluster;
+use super::prepare::Prepared;
+use super::services::Services;
+use crate::activity::ActivityFeed;
+use crate::catch_up::CatchUp;
+use crate::handle::NodeHandle;
+use crate::inbound::NodeInbound;
+use crate::join::Admission;
+use crate::mappings::Mappings;
+use crate::outside_network::NodeServers;
+use crate::socks::Socks;
+use crate::{
+    activity, autostop, bootstrap, certificates, dns, files, health, propagate, public, supervised_task,
+};
+
+/// The length of the queue of fetched configurations for the snapshot.
+const CONFIG_QUEUE: usize = 256;
+/// The length of the queue of fetched configurations for the disk cache.
+const CACHE_QUEUE: usize = 1_024;
+
+/// Makes the routes of the API for a node that has started.
+pub type ApiRouter = fn(NodeHandle) -> axum::Router;
+
+/// The sockets that are served in this phase.
+pub(super) struct Listeners {
+    pub(super) api: TcpListener,
+    pub(super) dns: dns::BoundSockets,
+    pub(super) socks: TcpListener,
+}
+
+/// Starts to publish snapshots of the cluster, then serves other nodes, Machines, clients and callers of the API.
+pub(super) async fn serve(
+    prepared: &Prepared,
+    cluster: &Cluster,
+    services: Services,
+    listeners: Listeners,
+    (publisher, reader): (SnapshotPublisher, SnapshotReader),
+    tasks: &TaskGroup,
+    api: ApiRouter,
+) -> anyhow::Result<NodeHandle> {
+    let Prepared { config, data_dir, regions, region, .. } = prepared;
+    let Cluster { identity, root, links, backhaul, transport, registry, gossip, .. } = cluster;
+    let Services { dns, outside, private, isolation, machines, edge, autostop, socks_secrets, faults } =
+        services;
+    let (number, name) = (identity.number(), identity.name().clone());
+    let dns_addr = listeners.dns.local_addr()?;
+    let wireguard = private.endpoint;
+
+    let record = NodeRecord {
+        number,
+        name: name.clone(),
+        region: *region,
+        backhaul: backhaul.local_addr(),
+        api: listeners.api.local_addr()?,
+        draining: false,
+        build: env!("CARGO_PKG_VERSION").to_owned(),
+        wireguard: Some(wireguard),
+    };
+    // The Machines are published before the node, so that the other nodes see a restarted node with all its Machines at
+    // once.
+    gossip.set_machines(&machines.records().borrow().clone())?;
+    gossip.set_node(&record)?;
+    let (record, record_changes) = watch::channel(record);
+    let publish_status = Arc::clone(&faults.publish_status);
+    let outputs =
+        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks).await?;
+
+    let mappings = Mappings::restore(edge.clone(), data_dir).await?;
+    let (autostop_config, autostop, demand_receiver) = autostop;
+    let node = NodeHandle {
+        name: name.clone(),
+        number,
+        region: *region,
+        identity: Arc::clone(identity),
+        reader: reader.clone(),
+        registry: registry.clone(),
+        machines,
+        backhaul: backhaul.clone(),
+        peers: backhaul.proximity(),
+        thread_delays: cluster.cores.delays(),
+        publish_status,
+        edge: edge.clone(),
+        app_ports: config.public_bind.map(|_| config.app_ports.clone()),
+        dns,
+        packet_router: private.router.clone(),
+        egress: outside.egress.clone(),
+        autostop: autostop.clone(),
+        resolver: prepared.resolver.clone(),
+        mappings: Arc::new(mappings),
+        links: Arc::clone(links),
+        faults: Arc::new(faults),
+        regions: Arc::clone(regions),
+        isolation,
+        gossip: gossip.clone(),
+        record,
+        activity: ActivityFeed::default(),
+    };
+    let router = api(node.clone());
+    // The servers are set only here, so `set` cannot fail.
+    let _result = outside.servers.set(NodeServers { edge: edge.clone(), api: router.clone() });
+    // The peers are set before the backhaul accepts connections, so that no peer is refused as unknown.
+    propagate::apply_nodes(&registry.state(), number, backhaul, links, gossip);
+    let admission = Admission {
+        registry: registry.clone(),
+        catch_up: CatchUp::new(number, registry.clone(), Arc::clone(transport) as Arc<_>),
+        data_key: identity.data_key().clone(),
+    };
+    let inbound = NodeInbound { node: node.clone(), router: router.clone() };
+    backhaul.serve(Arc::new(inbound), Arc::new(admission));
+
+    background_tasks::start(root, &node, record_changes, outputs).await?;
+    let (this, dir) = (node.clone(), data_dir.clone());
+    supervised_task::add(root, "health", move |cancel| {
+        Box::pin(health::run(this.clone(), dir.clone(), cancel))
+    })
+    .await?;
+    let peers = Arc::clone(transport) as Arc<_>;
+    let shutdown = tasks.shutdown_token().clone();
+    tasks.spawn(public::accept_clients_after_startup(number, reader.clone(), peers, edge.clone(), shutdown));
+    supervised_task::add(root, "certificates", certificates::restartable_task(prepared.acme.clone(), &node))
+        .await?;
+    supervised_task::add(
+        root,
+        "autostop",
+        autostop::restartable_task(autostop_config, autostop, reader.clone(), demand_receiver),
+    )
+    .await?;
+    supervised_task::add(root, "activity", activity::task(node.clone())).await?;
+    listeners.dns.serve(root, &node.dns, registry).await?;
+    private.serve(root, &reader).await?;
+    if let Some(bind) = config.public_bind {
+        let (reader, allowed) = (reader.clone(), config.app_ports.clone());
+        supervised_task::add(root, "public ports", move |cancel| {
+            Box::pin(public::listen(bind, allowed.clone(), edge.clone(), reader.clone(), cancel))
+        })
+        .await?;
+    }
+    let socks =
+        Socks { secrets: socks_secrets, reader, dns: node.dns.clone(), router: node.packet_router.clone() };
+    supervised_task::add(root, "socks", move |cancel| {
+        Box::pin(socks.clone().serve(listeners.socks.try_clone(), cancel))
+    })
+    .await?;
+    if cluster.is_founder {
+        bootstrap::write_first_entries(registry, identity, config, backhaul.local_addr()).await?;
+    }
+    bootstrap::remove_marker(data_dir)?;
+    serve_api(listeners.api, router, tasks)?;
+
+    let api = format!("http://{}", node.record.borrow().api);
+    let bound = RunningNodeJson {
+        name: name.clone(),
+        region: *region,
+        pid: std::process::id(),
+        metrics: format!("{api}/metrics"),
+        api,
+        dns: Some(dns_addr.to_string()),
+        wireguard: Some(wireguard.at.to_string()),
+        data_dir: data_dir.clone(),
+    };
+    files::write(&data_dir.join("bound.json"), &bound)?;
+    tracing::info!(node = %name, api = bound.api, "node serves");
+    Ok(node)
+}
+
+/// Starts the thread that merges gossip and the registry into snapshots. Returns the queues for the configurations that
+/// the node fetches from other nodes.
+async fn publish_snapshots(
+    prepared: &Prepared,
+    cluster: &Cluster,
+    publisher: SnapshotPublisher,
+    reader: &SnapshotReader,
+    status: Arc<PublishStatus>,
+    tasks: &TaskGroup,
+) -> anyhow::Result<configs::Outputs> {
+    let (to_snapshot, fetched) = mpsc::channel(CONFIG_QUEUE);
+    let (to_cache, fetched_json) = mpsc::channel(CACHE_QUEUE);
+    let cached = match ConfigCache::open(&prepared.data_dir.join("configs.redb")).await {
+        Ok((cache, cached)) => {
+            tasks.spawn(cache.run(fetched_json, reader.clone(), tasks.shutdown_token().clone()));
+            cached
+        }
+        Err(error) => {
+            tracing::warn!(%error, "the configurations of Machines can't be cached; each start fetches them again");
+            Vec::new()
+        }
+    };
+    let inputs = publish::Inputs {
+        members: cluster.gossip.members(),
+        registry: cluster.registry.watch(),
+        cached_configs: cached,
+        configs: fetched,
+    };
+    // Started before any socket is served. The task owns the publisher and recovers from panics by itself, so it does
+    // not run as a supervised task. It has a thread of its own, so that a fold that does not end blocks nothing else.
+    let publishing = publish::run(inputs, publisher, status, tasks.shutdown_token().clone());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.context("start a runtime")?;
+    let thread = std::thread::Builder::new().name("snapshots".into());
+    thread.spawn(move || runtime.block_on(publishing)).context("start a thread")?;
+    Ok(configs::Outputs { snapshot: to_snapshot, cache: to_cache })
+}
+
+/// Serves the API until the node shuts down.
+fn serve_api(listener: TcpListener, router: axum::Router, tasks: &TaskGroup) -> anyhow::Result<()> {
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let shutdown = tasks.shutdown_token().clone();
+    tasks.spawn(async move {
+        let service = router.into_make_service_with_connect_info::<SocketAddr>();
+        let listener = listener.tap_io(|stream| {
+            if !DescriptorUse::Api.may_keep(&*stream) {
+                DescriptorShortage::log("a connection to the API was closed");
+                // After the shutdown the server reads the end of the stream and closes the connection. An error means
+                // that the client has already disconnected.
+                let _gone = socket2::SockRef::from(&*stream).shutdown(std::net::Shutdown::Both);
+            }
+        });
+        let result = axum::serve(listener, service).with_graceful_shutdown(shutdown.cancelled_owned()).await;
+        if let Err(error) = result {
+            tracing::error!(%error, "the API ended");
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! The third phase of a start: creates the private network, the Machines and the edge of the node.
+
+use std::net::UdpSocket;
+use std::sync::{Arc, Mutex};
+
+use anyhow::Context as _;
+use skein_cluster::certificates::ClusterCertificates;
+use skein_cluster::identity::DataKey;
+use skein_cluster::store::Store;
+use skein_cluster::{SnapshotReader, local};
+use skein_dns::Dns;
+use skein_edge::{Edge, EdgeConfig, Sampling, TicketSecret};
+use skein_machine::autostop::{AutostopConfig, DemandReceiver, LocalAutostop};
+use skein_machine::isolation::ChosenIsolation;
+use skein_machine::privileged::Secrets;
+use skein_machine::{
+    ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, VolumeApps,
+};
+use skein_model::AppId;
+use skein_model::facts::Facts;
+use skein_model::isolation::{Isolation, IsolationChoice};
+use skein_supervise::TaskGroup;
+
+use super::cluster::Cluster;
+use super::prepare::Prepared;
+use crate::autostop::Autostop;
+use crate::datagrams::MachineDatagrams;
+use crate::egress::Egress;
+use crate::faults::InjectedFaults;
+use crate::machine_api::MachineApiSockets;
+use crate::outside_network::OutsideConnector;
+use crate::private::PrivateNetwork;
+use crate::socks::SocksSecrets;
+use crate::stall::Stall;
+use crate::trusted_roots::TrustedRoots;
+use crate::{autostop, dns, secrets};
+
+/// The services of the node. No client and no other node can reach them yet.
+pub(super) struct Services {
+    pub(super) dns: Dns,
+    pub(super) outside: OutsideConnector,
+    pub(super) private: PrivateNetwork,
+    pub(super) isolation: Isolation,
+    pub(super) machines: Machines,
+    pub(super) edge: Edge,
+    pub(super) autostop: (AutostopConfig, Autostop, DemandReceiver),
+    /// The credentials with which Machines use the SOCKS proxy.
+    pub(super) socks_secrets: SocksSecrets,
+    pub(super) faults: InjectedFaults,
+}
+
+impl Services {
+    /// Starts the services. `socks_port` is the port of the SOCKS proxy for Machines.
+    pub(super) async fn start(
+        prepared: &Prepared,
+        cluster: &Cluster,
+        (store, wireguard, socks_port): (Store, UdpSocket, u16),
+        reader: &SnapshotReader,
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<Self> {
+        let Prepared { config, data_dir, regions, region, .. } = prepared;
+        let Cluster { identity, backhaul, registry, gossip, .. } = cluster;
+        let (number, name) = (identity.number(), identity.name());
+        let (local_publisher, local_reader) = local::channel();
+        let isolation = isolation(config.isolation).await?;
+        let dns = dns::server(&config.dns, reader.clone(), backhaul.proximity())?;
+        let egress = Egress {
+            own: number,
+            registry: registry.clone(),
+            backhaul: backhaul.clone(),
+            pool: config.egress_addresses.pairs().into(),
+            isolation,
+            tasks: tasks.clone(),
+        };
+        egress.check_pool();
+        let outside = OutsideConnector {
+            egress: egress.clone(),
+            own: number,
+            dns: dns.clone(),
+            reader: reader.clone(),
+            peers: backhaul.proximity(),
+            regions: Arc::clone(regions),
+            local: local_reader.clone(),
+            tasks: tasks.clone(),
+            servers: Arc::default(),
+        };
+        let api_sockets = MachineApiSockets {
+            roots: TrustedRoots::new(data_dir.join("api")),
+            registry: registry.clone(),
+            folder: data_dir.join("api"),
+            data_key: identity.data_key().clone(),
+            servers: Arc::clone(&outside.servers),
+        };
+        let socks_secrets = SocksSecrets::new(identity.data_key());
+        let proxy_secrets = socks_secrets.clone();
+        let private =
+            PrivateNetwork::new(wireguard, identity, cluster.table.clone(), outside.clone(), tasks)?;
+        let mut init = InitProgram::new(OWN_PROGRAM, data_dir);
+        for path in &config.hide_from_machines {
+            init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);
+        }
+        let (facts, data_key) = (registry.clone(), identity.data_key().clone());
+        let app_secrets = move |app| app_secrets(&data_key, &facts.state(), app);
+        let facts = registry.clone();
+        let volume_app = move |id| {
+            facts.state().volume(&id).filter(|volume| volume.node == number).map(|volume| volume.app)
+        };
+        let machines = Machines::start(
+            MachinesConfig {
+                secrets: AppSecrets(Arc::new(app_secrets)),
+                volume_apps: Some(VolumeApps(Arc::new(volume_app))),
+                exe: init,
+                isolation,
+                egress: Some(Arc::new(egress)),
+                router: Arc::clone(&private.filtering) as Arc<_>,
+                api: Some(ApiSockets(Arc::new(move |machine, app| api_sockets.open(machine, app)))),
+                adopt_grace: config.adopt_grace(),
+                proxy: Some(ProxyUrls(Arc::new(move |machine| proxy_secrets.url(machine, socks_port)))),
+                ..MachinesConfig::new(number, name.clone(), *region, data_dir.clone(), store.clone())
+            },
+            local_publisher,
+        )
+        .await
+        .context("start the Machines")?;
+        let autostop_config = autostop::config(config, number, *region);
+        let (demands, demand_receiver) = skein_machine::autostop::demands();
+        let owner = LocalAutostop::new(machines.clone(), reader.clone(), autostop_config.interval);
+        let autostop = Autostop::new(number, demands, owner, backhaul.clone());
+        let certificates = Arc::new(ClusterCertificates::new(identity.data_key().clone()));
+        let faults = InjectedFaults {
+            store,
+            registry: registry.clone(),
+            gossip: gossip.clone(),
+            dns: dns.clone(),
+            machines: machines.clone(),
+            certificates: Arc::clone(&certificates),
+            stall: Stall::new(cluster.cores.handles()),
+            publish_status: Arc::default(),
+            current: Mutex::default(),
+            are_allowed: config.allow_faults,
+        };
+        let edge = Edge::new(
+            EdgeConfig {
+                starts: Some(Arc::new(autostop.clone())),
+                sampling: config
+                    .trace_sample
+                    .map(|ratio| Sampling { per_second: 0, ratio, follows_client: true })
+                    .or_else(skein_telemetry::sampling_of_environment)
+                    .unwrap_or_default(),
+                cores: cluster.cores.handles(),
+                proxy_protocol_from: config.proxy_protocol_from.clone(),
+                tickets: Some(TicketSecret::from_bytes(identity.data_key().derive("skein TLS tickets"))),
+                certificates: Some(certificates),
+                hold_clients: true,
+                machine_network: Some(Arc::new(MachineDatagrams(private.router.clone()))),
+                ..config.edge.apply(EdgeConfig::new(number, name.clone(), *region))
+            },
+            reader.clone(),
+            local_reader,
+            backhaul.clone(),
+            backhaul.proximity(),
+            Arc::clone(regions),
+        );
+        let autostop = (autostop_config, autostop, demand_receiver);
+        Ok(Self { dns, outside, private, isolation, machines, edge, autostop, socks_secrets, faults })
+    }
+}
+
+/// The secrets of an app for its Machines. An app that this node does not know yet counts as a tenant's.
+fn app_secrets(key: &DataKey, facts: &Facts, app: AppId) -> Secrets {
+    Secrets {
+        values: secrets::environment(key, facts.secrets_of(app)),
+        changed_by_tenant: facts.secrets_changed_by_tenant(app).iter().map(ToString::to_string).collect(),
+        has_tenant: facts.app(app).is_none_or(|app| facts.is_tenant(app.org)),
+    }
+}
+
+/// Chooses the isolation of Machines, and logs the choice.
+async fn isolation(choice: IsolationChoice) -> anyhow::Result<Isolation> {
+    let ChosenIsolation { isolation, reason } =
+        match skein_machine::isolation::choose(choice, OWN_PROGRAM.as_ref()).await {
+            Ok(chosen) => chosen,
+            Err(error) => {
+                let remedy = error.remedy();
+                return Err(anyhow::Error::new(error).context(format!(
+                    "Machines can't have namespaces here; {remedy}, or set `isolation` to \"portable\""
+                )));
+            }
+        };
+    tracing::info!(%isolation, why = reason, "isolation of Machines");
+    Ok(isolation)
+}

@@ -1,0 +1,170 @@
+//! The shutdown of a node: its causes, and the order in which its components stop.
+
+use std::net::SocketAddr;
+use std::process::Stdio;
+use std::time::Duration;
+
+use ractor::ActorRef;
+use skein_machine::Machines;
+use skein_supervise::{SupervisorMessage, TaskGroup};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::config::NodeConfig;
+use crate::handle::NodeHandle;
+use crate::{orphans, own_address};
+
+/// How long each component may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long systemd may take to tell whether the server shuts down.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The cause of a shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShutdownCause {
+    /// SIGTERM: requests in flight are finished first.
+    Terminated,
+    /// SIGQUIT, or SIGTERM while the server shuts down: as [`Self::Terminated`], but no node will take the Machines over.
+    Quit,
+    /// SIGINT, or the launcher has closed the standard input: the node stops at once.
+    Interrupted,
+    /// Another process with this node's identity has taken its place. It answers at this address.
+    Replaced(SocketAddr),
+    /// The cluster removed this node.
+    Removed,
+    /// A supervised task kept failing, so the supervisor has ended with all its tasks.
+    Failed,
+}
+
+impl ShutdownCause {
+    /// Waits for a cause to shut down.
+    pub(super) async fn wait(
+        config: &NodeConfig,
+        node: &NodeHandle,
+        root: &ActorRef<SupervisorMessage>,
+    ) -> anyhow::Result<Self> {
+        let mut cause = tokio::select! {
+            cause = wait_for_signal(config.exit_with_stdin) => cause?,
+            address = own_address::run(node.registry.clone(), node.backhaul.clone(), node.number) => {
+                Self::Replaced(address)
+            }
+            () = node.until_removed() => Self::Removed,
+            _ = root.wait(None) => Self::Failed,
+        };
+        if cause == Self::Terminated && !config.adopt_grace().is_zero() && is_server_shutting_down().await {
+            cause = Self::Quit;
+        }
+        tracing::info!(node = %node.name, reason = cause.reason(), "the node shuts down");
+        Ok(cause)
+    }
+
+    /// The error that the process ends with, if the operator has to do something.
+    pub(super) fn result(self, node: &NodeHandle) -> anyhow::Result<()> {
+        let name = &node.name;
+        match self {
+            Self::Terminated | Self::Quit | Self::Interrupted => Ok(()),
+            Self::Replaced(address) => anyhow::bail!(
+                "another process runs with the identity of node {name} and has taken its place in the cluster; it answers \
+                 at {address}. A copied data directory is not a separate node: stop one of the two processes, or start it \
+                 with an empty directory and `--join`"
+            ),
+            Self::Removed => anyhow::bail!(
+                "the node {name} was removed from the cluster, and its Machines with it; to use this server again, give it \
+                 an empty `data_dir` and a new token (`skein node token`)"
+            ),
+            Self::Failed => anyhow::bail!(
+                "a task of the node {name} failed repeatedly; the node's log names the task and the error"
+            ),
+        }
+    }
+
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Terminated => "SIGTERM",
+            Self::Quit => "SIGQUIT, or the server shuts down",
+            Self::Interrupted => "interrupted, or its launcher is gone",
+            Self::Replaced(_) => "another process runs with its identity",
+            Self::Removed => "the cluster removed it",
+            Self::Failed => "one of its tasks failed repeatedly",
+        }
+    }
+}
+
+/// Asks systemd whether the server shuts down. It sends the same signal for that as for a restart of the node.
+async fn is_server_shutting_down() -> bool {
+    let mut command = tokio::process::Command::new("systemctl");
+    command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(SYSTEMD_TIMEOUT, command.output()).await;
+    match output.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        // The server has another init system.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
+        Err(error) => {
+            tracing::warn!(%error, "systemd does not tell whether the server shuts down, so the Machines keep running");
+            false
+        }
+    }
+}
+
+/// Waits for a signal, or for the end of the standard input.
+async fn wait_for_signal(exit_with_stdin: bool) -> anyhow::Result<ShutdownCause> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut quit = signal(SignalKind::quit())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (launcher_alive, mut launcher_gone) = tokio::sync::oneshot::channel::<()>();
+    // Without a launcher to follow, the sender is kept, so the channel never closes.
+    let mut launcher_alive = Some(launcher_alive);
+    if exit_with_stdin {
+        let launcher_alive = launcher_alive.take();
+        // A separate thread: a read of standard input can't be cancelled, and it must not delay the shutdown of the
+        // runtime.
+        std::thread::Builder::new().name("stdin".into()).spawn(move || {
+            // A read error also means that the launcher is gone.
+            let result = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            if let Err(error) = result {
+                tracing::debug!(%error, "reading the standard input failed");
+            }
+            drop(launcher_alive);
+        })?;
+    }
+    tokio::select! {
+        _ = terminate.recv() => Ok(ShutdownCause::Terminated),
+        _ = quit.recv() => Ok(ShutdownCause::Quit),
+        _ = interrupt.recv() => Ok(ShutdownCause::Interrupted),
+        _ = &mut launcher_gone => Ok(ShutdownCause::Interrupted),
+    }
+}
+
+/// Stops the components of a node: first those that serve clients, last the backhaul.
+pub(super) async fn stop(
+    cause: ShutdownCause,
+    config: &NodeConfig,
+    node: &NodeHandle,
+    root: &ActorRef<SupervisorMessage>,
+    tasks: &TaskGroup,
+) {
+    if matches!(cause, ShutdownCause::Terminated | ShutdownCause::Quit)
+        && let Err(error) = node.drain(Duration::from_millis(config.drain_ms)).await
+    {
+        tracing::warn!(%error, "the drain did not finish");
+    }
+    if cause == ShutdownCause::Removed {
+        node.machines.stop_all(Machines::LONGEST_STOP).await;
+        orphans::destroy_everything(&node.machines, STOP_TIMEOUT).await;
+    }
+    node.edge.shutdown(STOP_TIMEOUT).await;
+    // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.
+    if config.adopt_grace().is_zero()
+        || matches!(cause, ShutdownCause::Quit | ShutdownCause::Replaced(_) | ShutdownCause::Removed)
+    {
+        node.machines.shutdown(Machines::LONGEST_STOP).await;
+    }
+    if tokio::time::timeout(STOP_TIMEOUT, node.packet_router.close()).await.is_err() {
+        tracing::warn!("some connections of Machines were not reset");
+    }
+    // The tasks stop before their data sources: a task whose source is gone would count as failed.
+    skein_supervise::shutdown(root, STOP_TIMEOUT).await;
+    tasks.drain(STOP_TIMEOUT).await;
+    node.gossip.shutdown().await;
+    node.registry.shutdown().await;
+    node.backhaul.close(STOP_TIMEOUT).await;
+}

@@ -1,0 +1,126 @@
+//! The sockets that a node binds when it starts. The edge opens those for public and mapped addresses later.
+
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+
+use crate::config::NodeConfig;
+use crate::{dns, private};
+
+/// The ports of a node. They are kept in a file, so that a restarted node has the same addresses.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Ports {
+    api: u16,
+    backhaul: u16,
+    #[serde(default)]
+    dns: u16,
+    #[serde(default)]
+    wireguard: u16,
+    #[serde(default)]
+    socks: u16,
+}
+
+/// The sockets, bound and not served yet.
+pub(super) struct Sockets {
+    pub(super) api: TcpListener,
+    pub(super) backhaul: UdpSocket,
+    pub(super) dns: dns::BoundSockets,
+    pub(super) wireguard: UdpSocket,
+    pub(super) socks: TcpListener,
+}
+
+impl Sockets {
+    /// Binds the sockets to the configured ports. Where the configuration leaves a port open, the port of the last run
+    /// is reused if it is free.
+    pub(super) fn bind(config: &NodeConfig, last: Ports) -> anyhow::Result<Self> {
+        Ok(Self {
+            api: bind_api(config.api_bind, last.api)?,
+            backhaul: bind_backhaul(config.backhaul_bind, last.backhaul)?,
+            dns: dns::BoundSockets::new(&config.dns, last.dns)?,
+            wireguard: private::bind(config.wireguard_bind, last.wireguard)?,
+            socks: bind_socks(last.socks)?,
+        })
+    }
+
+    /// The ports of the bound sockets.
+    pub(super) fn ports(&self) -> anyhow::Result<Ports> {
+        Ok(Ports {
+            api: self.api.local_addr()?.port(),
+            backhaul: self.backhaul.local_addr()?.port(),
+            dns: self.dns.local_addr()?.port(),
+            wireguard: self.wireguard.local_addr()?.port(),
+            socks: self.socks.local_addr()?.port(),
+        })
+    }
+}
+
+fn bind_api(address: SocketAddr, last_port: u16) -> anyhow::Result<TcpListener> {
+    let bind = |addr: SocketAddr| -> std::io::Result<TcpListener> {
+        let listener = TcpListener::bind(addr)?;
+        listener.set_nonblocking(true)?;
+        Ok(listener)
+    };
+    if address.port() == 0
+        && last_port != 0
+        && let Ok(listener) = bind(SocketAddr::new(address.ip(), last_port))
+    {
+        return Ok(listener);
+    }
+    bind(address).with_context(|| {
+        format!(
+            "the API can't listen on {address}; is the port in use? Set `api_bind` (`--api`) to another address, or to port 0"
+        )
+    })
+}
+
+/// Binds the SOCKS proxy for Machines to loopback, on the port of the last run if that is free.
+fn bind_socks(last_port: u16) -> anyhow::Result<TcpListener> {
+    let bind = |port| TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, port));
+    let listener = bind(last_port).or_else(|_| bind(0)).context("listen on loopback for Machines")?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+/// Binds the backhaul's socket, on the port of the last run if the configuration leaves the port open and that port is
+/// free.
+fn bind_backhaul(address: SocketAddr, last_port: u16) -> anyhow::Result<UdpSocket> {
+    if address.port() == 0
+        && last_port != 0
+        && let Ok(socket) = UdpSocket::bind(SocketAddr::new(address.ip(), last_port))
+    {
+        return Ok(socket);
+    }
+    UdpSocket::bind(address).with_context(|| {
+        format!(
+            "the backhaul can't listen on {address}; is the port in use? Set `backhaul_bind` (`--backhaul`) to another address, or to port 0"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_for_a_port_in_use_names_the_setting() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let error = bind_api(taken.local_addr().unwrap(), 0).unwrap_err();
+        assert!(format!("{error:#}").contains("api_bind"), "{error:#}");
+    }
+
+    #[test]
+    fn last_port_is_reused_if_it_is_free() {
+        let first = bind_api("127.0.0.1:0".parse().unwrap(), 0).unwrap();
+        let port = first.local_addr().unwrap().port();
+        let other = bind_api("127.0.0.1:0".parse().unwrap(), port).unwrap();
+        assert_ne!(
+            other.local_addr().unwrap().port(),
+            port,
+            "the last port is in use, so another one is chosen"
+        );
+        drop(first);
+        let again = bind_api("127.0.0.1:0".parse().unwrap(), port).unwrap();
+        assert_eq!(again.local_addr().unwrap().port(), port);
+    }
+}

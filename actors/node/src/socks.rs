@@ -1,0 +1,178 @@
+//! A SOCKS5 proxy on loopback, through which `portable` Machines reach their private network. Each Machine has a secret
+//! of its own.
+//!
+//! Connections that do not use the proxy go through the host's network, like those of any other program.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use fast_socks5::server::{Socks5ServerProtocol, SocksServerError};
+use fast_socks5::util::target_addr::TargetAddr;
+use fast_socks5::{ReplyError, Socks5Command};
+use ring::hmac;
+use skein_cluster::SnapshotReader;
+use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_cluster::identity::DataKey;
+use skein_dns::{Dns, DnsClient, QueryType};
+use skein_model::MachineId;
+use skein_model::sixpn::PrivateAddress;
+use skein_splice::splice;
+use skein_wireguard::PacketRouter;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// The timeout for the SOCKS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Derives and checks the SOCKS secrets of Machines.
+#[derive(Debug, Clone)]
+pub(super) struct SocksSecrets(hmac::Key);
+
+impl SocksSecrets {
+    pub(super) fn new(data_key: &DataKey) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, &data_key.derive("skein SOCKS")))
+    }
+
+    fn password(&self, machine: MachineId) -> String {
+        HEXLOWER.encode(hmac::sign(&self.0, machine.to_string().as_bytes()).as_ref())
+    }
+
+    /// The proxy URL with the Machine's credentials, for its environment.
+    pub(super) fn url(&self, machine: MachineId, port: u16) -> String {
+        format!("socks5h://{machine}:{}@127.0.0.1:{port}", self.password(machine))
+    }
+
+    /// The Machine to which the credentials belong.
+    fn check(&self, user: &str, password: &str) -> Option<MachineId> {
+        let machine: MachineId = user.parse().ok()?;
+        let signature = HEXLOWER.decode(password.as_bytes()).ok()?;
+        hmac::verify(&self.0, machine.to_string().as_bytes(), &signature).ok()?;
+        Some(machine)
+    }
+}
+
+/// The SOCKS server.
+#[derive(Debug, Clone)]
+pub(super) struct Socks {
+    pub(super) secrets: SocksSecrets,
+    pub(super) reader: SnapshotReader,
+    pub(super) dns: Dns,
+    pub(super) router: PacketRouter,
+}
+
+impl Socks {
+    /// Serves connections until cancelled.
+    pub(super) async fn serve(self, listener: std::io::Result<TcpListener>, cancel: CancellationToken) {
+        let listener = match listener.and_then(tokio::net::TcpListener::from_std) {
+            Ok(listener) => listener,
+            Err(error) => return tracing::error!(%error, "the SOCKS proxy for the private network failed"),
+        };
+        let (this, mut connections) = (Arc::new(self), JoinSet::new());
+        loop {
+            while connections.try_join_next().is_some() {}
+            let accepted = tokio::select! {
+                () = cancel.cancelled() => return,
+                accepted = listener.accept() => accepted,
+            };
+            match accepted {
+                Ok((stream, _)) if !DescriptorUse::Client.may_keep(&stream) => {
+                    DescriptorShortage::log("a Machine's SOCKS connection was closed");
+                }
+                Ok((stream, _)) => {
+                    let this = Arc::clone(&this);
+                    connections.spawn(async move {
+                        if let Err(error) = this.serve_connection(stream).await {
+                            tracing::debug!(%error, "a Machine's SOCKS connection ended");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "accepting a SOCKS connection failed");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            }
+        }
+    }
+
+    async fn serve_connection(&self, stream: TcpStream) -> Result<(), SocksServerError> {
+        let handshake = async {
+            let check = |user: String, password: String| self.secrets.check(&user, &password);
+            let (protocol, machine) = Socks5ServerProtocol::accept_password_auth(stream, check).await?;
+            let (protocol, command, target) = protocol.read_command().await?;
+            Ok::<_, SocksServerError>((protocol, machine, command, target))
+        };
+        let Ok(handshake) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else { return Ok(()) };
+        let (protocol, machine, command, target) = handshake?;
+        if command != Socks5Command::TCPConnect {
+            return protocol.reply_error(&ReplyError::CommandNotSupported).await;
+        }
+        let Some(caller) = machine.and_then(|machine| self.private_address(machine)) else {
+            return protocol.reply_error(&ReplyError::ConnectionNotAllowed).await;
+        };
+        let Some(to) = self.resolve(caller, target).await else {
+            return protocol.reply_error(&ReplyError::HostUnreachable).await;
+        };
+        let upstream = match self.router.connect(caller, to).await {
+            Ok(upstream) => upstream,
+            Err(error) => {
+                tracing::debug!(%to, %error, "a Machine's connection through the SOCKS proxy could not be opened");
+                let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
+                let reply = if refused { ReplyError::ConnectionRefused } else { ReplyError::HostUnreachable };
+                return protocol.reply_error(&reply).await;
+            }
+        };
+        let client = protocol.reply_success(to).await?;
+        if let Err(error) = splice(client, upstream).await {
+            tracing::debug!(%error, "a connection of a Machine failed");
+        }
+        Ok(())
+    }
+
+    /// The private address of a Machine.
+    fn private_address(&self, id: MachineId) -> Option<PrivateAddress> {
+        let snapshot = self.reader.load();
+        let machine = snapshot.machine(id)?;
+        let app = snapshot.registry.app(machine.record.app)?;
+        Some(PrivateAddress { network: app.network, node: machine.node, number: machine.record.number })
+    }
+
+    async fn resolve(&self, caller: PrivateAddress, target: TargetAddr) -> Option<SocketAddr> {
+        let (name, port) = match target {
+            TargetAddr::Ip(to) => return Some(to),
+            TargetAddr::Domain(name, port) => (name, port),
+        };
+        let log = |error: &dyn std::fmt::Display| {
+            tracing::debug!(%name, %error, "a name that a Machine connects to could not be resolved");
+        };
+        let result = self.dns.ask(&name, QueryType::Aaaa, DnsClient::Member(caller)).await;
+        let result = result.inspect_err(|error| log(error)).ok()?;
+        let private = result.answers.iter().find_map(|answer| answer.parse::<Ipv6Addr>().ok());
+        if let Some(ip) = private.filter(|ip| PrivateAddress::of(*ip).is_some()) {
+            return Some(SocketAddr::new(IpAddr::V6(ip), port));
+        }
+        // Public names are resolved by this computer, which may have no IPv6.
+        let addresses = tokio::net::lookup_host((&*name, port)).await;
+        addresses.inspect_err(|error| log(error)).ok()?.next()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_is_identified_by_its_secret() {
+        let secrets = SocksSecrets::new(&DataKey::from_bytes([1; 32]));
+        let [one, two] = [1, 2].map(MachineId::from_bits);
+        let (name, secret) = (one.to_string(), secrets.password(one));
+        assert!(secrets.url(one, 7).contains(&format!("{name}:{secret}@")));
+        assert_eq!(secrets.check(&name, &secret), Some(one));
+        assert_eq!(secrets.check(&two.to_string(), &secret), None);
+        for (user, password) in [("", ""), (&*name, ""), (&*name, &secret[1..]), ("root", &*secret)] {
+            assert_eq!(secrets.check(user, password), None, "{user}:{password}");
+        }
+    }
+}

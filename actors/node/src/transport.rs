@@ -1,0 +1,148 @@
+//! The backhaul as the transport of gossip, the registry, barriers and the configurations of Machines.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use skein_cluster::BoxFuture;
+use skein_cluster::backhaul::Backhaul;
+use skein_cluster::barrier::BarrierPeers;
+use skein_cluster::configs::ConfigSource;
+use skein_cluster::gossip::GossipTransport;
+use skein_cluster::registry::RaftTransport;
+use skein_cluster::startup::StartupPeers;
+use skein_machine::Machines;
+use skein_model::suspicion::Proximity as _;
+use skein_model::wire::{NodeVersions, Query};
+use skein_model::{ConfigHash, NodeNumber, codec};
+use tokio::time::Instant;
+
+/// The backhaul, as gossip, the registry and barriers use it.
+#[derive(Clone)]
+pub(super) struct BackhaulTransport(pub(super) Backhaul);
+
+impl GossipTransport for BackhaulTransport {
+    fn send(&self, peer: NodeNumber, message: Bytes) {
+        self.0.send_gossip(peer, message);
+    }
+}
+
+impl RaftTransport for BackhaulTransport {
+    fn call(
+        &self,
+        to: NodeNumber,
+        message: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, String>> {
+        let backhaul = self.0.clone();
+        Box::pin(async move {
+            let query = Query::Registry(message.into());
+            backhaul.ask(to, query, timeout).await.map_err(|error| error.to_string())
+        })
+    }
+
+    fn reachable(&self, to: NodeNumber) -> bool {
+        !self.0.proximity().suspect(to)
+    }
+
+    fn until_open(&self) -> BoxFuture<'static, ()> {
+        let backhaul = self.0.clone();
+        Box::pin(async move { backhaul.until_serving().await })
+    }
+}
+
+/// Fetches the configurations of Machines from the nodes that own them: this node or a peer.
+pub(super) struct ConfigFetcher {
+    /// This node.
+    pub(super) own: NodeNumber,
+    /// The Machines of this node.
+    pub(super) machines: Machines,
+    /// Connections to the peers.
+    pub(super) backhaul: Backhaul,
+}
+
+impl ConfigSource for ConfigFetcher {
+    fn fetch(
+        &self,
+        node: NodeNumber,
+        hash: ConfigHash,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<Bytes>> {
+        if node == self.own {
+            let config = self.machines.config_json(hash);
+            return Box::pin(async { config });
+        }
+        let backhaul = self.backhaul.clone();
+        Box::pin(async move {
+            match backhaul.ask(node, Query::Config(hash), timeout).await {
+                Ok(json) => (!json.is_empty()).then_some(json),
+                Err(error) => {
+                    tracing::debug!(%node, %hash, %error, "the configuration could not be requested");
+                    None
+                }
+            }
+        })
+    }
+}
+
+impl BarrierPeers for BackhaulTransport {
+    fn version(
+        &self,
+        node: NodeNumber,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
+        let backhaul = self.0.clone();
+        Box::pin(async move {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let answer =
+                backhaul.ask(node, Query::Version, remaining).await.map_err(|error| error.to_string())?;
+            codec::decode(&answer).map_err(|error| error.to_string())
+        })
+    }
+
+    fn barrier(
+        &self,
+        node: NodeNumber,
+        versions: Vec<NodeVersions>,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        let backhaul = self.0.clone();
+        Box::pin(async move {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            backhaul
+                .ask(node, Query::Barrier(versions), remaining)
+                .await
+                .map_err(|error| error.to_string())?;
+            Ok(())
+        })
+    }
+}
+
+/// The peers of a barrier that requires no entry of the registry.
+pub(super) struct GossipOnly(pub(super) BackhaulTransport);
+
+impl BarrierPeers for GossipOnly {
+    fn version(
+        &self,
+        node: NodeNumber,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
+        let versions = self.0.version(node, deadline);
+        Box::pin(async move { Ok(NodeVersions { applied: 0, ..versions.await? }) })
+    }
+
+    fn barrier(
+        &self,
+        node: NodeNumber,
+        versions: Vec<NodeVersions>,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        self.0.barrier(node, versions, deadline)
+    }
+}
+
+impl StartupPeers for BackhaulTransport {
+    fn until_suspect(&self, node: NodeNumber) -> BoxFuture<'static, ()> {
+        let peers = self.0.proximity();
+        Box::pin(async move { peers.until_suspect(node).await })
+    }
+}

@@ -1,0 +1,9 @@
+//! Reads and writes the IP packets of the private network, and decides where each one goes. Nothing here does I/O.
+
+pub mod filter;
+pub mod packet;
+pub mod probe;
+pub mod reassembly;
+pub mod relay;
+pub mod reply;
+pub mod transport;

@@ -1,0 +1,86 @@
+//! Parses the transport protocol of packets that end at this node: they are for the node itself, for its own
+//! servers or its edge, or they leave the private network.
+
+use std::net::{IpAddr, SocketAddr};
+
+use skein_model::sixpn::FlowAddresses;
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{
+    Icmpv6DstUnreachable, Icmpv6Packet, Icmpv6Repr, IpAddress, IpProtocol, Ipv4Repr, TcpPacket, UdpPacket,
+};
+
+use super::packet::{parse_v4, parse_v6};
+
+/// A parsed packet, by its transport protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransportPacket<'p> {
+    /// A TCP segment.
+    Tcp {
+        addresses: FlowAddresses,
+        /// Whether the segment opens a connection: only its SYN flag is set.
+        begins: bool,
+    },
+    /// A UDP datagram.
+    Udp { addresses: FlowAddresses, payload: &'p [u8] },
+    /// Another protocol, a fragment, or a malformed packet.
+    Other,
+}
+
+/// Parses a complete IP packet: source, destination, protocol and payload. Returns `None` for an IPv4
+/// fragment. For an IPv6 fragment, the protocol is `Ipv6Frag`.
+pub(super) fn parse_ip(bytes: &[u8]) -> Option<(IpAddr, IpAddr, IpProtocol, &[u8])> {
+    if let Some(packet) = parse_v4(bytes) {
+        let repr = Ipv4Repr::parse(&packet, &ChecksumCapabilities::default()).ok()?;
+        if packet.more_frags() || packet.frag_offset() != 0 {
+            return None;
+        }
+        let payload = bytes.get(usize::from(packet.header_len())..)?;
+        return Some((repr.src_addr.into(), repr.dst_addr.into(), repr.next_header, payload));
+    }
+    let packet = parse_v6(bytes)?;
+    let payload = bytes.get(packet.header_len()..)?;
+    Some((packet.src_addr().into(), packet.dst_addr().into(), packet.next_header(), payload))
+}
+
+/// The port of an ICMPv6 error with which a Machine refuses a UDP datagram, because no program listens there on IPv6.
+/// `None` for any other packet.
+pub fn refused_udp_port(bytes: &[u8]) -> Option<u16> {
+    let packet = parse_v6(bytes).filter(|packet| packet.next_header() == IpProtocol::Icmpv6)?;
+    let message = Icmpv6Packet::new_checked(packet.payload()).ok()?;
+    let checks = ChecksumCapabilities::default();
+    let error = Icmpv6Repr::parse(&packet.src_addr(), &packet.dst_addr(), &message, &checks).ok()?;
+    let Icmpv6Repr::DstUnreachable { reason: Icmpv6DstUnreachable::PortUnreachable, header, data } = error
+    else {
+        return None;
+    };
+    if header.next_header != IpProtocol::Udp {
+        return None;
+    }
+    Some(u16::from_be_bytes([*data.get(2)?, *data.get(3)?]))
+}
+
+/// Parses a packet. A packet with a wrong checksum is [`TransportPacket::Other`].
+pub fn read(bytes: &[u8]) -> TransportPacket<'_> {
+    let Some((from, to, protocol, payload)) = parse_ip(bytes) else { return TransportPacket::Other };
+    let (source, target) = (IpAddress::from(from), IpAddress::from(to));
+    let addresses = |source, target| FlowAddresses {
+        from: SocketAddr::new(from, source),
+        to: SocketAddr::new(to, target),
+    };
+    if protocol == IpProtocol::Tcp
+        && let Ok(packet) = TcpPacket::new_checked(payload)
+        && packet.verify_checksum(&source, &target)
+    {
+        let begins = packet.syn() && !packet.ack() && !packet.rst() && !packet.fin();
+        return TransportPacket::Tcp { addresses: addresses(packet.src_port(), packet.dst_port()), begins };
+    }
+    if protocol == IpProtocol::Udp
+        && let Ok(packet) = UdpPacket::new_checked(payload)
+        && packet.verify_checksum(&source, &target)
+    {
+        let length = usize::from(packet.len());
+        let (addresses, payload) = (addresses(packet.src_port(), packet.dst_port()), payload.get(8..length));
+        return payload.map_or(TransportPacket::Other, |payload| TransportPacket::Udp { addresses, payload });
+    }
+    TransportPacket::Other
+}

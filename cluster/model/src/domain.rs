@@ -1,0 +1,224 @@
+//! Custom host names: which DNS records a host name needs, whether its records prove that it belongs to an
+//! app, which ACME challenges can succeed, and why there is no certificate ([`Reason`]).
+//!
+//! The functions here judge DNS records that the caller has looked up. They do not look up records or order
+//! certificates.
+//!
+//! Source: `networking/custom-domain` and `machines/api/certificates-resource` of `superfly/docs`.
+
+pub mod due;
+pub mod reason;
+
+use std::net::IpAddr;
+
+pub use reason::{Reason, Trouble};
+use serde::{Deserialize, Serialize};
+
+use crate::facts::{AddressKind, ChallengeKind, Facts, HostnameEntry};
+use crate::tls::is_local;
+
+/// The DNS records of a host name.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Records {
+    /// The addresses, after following CNAME records.
+    pub addresses: Vec<IpAddr>,
+    /// The targets of the CNAME records that were followed.
+    pub cname: Vec<String>,
+    /// The CNAME target of `_acme-challenge.<host>`.
+    pub acme_challenge: Option<String>,
+    /// The TXT records at `_fly-ownership.<host>`, one element for each record.
+    pub ownership: Vec<String>,
+    /// The primary name server of the host name's zone.
+    pub soa: Option<String>,
+    /// The first lookup that failed, with its error. Other fields may then be incomplete.
+    pub unanswered: Option<String>,
+}
+
+/// How it was proven that a host name belongs to an app.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Proof {
+    /// The name has an IPv6 address that belongs to the app, or in a testbed a loopback address. Also stands for names
+    /// below the cluster's base domain, which need no proof.
+    Address,
+    /// `_acme-challenge` is delegated to the app. This proof does not allow imported certificates.
+    Delegation,
+    /// A TXT record at `_fly-ownership` names the app or its organization.
+    Text,
+    /// The operator confirmed that the name belongs to the app, in a cluster whose names are not in public DNS.
+    Operator,
+}
+
+/// Which DNS settings of a host name are correct. Each field corresponds to one of
+/// [`Validation`](skein_api_types::certificates::Validation).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Configured {
+    /// A certificate authority that connects to port 443 of the name reaches an edge.
+    pub alpn: bool,
+    /// `_acme-challenge` is delegated to the name that the cluster serves for this host name.
+    pub dns: bool,
+    /// A certificate authority that connects to port 80 of the name reaches an edge, possibly through a
+    /// proxy.
+    pub http: bool,
+    /// A TXT record at `_fly-ownership` names the app or its organization.
+    pub text: bool,
+}
+
+/// The DNS records that a host name of an app needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExpectedRecords {
+    /// The host name without its `*.`.
+    pub bare: String,
+    /// Whether the host name is a wildcard.
+    pub wildcard: bool,
+    /// The app's public addresses. Of these, only the IPv6 ones prove ownership.
+    pub addresses: Vec<(IpAddr, AddressKind)>,
+    /// `<app>.<base domain>`.
+    pub cname: String,
+    /// The required CNAME target of `_acme-challenge.<host>`; `None` when the target would be too long for
+    /// DNS.
+    pub acme_challenge: Option<String>,
+    /// The accepted TXT values at `_fly-ownership.<host>`: one for the app and one for its organization.
+    pub ownership: [String; 2],
+    /// Whether the name belongs to the app without any DNS record: it is the app's own name, or the operator
+    /// confirmed it.
+    pub needs_no_proof: bool,
+    /// Whether loopback addresses count as the app's own, because a testbed maps its public addresses to
+    /// loopback.
+    pub local: bool,
+}
+
+impl ExpectedRecords {
+    /// The records for a host name; `None` when its app no longer exists.
+    pub fn of(facts: &Facts, hostname: &HostnameEntry) -> Option<Self> {
+        let (app, settings) = (facts.app(hostname.app)?, facts.settings()?);
+        let name = hostname.name.as_str();
+        let bare = name.strip_prefix("*.");
+        Some(Self {
+            bare: bare.unwrap_or(name).to_owned(),
+            wildcard: bare.is_some(),
+            addresses: facts.addresses_of(app.id).iter().map(|address| (address.ip, address.kind)).collect(),
+            cname: format!("{}.{}", app.name, settings.base_domain),
+            acme_challenge: facts.acme_target(hostname),
+            ownership: [format!("app-{}", app.id), format!("org-{}", app.org)],
+            needs_no_proof: facts.needs_no_proof(name),
+            local: is_local(&settings.base_domain),
+        })
+    }
+
+    /// The app's name, which is the first label of `cname`.
+    fn app_name(&self) -> &str {
+        self.cname.split('.').next().unwrap_or_default()
+    }
+
+    fn is_app_address(&self, ip: &IpAddr) -> bool {
+        self.addresses.iter().any(|(own, _)| own == ip) || (self.local && ip.is_loopback())
+    }
+
+    /// Whether the address proves that the name belongs to this app. Of the public addresses, only IPv6 addresses do,
+    /// because each is assigned to one app and never reused.
+    fn proves_ownership(&self, ip: &IpAddr) -> bool {
+        let is_own_v6 = |(own, kind): &(IpAddr, AddressKind)| own == ip && *kind == AddressKind::V6;
+        self.addresses.iter().any(is_own_v6) || (self.local && ip.is_loopback())
+    }
+
+    /// Whether the name has addresses and all of them are the app's, so that no other proxy is in between.
+    fn is_direct(&self, records: &Records) -> bool {
+        !records.addresses.is_empty() && records.addresses.iter().all(|ip| self.is_app_address(ip))
+    }
+
+    fn is_delegated(&self, records: &Records) -> bool {
+        let targets = records.acme_challenge.as_deref().zip(self.acme_challenge.as_deref());
+        targets.is_some_and(|(found, expected)| same_name(found, expected))
+    }
+
+    fn has_ownership_text(&self, records: &Records) -> bool {
+        let values = records.ownership.iter().flat_map(|text| text.split(';')).map(str::trim);
+        values.into_iter().any(|value| self.ownership.iter().any(|own| own.eq_ignore_ascii_case(value)))
+    }
+
+    /// Checks which DNS settings are correct.
+    pub fn configured(&self, records: &Records) -> Configured {
+        let direct = self.is_direct(records) && !self.wildcard;
+        let text = self.has_ownership_text(records);
+        let via_proxy = (text || self.needs_no_proof) && !self.wildcard && !records.addresses.is_empty();
+        Configured { alpn: direct, dns: self.is_delegated(records), http: direct || via_proxy, text }
+    }
+
+    /// The strongest proof that the name belongs to this app, if any.
+    pub fn proof(&self, records: &Records) -> Option<Proof> {
+        if self.has_ownership_text(records) {
+            return Some(Proof::Text);
+        }
+        if records.addresses.iter().any(|ip| self.proves_ownership(ip)) {
+            return Some(Proof::Address);
+        }
+        self.is_delegated(records).then_some(Proof::Delegation)
+    }
+
+    /// The ACME challenges that can succeed, the most promising first. TLS-ALPN-01 comes first because it
+    /// needs no port but 443. It is left out behind a proxy, because the handshake would end at the proxy.
+    pub fn possible_challenges(&self, records: &Records) -> Vec<ChallengeKind> {
+        let Configured { alpn, dns, http, .. } = self.configured(records);
+        let mut challenges = Vec::new();
+        if alpn {
+            challenges.push(ChallengeKind::TlsAlpn01);
+        } else if dns {
+            challenges.push(ChallengeKind::Dns01);
+        }
+        if http {
+            challenges.push(ChallengeKind::Http01);
+        }
+        if dns && alpn {
+            challenges.push(ChallengeKind::Dns01);
+        }
+        challenges
+    }
+
+    /// Why no certificate can be ordered with these records; `None` when one can be ordered.
+    pub fn trouble(&self, records: &Records) -> Option<Trouble> {
+        let proven = self.needs_no_proof || self.proof(records).is_some();
+        if (!proven || self.possible_challenges(records).is_empty())
+            && let Some(unanswered) = &records.unanswered
+        {
+            return Some(Trouble::new(Reason::DnsUnanswered, unanswered));
+        }
+        if self.wildcard && !self.is_delegated(records) {
+            return Some(match &records.acme_challenge {
+                Some(found) => Trouble::new(Reason::DelegatedElsewhere, found),
+                None => Trouble::new(Reason::NotDelegated, ""),
+            });
+        }
+        if !proven {
+            return Some(self.ownership_trouble(records));
+        }
+        if !self.possible_challenges(records).is_empty() {
+            return None;
+        }
+        let foreign = records.addresses.iter().filter(|ip| !self.is_app_address(ip));
+        let foreign: Vec<String> = foreign.map(ToString::to_string).collect();
+        Some(Trouble::new(Reason::NoAddress, &foreign.join(", ")))
+    }
+
+    /// Why the records do not prove that the name belongs to this app.
+    pub fn ownership_trouble(&self, records: &Records) -> Trouble {
+        if let Some(unanswered) = &records.unanswered {
+            return Trouble::new(Reason::DnsUnanswered, unanswered);
+        }
+        if !records.ownership.is_empty() {
+            return Trouble::new(Reason::OwnedElsewhere, &records.ownership.join("; "));
+        }
+        if records.addresses.is_empty() {
+            return Trouble::new(Reason::NoRecords, "");
+        }
+        let addresses: Vec<String> = records.addresses.iter().map(ToString::to_string).collect();
+        Trouble::new(Reason::NotOwned, &addresses.join(", "))
+    }
+}
+
+fn same_name(a: &str, b: &str) -> bool {
+    a.trim_end_matches('.').eq_ignore_ascii_case(b.trim_end_matches('.'))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,69 @@
+//! The certificate authority for apps, which issues the certificates of the apps' own names
+//! (`<app>.<base domain>`). The authority for nodes is a separate one, so that clients do not trust the certificates
+//! of nodes.
+//!
+//! A second authority issues certificates for private names (`<app>.flycast`). The first one cannot certify them,
+//! because its certificate is limited to the base domain.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::command::Refusal;
+use super::fact::FactKey;
+use super::{Facts, Outcome};
+
+/// A certificate authority whose certificates clients trust: the one for the apps' own names, or the one for private
+/// names. Each is created once and never replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppAuthority {
+    /// The certificate, DER.
+    pub certificate: Vec<u8>,
+    /// The private key, PKCS#8, encrypted with the cluster's data key.
+    pub key: Vec<u8>,
+}
+
+impl Facts {
+    /// The authority for apps; `None` until the registry's leader has created it.
+    pub fn app_authority(&self) -> Option<&Arc<AppAuthority>> {
+        self.app_authority.as_ref()
+    }
+
+    /// The authority for private names; `None` until the registry's leader has created it.
+    pub fn private_authority(&self) -> Option<&Arc<AppAuthority>> {
+        self.private_authority.as_ref()
+    }
+
+    /// Stores the authority for private names if there is none yet.
+    pub(super) fn create_private_authority(
+        &mut self,
+        authority: &AppAuthority,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if self.private_authority.is_some() {
+            return Err(Refusal::AlreadyInitialized);
+        }
+        self.private_authority = Some(Arc::new(authority.clone()));
+        changed.insert(FactKey::PrivateAuthority);
+        Ok(Outcome::Done)
+    }
+
+    /// Stores the authority for apps if there is none yet. During a change of leadership, two leaders can both
+    /// propose an authority. The first proposal wins.
+    pub(super) fn create_app_authority(
+        &mut self,
+        authority: &AppAuthority,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if self.settings.is_none() {
+            return Err(Refusal::NotInitialized);
+        }
+        if self.app_authority.is_some() {
+            return Err(Refusal::AlreadyInitialized);
+        }
+        self.app_authority = Some(Arc::new(authority.clone()));
+        changed.insert(FactKey::AppAuthority);
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,302 @@
+//! Custom host names of apps, and the certificates of host names.
+//!
+//! A host name belongs to one app. Names at and below the base domain belong to the cluster. Of these, an app
+//! can only have a certificate for its own name.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use super::command::Refusal;
+use super::fact::{App, FactKey};
+use super::{Facts, Outcome};
+use crate::id::{AppId, HostName, quote_wildcard};
+
+/// How long before the expiry of a certificate users are warned, in milliseconds: two weeks.
+pub const EXPIRY_WARNING_MS: u64 = 14 * 24 * 3600 * 1000;
+
+/// The maximum number of host names of one app.
+pub const MAX_HOSTNAMES: usize = 1_000;
+
+/// A host name that belongs to an app.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostnameEntry {
+    /// The name. A leading `*.` matches exactly one label.
+    pub name: HostName,
+    pub app: AppId,
+    /// Whether the cluster has to order a certificate for the name (ACME).
+    pub acme: bool,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+/// The origin of a certificate. The first variant takes precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Source {
+    /// A user imported the certificate.
+    Custom,
+    /// The cluster ordered the certificate from an authority (ACME, RFC 8555).
+    Acme,
+}
+
+impl Source {
+    /// What the user can do about a certificate of an app's host name that expires soon.
+    pub fn remedy(self, hostname: &str, app: &str) -> String {
+        let hostname = quote_wildcard(hostname);
+        match self {
+            Self::Custom => format!(
+                "import a new one with `skein certs import {hostname} -a {app} --fullchain FILE --private-key FILE`"
+            ),
+            Self::Acme => {
+                format!("`skein certs check {hostname} -a {app}` says why the cluster has no new one yet")
+            }
+        }
+    }
+}
+
+/// A certificate of a host name. It is validated before it is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    pub host: HostName,
+    /// The origin of the certificate.
+    pub source: Source,
+    /// The certificate chain, DER, the host's own certificate first.
+    pub chain: Vec<Vec<u8>>,
+    /// The private key, encrypted with the cluster's data key.
+    pub key: Vec<u8>,
+    /// The start of the validity, in milliseconds since 1970.
+    pub not_before_ms: u64,
+    /// The end of the validity, in milliseconds since 1970.
+    pub not_after_ms: u64,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+impl Certificate {
+    /// Whether the certificate has expired, or expires within [`EXPIRY_WARNING_MS`] of `now_ms`.
+    pub fn expires_soon(&self, now_ms: u64) -> bool {
+        self.not_after_ms <= now_ms.saturating_add(EXPIRY_WARNING_MS)
+    }
+}
+
+/// The certificates by host name, separately for each origin.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Certificates {
+    custom: OrdMap<HostName, Arc<Certificate>>,
+    acme: OrdMap<HostName, Arc<Certificate>>,
+}
+
+impl Certificates {
+    fn by_source(&self, source: Source) -> &OrdMap<HostName, Arc<Certificate>> {
+        match source {
+            Source::Custom => &self.custom,
+            Source::Acme => &self.acme,
+        }
+    }
+
+    fn by_source_mut(&mut self, source: Source) -> &mut OrdMap<HostName, Arc<Certificate>> {
+        match source {
+            Source::Custom => &mut self.custom,
+            Source::Acme => &mut self.acme,
+        }
+    }
+
+    pub(super) fn get(&self, host: &str, source: Source) -> Option<&Arc<Certificate>> {
+        self.by_source(source).get(host)
+    }
+
+    pub(super) fn put(&mut self, certificate: Certificate) {
+        self.by_source_mut(certificate.source).insert(certificate.host.clone(), Arc::new(certificate));
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Certificate>> {
+        self.custom.values().chain(self.acme.values())
+    }
+
+    fn len(&self) -> usize {
+        self.custom.len() + self.acme.len()
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = FactKey> {
+        self.iter().map(|certificate| FactKey::Certificate(certificate.host.clone(), certificate.source))
+    }
+}
+
+/// The wildcard name that covers `host`.
+fn wildcard(host: &str) -> Option<String> {
+    host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
+}
+
+impl Facts {
+    /// All host names that belong to apps.
+    pub fn hostnames(&self) -> impl Iterator<Item = &Arc<HostnameEntry>> {
+        self.hostnames.values()
+    }
+
+    /// The entry of exactly this host name, without wildcards.
+    pub fn hostname(&self, name: &str) -> Option<&Arc<HostnameEntry>> {
+        self.hostnames.get(name)
+    }
+
+    /// The entry for requests to `host`: the exact name, otherwise the wildcard that covers it. Names without
+    /// a proof of ownership are ignored.
+    pub fn hostname_for(&self, host: &str) -> Option<&Arc<HostnameEntry>> {
+        let proven = |name: &str| self.hostname(name).filter(|_| self.proof(name).is_some());
+        proven(host).or_else(|| proven(&wildcard(host)?))
+    }
+
+    /// Whether a name is the base domain or a name below it. This compares with the stored text of the base domain,
+    /// because nodes of all releases have to decide alike.
+    pub(super) fn is_below_base(&self, name: &str) -> bool {
+        let prefix =
+            self.settings.as_ref().and_then(|settings| name.strip_suffix(settings.base_domain.as_str()));
+        prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+    }
+
+    /// All certificates.
+    pub fn certificates(&self) -> impl Iterator<Item = &Arc<Certificate>> {
+        self.certificates.iter()
+    }
+
+    /// The certificates that have expired or expire soon, each with its app.
+    pub fn expiring_certificates(&self, now_ms: u64) -> impl Iterator<Item = (&Arc<App>, &Arc<Certificate>)> {
+        let soon = self.certificates().filter(move |certificate| certificate.expires_soon(now_ms));
+        soon.filter_map(|certificate| {
+            let hostname = self.hostname(certificate.host.as_str())?;
+            Some((self.app(hostname.app)?, certificate))
+        })
+    }
+
+    /// How many certificates there are.
+    pub fn certificate_count(&self) -> usize {
+        self.certificates.len()
+    }
+
+    /// The certificate of exactly this host name, without wildcards.
+    pub fn certificate(&self, host: &str, source: Source) -> Option<&Arc<Certificate>> {
+        self.certificates.get(host, source)
+    }
+
+    /// The certificate to present to a client that connects to the app as `host` at `now_ms`.
+    ///
+    /// The exact name takes precedence over the wildcard, and imported certificates over ordered ones. An
+    /// expired certificate is only used if there is no valid one, because the client then reports a precise
+    /// error. Certificates of names without a proof of ownership are not used.
+    pub fn certificate_for(&self, app: AppId, host: &str, now_ms: u64) -> Option<&Arc<Certificate>> {
+        let wildcard = wildcard(host);
+        let names = std::iter::once(host).chain(wildcard.as_deref());
+        let own_names = names.filter(|name| self.hostname(name).is_some_and(|hostname| hostname.app == app));
+        let of_name = |name| [Source::Custom, Source::Acme].map(|source| self.certificate(name, source));
+        let found: Vec<_> =
+            own_names.flat_map(of_name).flatten().filter(|certificate| self.is_served(certificate)).collect();
+        let valid = found.iter().find(|certificate| now_ms < certificate.not_after_ms);
+        valid.or(found.first()).copied()
+    }
+
+    pub(super) fn put_certificate(
+        &mut self,
+        app: AppId,
+        certificate: &Certificate,
+        now_ms: u64,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        let name = &certificate.host;
+        match self.hostnames.get(name) {
+            Some(hostname) if hostname.app != app => {
+                return Err(Refusal::HostnameTaken(name.to_string()));
+            }
+            Some(_) => {}
+            // The host name was removed while the certificate was being ordered.
+            None if certificate.source == Source::Acme => return Err(Refusal::NotFound("host name".into())),
+            None => {
+                self.check_hostname_allowed(app, name)?;
+                let hostname = HostnameEntry { name: name.clone(), app, acme: false, created_ms: now_ms };
+                self.hostnames.insert(name.clone(), Arc::new(hostname));
+                changed.insert(FactKey::Hostname(name.clone()));
+            }
+        }
+        if certificate.source == Source::Acme {
+            self.end_challenge(name, changed);
+        }
+        self.certificates.put(certificate.clone());
+        changed.insert(FactKey::Certificate(name.clone(), certificate.source));
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn check_hostname_allowed(&self, app: AppId, name: &HostName) -> Result<(), Refusal> {
+        let app = self.apps.get(&app).ok_or_else(|| Refusal::NotFound("app".into()))?;
+        let base = &self.settings.as_ref().ok_or(Refusal::NotInitialized)?.base_domain;
+        let is_app_name = || format!("{}.{base}", app.name) == name.as_str();
+        if self.is_below_base(name.as_str()) && !is_app_name() {
+            return Err(Refusal::BelowBaseDomain(name.to_string()));
+        }
+        if self.hostnames.values().filter(|hostname| hostname.app == app.id).count() >= MAX_HOSTNAMES {
+            return Err(Refusal::TooManyHostnames);
+        }
+        Ok(())
+    }
+
+    /// Removes a host name from the app, together with its certificates.
+    pub(super) fn remove_hostname(
+        &mut self,
+        app: AppId,
+        name: &HostName,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        self.check_hostname_owner(app, name)?;
+        self.hostnames.remove(name);
+        self.remove_hostname_data(name, changed);
+        changed.insert(FactKey::Hostname(name.clone()));
+        for source in [Source::Custom, Source::Acme] {
+            self.remove_stored_certificate(name, source, changed);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Removes a certificate. Returns whether there was one.
+    pub(super) fn remove_stored_certificate(
+        &mut self,
+        name: &HostName,
+        source: Source,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> bool {
+        let removed = self.certificates.by_source_mut(source).remove(name).is_some();
+        if removed {
+            changed.insert(FactKey::Certificate(name.clone(), source));
+        }
+        removed
+    }
+
+    /// Removes a certificate. The host name stays with the app.
+    pub(super) fn remove_certificate(
+        &mut self,
+        app: AppId,
+        name: &HostName,
+        source: Source,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        self.check_hostname_owner(app, name)?;
+        let removed = self.remove_stored_certificate(name, source, changed);
+        removed.then_some(Outcome::Done).ok_or_else(|| Refusal::NotFound("certificate".into()))
+    }
+
+    pub(super) fn check_hostname_owner(&self, app: AppId, name: &HostName) -> Result<(), Refusal> {
+        let owned = self.hostnames.get(name).is_some_and(|hostname| hostname.app == app);
+        owned.then_some(()).ok_or_else(|| Refusal::NotFound("certificate".into()))
+    }
+
+    /// Removes all host names of a destroyed app.
+    pub(super) fn remove_hostnames_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
+        let hostnames = self.hostnames.values().filter(|hostname| hostname.app == app);
+        for name in hostnames.map(|hostname| hostname.name.clone()).collect::<Vec<_>>() {
+            let removed = self.remove_hostname(app, &name, changed);
+            debug_assert!(removed.is_ok(), "the host name belongs to the app");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

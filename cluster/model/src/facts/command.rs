@@ -1,0 +1,432 @@
+//! The commands that change facts, and their outcomes.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use ulid::Ulid;
+
+use super::authority::AppAuthority;
+use super::certificates::{Certificate, MAX_HOSTNAMES, Source};
+use super::challenges::Challenge;
+use super::deferred::Deferred;
+use super::domains::{AcmeAccount, Issuance, Lease};
+use super::egress::{AddressPair, EgressPair, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS};
+use super::fact::{Address, AddressKind, App, JoinToken, Settings, Token};
+use super::flycast::{FlycastAddress, MAX_FLYCAST};
+use super::peers::{NewPeer, Peer};
+use super::pools::Pools;
+use super::replay_settings::MAX_REPLAY_SOURCES;
+use super::secrets::{MAX_SECRETS, Secret};
+use super::volumes::{MAX_VOLUMES, Volume};
+use crate::domain::Proof;
+use crate::id::{
+    AppId, AppName, HostName, MachineId, NetworkId, NetworkName, NodeName, NodeNumber, OrgId, OrgSlug,
+    PeerName, PolicyId, SecretName, TokenId, VolumeId,
+};
+use crate::policy::{MAX_POLICIES, NetworkPolicy};
+use crate::region::RegionCode;
+
+/// A command with a request id, so that it can safely be proposed twice.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposal {
+    /// The request id. Commands with the same id are applied once: the outcomes of the last 1,024 proposals
+    /// are stored.
+    pub request: Ulid,
+    /// When the command was proposed, in milliseconds since 1970.
+    pub now_ms: u64,
+    pub command: Command,
+}
+
+/// A change of facts. New variants are added at the end and belong to a format level ([`Command::level`]).
+/// Existing variants get no new fields, so that every program can read the log of older ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each field is a field of the changed fact")]
+pub enum Command {
+    /// Initializes the cluster. This is the first command in the log.
+    Init {
+        settings: Settings,
+        org: OrgId,
+        slug: OrgSlug,
+        token: Token,
+    },
+    CreateOrg {
+        id: OrgId,
+        slug: OrgSlug,
+        name: String,
+    },
+    /// Creates an app. Creates `network` as well if the organization has no network of that name.
+    CreateApp {
+        id: AppId,
+        name: AppName,
+        org: OrgId,
+        network: NetworkName,
+    },
+    /// Destroys an app, and removes everything that belongs to it. The files of its volumes are removed later by their
+    /// nodes.
+    DestroyApp {
+        id: AppId,
+    },
+    /// Allocates a public address to an app.
+    Allocate {
+        app: AppId,
+        kind: AddressKind,
+    },
+    /// Releases a public address of an app.
+    Release {
+        app: AppId,
+        ip: IpAddr,
+    },
+    CreateToken {
+        token: Token,
+    },
+    RevokeToken {
+        id: TokenId,
+    },
+    CreateJoinToken {
+        token: JoinToken,
+    },
+    /// Admits a node, which uses up one use of the join token. If `name` is `None`, the name consists of the
+    /// region and a number.
+    ///
+    /// A node whose key is already known keeps its number and name, and no use is taken. The node can thus
+    /// repeat the request when it received no response, even if the token has expired or is used up by then.
+    /// The region and the address are updated from the last request.
+    ///
+    /// A node that was removed is admitted as a new one, and its key is no longer rejected.
+    AddNode {
+        token: TokenId,
+        secret_hash: [u8; 32],
+        name: Option<NodeName>,
+        region: RegionCode,
+        key: [u8; 32],
+        backhaul: SocketAddr,
+    },
+    /// Admits the first node of a cluster, without a token.
+    AddFirstNode {
+        name: NodeName,
+        region: RegionCode,
+        key: [u8; 32],
+        backhaul: SocketAddr,
+    },
+    /// Changes the address at which a node accepts backhaul connections.
+    MoveNode {
+        number: NodeNumber,
+        backhaul: SocketAddr,
+    },
+    /// Removes a node. Its key is rejected until a node is admitted with it again.
+    RemoveNode {
+        number: NodeNumber,
+    },
+    /// Sets whether the organization's apps may replay requests to its apps on other networks.
+    SetCrossNetworkReplays {
+        org: OrgId,
+        enabled: bool,
+    },
+    /// Allows the apps of `sources` to replay requests to those of `org`. Either all sources are added or
+    /// none. Sources that are already allowed are not an error.
+    AddReplaySources {
+        org: OrgId,
+        sources: BTreeSet<OrgId>,
+    },
+    /// No longer allows the apps of `sources` to replay requests to those of `org`. Sources that were not allowed are
+    /// not an error.
+    RemoveReplaySources {
+        org: OrgId,
+        sources: BTreeSet<OrgId>,
+    },
+    /// Stores the certificate authority for apps. Returns [`Refusal::AlreadyInitialized`] if there already
+    /// is one.
+    CreateAppAuthority {
+        authority: AppAuthority,
+    },
+    /// Replaces the pools of dedicated addresses. Apps keep the addresses that they have.
+    SetPools {
+        pools: Pools,
+    },
+    /// Stores a certificate. It replaces the one with the same name and source. If the host name belongs to
+    /// no app, it is assigned to this one, but only for an imported certificate.
+    PutCertificate {
+        app: AppId,
+        certificate: Certificate,
+    },
+    /// Removes the host name from the app, together with its certificates.
+    RemoveHostname {
+        app: AppId,
+        name: HostName,
+    },
+    /// Removes a certificate. The host name stays with the app.
+    RemoveCertificate {
+        app: AppId,
+        name: HostName,
+        source: Source,
+    },
+    /// Stores the pending ACME challenge of a host name, and replaces the previous one. All edges respond to the
+    /// challenge until it is removed: when the certificate is stored, after a failed attempt, when no more certificates
+    /// are ordered for the host name, or with the host name.
+    PutChallenge {
+        challenge: Challenge,
+    },
+    /// Assigns a host name to the app. A name that belongs to another app only moves with a proof, and only
+    /// if `from` is that app.
+    ClaimHostname {
+        app: AppId,
+        name: HostName,
+        /// Whether the cluster has to order a certificate. `false` does not cancel an earlier request.
+        acme: bool,
+        proof: Option<Proof>,
+        from: Option<AppId>,
+    },
+    /// Stores the proof that the host name belongs to the app.
+    ProveHostname {
+        app: AppId,
+        name: HostName,
+        proof: Proof,
+    },
+    /// Removes the pending challenge of a host name, if there is one.
+    EndChallenge {
+        host: HostName,
+    },
+    /// Stores the result of the last attempt to get a certificate, and replaces the previous result.
+    PutIssuance {
+        issuance: Issuance,
+    },
+    /// Stops ordering certificates for the host name, and removes the ordered certificate. The host name stays with
+    /// the app.
+    StopAcme {
+        app: AppId,
+        name: HostName,
+    },
+    /// Takes or renews the lease of a duty. Returns [`Refusal::LeaseHeld`] while another node has it. A lease
+    /// that ends at the current time releases the duty.
+    TakeLease {
+        lease: Lease,
+    },
+    /// Stores an ACME account. It replaces the one with the same directory URL.
+    PutAcmeAccount {
+        account: AcmeAccount,
+    },
+    /// Adds a WireGuard peer.
+    AddPeer {
+        peer: NewPeer,
+    },
+    /// Removes a WireGuard peer. Its address is never reused.
+    RemovePeer {
+        org: OrgId,
+        name: PeerName,
+    },
+    /// Raises the format level. Every node has to be able to read the commands and facts of this level.
+    RaiseLevel {
+        level: u32,
+    },
+    /// Stores work on a Machine whose node is unreachable.
+    Defer {
+        deferred: Deferred,
+    },
+    /// Removes deferred work after the node has done the work, or has found that it cannot be done.
+    EndDeferred {
+        machine: MachineId,
+        id: Ulid,
+    },
+    /// Sets and removes secrets of an app. Either all changes are applied or none.
+    ChangeSecrets {
+        app: AppId,
+        set: Vec<Secret>,
+        unset: BTreeSet<SecretName>,
+    },
+    /// Creates or updates a volume, or marks it as destroyed.
+    PutVolume {
+        volume: Volume,
+    },
+    /// Removes a destroyed volume after its node has removed the files.
+    EndVolume {
+        id: VolumeId,
+    },
+    /// Allocates a Flycast address to the app in a network, which can belong to another organization.
+    AllocateFlycast {
+        app: AppId,
+        network: NetworkId,
+        region: Option<RegionCode>,
+    },
+    /// Releases a Flycast address of the app.
+    ReleaseFlycast {
+        app: AppId,
+        ip: Ipv6Addr,
+    },
+    /// Stores the certificate authority for private names. Returns [`Refusal::AlreadyInitialized`] if there
+    /// already is one.
+    CreatePrivateAuthority {
+        authority: AppAuthority,
+    },
+    /// Creates or replaces a network policy.
+    PutPolicy {
+        policy: NetworkPolicy,
+    },
+    RemovePolicy {
+        app: AppId,
+        id: PolicyId,
+    },
+    /// Gives the app the first of the candidates that no app has: a pair of static egress addresses. If `machine` is
+    /// set, only that Machine uses the new pair, and it no longer uses a pair that it shared with others.
+    AllocateEgress {
+        app: AppId,
+        machine: Option<(MachineId, NodeNumber)>,
+        candidates: Vec<(NodeNumber, AddressPair)>,
+    },
+    /// Releases a pair of static egress addresses of the app.
+    ReleaseEgress {
+        app: AppId,
+        v4: Ipv4Addr,
+    },
+    /// Lets all Machines of the app in the region use the pair of one Machine.
+    PromoteEgress {
+        app: AppId,
+        v4: Ipv4Addr,
+    },
+    /// Moves the pair of a removed node to the node that has its addresses now.
+    MoveEgress {
+        v4: Ipv4Addr,
+        node: NodeNumber,
+    },
+    /// Assigns pairs of static egress addresses of the app to its Machines on a node. Returns [`Refusal::EgressFull`]
+    /// if the app has pairs in the region but none of them has room.
+    AssignEgress {
+        app: AppId,
+        node: NodeNumber,
+        machines: BTreeSet<MachineId>,
+        random: u32,
+    },
+    /// Ends the use of static egress addresses by destroyed Machines, and releases the pairs that only these Machines
+    /// could use.
+    EndEgress {
+        machines: BTreeSet<MachineId>,
+    },
+    /// As [`Self::ChangeSecrets`], and records that the operator made the change.
+    ChangeSecretsAsOperator {
+        app: AppId,
+        set: Vec<Secret>,
+        unset: BTreeSet<SecretName>,
+    },
+    /// Removes a join token. Nodes that have joined with it stay.
+    RevokeJoinToken {
+        id: TokenId,
+    },
+}
+
+crate::formats! { Command: "command", }
+
+/// The result of a successful command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant holds the created object")]
+pub enum Outcome {
+    Done,
+    Org(OrgId),
+    App(App),
+    Address(Address),
+    Node(NodeNumber, NodeName),
+    Peer(Peer),
+    Flycast(FlycastAddress),
+    Egress(EgressPair),
+}
+
+/// Why a command was refused and changed nothing. Unless stated otherwise, the caller caused the refusal. New
+/// variants are added at the end, because stored outcomes must stay readable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// The name is in use.
+    #[error("the name {0:?} is taken")]
+    NameTaken(String),
+    /// The object does not exist.
+    #[error("{0} not found")]
+    NotFound(String),
+    /// The cluster is initialized, or it already has a first node or this certificate authority.
+    #[error("the cluster is already initialized")]
+    AlreadyInitialized,
+    /// The cluster has not been initialized.
+    #[error("the cluster is not initialized")]
+    NotInitialized,
+    /// The pool has no free address or number.
+    #[error("no {0} is left in the pool")]
+    PoolEmpty(String),
+    /// The join token does not exist or was revoked, or its secret is wrong.
+    #[error("the join token is not valid; create a new one with `skein node token`")]
+    JoinTokenInvalid,
+    /// The join token has expired.
+    #[error("the join token has expired; create a new one with `skein node token`")]
+    JoinTokenExpired,
+    /// The join token has no uses left.
+    #[error("the join token has been used up; create a new one with `skein node token --uses N`")]
+    JoinTokenUsed,
+    /// An organization cannot be a replay source of itself.
+    #[error(
+        "an organization's apps need no grant to replay to each other; between its networks, see `skein orgs cross-network-replays enable -o ORG`"
+    )]
+    OwnReplaySource,
+    /// The organization would have too many replay sources.
+    #[error(
+        "at most {MAX_REPLAY_SOURCES} organizations may replay to one; remove some with `skein orgs replay-sources remove SOURCE -o ORG`"
+    )]
+    TooManyReplaySources,
+    /// The host name belongs to another app.
+    #[error("the host name {0:?} belongs to another app")]
+    HostnameTaken(String),
+    /// The host name is at or below the base domain and is not the app's own name.
+    #[error("{0:?} belongs to the cluster's base domain, where each app can have only its own name")]
+    BelowBaseDomain(String),
+    /// The app would have too many host names.
+    #[error(
+        "an app may have at most {MAX_HOSTNAMES} host names; remove some with `skein certs remove HOSTNAME -a APP`"
+    )]
+    TooManyHostnames,
+    /// Another node has the lease of the duty.
+    #[error("node {0} has this duty now")]
+    LeaseHeld(NodeNumber),
+    /// Another WireGuard peer has the same key.
+    #[error("another WireGuard peer has that key; each needs its own")]
+    KeyTaken,
+    /// The app would have too many secrets, or too many bytes of them.
+    #[error(
+        "an app may have at most {MAX_SECRETS} secrets of together 1 MiB; remove some with `skein secrets unset NAME -a APP`"
+    )]
+    TooManySecrets,
+    /// The app would have too many volumes.
+    #[error(
+        "an app may have at most {MAX_VOLUMES} volumes; destroy some with `skein volumes destroy ID -a APP`"
+    )]
+    TooManyVolumes,
+    /// An environment variable and a secret key cannot have the same name.
+    #[error("the app has {0} already, as a secret of another kind; choose another name")]
+    SecretKindDiffers(SecretName),
+    /// The app would have too many Flycast addresses.
+    #[error(
+        "an app may have at most {MAX_FLYCAST} Flycast addresses; release some with `skein ips release IP -a APP`"
+    )]
+    TooManyFlycast,
+    /// The app would have too many network policies.
+    #[error(
+        "an app may have at most {MAX_POLICIES} network policies; remove some with `skein policies remove NAME -a APP`"
+    )]
+    TooManyPolicies,
+    /// The app would have too many pairs of static egress addresses.
+    #[error(
+        "an app may have at most {MAX_EGRESS_PAIRS} pairs of static egress addresses; release some with `skein ips release-egress IP -a APP`"
+    )]
+    TooManyEgress,
+    /// Each pair of static egress addresses has as many Machines as it can serve.
+    #[error(
+        "a static egress address serves at most {MAX_EGRESS_MACHINES} Machines, and those of the app in {0} have as many; allocate another with `skein ips allocate-egress -a APP -r {0}`"
+    )]
+    EgressFull(RegionCode),
+    /// The Machine has a pair of static egress addresses of its own.
+    #[error(
+        "Machine {machine} has {} and {} already; to get others, first release them with `skein machines egress-ip release {machine}`",
+        .addresses.v4,
+        .addresses.v6
+    )]
+    MachineHasEgress { machine: MachineId, addresses: AddressPair },
+    /// The node of the pair still exists, or the other node is not in the region of the pair.
+    #[error(
+        "the static egress address {0} can't move: only the addresses of a removed node can, to a node in their region"
+    )]
+    EgressCannotMove(Ipv4Addr),
+}

@@ -1,0 +1,134 @@
+//! The format level: which kinds of facts and commands every node of the cluster can read.
+//!
+//! All nodes apply the same log, so a node that does not know a command would have to stop. Every kind of
+//! command therefore belongs to a level, and the registry only accepts it once the cluster has reached that
+//! level. The level rises when all nodes run a program that can read the next one. It never falls.
+//!
+//! Changed rules follow the same principle. When a rule of [`Facts::apply`] changes, the old rule still
+//! applies below the level that introduced the new one. Otherwise nodes of two releases would derive
+//! different facts from the same log.
+
+use std::collections::BTreeSet;
+
+use super::Facts;
+use super::command::{Command, Outcome, Refusal};
+use super::fact::FactKey;
+use super::tenancy::TENANCY_LEVEL;
+
+/// The newest level that this program can read.
+pub const NEWEST_LEVEL: u32 = 3;
+
+impl Command {
+    /// The lowest level at which the registry accepts this kind of command.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Init { .. }
+            | Self::CreateOrg { .. }
+            | Self::CreateApp { .. }
+            | Self::DestroyApp { .. }
+            | Self::Allocate { .. }
+            | Self::Release { .. }
+            | Self::CreateToken { .. }
+            | Self::RevokeToken { .. }
+            | Self::CreateJoinToken { .. }
+            | Self::AddNode { .. }
+            | Self::AddFirstNode { .. }
+            | Self::MoveNode { .. }
+            | Self::RemoveNode { .. }
+            | Self::SetCrossNetworkReplays { .. }
+            | Self::AddReplaySources { .. }
+            | Self::RemoveReplaySources { .. }
+            | Self::CreateAppAuthority { .. }
+            | Self::SetPools { .. }
+            | Self::PutCertificate { .. }
+            | Self::RemoveHostname { .. }
+            | Self::RemoveCertificate { .. }
+            | Self::PutChallenge { .. }
+            | Self::ClaimHostname { .. }
+            | Self::ProveHostname { .. }
+            | Self::EndChallenge { .. }
+            | Self::PutIssuance { .. }
+            | Self::StopAcme { .. }
+            | Self::TakeLease { .. }
+            | Self::PutAcmeAccount { .. }
+            | Self::AddPeer { .. }
+            | Self::RemovePeer { .. } => 1,
+            // Clusters of every level have to accept the command that raises the level. The leader proposes it once
+            // every node has reported that it can read the new level.
+            Self::RaiseLevel { .. } => 1,
+            Self::Defer { .. }
+            | Self::EndDeferred { .. }
+            | Self::ChangeSecrets { .. }
+            | Self::PutVolume { .. }
+            | Self::EndVolume { .. }
+            | Self::AllocateFlycast { .. }
+            | Self::ReleaseFlycast { .. }
+            | Self::CreatePrivateAuthority { .. }
+            | Self::PutPolicy { .. }
+            | Self::RemovePolicy { .. }
+            | Self::AllocateEgress { .. }
+            | Self::ReleaseEgress { .. }
+            | Self::PromoteEgress { .. }
+            | Self::MoveEgress { .. }
+            | Self::AssignEgress { .. }
+            | Self::EndEgress { .. } => 2,
+            Self::ChangeSecretsAsOperator { .. } => TENANCY_LEVEL,
+            Self::RevokeJoinToken { .. } => 3,
+        }
+    }
+}
+
+impl Facts {
+    /// The format level of the cluster.
+    pub fn level(&self) -> u32 {
+        self.level.max(1)
+    }
+
+    pub(super) fn raise_level(
+        &mut self,
+        level: u32,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if level > self.level() {
+            if self.level() < TENANCY_LEVEL && level >= TENANCY_LEVEL {
+                self.record_operator_secrets(changed);
+            }
+            self.level = level;
+            changed.insert(FactKey::Level);
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ulid::Ulid;
+
+    use super::*;
+    use crate::codec;
+    use crate::facts::Proposal;
+
+    fn raise(state: &mut Facts, request: u128, level: u32) {
+        let command = Command::RaiseLevel { level };
+        state.apply(&Proposal { request: Ulid(request), now_ms: 1, command }).0.unwrap();
+    }
+
+    #[test]
+    fn format_level_rises_and_never_falls() {
+        let mut state = Facts::default();
+        assert_eq!(state.level(), 1);
+        raise(&mut state, 1, 3);
+        raise(&mut state, 2, 2);
+        assert_eq!(state.level(), 3);
+        assert_eq!(Facts::from_facts(state.facts()).level(), 3, "the level is a fact");
+    }
+
+    /// Nodes of the first release can only read this encoding.
+    #[test]
+    fn encoding_of_first_level_commands_does_not_change() {
+        let command = Command::RemoveNode { number: crate::NodeNumber(1) };
+        assert_eq!(codec::encode(&command), b"\x01\x0c\x01");
+        let last = Command::RemovePeer { org: crate::OrgId(Ulid(2)), name: "a".parse().unwrap() };
+        assert_eq!(codec::encode(&last)[..2], [1, 30]);
+    }
+}

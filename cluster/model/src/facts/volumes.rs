@@ -1,0 +1,185 @@
+//! Volumes: directories on a node for the files of Machines. The registry stores which node has which volume.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::Facts;
+use super::command::{Outcome, Refusal};
+use super::fact::FactKey;
+use crate::id::{AppId, NodeNumber, VolumeId, VolumeName};
+
+/// The maximum number of volumes that an app can have.
+pub const MAX_VOLUMES: usize = 1_000;
+
+/// A volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Volume {
+    pub id: VolumeId,
+    pub app: AppId,
+    /// The node that stores the files. Only Machines on this node can use the volume.
+    pub node: NodeNumber,
+    /// The name. Several volumes may have the same one.
+    pub name: VolumeName,
+    /// The requested size. It is not enforced.
+    pub size_gb: u32,
+    /// For how many days the snapshots of the volume are kept.
+    pub snapshot_retention: u32,
+    /// Whether the client requested scheduled snapshots. No snapshots are made by schedule.
+    pub auto_backup: bool,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+    /// Whether the volume was destroyed and its node still has to remove the files.
+    pub is_destroyed: bool,
+}
+
+impl Facts {
+    /// All volumes, including destroyed ones whose files still exist.
+    pub fn all_volumes(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.volumes.values()
+    }
+
+    /// The volumes of an app.
+    pub fn volumes_of(&self, app: AppId) -> impl Iterator<Item = &Arc<Volume>> {
+        self.volumes.values().filter(move |volume| volume.app == app && !volume.is_destroyed)
+    }
+
+    /// The volume with that id, unless it is destroyed.
+    pub fn volume(&self, id: &VolumeId) -> Option<&Arc<Volume>> {
+        self.volumes.get(id).filter(|volume| !volume.is_destroyed)
+    }
+
+    /// Creates or updates a volume.
+    pub(super) fn put_volume(
+        &mut self,
+        volume: &Volume,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if !self.apps.contains_key(&volume.app) {
+            return Err(Refusal::NotFound("app".into()));
+        }
+        if !self.nodes.contains_key(&volume.node) {
+            return Err(Refusal::NotFound("node".into()));
+        }
+        match self.volumes.get(&volume.id) {
+            // A volume cannot move to another app or node, and a destroyed one cannot be restored.
+            Some(known) if known.is_destroyed || (known.app, known.node) != (volume.app, volume.node) => {
+                return Err(Refusal::NotFound("volume".into()));
+            }
+            None if self.volumes_of(volume.app).count() >= MAX_VOLUMES => {
+                return Err(Refusal::TooManyVolumes);
+            }
+            Some(_) | None => {}
+        }
+        self.volumes.insert(volume.id.clone(), Arc::new(volume.clone()));
+        changed.insert(FactKey::Volume(volume.id.clone()));
+        Ok(Outcome::Done)
+    }
+
+    /// Removes a destroyed volume after its node has removed the files.
+    pub(super) fn end_volume(
+        &mut self,
+        id: &VolumeId,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        match self.volumes.get(id) {
+            Some(volume) if !volume.is_destroyed => Err(Refusal::NotFound("destroyed volume".into())),
+            Some(_) => {
+                self.volumes.remove(id);
+                changed.insert(FactKey::Volume(id.clone()));
+                Ok(Outcome::Done)
+            }
+            None => Ok(Outcome::Done),
+        }
+    }
+
+    /// Marks the volumes of a destroyed app as destroyed.
+    pub(super) fn destroy_volumes_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
+        let volumes: Vec<Arc<Volume>> = self.volumes_of(app).cloned().collect();
+        for volume in volumes {
+            changed.insert(FactKey::Volume(volume.id.clone()));
+            let destroyed = Volume { is_destroyed: true, ..Volume::clone(&volume) };
+            self.volumes.insert(volume.id.clone(), Arc::new(destroyed));
+        }
+    }
+
+    /// Removes the volumes of a removed node. Their files are lost.
+    pub(super) fn remove_volumes_on(&mut self, node: NodeNumber, changed: &mut BTreeSet<FactKey>) {
+        let on_node = self.volumes.values().filter(|volume| volume.node == node);
+        let ids: Vec<VolumeId> = on_node.map(|volume| volume.id.clone()).collect();
+        for id in ids {
+            self.volumes.remove(&id);
+            changed.insert(FactKey::Volume(id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ulid::Ulid;
+
+    use super::*;
+    use crate::facts::{Command, Proposal};
+    use crate::testing;
+
+    const APP: AppId = AppId(Ulid(5));
+
+    fn volume() -> Volume {
+        Volume {
+            id: "vol_000000000001".parse().unwrap(),
+            app: APP,
+            node: NodeNumber(1),
+            name: "data".parse().unwrap(),
+            size_gb: 1,
+            snapshot_retention: 5,
+            auto_backup: true,
+            created_ms: 1,
+            is_destroyed: false,
+        }
+    }
+
+    fn cluster() -> (Facts, impl FnMut(&mut Facts, Command) -> Result<Outcome, Refusal>) {
+        let node = Command::AddFirstNode {
+            name: "iad-1".parse().unwrap(),
+            region: "iad".parse().unwrap(),
+            key: [9; 32],
+            backhaul: "127.0.0.1:1".parse().unwrap(),
+        };
+        let mut request = 100;
+        let apply = move |state: &mut Facts, command| {
+            request += 1;
+            state.apply(&Proposal { request: Ulid(request), now_ms: 5, command }).0
+        };
+        (testing::state([node, testing::create_app(APP, "shop")]), apply)
+    }
+
+    #[test]
+    fn destroyed_volume_is_kept_until_its_files_are_removed() {
+        let (mut state, mut apply) = cluster();
+        apply(&mut state, Command::PutVolume { volume: volume() }).unwrap();
+        let refused = apply(&mut state, Command::EndVolume { id: volume().id });
+        assert!(refused.is_err(), "the volume is not destroyed");
+        apply(&mut state, Command::PutVolume { volume: Volume { is_destroyed: true, ..volume() } }).unwrap();
+        assert!(state.volume(&volume().id).is_none());
+        assert!(
+            apply(&mut state, Command::PutVolume { volume: volume() }).is_err(),
+            "a destroyed volume cannot be restored"
+        );
+        let mut state = Facts::from_facts(state.facts());
+        assert_eq!(state.all_volumes().count(), 1);
+        apply(&mut state, Command::EndVolume { id: volume().id }).unwrap();
+        assert_eq!(state.all_volumes().count(), 0);
+    }
+
+    #[test]
+    fn volumes_are_destroyed_with_their_app_and_forgotten_with_their_node() {
+        let (mut state, mut apply) = cluster();
+        apply(&mut state, Command::PutVolume { volume: volume() }).unwrap();
+        let mut without_node = state.clone();
+        apply(&mut state, Command::DestroyApp { id: APP }).unwrap();
+        assert!(state.all_volumes().all(|volume| volume.is_destroyed));
+        apply(&mut without_node, Command::RemoveNode { number: NodeNumber(1) }).unwrap();
+        assert_eq!(without_node.all_volumes().count(), 0);
+    }
+}

@@ -1,0 +1,173 @@
+//! Decides which idle Machines stop: the excess capacity of an app in a region.
+//!
+//! The node that decides for the app looks for such Machines once in each autostop interval (`autostop_interval_ms` in
+//! `node.toml`).
+//!
+//! Each process group is judged separately, because Machines of another group serve other services. Machines that take
+//! no requests now (cordoned, unhealthy, or on a node that is draining or dead) are neither counted nor stopped.
+
+use std::collections::BTreeMap;
+
+use skein_model::id::{MachineId, NodeNumber, ProcessGroup};
+use skein_model::load::LoadClass;
+use skein_model::machine::MachineState;
+use skein_model::region::RegionCode;
+use skein_model::snapshot::{AppView, MachineView, Snapshot};
+
+use crate::autostop::{IdleAction, idle_action, min_running, node_can_act};
+
+/// A Machine that runs and takes requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Running {
+    pub id: MachineId,
+    pub node: NodeNumber,
+    /// How the Machine is stopped when it is idle; `None` when autostop never stops it.
+    pub idle_action: Option<IdleAction>,
+    /// The minimum number of Machines of this group that keep running.
+    pub min_running: u32,
+    /// Whether the Machine is at or above its soft limit.
+    pub at_soft: bool,
+    /// The number of requests in flight that the deciding node knows of; see [`running`].
+    pub load: u32,
+}
+
+/// The Machines to stop.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Stops {
+    /// The maximum number of Machines to stop.
+    pub count: usize,
+    /// The candidates, in this order. If a Machine's node refuses to stop it, the next one is tried.
+    pub candidates: Vec<(MachineId, NodeNumber, IdleAction)>,
+}
+
+/// Selects the Machines of one app, region and process group that are to stop now, at most `batch`.
+///
+/// As documented, "excess capacity = num of machines - (num machines over soft limit + 1)". A single Machine stops
+/// only at a load of 0. The load is an estimate here; the Machine's own node knows the exact value and checks it in
+/// [`check_stop`].
+pub fn select_stops(running: &[Running], batch: usize) -> Stops {
+    let at_soft_count = running.iter().filter(|machine| machine.at_soft).count();
+    let excess = match running {
+        [] => 0,
+        [only] => usize::from(only.load == 0),
+        several => several.len().saturating_sub(at_soft_count + 1),
+    };
+    let count = excess.min(batch).min(running.len().saturating_sub(minimum(running)));
+    if count == 0 {
+        return Stops::default();
+    }
+    let mut candidates: Vec<_> = running
+        .iter()
+        .filter(|machine| !machine.at_soft)
+        .filter_map(|machine| Some((machine.load, machine.id, machine.node, machine.idle_action?)))
+        .collect();
+    candidates.sort_unstable();
+    Stops {
+        count,
+        candidates: candidates
+            .into_iter()
+            .map(|(_, id, node, idle_action)| (id, node, idle_action))
+            .collect(),
+    }
+}
+
+fn minimum(running: &[Running]) -> usize {
+    running.iter().map(|machine| machine.min_running).max().unwrap_or(0) as usize
+}
+
+/// The exact state of a Machine, as its own node knows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MachineActivity {
+    pub in_flight: u32,
+    /// Whether the Machine has been running for at least one autostop interval.
+    pub settled: bool,
+    /// Whether the Machine has been without requests for at least one autostop interval.
+    pub quiet: bool,
+}
+
+/// Why a Machine's node refuses to stop it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum StopRefusal {
+    /// The Machine does not run, or takes no requests.
+    #[error("it does not run, or takes no requests")]
+    NotRunning,
+    /// The Machine's configuration does not allow it to be stopped.
+    #[error("not all of its services have auto_stop_machines")]
+    NotAllowed,
+    /// Requests are in flight.
+    #[error("requests are in flight")]
+    Busy,
+    /// The Machine was started less than an autostop interval ago.
+    #[error("it was started a short time ago")]
+    StartedRecently,
+    /// The Machine is the only one of its group that runs, and it had requests within the last autostop interval.
+    #[error("it is the only one and was used a short time ago")]
+    UsedRecently,
+    /// `min_machines_running` would not be met.
+    #[error("min_machines_running would not be met")]
+    BelowMinimum,
+}
+
+/// The final decision of the Machine's own node. `running` holds the running Machines of the same app, region and
+/// process group, as this node knows them.
+///
+/// # Errors
+/// [`StopRefusal`].
+pub fn check_stop(
+    id: MachineId,
+    running: &[Running],
+    own: MachineActivity,
+) -> Result<IdleAction, StopRefusal> {
+    let machine = running.iter().find(|machine| machine.id == id).ok_or(StopRefusal::NotRunning)?;
+    let idle_action = machine.idle_action.ok_or(StopRefusal::NotAllowed)?;
+    if own.in_flight > 0 {
+        return Err(StopRefusal::Busy);
+    }
+    if !own.settled {
+        return Err(StopRefusal::StartedRecently);
+    }
+    if running.len() == 1 && !own.quiet {
+        return Err(StopRefusal::UsedRecently);
+    }
+    if running.len() <= minimum(running) {
+        return Err(StopRefusal::BelowMinimum);
+    }
+    Ok(idle_action)
+}
+
+/// The Machines of an app in a region that run and take requests, by process group. `load` returns the number
+/// of requests in flight that the caller knows of. A Machine that gossip reports as at or above its soft
+/// limit has a load of at least 1.
+pub fn running(
+    app: &AppView,
+    region: RegionCode,
+    snapshot: &Snapshot,
+    load: impl Fn(MachineId) -> u32,
+) -> BTreeMap<ProcessGroup, Vec<Running>> {
+    let mut groups: BTreeMap<ProcessGroup, Vec<Running>> = BTreeMap::new();
+    for machine in app.machines.values().filter(|machine| machine.region == region) {
+        if let Some(running) = running_machine(machine, snapshot, &load) {
+            groups.entry(machine.record.group.clone()).or_default().push(running);
+        }
+    }
+    groups
+}
+
+fn running_machine(
+    machine: &MachineView,
+    snapshot: &Snapshot,
+    load: impl Fn(MachineId) -> u32,
+) -> Option<Running> {
+    let record = &machine.record;
+    let accepts_requests = record.state == MachineState::Started && record.healthy && !record.cordoned;
+    let config = machine.config.as_ref().filter(|_| accepts_requests && node_can_act(machine, snapshot))?;
+    let at_soft = record.load > LoadClass::BelowSoft;
+    Some(Running {
+        id: record.id,
+        node: machine.node,
+        idle_action: idle_action(config),
+        min_running: min_running(config, machine.region),
+        at_soft,
+        load: load(record.id).max(u32::from(at_soft)),
+    })
+}

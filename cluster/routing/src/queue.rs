@@ -1,0 +1,594 @@
+//! The queues of an edge (the proxy that clients connect to): requests that wait for a free slot at a Machine.
+//!
+//! Each service has one queue. The *filter* of a request is its [`MachineFilter`]: any Machine, a certain
+//! Machine, certain regions, or all but some Machines. Requests with the same filter are served in the order
+//! of arrival, and a new request waits behind them. A request that was allowed to try and found no free slot
+//! keeps its position. The module has no timers and no I/O: it returns the waker of the request that may try
+//! next.
+//!
+//! Invariants: at most [`Bounds`] requests wait. A request that has left the queue is never woken again. The
+//! first request of each filter may always poll.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skein_model::id::{AppId, MachineId};
+use skein_model::region::RegionCode;
+
+use crate::balance::Constraint;
+
+/// How often the first request of a filter polls by itself, since a hint of a free slot may be lost.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How many full Machines may refuse a request before it waits instead of trying another one that seems full. The
+/// edge's view may be stale once or twice; further attempts cost the workers more than they help.
+pub const MAX_REFUSALS_BY_FULL_MACHINES: u32 = 2;
+
+/// The maximum number of waiting requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bounds {
+    /// In the queue of one service.
+    pub service: usize,
+    /// In all queues.
+    pub all: usize,
+}
+
+impl Default for Bounds {
+    fn default() -> Self {
+        Self { service: 1_000, all: 10_000 }
+    }
+}
+
+/// The queue is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("too many requests wait already")]
+pub struct QueueFull;
+
+/// The position of a request in the queue. The numbers increase, so a request with a smaller ticket arrived
+/// earlier.
+pub type Ticket = u64;
+
+/// Identifies a service: an app and one of its public ports.
+pub type ServiceKey = (AppId, u16);
+
+/// The Machines that a waiting request can use.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct MachineFilter {
+    machine: Option<MachineId>,
+    regions: Vec<String>,
+    excluded: Vec<MachineId>,
+}
+
+impl MachineFilter {
+    /// The filter of a request with this constraint. Excluded Machines that only `refused` the request remain
+    /// usable.
+    pub fn new(constraint: &Constraint, refused: &[MachineId]) -> Self {
+        let Constraint { machine, regions, exclude, .. } = constraint;
+        let mut excluded: Vec<_> =
+            exclude.iter().filter(|machine| !refused.contains(machine)).copied().collect();
+        excluded.sort_unstable();
+        Self { machine: *machine, regions: regions.clone(), excluded }
+    }
+
+    /// Whether the request can use a slot at this Machine. `within` tells whether a name (a region code or an
+    /// alias) includes a region.
+    pub fn takes(
+        &self,
+        machine: MachineId,
+        region: RegionCode,
+        within: impl Fn(&str, RegionCode) -> bool,
+    ) -> bool {
+        self.machine.is_none_or(|wanted| wanted == machine)
+            && !self.excluded.contains(&machine)
+            && (self.regions.is_empty() || self.regions.iter().any(|name| within(name, region)))
+    }
+}
+
+/// The effect of a hint that a slot is free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HintResult<W> {
+    /// No request waits for the slot, except requests that are already trying.
+    NoWaiter,
+    /// A request that is polling by itself gets the slot, since it is ahead of the other waiting requests.
+    AlreadyPolling,
+    /// This request may try now.
+    Next(W),
+}
+
+#[derive(Debug)]
+struct Waiter<W> {
+    /// The Machines that the request can use.
+    filter: MachineFilter,
+    waker: W,
+    /// Whether the request was allowed to try and has not reported the result yet.
+    trying: bool,
+    /// The value of [`ServiceQueue::departures`] when the request was last allowed to try.
+    departures_at_try: Option<u64>,
+    /// Whether the request is polling by itself and no hint of a free slot has arrived since the poll began.
+    is_polling: bool,
+    /// Whether such a hint arrived since the poll began. The poll may have been too early to find the slot.
+    is_hinted: bool,
+}
+
+#[derive(Debug)]
+struct ServiceQueue<W> {
+    waiting: BTreeMap<Ticket, Waiter<W>>,
+    /// Number of waiting requests for each filter.
+    counts: BTreeMap<MachineFilter, usize>,
+    /// Number of requests that have left the queue.
+    departures: u64,
+}
+
+impl<W: Clone> ServiceQueue<W> {
+    fn first(&self, filter: &MachineFilter) -> Option<Ticket> {
+        self.waiting.iter().find(|(_, waiter)| waiter.filter == *filter).map(|(ticket, _)| *ticket)
+    }
+
+    /// Allows the first idle request for which `useful` holds to try, and returns its waker.
+    fn wake(&mut self, useful: impl Fn(&MachineFilter) -> bool) -> Option<W> {
+        let idle = |waiter: &&mut Waiter<W>| !waiter.trying && useful(&waiter.filter);
+        let mut line = self.waiting.values_mut();
+        let next = line.find(idle)?;
+        (next.trying, next.departures_at_try) = (true, Some(self.departures));
+        Some(next.waker.clone())
+    }
+
+    fn on_free_slot(&mut self, useful: impl Fn(&MachineFilter) -> bool) -> HintResult<W> {
+        let waits = |waiter: &Waiter<W>| !waiter.trying && useful(&waiter.filter);
+        let Some(next) = self.waiting.iter().find(|(_, waiter)| waits(waiter)).map(|(ticket, _)| *ticket)
+        else {
+            return HintResult::NoWaiter;
+        };
+        let polls = |waiter: &&mut Waiter<W>| waiter.is_polling && useful(&waiter.filter);
+        if let Some(first) = self.waiting.range_mut(..next).map(|(_, waiter)| waiter).find(polls) {
+            (first.is_polling, first.is_hinted) = (false, true);
+            return HintResult::AlreadyPolling;
+        }
+        self.wake(useful).map_or(HintResult::NoWaiter, HintResult::Next)
+    }
+}
+
+impl<W> ServiceQueue<W> {
+    /// Removes one request from the count for this filter.
+    fn decrement_count(&mut self, filter: &MachineFilter) {
+        if let Some(count) = self.counts.get_mut(filter) {
+            *count -= 1;
+            if *count == 0 {
+                self.counts.remove(filter);
+            }
+        }
+    }
+}
+
+/// All queues of an edge. `W` is the waker of a request.
+#[derive(Debug)]
+pub struct Queues<W> {
+    bounds: Bounds,
+    next_ticket: Ticket,
+    waiting: usize,
+    services: BTreeMap<ServiceKey, ServiceQueue<W>>,
+}
+
+impl<W: Clone> Queues<W> {
+    /// Creates empty queues.
+    pub fn new(bounds: Bounds) -> Self {
+        Self { bounds, next_ticket: 0, waiting: 0, services: BTreeMap::new() }
+    }
+
+    /// Number of waiting requests in all queues.
+    pub fn len(&self) -> usize {
+        self.waiting
+    }
+
+    /// Whether no request waits.
+    pub fn is_empty(&self) -> bool {
+        self.waiting == 0
+    }
+
+    /// Number of requests that wait for a service.
+    pub fn waiting(&self, service: ServiceKey) -> usize {
+        self.services.get(&service).map_or(0, |queue| queue.waiting.len())
+    }
+
+    /// The ports of an app for which requests wait.
+    pub fn ports(&self, app: AppId) -> Vec<u16> {
+        self.services.range((app, 0)..=(app, u16::MAX)).map(|((_, port), _)| *port).collect()
+    }
+
+    /// Whether requests with the same filter are waiting. A new request must then wait behind them.
+    pub fn has_waiting(&self, service: ServiceKey, filter: &MachineFilter) -> bool {
+        self.services.get(&service).is_some_and(|queue| queue.counts.contains_key(filter))
+    }
+
+    /// Adds a request at the end of the queue.
+    ///
+    /// # Errors
+    /// [`QueueFull`] if the limit for the service or for the edge is reached.
+    pub fn join(
+        &mut self,
+        service: ServiceKey,
+        filter: MachineFilter,
+        waker: W,
+    ) -> Result<Ticket, QueueFull> {
+        if self.waiting >= self.bounds.all || self.waiting(service) >= self.bounds.service {
+            return Err(QueueFull);
+        }
+        let queue = self.services.entry(service).or_insert_with(|| ServiceQueue {
+            waiting: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            departures: 0,
+        });
+        let ticket = self.next_ticket;
+        self.next_ticket += 1;
+        self.waiting += 1;
+        *queue.counts.entry(filter.clone()).or_default() += 1;
+        queue.waiting.insert(
+            ticket,
+            Waiter {
+                filter,
+                waker,
+                trying: false,
+                departures_at_try: None,
+                is_polling: false,
+                is_hinted: false,
+            },
+        );
+        Ok(ticket)
+    }
+
+    /// Handles a hint that a slot may be free for requests whose filter is `useful`. A request that is
+    /// polling by itself takes precedence: if the next request were allowed to try in parallel, it could
+    /// overtake the polling request.
+    pub fn on_free_slot(
+        &mut self,
+        service: ServiceKey,
+        useful: impl Fn(&MachineFilter) -> bool,
+    ) -> HintResult<W> {
+        self.services.get_mut(&service).map_or(HintResult::NoWaiter, |queue| queue.on_free_slot(useful))
+    }
+
+    /// Whether this request is the first of its filter, so that it polls every [`POLL_INTERVAL`].
+    pub fn is_first(&self, service: ServiceKey, ticket: Ticket) -> bool {
+        self.services.get(&service).is_some_and(|queue| {
+            queue.waiting.get(&ticket).is_some_and(|waiter| queue.first(&waiter.filter) == Some(ticket))
+        })
+    }
+
+    /// Starts a poll, if this request is still the first of its filter. An earlier request may have changed
+    /// to the same filter.
+    pub fn begin_poll(&mut self, service: ServiceKey, ticket: Ticket) -> bool {
+        let first = self.is_first(service, ticket);
+        if let Some(queue) = self.services.get_mut(&service).filter(|_| first)
+            && let Some(waiter) = queue.waiting.get_mut(&ticket)
+        {
+            (waiter.trying, waiter.departures_at_try, waiter.is_polling) =
+                (true, Some(queue.departures), true);
+        }
+        first
+    }
+
+    /// Called when the request goes to a Machine that appears to have more than one free slot. The next
+    /// request with the same filter may then try immediately, instead of after this request's admission. It
+    /// is not woken if it already found no free slot and no request has left the queue since.
+    ///
+    /// This fills a newly started Machine within one round trip, however many requests wait, or within two if
+    /// the requests had tried too early.
+    pub fn on_more_slots(&mut self, service: ServiceKey, ticket: Ticket) -> Option<W> {
+        let queue = self.services.get_mut(&service)?;
+        let filter = queue.waiting.get(&ticket)?.filter.clone();
+        let idle = queue.waiting.values().find(|waiter| !waiter.trying && waiter.filter == filter)?;
+        if idle.departures_at_try == Some(queue.departures) {
+            None
+        } else {
+            queue.wake(|other| *other == filter)
+        }
+    }
+
+    /// Called when the request found no free slot. It keeps its position, with a new `filter`, since a
+    /// Machine may have failed the request meanwhile. If the filter changed, the next request with the former
+    /// filter may try. Otherwise, if a hint arrived during the poll, the first request with the same filter
+    /// may try, which is usually this request.
+    pub fn keep_waiting(&mut self, service: ServiceKey, ticket: Ticket, filter: MachineFilter) -> Option<W> {
+        let queue = self.services.get_mut(&service)?;
+        let waiter = queue.waiting.get_mut(&ticket)?;
+        let is_hinted = std::mem::take(&mut waiter.is_hinted);
+        (waiter.trying, waiter.is_polling) = (false, false);
+        if waiter.filter == filter {
+            return if is_hinted { queue.wake(|other| *other == filter) } else { None };
+        }
+        let before = std::mem::replace(&mut waiter.filter, filter.clone());
+        *queue.counts.entry(filter).or_default() += 1;
+        queue.decrement_count(&before);
+        queue.wake(|other| *other == before)
+    }
+
+    /// Removes a request that was admitted or gave up. The next request with the same filter may try: there
+    /// may be more free slots, and the queue needs a new first request that polls.
+    pub fn leave(&mut self, service: ServiceKey, ticket: Ticket) -> Option<W> {
+        let queue = self.services.get_mut(&service)?;
+        let Waiter { filter, .. } = queue.waiting.remove(&ticket)?;
+        self.waiting -= 1;
+        queue.departures += 1;
+        let next = queue.wake(|other| *other == filter);
+        queue.decrement_count(&filter);
+        if queue.waiting.is_empty() {
+            self.services.remove(&service);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use ulid::Ulid;
+
+    use super::*;
+
+    const WEB: ServiceKey = (AppId(Ulid(1)), 80);
+
+    fn only(id: u64) -> MachineFilter {
+        MachineFilter { machine: Some(MachineId::from_bits(id)), ..MachineFilter::default() }
+    }
+
+    fn queues() -> Queues<&'static str> {
+        Queues::new(Bounds { service: 3, all: 4 })
+    }
+
+    #[test]
+    fn requests_try_in_the_order_of_arrival() {
+        let mut queues = queues();
+        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
+        let second = queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        assert!(queues.is_first(WEB, first) && !queues.is_first(WEB, second));
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::Next("first"));
+        assert_eq!(
+            queues.on_free_slot(WEB, |_| true),
+            HintResult::Next("second"),
+            "a second slot became free"
+        );
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::NoWaiter, "both requests are trying");
+        queues.keep_waiting(WEB, first, MachineFilter::default());
+        queues.keep_waiting(WEB, second, MachineFilter::default());
+        assert_eq!(
+            queues.on_free_slot(WEB, |_| true),
+            HintResult::Next("first"),
+            "the request kept its position"
+        );
+        assert_eq!(queues.leave(WEB, first), Some("second"), "there may be more free slots");
+        assert!(queues.is_first(WEB, second));
+        assert_eq!((queues.leave(WEB, second), queues.is_empty()), (None, true));
+        assert_eq!(queues.leave(WEB, second), None, "a ticket that left is not returned again");
+    }
+
+    #[test]
+    fn hint_that_arrives_during_a_poll_belongs_to_the_polling_request() {
+        let mut queues = queues();
+        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
+        queues.begin_poll(WEB, first);
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::NoWaiter, "the only request is polling");
+        queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::AlreadyPolling);
+        assert_eq!(
+            queues.keep_waiting(WEB, first, MachineFilter::default()),
+            Some("first"),
+            "the poll may have been too early"
+        );
+        assert_eq!(queues.keep_waiting(WEB, first, MachineFilter::default()), None, "a hint is used once");
+        queues.begin_poll(WEB, first);
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::AlreadyPolling);
+        assert_eq!(
+            queues.on_free_slot(WEB, |_| true),
+            HintResult::Next("second"),
+            "a second hint goes to the next request"
+        );
+    }
+
+    #[test]
+    fn request_with_more_free_slots_wakes_the_next_of_the_same_filter() {
+        let mut queues = queues();
+        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
+        queues.join(WEB, only(7), "other").unwrap();
+        queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        queues.begin_poll(WEB, first);
+        assert_eq!(queues.on_more_slots(WEB, first), Some("second"));
+        assert_eq!(queues.on_more_slots(WEB, first), None, "the next request is already trying");
+        queues.keep_waiting(WEB, first, MachineFilter::default());
+        let second = first + 2;
+        assert_eq!(
+            queues.on_more_slots(WEB, second),
+            None,
+            "requests without a free slot do not wake each other forever"
+        );
+        queues.keep_waiting(WEB, second, MachineFilter::default());
+        assert_eq!(queues.on_more_slots(WEB, second), None);
+        queues.leave(WEB, first);
+        assert_eq!(queues.on_more_slots(WEB, first), None, "the request has left the queue");
+    }
+
+    /// A distant Machine was restarted, and all requests tried too early. Without parallel tries, each
+    /// request would take one more round trip.
+    #[test]
+    fn admission_wakes_requests_that_tried_too_early() {
+        let mut queues = queues();
+        let tickets = ["first", "second", "third"]
+            .map(|name| queues.join(WEB, MachineFilter::default(), name).unwrap());
+        queues.begin_poll(WEB, tickets[0]);
+        assert_eq!(queues.on_more_slots(WEB, tickets[0]), Some("second"));
+        assert_eq!(queues.on_more_slots(WEB, tickets[1]), Some("third"));
+        for ticket in tickets {
+            assert_eq!(queues.keep_waiting(WEB, ticket, MachineFilter::default()), None);
+        }
+        queues.begin_poll(WEB, tickets[0]);
+        assert_eq!(queues.on_more_slots(WEB, tickets[0]), None, "no request found a free slot");
+        assert_eq!(queues.leave(WEB, tickets[0]), Some("second"));
+        assert_eq!(queues.on_more_slots(WEB, tickets[1]), Some("third"), "a request was admitted since");
+    }
+
+    #[test]
+    fn new_request_waits_only_behind_requests_with_the_same_filter() {
+        let mut queues = queues();
+        queues.join(WEB, only(7), "one machine").unwrap();
+        assert!(queues.has_waiting(WEB, &only(7)));
+        assert!(
+            !queues.has_waiting(WEB, &MachineFilter::default()),
+            "a full Machine blocks only requests for it"
+        );
+        assert!(!queues.has_waiting((WEB.0, 443), &only(7)));
+        let regions = MachineFilter { regions: vec!["eu".into()], ..MachineFilter::default() };
+        let eu = |name: &str, region: RegionCode| name == "eu" && region.as_str() == "lhr";
+        let takes = |filter: &MachineFilter, region: &str| {
+            filter.takes(MachineId::from_bits(1), region.parse().unwrap(), eu)
+        };
+        assert!(takes(&regions, "lhr") && !takes(&regions, "nrt"));
+        assert!(!takes(&only(7), "lhr") && takes(&MachineFilter::default(), "nrt"));
+    }
+
+    #[test]
+    fn request_that_excludes_a_machine_does_not_block_others_from_it() {
+        let (one, two) = (MachineId::from_bits(1), MachineId::from_bits(2));
+        let constraint = Constraint { exclude: vec![two, one], ..Constraint::default() };
+        let elsewhere = MachineFilter::new(&constraint, &[two]);
+        assert_eq!(
+            elsewhere,
+            MachineFilter { excluded: vec![one], ..MachineFilter::default() },
+            "a Machine that was full can be tried again"
+        );
+        let mut queues = queues();
+        queues.join(WEB, elsewhere, "elsewhere").unwrap();
+        assert!(!queues.has_waiting(WEB, &MachineFilter::default()));
+        queues.join(WEB, MachineFilter::default(), "any").unwrap();
+        let at = |machine| {
+            move |filter: &MachineFilter| filter.takes(machine, "iad".parse().unwrap(), |_, _| false)
+        };
+        assert_eq!(queues.on_free_slot(WEB, at(one)), HintResult::Next("any"));
+        assert_eq!(queues.on_free_slot(WEB, at(two)), HintResult::Next("elsewhere"));
+    }
+
+    #[test]
+    fn changed_filter_wakes_the_next_request_with_the_former_filter() {
+        let mut queues = queues();
+        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
+        let second = queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        queues.begin_poll(WEB, first);
+        assert!(!queues.begin_poll(WEB, second), "an earlier request has the same filter");
+        let excluded = MachineFilter { excluded: vec![MachineId::from_bits(1)], ..MachineFilter::default() };
+        assert_eq!(queues.keep_waiting(WEB, first, excluded.clone()), Some("second"));
+        assert!(
+            queues.is_first(WEB, first) && queues.is_first(WEB, second),
+            "each is the first of its filter"
+        );
+        assert!(queues.has_waiting(WEB, &excluded) && queues.has_waiting(WEB, &MachineFilter::default()));
+        queues.leave(WEB, second);
+        assert!(!queues.has_waiting(WEB, &MachineFilter::default()));
+    }
+
+    #[test]
+    fn queue_is_bounded_for_each_service_and_in_total() {
+        let mut queues = queues();
+        let tickets: Vec<_> =
+            (0..3).map(|_| queues.join(WEB, MachineFilter::default(), "web").unwrap()).collect();
+        assert_eq!(queues.join(WEB, MachineFilter::default(), "more"), Err(QueueFull));
+        queues.join((WEB.0, 443), MachineFilter::default(), "tls").unwrap();
+        assert_eq!(
+            queues.join((WEB.0, 8080), MachineFilter::default(), "more"),
+            Err(QueueFull),
+            "the limit for all queues is reached"
+        );
+        assert_eq!((queues.ports(WEB.0), queues.ports(AppId(Ulid(2)))), (vec![80, 443], vec![]));
+        queues.leave(WEB, tickets[1]);
+        assert!(queues.join((WEB.0, 8080), MachineFilter::default(), "now").is_ok());
+    }
+
+    #[derive(Debug, Clone)]
+    enum Step {
+        Join(u8),
+        BeginPoll(usize),
+        FreeSlot,
+        KeepWaiting(usize, u8),
+        Leave(usize),
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            (0u8..3).prop_map(Step::Join),
+            (0usize..8).prop_map(Step::BeginPoll),
+            Just(Step::FreeSlot),
+            (0usize..8, 0u8..3).prop_map(|(i, n)| Step::KeepWaiting(i, n)),
+            (0usize..8).prop_map(Step::Leave),
+        ]
+    }
+
+    /// A waiting request in the model. Its waker is its ticket.
+    #[derive(Debug, Clone, Copy, Default)]
+    struct ModelWaiter {
+        ticket: Ticket,
+        filter: u8,
+        trying: bool,
+        is_polling: bool,
+        is_hinted: bool,
+    }
+
+    /// The model of `wake`: the first idle request with this filter, in the order of arrival.
+    fn next_idle(model: &mut [ModelWaiter], filter: Option<u8>) -> Option<Ticket> {
+        let next = model
+            .iter_mut()
+            .find(|waiter| !waiter.trying && filter.is_none_or(|filter| filter == waiter.filter))?;
+        next.trying = true;
+        Some(next.ticket)
+    }
+
+    proptest! {
+        #[test]
+        fn each_filter_is_served_in_order_of_arrival(steps in proptest::collection::vec(step(), 0..60)) {
+            let mut queues: Queues<u64> = Queues::new(Bounds { service: 6, all: 6 });
+            let mut model: Vec<ModelWaiter> = Vec::new();
+            let filter = |n: u8| if n == 0 { MachineFilter::default() } else { only(n.into()) };
+            for step in steps {
+                match step {
+                    Step::Join(n) => {
+                        let joined = queues.join(WEB, filter(n), queues.next_ticket);
+                        prop_assert_eq!(joined.is_ok(), model.len() < 6);
+                        model.extend(joined.ok().map(|ticket| ModelWaiter { ticket, filter: n, ..ModelWaiter::default() }));
+                    }
+                    Step::BeginPoll(i) => if let Some(&ModelWaiter { ticket, filter, .. }) = model.get(i) {
+                        let first = model.iter().find(|waiter| waiter.filter == filter).map(|waiter| waiter.ticket);
+                        prop_assert_eq!(queues.begin_poll(WEB, ticket), first == Some(ticket));
+                        if first == Some(ticket) {
+                            (model[i].trying, model[i].is_polling) = (true, true);
+                        }
+                    },
+                    Step::FreeSlot => {
+                        let idle = model.iter().position(|waiter| !waiter.trying);
+                        let polling = model[..idle.unwrap_or(0)].iter_mut().find(|waiter| waiter.is_polling);
+                        let expected = if let Some(polling) = polling {
+                            (polling.is_polling, polling.is_hinted) = (false, true);
+                            HintResult::AlreadyPolling
+                        } else {
+                            next_idle(&mut model, None).map_or(HintResult::NoWaiter, HintResult::Next)
+                        };
+                        prop_assert_eq!(queues.on_free_slot(WEB, |_| true), expected);
+                    }
+                    Step::KeepWaiting(i, n) => if let Some(waiter) = model.get_mut(i) {
+                        let ModelWaiter { ticket, filter: former_filter, is_hinted, .. } = *waiter;
+                        *waiter = ModelWaiter { ticket, filter: n, ..ModelWaiter::default() };
+                        let woken = if former_filter != n || is_hinted { next_idle(&mut model, Some(former_filter)) } else { None };
+                        prop_assert_eq!(queues.keep_waiting(WEB, ticket, filter(n)), woken);
+                    },
+                    Step::Leave(i) => if i < model.len() {
+                        let ModelWaiter { ticket, filter, .. } = model.remove(i);
+                        prop_assert_eq!(queues.leave(WEB, ticket), next_idle(&mut model, Some(filter)));
+                    },
+                }
+                prop_assert_eq!(queues.len(), model.len());
+                for n in 0..3 {
+                    let first = model.iter().find(|waiter| waiter.filter == n).map(|waiter| waiter.ticket);
+                    prop_assert_eq!(queues.has_waiting(WEB, &filter(n)), first.is_some());
+                    for waiter in model.iter().filter(|waiter| waiter.filter == n) {
+                        prop_assert_eq!(queues.is_first(WEB, waiter.ticket), Some(waiter.ticket) == first);
+                    }
+                }
+            }
+        }
+    }
+}

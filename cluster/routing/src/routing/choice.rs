@@ -1,0 +1,194 @@
+//! Decides which Machine to try next, or whether the request waits or fails.
+
+use skein_model::code::ErrorCode;
+use skein_model::id::MachineId;
+use skein_model::random::Random;
+use skein_model::snapshot::AppView;
+use smallvec::SmallVec;
+
+use super::{AttemptTarget, Cause, Routing, RoutingError, Wait};
+use crate::autostop::wake::{self, StartDecision, WaitHistory, WakeContext, WakeRequest};
+use crate::balance::{self, Candidate, Constraint, PassedOver, Pick, Verdict};
+use crate::queue;
+use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
+
+/// What the request does next.
+#[derive(Debug)]
+pub enum Choice {
+    /// Try this Machine.
+    Attempt(AttemptTarget),
+    /// The request waits.
+    Wait(Wait),
+    /// Decide again, because the set of Machines that the request can try has changed.
+    Reconsider,
+    /// No Machine can take the request. The caller returns this error to the client, unless the request came from a
+    /// `fly-replay` redirect with `fallback` set: in that case the caller sends the request back to the Machine that
+    /// issued the redirect.
+    Fail(RoutingError),
+}
+
+/// The inputs and the result of a routing decision, for observers such as the simulator's checks.
+#[derive(Debug)]
+pub struct DecisionReport<'a, 's> {
+    /// The request's constraint on Machines.
+    pub constraint: &'a Constraint,
+    /// The verdict on each Machine of the app.
+    pub verdicts: &'a [Verdict<'s>],
+    /// The selected Machine, or the error code if there is none.
+    pub picked: Result<&'a Pick<'s>, ErrorCode>,
+    /// Whether the request is sent to the selected Machine instead of waiting.
+    pub should_send: bool,
+}
+
+impl<S: EdgeResources> Routing<S> {
+    /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
+    pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
+        // If the previous decision scheduled a retry of the same Machine, first wait out the delay before that retry.
+        if let Some(pause) = self.take_pause() {
+            return Choice::Wait(Wait::Pause(pause));
+        }
+        let Some(app) = inputs.snapshot.apps.get(&self.app) else {
+            return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
+        };
+        let verdicts = self.machine_verdicts(app, inputs);
+        // If this request is not queued yet and others are, it queues behind them, even if a Machine has room.
+        if self.queue_entry.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
+            // The empty history is intended: until its turn, the request asks only for the starts that a new request
+            // would ask for.
+            let start_decision = self.decide_start(&verdicts, None, WaitHistory::default(), inputs);
+            return self.wait(start_decision, inputs);
+        }
+        let candidates: SmallVec<[Candidate<'_>; 3]> =
+            verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
+        // Pick a Machine. If there is none, use the error code from earlier failed attempts; if no attempt has failed,
+        // use `error_code_when_no_machine`.
+        let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
+            .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app)));
+        let start_decision = match &picked {
+            // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a
+            // start.
+            Ok(_) if !self.wait_history.waited_for_start && !wake::any_startable(&verdicts) => {
+                StartDecision::Nothing
+            }
+            Ok(pick) => self.decide_start(&verdicts, Some(pick), self.wait_history, inputs),
+            Err(_) => self.decide_start(&verdicts, None, self.wait_history, inputs),
+        };
+        let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
+            && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
+        let (constraint, picked_ref) = (&self.constraint, picked.as_ref().map_err(|code| *code));
+        let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
+        log.decided(&verdicts, picked_ref, constraint, inputs.regions);
+        inputs.shared.on_decision(&DecisionReport {
+            constraint,
+            verdicts: &verdicts,
+            picked: picked_ref,
+            should_send,
+        });
+        match picked {
+            Ok(pick) if should_send => {
+                if let StartDecision::StartAndProceed(target) = start_decision {
+                    inputs.shared.count(Event::StartWanted);
+                    inputs.shared.request_start(self.app, self.port.number(), target);
+                }
+                self.attempt(&pick, &candidates, inputs)
+            }
+            // The picked Machine is full, or a better one is starting.
+            Ok(_) => self.wait(start_decision, inputs),
+            Err(code) => self.wait_retry_or_fail(code, start_decision, inputs),
+        }
+    }
+
+    /// Whether to send the request to the picked Machine. A Machine that seems to have room is always tried. One that
+    /// seems full is tried too, since the edge's view may be stale, until full Machines have refused the request
+    /// [`queue::MAX_REFUSALS_BY_FULL_MACHINES`] times in total.
+    fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
+        self.refusals_by_full_machines < queue::MAX_REFUSALS_BY_FULL_MACHINES || !pick.seems_full()
+    }
+
+    /// Decides what follows when no Machine is left to try. `code` says why there is none.
+    fn wait_retry_or_fail(
+        &mut self,
+        code: ErrorCode,
+        start_decision: StartDecision,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> Choice {
+        // PR04: a full Machine refused an earlier attempt. It may soon have a free slot.
+        let was_refused_by_full_machine = code == ErrorCode::PR04;
+        if was_refused_by_full_machine || start_decision != StartDecision::Nothing {
+            return self.wait(start_decision, inputs);
+        }
+        // Before failing, look for another way to send the request. Use the first that applies:
+        // - drop the client's preference, so that other Machines can be tried;
+        // - retry the forced Machine (the only one that the client allows);
+        // - if attempts through a relay node have failed, connect directly.
+        let can_try_more = self.drop_preferred_machine(inputs)
+            || self.retry_forced_machine(inputs.now)
+            || self.retry_without_relay();
+        if can_try_more {
+            return Choice::Reconsider;
+        }
+        // No Machine is available (PR01) although the request waited for a start, so the start has failed (PM03).
+        let has_start_failed = code == ErrorCode::PR01 && self.wait_history.waited_for_start;
+        Choice::Fail(RoutingError::new(
+            Cause::NoMachine,
+            if has_start_failed { ErrorCode::PM03 } else { code },
+        ))
+    }
+
+    /// Returns a verdict on each Machine of the app: either a candidate for this request, or the reason why the Machine
+    /// is passed over.
+    fn machine_verdicts<'a>(&self, app: &'a AppView, inputs: &RoutingInputs<'_, S>) -> balance::Verdicts<'a> {
+        let RoutingInputs { snapshot, proximity, estimates, now_ms, .. } = *inputs;
+        let mut verdicts =
+            balance::verdicts(app, snapshot, self.port, &self.constraint, proximity, estimates, now_ms);
+        // While this node drains, it sends no requests to its own Machines.
+        if inputs.is_draining {
+            for (machine, verdict) in &mut verdicts {
+                if machine.node == inputs.node && verdict.is_ok() {
+                    *verdict = Err(PassedOver::Draining);
+                }
+            }
+        }
+        verdicts
+    }
+
+    /// Whether any running Machine could take the request if it had a free slot.
+    pub(super) fn has_candidate(&self, inputs: &RoutingInputs<'_, S>) -> bool {
+        let app = inputs.snapshot.apps.get(&self.app);
+        app.is_some_and(|app| self.machine_verdicts(app, inputs).iter().any(|(_, verdict)| verdict.is_ok()))
+    }
+
+    /// Decides whether to start a Machine, and whether the request waits for it. `pick` is the running Machine that the
+    /// balancer selected, or `None` if there is none or other requests are queued first. `wait_history` tells whether
+    /// the request already waited for a start.
+    fn decide_start(
+        &self,
+        verdicts: &[Verdict<'_>],
+        pick: Option<&Pick<'_>>,
+        wait_history: WaitHistory,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> StartDecision {
+        if !inputs.shared.can_start() {
+            return StartDecision::Nothing;
+        }
+        let request = WakeRequest {
+            port: self.port.number(),
+            constraint: &self.constraint,
+            refusers_available_soon: &self.refusers_available_soon,
+            all_refusers: &self.all_refusers,
+            wait_history,
+            has_preferred_machine: self.has_preferred_machine(),
+        };
+        let RoutingInputs { snapshot, proximity, regions, now_ms, .. } = *inputs;
+        wake::decide_start(verdicts, pick, request, WakeContext { snapshot, proximity, regions, now_ms })
+    }
+
+    /// The error code if no Machine can take the request: PR02 if the requested Machine does not exist, else PR01.
+    fn error_code_when_no_machine(&self, app: &AppView) -> ErrorCode {
+        let exists = |id: MachineId| app.machines.keys().any(|(machine, _)| *machine == id);
+        match self.constraint.machine {
+            Some(id) if !exists(id) => ErrorCode::PR02,
+            Some(_) | None => ErrorCode::PR01,
+        }
+    }
+}

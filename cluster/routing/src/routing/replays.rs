@@ -1,0 +1,289 @@
+//! Follows an app's `fly-replay` instruction, and returns the request to the app if the replay fails.
+
+use std::time::{Duration, Instant};
+
+use http::{HeaderMap, HeaderValue};
+use skein_model::code::ErrorCode;
+use skein_model::id::{AppId, MachineId};
+use skein_model::region::RegionCode;
+use skein_model::snapshot::{AppView, MachineView};
+
+use super::rewrite::RequestRewrite;
+use super::{Cause, Routing, RoutingError};
+use crate::replay::cache::cache_fields::{self, CacheFields};
+use crate::replay::fallback::{FallbackTarget, Reason};
+use crate::replay::{self, Form, Replay};
+use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
+
+/// Minimum time that remains for a request after a replay instruction or after its return from a failed
+/// replay, even if the request's time limit has passed.
+const MIN_TIME: Duration = Duration::from_secs(5);
+
+/// A response that is a replay instruction.
+#[derive(Debug)]
+pub struct Instruction<'a> {
+    pub form: Form,
+    /// The text of the instruction, or the error if it could not be read.
+    pub text: Result<Vec<u8>, RoutingError>,
+    /// What the instruction asks of the replay cache.
+    pub cache: CacheFields,
+    /// The Machine that sent the instruction.
+    pub source: &'a MachineView,
+    /// The longest path that the instruction may set, in bytes.
+    pub max_path: usize,
+}
+
+/// An instruction that is followed after the client's body has been read.
+#[derive(Debug)]
+pub(super) struct Accepted {
+    pub(super) replay: Replay,
+    form: Form,
+    pub(super) cache: CacheFields,
+    /// The app of the Machine that sent the instruction.
+    pub(super) app: AppId,
+    pub(super) source: MachineId,
+    region: RegionCode,
+    fallback_target: Option<FallbackTarget>,
+    /// The request changes that were in effect for that Machine.
+    source_rewrite: Option<Box<RequestRewrite>>,
+    /// Why the target is unavailable, if the request then returns to its source.
+    refused: Option<RoutingError>,
+}
+
+/// The client's request, as needed for the target of a replay.
+#[derive(Debug)]
+pub struct Client<'a> {
+    pub headers: &'a HeaderMap,
+    /// Whether the whole body is buffered.
+    pub body: Result<(), BodyError>,
+    /// The current time in microseconds since the Unix epoch.
+    pub unix_us: u64,
+}
+
+/// Why the client's body is not fully buffered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BodyError {
+    /// The body exceeds the limit for replays. The text names the limit.
+    TooLong(String),
+    /// The client did not send the whole body.
+    NotSent,
+}
+
+/// How a request returns to its source if the replay fails.
+#[derive(Debug)]
+pub(super) struct FallbackRoute {
+    fallback_target: FallbackTarget,
+    /// Number of replays, including this one.
+    replays: u32,
+    since: Instant,
+    /// Number of attempts before the replay.
+    attempts: u32,
+    /// The request changes that were in effect for the Machine that sent the instruction.
+    source_rewrite: Option<Box<RequestRewrite>>,
+}
+
+impl RoutingError {
+    /// The instruction is invalid.
+    pub fn invalid_replay(why: impl Into<String>) -> Self {
+        Self::new(Cause::NotReplayed, ErrorCode::PA03).because(why)
+    }
+
+    /// The response ended before the instruction was complete.
+    pub fn broken_replay() -> Self {
+        Self::new(Cause::NotReplayed, ErrorCode::PU02).because("it is an instruction")
+    }
+}
+
+impl<S: EdgeResources> Routing<S> {
+    /// The Machine of the last attempt responded with a replay instruction.
+    pub fn on_instruction(&mut self, instruction: &Instruction<'_>, inputs: &RoutingInputs<'_, S>) {
+        self.has_reached_app = true;
+        self.leave_queue();
+        // The Machine responded, so the replay that led to it succeeded. Its timeout does not apply to the
+        // next.
+        (self.fallback, self.replay_until) = (None, None);
+        let source_rewrite = self.rewrite.take();
+        let Some(app) = inputs.snapshot.apps.get(&self.app) else {
+            self.ended = Some(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
+            return;
+        };
+        let Instruction { form, source, .. } = *instruction;
+        let replay = match self.read(instruction, inputs) {
+            Ok(replay) => replay,
+            Err(error) => return self.ended = Some(self.record_not_replayed(source, error, inputs)),
+        };
+        let fallback_target = FallbackTarget::of(&replay, app, source.record.id);
+        let refused = match self.redirect(app, &replay, source.record.id, inputs) {
+            Ok(()) => {
+                let hop = self.replays;
+                self.log(inputs.now).replay_requested(source, hop, Ok((&replay, form)));
+                inputs.shared.count(Event::Replayed);
+                None
+            }
+            Err(error) => {
+                // A target Machine that does not exist counts as a failed target and allows the fallback. A
+                // target that is not permitted does not.
+                let returns_to_source = fallback_target.is_some() && error.code == ErrorCode::PR02;
+                let error = self.record_not_replayed(source, error, inputs);
+                if !returns_to_source {
+                    return self.ended = Some(error);
+                }
+                Some(error)
+            }
+        };
+        if self.app != app.app.id {
+            // The request counts as a new request for the target app.
+            inputs.shared.count_request(self.app, inputs.now_ms);
+        }
+        self.deadline = (self.began_at + self.timeouts.route).max(inputs.now + MIN_TIME);
+        self.accepted = Some(Box::new(Accepted {
+            replay,
+            form,
+            cache: instruction.cache.clone(),
+            app: app.app.id,
+            source: source.record.id,
+            region: source.region,
+            fallback_target,
+            source_rewrite,
+            refused,
+        }));
+    }
+
+    /// Parses an instruction and checks whether it may be followed.
+    fn read(
+        &self,
+        instruction: &Instruction<'_>,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> Result<Replay, RoutingError> {
+        let text = instruction.text.as_ref().map_err(RoutingError::clone)?;
+        if self.has_returned() {
+            let why = "a request that came back from a replay can't be replayed again";
+            return Err(RoutingError::invalid_replay(why));
+        }
+        if self.replays >= replay::MAX_REPLAYS {
+            return Err(RoutingError::new(Cause::NotReplayed, ErrorCode::PA02));
+        }
+        let replay = replay::read(instruction.form, text, inputs.regions)
+            .map_err(|error| RoutingError::invalid_replay(error.to_string()))?;
+        let path = replay.transform.as_ref().and_then(|transform| transform.path.as_ref());
+        let (length, limit) = (path.map_or(0, |path| path.as_str().len()), instruction.max_path);
+        if length > limit {
+            let why = format!("transform.path is {length} bytes long; the limit is {limit} bytes");
+            return Err(RoutingError::invalid_replay(why));
+        }
+        Ok(replay)
+    }
+
+    /// Routes the request to the target of an instruction that the Machine `source` of `app` sent.
+    ///
+    /// # Errors
+    /// [`RoutingError`] if the target does not exist or does not permit the replay.
+    pub(super) fn redirect(
+        &mut self,
+        app: &AppView,
+        replay: &Replay,
+        source: MachineId,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> Result<(), RoutingError> {
+        let target = replay::resolve(replay, app, source, inputs.snapshot).map_err(|refusal| {
+            RoutingError::new(Cause::NotReplayed, refusal.code()).because(refusal.to_string())
+        })?;
+        let target_app = inputs.snapshot.apps.get(&target.app);
+        let target_app = target_app.ok_or_else(|| RoutingError::new(Cause::NotReplayed, ErrorCode::PA04))?;
+        self.route_to(target.app, target.constraint);
+        if let (Some(machine), None) = (&replay.prefer_instance, &replay.instance) {
+            self.prefer(target_app, machine);
+        }
+        self.replays += 1;
+        Ok(())
+    }
+
+    /// Records that an instruction is not followed. The reason is shown by `skein explain` but not sent to
+    /// the client, since it quotes the app's text.
+    fn record_not_replayed(
+        &mut self,
+        source: &MachineView,
+        error: RoutingError,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> RoutingError {
+        let hop = self.replays;
+        self.log(inputs.now).replay_requested(source, hop, Err((error.code, error.why.as_deref())));
+        inputs.shared.count(Event::NotReplayed);
+        RoutingError { why: None, ..error }
+    }
+
+    /// Reading of the client's body has ended. `key` returns the request's key in the replay cache.
+    pub fn on_body(
+        &mut self,
+        client: Client<'_>,
+        key: impl FnOnce(&AppView) -> Option<cache_fields::CacheKey>,
+        inputs: &RoutingInputs<'_, S>,
+    ) {
+        let Some(accepted) = self.accepted.take() else { return };
+        let Client { headers, body, unix_us } = client;
+        let src =
+            replay::src_header(accepted.source, accepted.region, unix_us, accepted.replay.state.as_deref());
+        let src = HeaderValue::from_str(&src)
+            .map_err(|_| RoutingError::invalid_replay("the state is not a valid header value"));
+        let src = match (body, src) {
+            (Ok(()), Ok(src)) => src,
+            (Ok(()), Err(error)) => return self.ended = Some(error),
+            (Err(BodyError::TooLong(limit)), _) => {
+                return self.ended =
+                    Some(RoutingError::new(Cause::NotReplayed, ErrorCode::PA01).because(limit));
+            }
+            (Err(BodyError::NotSent), _) => {
+                return self.ended = Some(RoutingError::new(Cause::NotReplayed, ErrorCode::PU02));
+            }
+        };
+        let mut rewrite =
+            RequestRewrite::replayed(self.replays, &accepted.replay, accepted.form, src, headers);
+        if accepted.refused.is_none() {
+            rewrite.set_cache_status(self.update_cache(&accepted, headers, key, inputs));
+        }
+        self.rewrite = Some(Box::new(rewrite));
+        let Accepted { replay, fallback_target, source_rewrite, refused, .. } = *accepted;
+        if let Some(timeout) = replay.timeout {
+            let until = inputs.now.checked_add(timeout);
+            self.deadline = until.map_or(self.deadline, |until| until.min(self.deadline));
+            self.replay_until = Some(self.deadline);
+        }
+        let (replays, attempts, since) = (self.replays, self.attempts, inputs.now);
+        self.fallback = fallback_target.map(|fallback_target| {
+            Box::new(FallbackRoute { fallback_target, replays, since, attempts, source_rewrite })
+        });
+        self.log_preferred_unavailable(inputs);
+        self.ended = refused;
+    }
+
+    /// The deadline that the instruction sets for admission by its target, if any.
+    pub fn replay_until(&self) -> Option<Instant> {
+        self.replay_until
+    }
+
+    /// Routes the request back to its source after the replay ended with `error`, if the instruction has a
+    /// fallback. Returns whether it did.
+    pub(super) fn fall_back(&mut self, error: &RoutingError, inputs: &RoutingInputs<'_, S>) -> bool {
+        let Some(fallback) = self.fallback.take() else { return false };
+        let FallbackRoute { fallback_target, replays, since, attempts, source_rewrite } = *fallback;
+        if !inputs.snapshot.apps.contains_key(&fallback_target.app) {
+            return false;
+        }
+        let attempts = self.attempts - attempts;
+        let reason = Reason::of(self.time_left(inputs.now).is_zero(), attempts);
+        let last_attempt = self
+            .target
+            .filter(|_| attempts > 0)
+            .and_then(|(machine, node)| Some((machine, inputs.snapshot.nodes.get(&node)?.record.region)));
+        let elapsed = inputs.now.saturating_duration_since(since);
+        self.log(inputs.now).returned_to_origin(fallback_target.source, reason, error.code, elapsed);
+        inputs.shared.count(Event::FellBack);
+        let mut rewrite = source_rewrite.unwrap_or_default();
+        rewrite.set_replay_failed(&fallback_target.failed_header(last_attempt, reason, elapsed), reason);
+        self.route_to(fallback_target.app, Default::default());
+        self.return_to(fallback_target.source, fallback_target.fallback);
+        (self.rewrite, self.replays, self.replay_until) = (Some(rewrite), replays, None);
+        self.deadline = (self.began_at + self.timeouts.route).max(inputs.now + MIN_TIME);
+        true
+    }
+}

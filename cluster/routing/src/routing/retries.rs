@@ -1,0 +1,158 @@
+//! Handles a failed attempt: whether the request is retried, and which Machines are excluded.
+
+use std::time::Duration;
+
+use skein_model::code::ErrorCode;
+use skein_model::snapshot::MachineView;
+use skein_model::wire::RefuseReason;
+
+use super::{AttemptTarget, Cause, RelayState, Routing, RoutingError};
+use crate::autostop::wake::TemporaryRefusal;
+use crate::retry::{self, Attempted, Failure, Next};
+use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
+
+/// How many failures with [`Failed::is_stale`] a request may have, at all Machines together, before each further
+/// one excludes its Machine.
+pub const MAX_STALE: u32 = 3;
+
+/// The error text for a request that a Machine did not answer within the idle timeout.
+const IDLE_TIMEOUT_TEXT: &str = "the Machine received the request and sent nothing within `idle_timeout`";
+
+/// A failed attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Failed {
+    /// The kind of failure.
+    pub failure: Failure,
+    /// The error code for the log.
+    pub code: ErrorCode,
+    /// The number of requests in flight at the Machine, if the worker reported it.
+    pub load: Option<u32>,
+    /// Whether the failure says nothing about the Machine: the Machine closed an idle connection at the same
+    /// moment, or there is another path to it.
+    pub is_stale: bool,
+    /// Whether the retry was already taken from the app's budget, by [`AttemptTarget::try_abandon_silent_hop`].
+    pub is_budget_charged: bool,
+    /// Duration of the attempt.
+    pub took: Duration,
+}
+
+impl Failed {
+    /// A failed attempt without further details.
+    pub fn new(failure: Failure) -> Self {
+        let code = failure.code();
+        Self { failure, code, load: None, is_stale: false, is_budget_charged: false, took: Duration::ZERO }
+    }
+}
+
+/// Whether a request can be sent again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Repeatable {
+    /// Whether the method is idempotent (RFC 9110 section 9.2.2).
+    pub is_idempotent: bool,
+    /// Whether the part of the body that was sent can be sent again.
+    pub is_replayable: bool,
+}
+
+impl<S: EdgeResources> Routing<S> {
+    /// The attempt at `target` failed.
+    pub fn on_failure(
+        &mut self,
+        target: &AttemptTarget,
+        failed: Failed,
+        request: Repeatable,
+        inputs: &RoutingInputs<'_, S>,
+    ) {
+        self.record_failure(&target.machine, failed, request, inputs);
+    }
+
+    /// Skips a Machine whose node was recently unreachable, both from this edge and through an intermediate
+    /// node.
+    pub(super) fn skip_unreachable_machine(&mut self, machine: &MachineView, inputs: &RoutingInputs<'_, S>) {
+        let failed = Failed::new(Failure::Refused(RefuseReason::Unreachable));
+        // Nothing was sent, so the request can be repeated.
+        let request = Repeatable { is_idempotent: true, is_replayable: self.is_replayable };
+        self.record_failure(machine, failed, request, inputs);
+    }
+
+    fn record_failure(
+        &mut self,
+        machine: &MachineView,
+        failed: Failed,
+        request: Repeatable,
+        inputs: &RoutingInputs<'_, S>,
+    ) {
+        let Failed { failure, code, load, is_stale, is_budget_charged, took } = failed;
+        self.last_failure = Some(code);
+        self.is_replayable = request.is_replayable;
+        self.log(inputs.now).failed(machine, failure, load, is_stale, took);
+        let has_reached_app = matches!(failure, Failure::Broken { reached_app: true, .. });
+        self.has_reached_app |= has_reached_app;
+        if has_reached_app && !request.is_idempotent {
+            // Returning the request to its source could repeat an action that the target has already done.
+            self.fallback = None;
+        }
+        let before_admission = retry::is_before_admission(failure);
+        self.failures += u32::from(!before_admission);
+        let so_far = Attempted {
+            attempts: self.failures,
+            idempotent: request.is_idempotent,
+            replayable: request.is_replayable,
+            left: self.time_left(inputs.now),
+        };
+        match retry::after_failure(failure, so_far) {
+            Next::Retry => {}
+            Next::Answer(code) => {
+                let error = RoutingError::new(Cause::Failed, code);
+                self.ended = Some(if retry::is_idle_timeout(failure) {
+                    error.because(IDLE_TIMEOUT_TEXT)
+                } else {
+                    error
+                });
+                return;
+            }
+        }
+        self.must_charge_retry |= !before_admission && !is_budget_charged;
+        if failure == Failure::Refused(RefuseReason::Unreachable) && self.relay_state == RelayState::Allowed {
+            self.relay_state = RelayState::Failed;
+        }
+        self.stale_failures += u32::from(is_stale);
+        if !is_stale || self.stale_failures > MAX_STALE {
+            let id = machine.record.id;
+            self.constraint.exclude.push(id);
+            if before_admission {
+                self.all_refusers.push(id);
+            }
+            if let Failure::Refused(reason) = failure {
+                self.refusers_available_soon
+                    .extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
+            }
+        }
+        self.refusals_by_full_machines += u32::from(failure == Failure::Refused(RefuseReason::Full));
+        self.failed_attempts_code = Some(match (failure, self.failed_attempts_code) {
+            // A full Machine takes precedence over later reasons, since it may soon have a free slot.
+            (Failure::Refused(RefuseReason::Full), _) | (_, Some(ErrorCode::PR04)) => ErrorCode::PR04,
+            (Failure::Refused(reason), _) => retry::refusal_code(reason),
+            (Failure::Unreachable, _) => ErrorCode::PU03,
+            (Failure::Broken { code, .. }, _) => code,
+        });
+    }
+
+    /// Takes the retry for the next attempt from the app's budget. Call this only if there is another attempt
+    /// to make, since a request that ends must not use up the budget.
+    pub(super) fn charge_retry(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), RoutingError> {
+        if !std::mem::take(&mut self.must_charge_retry) || inputs.shared.take_retry(self.app, inputs.now_ms) {
+            return Ok(());
+        }
+        inputs.shared.count(Event::BudgetSpent);
+        let why = "the app's budget for retries is spent (a fifth of its requests)";
+        Err(RoutingError::new(Cause::BudgetSpent, ErrorCode::PR03).because(why))
+    }
+
+    /// Allows Machines that only refused the request to be tried again.
+    pub(super) fn readmit_refused(&mut self) {
+        let refused = std::mem::take(&mut self.all_refusers);
+        self.constraint.exclude.retain(|machine| !refused.contains(machine));
+        self.refusers_available_soon.clear();
+        self.refusals_by_full_machines = 0;
+    }
+}

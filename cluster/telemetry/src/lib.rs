@@ -1,0 +1,158 @@
+//! Logs and traces of a node.
+//!
+//! Logs go to standard error, as text or JSON. Spans with the target [`skein_model::attr::SPAN_TARGET`] go to OTLP
+//! collectors. The proxy creates such spans only for sampled requests, so other requests have no tracing overhead.
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use opentelemetry::KeyValue;
+use opentelemetry::trace::TracerProvider as _;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::SdkTracerProvider;
+use serde::{Deserialize, Serialize};
+use skein_model::attr::SPAN_TARGET;
+use tracing_subscriber::filter::{EnvFilter, FilterExt as _, Targets};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Layer, fmt};
+
+mod collector;
+mod environment;
+mod export;
+mod failure_log;
+
+use collector::Collector;
+pub use collector::collector_url;
+use environment::Environment;
+pub use environment::sampling_of_environment;
+use export::Export;
+
+/// How long the shutdown of a node waits for the last spans to be sent.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The format of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Text for people.
+    #[default]
+    Text,
+    /// One JSON object per line, for programs.
+    Json,
+}
+
+/// The settings for logs and traces of a node.
+#[derive(Debug, Clone)]
+pub struct TelemetryConfig {
+    /// The log filter, in the syntax of `RUST_LOG`.
+    pub log: String,
+    /// The format of log lines.
+    pub log_format: LogFormat,
+    /// The node's name: `service.instance.id`.
+    pub node: String,
+    /// Its region: `cloud.region`.
+    pub region: String,
+    /// Addresses of collectors, in addition to the one from OpenTelemetry's environment variables. OTLP over HTTP at
+    /// port 4318 and for paths that end in `/v1/traces`, otherwise over gRPC.
+    pub otlp: Vec<String>,
+}
+
+/// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans.
+#[derive(Debug)]
+pub struct Telemetry(Option<Export>);
+
+/// Installs the process-wide subscriber. Only the program calls this, once, and never a library.
+///
+/// # Errors
+/// When the filter or the collector's address is not valid, or a subscriber is installed already.
+pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
+    let logs = logs(config)?;
+    let environment = Environment::of_process();
+    let export = export(config, &environment)?;
+    let spans = export.as_ref().map(|export| spans(&export.provider));
+    tracing_subscriber::registry().with(logs).with(spans).try_init().context("install the subscriber")?;
+    environment.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    Ok(Telemetry(export))
+}
+
+/// The layer that writes log lines. It disables spans that no log line would show, because the libraries below create
+/// one for each packet.
+fn logs<S>(config: &TelemetryConfig) -> anyhow::Result<impl Layer<S> + use<S>>
+where
+    S: tracing::Subscriber + for<'a> LookupSpan<'a>,
+{
+    let filter = EnvFilter::try_new(&config.log)
+        .with_context(|| format!("`log` is not a filter: {:?}; write for example \"info\"", config.log))?;
+    // Exported spans are left out of the log: they would repeat the access log.
+    let no_spans = Targets::new()
+        .with_default(tracing::Level::TRACE)
+        .with_target(SPAN_TARGET, tracing::level_filters::LevelFilter::OFF);
+    // A line that can't be written, for example because the disk is full, is lost. The layer would report that error to
+    // standard error as well, and panic there.
+    let lines = fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
+    let lines = match config.log_format {
+        LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).boxed(),
+    };
+    // A single combined filter: with two nested filters, a span would be created if either of them enabled it.
+    Ok(lines.with_filter(filter.and(no_spans)))
+}
+
+/// The layer that exports spans with the target [`SPAN_TARGET`], and no others.
+fn spans<S>(provider: &SdkTracerProvider) -> impl Layer<S> + use<S>
+where
+    S: tracing::Subscriber + for<'a> LookupSpan<'a>,
+{
+    tracing_opentelemetry::layer()
+        .with_tracer(provider.tracer("skein"))
+        .with_location(false)
+        .with_threads(false)
+        .with_target(false)
+        .with_tracked_inactivity(false)
+        .with_filter(Targets::new().with_target(SPAN_TARGET, tracing::Level::TRACE))
+}
+
+/// The resource of all spans: the attributes of the environment and of the node. Those of the node take precedence,
+/// except for the service name.
+fn resource(config: &TelemetryConfig, environment: &Environment) -> Resource {
+    let attributes =
+        environment.resource.iter().map(|(name, value)| KeyValue::new(name.clone(), value.clone()));
+    Resource::builder_empty()
+        .with_attribute(KeyValue::new("service.name", "skein"))
+        .with_attributes(attributes)
+        .with_attributes([
+            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+            KeyValue::new("service.instance.id", config.node.clone()),
+            KeyValue::new("cloud.region", config.region.clone()),
+        ])
+        .build()
+}
+
+/// Starts the export to all collectors; `None` if there are none.
+fn export(config: &TelemetryConfig, environment: &Environment) -> anyhow::Result<Option<Export>> {
+    let configured = config.otlp.iter().map(|url| Collector::parse(url));
+    let mut collectors =
+        configured.collect::<Result<Vec<_>, _>>().map_err(|error| anyhow::anyhow!("`otlp`: {error}"))?;
+    collectors.extend(environment.collector.clone());
+    if environment.is_disabled || collectors.is_empty() {
+        return Ok(None);
+    }
+    Export::start(collectors, resource(config, environment)).map(Some)
+}
+
+impl Telemetry {
+    /// Sends the remaining spans, for at most two seconds.
+    pub fn shutdown(self) {
+        if let Some(export) = self.0
+            && let Err(error) = export.provider.shutdown_with_timeout(FLUSH_TIMEOUT)
+        {
+            tracing::warn!(%error, "the last spans were not sent");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
