@@ -49,8 +49,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-use ctx::Ctx;
-use ctx::Environment;
+use ctx::{Ctx, Environment};
 use skein_machine::user_namespace;
 use skein_model::isolation::IsolationChoice;
 

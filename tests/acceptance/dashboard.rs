@@ -57,7 +57,7 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
         Ok(browser) => browser,
         Err(reason) => return skipped("dashboard", &reason),
     };
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
     open(&browser, &cluster);
     let address = browser.run("return location.href");
     assert!(!json_string(&address).contains("skt_"), "the token disappears from the address bar: {address}");
@@ -176,7 +176,7 @@ fn pictures_for_the_documentation_can_be_taken() {
     let discarded = tempfile::tempdir().unwrap();
     let documentation = env("SKEIN_PICTURES").map(PathBuf::from);
     let folder = documentation.as_deref().unwrap_or(discarded.path());
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
     let config = cluster.environment.path().join("fly.toml");
     let shop = "app = \"shop\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
     std::fs::write(&config, shop).unwrap();

@@ -32,7 +32,7 @@ struct WrkResults {
 #[test]
 fn requests_fail_for_at_most_one_second_after_a_node_is_killed() {
     let Some(wrk) = program("wrk") else { return skipped("wrk", "wrk is not installed") };
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "0"]);
     let edges = ["iad-1", "nrt-1"].map(|node| cluster.dedicated_endpoint("hello", node));
     for edge in edges {
         eventually("the node in lhr serves", TIMEOUT, || {

@@ -138,8 +138,6 @@ impl AcmeSetup {
         let cluster = Cluster::up(&[
             "--regions",
             "iad,lhr,nrt",
-            "--latency",
-            "none",
             "--acme-directory",
             &url,
             "--acme-eab-kid",

@@ -57,7 +57,7 @@ fn colleague_opens_a_snapshot_after_the_cluster_has_ended() {
     };
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("cluster.html");
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
     let edge = cluster.dedicated_endpoint("hello", "nrt-1");
     let id = |reply: crate::support::Reply| reply.header("fly-request-id").unwrap().to_owned();
     let replayed = id(Request::post(edge, "/", "a write").expect_success());

@@ -126,7 +126,7 @@ fn shared_address_is_refused_for_raw_tcp_ports() {
 /// The client connects to the same port throughout, while edges fail and return.
 #[test]
 fn anycast_front_routes_to_the_nearest_running_edge() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let front = || {
         let list = cluster.skein_json(&["endpoint", "hello", "--from", "cdg", "--json"]);
         let own = list
@@ -170,7 +170,7 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
 
 #[test]
 fn public_node_serves_apps_on_their_configured_ports() {
-    let cluster = Cluster::up(&["--regions", "iad", "--latency", "none", "--no-demo"]);
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
     let folder = cluster.environment.path().join("lhr-1");
     let mut node = cluster.environment.command();

@@ -77,7 +77,7 @@ fn request_to_a_stopped_machine_is_refused_without_autostart() {
 /// One edge is on the Machine's node. The other is in a distant region and learns of changes later.
 #[test]
 fn no_request_fails_while_the_only_machine_restarts_or_is_updated() {
-    let cluster = Cluster::up(&["--regions", "iad,nrt", "--no-demo"]);
+    let cluster = Cluster::up(&["--regions", "iad,nrt", "--latency", "real", "--no-demo"]);
     let id = deploy(&cluster, "alone", "", "iad");
     let edges = ["iad-1", "nrt-1"].map(|node| cluster.dedicated_endpoint("alone", node));
     let path = cluster.environment.path().join("alone.toml");
@@ -108,7 +108,7 @@ fn no_request_fails_while_the_only_machine_restarts_or_is_updated() {
 
 #[test]
 fn requests_wait_while_the_node_of_the_only_machine_restarts() {
-    let cluster = Cluster::up(&["--regions", "iad,nrt", "--no-demo"]);
+    let cluster = Cluster::up(&["--regions", "iad,nrt", "--latency", "real", "--no-demo"]);
     deploy(&cluster, "alone", "", "iad");
     let edge = cluster.dedicated_endpoint("alone", "nrt-1");
     Request::get(edge, "/").timeout(TIMEOUT).expect_success();

@@ -53,7 +53,7 @@ fn invalid_config_file_is_refused_with_line_number() {
 
 #[test]
 fn missing_or_failing_machine_command_is_reported() {
-    let cluster = Cluster::up(&["--regions", "iad"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "broken"]).expect_success();
     for command in ["/no/such/program", "false"] {
         let output =
@@ -115,7 +115,7 @@ fn refused_deploy_changes_nothing() {
 
 #[test]
 fn unknown_names_and_ids_are_named_in_the_error() {
-    let cluster = Cluster::up(&["--regions", "iad"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     for (args, word) in [
         (vec!["endpoint", "nobody", "--json"], "nobody"),
         (vec!["endpoint", "nobody"], "skein apps list"),
@@ -155,7 +155,7 @@ fn write_joining_config(folder: &Path, name: &str, api: &str, token: &str) -> st
 
 #[test]
 fn join_token_is_refused_when_used_up_malformed_or_expired() {
-    let cluster = Cluster::up(&["--regions", "iad", "--latency", "none"]);
+    let cluster = Cluster::up(&["--regions", "iad"]);
     let token = cluster.skein(&["node", "token", "--uses", "1"]).expect_success().trim().to_owned();
     let folder = cluster.environment.path();
     let start = |name: &str, token: &str| {
@@ -224,7 +224,7 @@ fn error_names_the_api_address_that_is_in_use() {
 
 #[test]
 fn nodes_keep_serving_after_random_bytes_on_every_socket() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let address_of = |value: &serde_json::Value| -> SocketAddr {
         let text = json_string(value);
         let text = text.trim_start_matches("http://");

@@ -46,7 +46,7 @@ fn request_by_http(origin: SocketAddr, path: &str) -> crate::support::Reply {
 
 #[test]
 fn app_behind_cdn_receives_the_addresses_of_cdn_and_client() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/src/certificates/import/testdata");
     let [chain, key] = ["rsa.pem", "rsa.key"].map(|name| folder.join(name).to_str().unwrap().to_owned());
     let origin_certificate = client_trusting(Path::new(&chain));
@@ -83,7 +83,7 @@ fn app_behind_cdn_receives_the_addresses_of_cdn_and_client() {
 
 #[test]
 fn force_https_redirects_a_cdn_that_connects_by_http() {
-    let cluster = Cluster::up(&["--regions", "iad", "--latency", "none", "--no-demo"]);
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"secure\"\nprimary_region = \"iad\"\n[build]\nimage = \"skein/hello\"\n\
                 [http_service]\ninternal_port = 8080\nforce_https = true\n";

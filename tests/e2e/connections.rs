@@ -190,7 +190,10 @@ fn proxy_paths(cluster: &Cluster) -> (Vec<ChildGuard>, Vec<Path<'static>>) {
 
 #[test]
 fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo", "--latency", "none"]);
+    if !crate::support::has_programs(&["python3"]) {
+        return;
+    }
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     deploy_server(&cluster);
     cluster.skein(&["apps", "create", "caller"]).expect_success();
     let callers = ["iad", "lhr"].map(|region| idle_machine(&cluster, "caller", region));
@@ -224,7 +227,7 @@ fn connections_of_machines_with_a_network_are_like_direct_ones() {
     let mut environment = TestEnvironment::new();
     environment.netns_pid = Some(host.pid());
     let pool = "10.77.9.11,10.77.9.12,10.77.9.13,fd77:9::11,fd77:9::12,fd77:9::13";
-    let args = ["--regions", "iad:2", "--no-demo", "--latency", "none", "--egress-addresses", pool];
+    let args = ["--regions", "iad:2", "--no-demo", "--egress-addresses", pool];
     let cluster = Cluster::up_as_user_in_environment(environment, User::Root, &args);
     deploy_server(&cluster);
     cluster.skein(&["ips", "allocate-v6", "-a", "steps", "--private"]).expect_success();

@@ -49,7 +49,10 @@ fn dns_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 
 #[test]
 fn internal_names_resolve_only_within_their_network() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
+    if !crate::support::has_programs(&["dig"]) {
+        return;
+    }
+    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "tenant", "--network", "tenants"]).expect_success();
     cluster
         .skein(&["machine", "run", "-a", "tenant", "--region", "iad", "--", "sleep", "600"])
@@ -95,7 +98,10 @@ fn internal_names_resolve_only_within_their_network() {
 
 #[test]
 fn stopping_machine_is_removed_from_dns_before_it_exits() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--no-demo"]);
+    if !crate::support::has_programs(&["dig"]) {
+        return;
+    }
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--no-demo"]);
     cluster.skein(&["apps", "create", "slow"]).expect_success();
     // This command ignores SIGINT, like an app that finishes its work before it exits.
     let stubborn = ["--", "sh", "-c", "trap '' INT; while :; do sleep 1; done"];
@@ -124,7 +130,10 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
 
 #[test]
 fn public_dns_serves_the_base_domain_and_refuses_private_names() {
-    let cluster = Cluster::up(&["--regions", "iad", "--latency", "none"]);
+    if !crate::support::has_programs(&["dig"]) {
+        return;
+    }
+    let cluster = Cluster::up(&["--regions", "iad"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
     let folder = cluster.environment.path().join("lhr-1");
     std::fs::create_dir(&folder).unwrap();
@@ -165,6 +174,9 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
 
 #[test]
 fn private_names_resolve_while_upstream_servers_do_not_answer() {
+    if !crate::support::has_programs(&["dig"]) {
+        return;
+    }
     if !runs_as_root("private names beside silent upstreams") {
         return;
     }

@@ -65,7 +65,7 @@ fn cluster_with_pool(host: &ChildGuard, regions: &str, pairs: u32) -> Cluster {
     let mut environment = TestEnvironment::new();
     environment.netns_pid = Some(host.pid());
     let pool = [v4, v6].concat().join(",");
-    let args = ["--regions", regions, "--no-demo", "--latency", "none", "--egress-addresses", &pool];
+    let args = ["--regions", regions, "--no-demo", "--egress-addresses", &pool];
     Cluster::up_as_user_in_environment(environment, User::Root, &args)
 }
 
@@ -283,8 +283,7 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
     if !runs_as_root("egress addresses of a testbed") {
         return;
     }
-    let cluster =
-        Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo", "--latency", "none"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
     let pair = cluster.skein_json(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);

@@ -39,7 +39,7 @@ fn record(reply: &Reply) -> Value {
 
 #[test]
 fn every_node_explains_a_replayed_request() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "1"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
     let (near, primary) = (cluster.machines_in("hello", "nrt"), cluster.machines_in("hello", "iad"));
     let reply =
         Request::post(cluster.dedicated_endpoint("hello", "nrt-1"), "/", "what I wrote").expect_success();
@@ -162,7 +162,7 @@ fn explanation_of_a_retry_names_the_failed_machine_and_reason() {
 
 #[test]
 fn explanation_requires_access_to_the_app() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
     let other_token =
         json_string(&cluster.skein_json(&["tokens", "create", "-o", "acme", "--json"])["token"]);

@@ -24,7 +24,7 @@ fn answering_region(endpoint: std::net::SocketAddr) -> Result<String, String> {
 
 #[test]
 fn killed_node_gets_no_requests_and_restarts_with_its_machines() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let edges = [cluster.dedicated_endpoint("hello", "iad-1"), cluster.dedicated_endpoint("hello", "nrt-1")];
     let before = cluster.machines_in("hello", "lhr");
     let orphans = pids_with_env("FLY_MACHINE_ID", &before[0]);
@@ -144,7 +144,7 @@ fn environment(pid: u32, name: &str) -> Option<String> {
 
 #[test]
 fn injected_partition_is_listed_and_can_be_healed() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let edge = cluster.dedicated_endpoint("hello", "iad-1");
     cluster.skein(&["chaos", "inject", "partition", "iad", "lhr"]).expect_success();
     eventually("the edge uses only the Machines that it reaches", TIMEOUT, || match answering_region(edge) {
@@ -226,7 +226,7 @@ fn use_own_upstream(cluster: &Cluster, node: &str) {
 
 #[test]
 fn each_injected_fault_has_an_effect_until_it_is_healed() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "none"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
     use_own_upstream(&cluster, "lhr-1");
     let json = |path: &str| cluster.api("GET", path).expect_success().json();
     let node = |is_wanted: &dyn Fn(&Value) -> bool| {

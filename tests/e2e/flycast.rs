@@ -74,6 +74,9 @@ fn flycast_address_is_reached_only_from_its_network() {
 
 #[test]
 fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
+    if !crate::support::has_programs(&["curl"]) {
+        return;
+    }
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     let config = cluster.environment.path().join("fly.toml");
     std::fs::write(

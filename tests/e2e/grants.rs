@@ -240,7 +240,7 @@ fn machine_without_token_can_change_metadata_but_not_certificates() {
         return;
     }
     // The ACME resolver address has no server, so host names cannot be looked up.
-    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--acme-resolver", "127.0.0.1:9"]);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
     cluster.skein(&["certs", "add", "www.example.org", "-a", "hello"]).expect_success();
     let machine = &cluster.machines_in("hello", "iad")[0];
     let call = |method: &str, path: &str, body: &str| {

@@ -15,13 +15,14 @@ as_root_and_as_nobody! {
     machine_cannot_read_cluster_files_or_gain_privileges
 }
 
-/// Returns whether the test runs as root, which the namespaces need. Reports the test as skipped if not.
+/// Returns whether the test runs as root, which the namespaces need, and has the programs that it runs in them.
+/// Reports the test as skipped if not.
 pub(crate) fn runs_as_root(test: &str) -> bool {
     let is_root = nix::unistd::geteuid().is_root();
     if !is_root {
         skipped(test, "it needs root");
     }
-    is_root
+    is_root && crate::support::has_programs(&["curl", "ip", "ping", "python3"])
 }
 
 /// Where every user may open `/dev/net/tun`, as on most hosts, namespaces do not need root.

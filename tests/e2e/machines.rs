@@ -49,7 +49,7 @@ fn machine_runs_a_command_and_can_be_stopped_started_and_destroyed() {
 
 #[test]
 fn created_app_is_returned_with_its_network_and_organization() {
-    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let body = json!({ "name": "shop", "org_slug": "personal", "network": "own" }).to_string();
 
     let app = cluster.api("POST", "/v1/apps").body(body).reply().json();
@@ -61,7 +61,7 @@ fn created_app_is_returned_with_its_network_and_organization() {
 /// The answer is 409 at every node, also if the other Machine runs on another node.
 #[test]
 fn machine_name_is_unique_within_an_app() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "named"]).expect_success();
     let create = |region: &str, name: &str| {
         let body = json!({"name": name, "region": region, "config": {"image": "skein/hello"}}).to_string();
@@ -246,7 +246,7 @@ fn proxy_forwards_to_an_external_server() {
 
 #[test]
 fn token_gives_no_access_to_apps_of_another_organization() {
-    let cluster = Cluster::up(&["--regions", "iad"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
     cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).expect_success();
     let created = cluster.skein_json(&["tokens", "create", "-o", "acme", "--read-only", "--json"]);
@@ -300,7 +300,7 @@ fn drained_node_gets_no_requests_until_restarted() {
 /// Clients stay connected to the edge of the drained node.
 #[test]
 fn no_request_fails_while_a_node_is_drained_and_undrained() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "real"]);
     let edge = cluster.dedicated_endpoint("hello", "lhr-1");
     let get = || Request::get(edge, "/").reply();
     assert_eq!(get().field("region"), "lhr");
@@ -333,7 +333,7 @@ fn no_request_fails_while_a_node_is_drained_and_undrained() {
 
 #[test]
 fn secret_keys_sign_and_encrypt_without_being_shown() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let call = |path: &str, body: Value| {
         let path = format!("/v1/apps/hello/secretkeys/{path}");
         cluster.api("POST", &path).body(body.to_string()).reply()
@@ -375,7 +375,7 @@ fn secret_keys_sign_and_encrypt_without_being_shown() {
 
 #[test]
 fn secret_set_by_a_client_of_the_older_api_is_an_environment_variable() {
-    let cluster = Cluster::up(&["--regions", "iad"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let post = |path: &str, body: Value| {
         cluster.api("POST", &format!("/v1/apps/hello/secrets/{path}")).body(body.to_string()).reply()
     };

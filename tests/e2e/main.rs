@@ -23,6 +23,7 @@ mod faults;
 mod flycast;
 mod full_disk;
 mod grants;
+mod hello;
 mod interrupted;
 mod isolation;
 mod lifecycle;

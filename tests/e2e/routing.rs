@@ -9,7 +9,7 @@ const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
 
 #[test]
 fn requests_go_to_the_nearest_region_with_a_started_machine() {
-    let cluster = Cluster::up(&["--regions", "iad:2,lhr,nrt"]);
+    let cluster = Cluster::up(&["--regions", "iad:2,lhr,nrt", "--latency", "real"]);
     assert_eq!(cluster.node_names(), ["iad-1", "iad-2", "lhr-1", "nrt-1"]);
     for node in cluster.node_names() {
         let region = &node[..3];
@@ -36,7 +36,7 @@ fn requests_go_to_the_nearest_region_with_a_started_machine() {
 
 #[test]
 fn write_outside_the_primary_region_is_replayed_there() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let replica = cluster.machines_in("hello", "nrt")[0].clone();
     let primary = cluster.machines_in("hello", "iad")[0].clone();
     let endpoint = cluster.dedicated_endpoint("hello", "nrt-1");
@@ -59,7 +59,7 @@ fn write_outside_the_primary_region_is_replayed_there() {
 
 #[test]
 fn replay_instruction_selects_region_instance_or_elsewhere() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let endpoint = cluster.dedicated_endpoint("hello", "iad-1");
     let far = cluster.machines_in("hello", "nrt")[0].clone();
     let replay = |to: &str| {
@@ -83,7 +83,7 @@ fn replay_instruction_selects_region_instance_or_elsewhere() {
 
 #[test]
 fn client_can_prefer_a_region_and_large_bodies_arrive_complete() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let endpoint = cluster.dedicated_endpoint("hello", "iad-1");
     for region in &REGIONS[..2] {
         let reply = Request::get(endpoint, "/").header("fly-prefer-region", region).expect_success();
@@ -101,7 +101,7 @@ fn client_can_prefer_a_region_and_large_bodies_arrive_complete() {
 
 #[test]
 fn replay_of_a_body_above_the_limit_is_refused() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let limits = cluster.skein_json(&["node", "limits", "lhr-1", "--json"]);
     let limit = limits["replay_buffer_bytes"].as_u64().unwrap() as usize;
     let printed = cluster.skein(&["node", "limits", "lhr-1"]).expect_success();
@@ -118,7 +118,7 @@ fn replay_of_a_body_above_the_limit_is_refused() {
 
 #[test]
 fn shared_address_routes_by_host_and_dedicated_address_by_ip() {
-    let cluster = Cluster::up(&["--regions", "iad"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let shared = cluster.shared_endpoint("hello", "iad-1");
     let by_name = Request::get(shared, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(by_name.field("app"), "hello");

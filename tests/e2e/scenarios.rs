@@ -227,19 +227,17 @@ fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
 
 /// Runs only some scenarios, because `skein chaos run all` takes a quarter of an hour. Other tests cover the faults of
 /// the remaining ones.
-#[test]
-fn scenarios_of_the_library_survive() {
-    let environment = TestEnvironment::new();
-    for name in [
-        "node-dies",
-        "half-an-answer",
-        "missed-deploy",
-        "two-tenants",
-        "lasting-deadlock",
-        "cloned-server",
-        "stale-edge",
-    ] {
-        let result = run(environment.command().args(["chaos", "run", name, "--seed", "1"]), COMMAND_TIMEOUT);
+mod scenario_of_the_library_survives {
+    use super::*;
+
+    macro_rules! tests {
+        ($($name:ident)*) => { $(#[test] fn $name() { assert_survives(stringify!($name)); })* };
+    }
+    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server stale_edge);
+
+    fn assert_survives(test: &str) {
+        let (environment, name) = (TestEnvironment::new(), test.replace('_', "-"));
+        let result = run(environment.command().args(["chaos", "run", &name, "--seed", "1"]), COMMAND_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }
 }

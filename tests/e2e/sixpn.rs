@@ -139,7 +139,7 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
     if !runs_as_root("one-way") {
         return;
     }
-    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let [iad, lhr] = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)[0].clone());
     let script = format!("curl -s -m 5 http://{lhr}.vm.hello.internal:8080/");
     let call = || {
@@ -169,6 +169,9 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
 /// Without privileges, Machines use a proxy to reach each other by name, and only within their network.
 #[test]
 fn portable_machines_reach_only_their_own_network_by_proxy() {
+    if !crate::support::has_programs(&["curl"]) {
+        return;
+    }
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).expect_success();
     let run = ["machine", "run", "-a", "stranger", "--region", "iad", "--", "sleep", "1000"];

@@ -60,7 +60,7 @@ pub(crate) fn send_over_tls(
 
 #[test]
 fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     let config = client_trusting(Path::new(&json_string(&cluster.up_output["ca"])));
     for (node, kind) in [("iad-1", HandshakeKind::Full), ("lhr-1", HandshakeKind::Resumed)] {
         let (answer, handshake) = get(edge(&cluster, node), "hello.localhost", &config).unwrap();
@@ -83,7 +83,7 @@ fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
 
 #[test]
 fn imported_certificate_is_served_at_every_edge_until_removed() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/src/certificates/import/testdata");
     let file = |name: &str| format!("{folder}/{name}");
     let import = |host: &str, fullchain: &str, key: &str| {

@@ -115,7 +115,7 @@ fn top(cluster: &Cluster) -> Command {
 
 /// Starts a cluster that asks no name server.
 fn up(regions: &str) -> Cluster {
-    Cluster::up(&["--regions", regions, "--acme-resolver", "127.0.0.1:9"])
+    Cluster::up(&["--regions", regions])
 }
 
 #[test]

@@ -127,6 +127,9 @@ fn assert_payloads_are_returned_whole(isolation: &str) {
 
 #[test]
 fn portable_machine_gets_payloads_of_all_lengths() {
+    if !crate::support::has_programs(&["python3"]) {
+        return;
+    }
     assert_payloads_are_returned_whole("portable");
 }
 
@@ -180,6 +183,9 @@ fn machine_with_its_own_network_sees_the_port_of_each_client() {
 
 #[test]
 fn flows_are_balanced_and_move_when_their_machine_stops() {
+    if !crate::support::has_programs(&["python3"]) {
+        return;
+    }
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     deploy_echo(&cluster, "iad", "");
     let second_machine = ["machine", "run", "-a", "echo", "--region", "iad", "--port", "5000:5000/udp"];
@@ -216,6 +222,9 @@ fn flows_are_balanced_and_move_when_their_machine_stops() {
 
 #[test]
 fn client_beyond_the_hard_limit_gets_no_response() {
+    if !crate::support::has_programs(&["python3"]) {
+        return;
+    }
     let cluster = Cluster::up(&["--regions", "iad", "--isolation", "portable"]);
     let endpoint =
         deploy_echo(&cluster, "iad", "[services.concurrency]\nsoft_limit = 1\nhard_limit = 2\n")[0];

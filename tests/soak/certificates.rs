@@ -127,7 +127,7 @@ impl HandshakeResults {
 #[test]
 fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
     let min_handshakes = (HANDSHAKES * scale()).ceil() as usize;
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "0"]);
     let status = cluster.skein_json(&["status", "--json"]);
     let leader = status["nodes"].as_array().unwrap().iter().find(|node| node["registry"] == "leader");
     let leader = json_string(&leader.unwrap()["name"]);

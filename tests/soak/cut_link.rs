@@ -31,7 +31,7 @@ fn send_request(edge: SocketAddr) -> Result<Reply, String> {
 #[test]
 fn requests_are_relayed_around_a_cut_link_until_it_is_restored() {
     let rounds = (ROUNDS * scale()).ceil() as usize;
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--no-demo"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--no-demo"]);
     let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"far\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n\
                 auto_stop_machines = \"off\"\nauto_start_machines = false\n";

@@ -34,7 +34,7 @@ const MIN_EXPECTED_SHARE: f64 = 0.9;
 
 #[test]
 fn replays_to_a_dead_region_stay_within_the_retry_budget() {
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "0"]);
     let far = Servers::start(1, Duration::ZERO);
     far.deploy(&cluster, "far", "lhr", &json!({}));
     let sources = Servers::with_handler(2, Duration::ZERO, |request| {

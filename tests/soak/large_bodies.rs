@@ -26,7 +26,7 @@ const BLOCK: usize = 256 << 10;
 fn large_bodies_are_streamed_with_bounded_memory() {
     let length = (BODY * scale()) as u64;
     // Without simulated latency, because a stream's window limits the throughput of distant regions.
-    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo", "--latency", "none"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"bulk\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
     std::fs::write(&config, toml).unwrap();

@@ -16,7 +16,7 @@ const ROUNDS: f64 = 5.0;
 #[test]
 fn no_request_fails_while_machines_restart_or_are_cordoned_or_killed() {
     let rounds = (ROUNDS * scale()).ceil() as usize;
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "0"]);
     let nodes = cluster.node_names();
     let machines: Vec<String> =
         ["iad", "lhr", "nrt"].iter().map(|region| cluster.machines_in("hello", region)[0].clone()).collect();

@@ -57,7 +57,7 @@ fn networks_stay_isolated_while_nodes_and_machines_change(user: User) {
     if !nix::unistd::geteuid().is_root() {
         return skipped("networks", "it needs root");
     }
-    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt", "--latency", "none", "--no-demo"]);
+    let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt", "--no-demo"]);
     for org in ["red", "blue"] {
         cluster.skein(&["orgs", "create", org]).expect_success();
     }

@@ -14,7 +14,7 @@ const ROUNDS: f64 = 5.0;
 #[test]
 fn no_request_fails_while_nodes_and_machines_restart_one_after_the_other() {
     let rounds = (ROUNDS * scale()).ceil() as usize;
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--trace-sample", "0"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "0"]);
     let nodes = cluster.node_names();
     let machines: Vec<String> =
         ["iad", "lhr", "nrt"].iter().map(|region| cluster.machines_in("hello", region)[0].clone()).collect();

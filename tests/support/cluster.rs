@@ -1,10 +1,12 @@
 //! Starts a test cluster with `skein up`, under its own name and state folder, and stops it when the test ends.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -34,6 +36,7 @@ pub(crate) struct TestEnvironment {
 impl TestEnvironment {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
+        super::load::run_beside_others();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let folder = tempfile::Builder::new().prefix("skein-test-").tempdir().expect("a temporary folder");
         allow_all_users(folder.path());
@@ -109,10 +112,8 @@ impl TestEnvironment {
     pub(crate) fn up(&self, working_dir: &Path, args: &[&str], machine_command: &[&str]) -> CommandResult {
         let mut up = self.command();
         up.current_dir(working_dir).args(["up", "--name", &self.name, "--detach", "--json"]).args(args);
-        if !args.contains(&"--isolation") {
-            // The apps of these tests listen on loopback, on the port from `PORT`.
-            up.args(["--isolation", "portable"]);
-        }
+        // The apps of these tests listen on loopback, on the port from `PORT`.
+        add_defaults(&mut up, args, "portable");
         if !machine_command.is_empty() {
             up.arg("--").args(machine_command);
         }
@@ -127,6 +128,16 @@ impl Drop for TestEnvironment {
         let down_succeeded = matches!(&down, Ok(result) if result.status.success());
         if !down_succeeded && !std::thread::panicking() {
             panic!("skein down: {down:?}");
+        }
+    }
+}
+
+/// Adds the options of `skein up` that `args` leave open. Only a test that asks for distances waits for them, and no
+/// test asks the computer's name server about host names.
+fn add_defaults(up: &mut Command, args: &[&str], isolation: &str) {
+    for option in [["--isolation", isolation], ["--latency", "none"], ["--acme-resolver", "127.0.0.1:9"]] {
+        if !args.contains(&option[0]) {
+            up.args(option);
         }
     }
 }
@@ -174,6 +185,21 @@ impl Cluster {
         Self::up_in_working_dir(TestEnvironment::new(), Path::new("/"), args, &[])
     }
 
+    /// Returns a cluster with these arguments that other tests may use at the same time. A test may add apps and tokens
+    /// of its own to it, and must change nothing else. The cluster stops when the last of these tests ends.
+    #[track_caller]
+    pub(crate) fn shared(args: &'static [&'static str]) -> Arc<Self> {
+        type Slot = Arc<Mutex<Weak<Cluster>>>;
+        static CLUSTERS: Mutex<BTreeMap<&[&str], Slot>> = Mutex::new(BTreeMap::new());
+        super::load::run_beside_others();
+        let slot = Arc::clone(CLUSTERS.lock().unwrap().entry(args).or_default());
+        // After a failed start, the next test tries again and reports its own error.
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = slot.upgrade().unwrap_or_else(|| Arc::new(Self::up(args)));
+        *slot = Arc::downgrade(&cluster);
+        cluster
+    }
+
     /// Starts a cluster as the given user, with `--isolation netns`: each Machine has its own network namespace.
     #[track_caller]
     pub(crate) fn up_as_user(user: User, args: &[&str]) -> Self {
@@ -189,16 +215,9 @@ impl Cluster {
             User::Nobody => environment.command_as("nobody"),
             User::WithSubordinateIds => environment.command_as("games"),
         };
-        up.current_dir("/").args([
-            "up",
-            "--name",
-            &environment.name,
-            "--detach",
-            "--json",
-            "--isolation",
-            "netns",
-        ]);
-        let out = run(up.args(args), COMMAND_TIMEOUT).expect_success();
+        up.current_dir("/").args(["up", "--name", &environment.name, "--detach", "--json"]).args(args);
+        add_defaults(&mut up, args, "netns");
+        let out = run(&mut up, COMMAND_TIMEOUT).expect_success();
         let up_output: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
         assert_eq!(up_output["isolation"], "netns");
         Self { environment, up_output }

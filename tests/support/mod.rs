@@ -6,17 +6,19 @@
 pub(crate) mod cluster;
 pub(crate) mod disk;
 pub(crate) mod http;
+mod load;
 pub(crate) mod node;
 pub(crate) mod process;
 pub(crate) mod servers;
 
 use std::fmt::Debug;
-use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub(crate) use cluster::Cluster;
 pub(crate) use http::{Reply, Request};
+pub(crate) use load::run_alone;
+pub(crate) use skein_testing::skipped;
 
 /// The deadline for conditions that normally hold within a second on an idle host.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,16 +63,12 @@ pub(crate) fn scale() -> f64 {
     scale.unwrap_or_else(|| panic!("SKEIN_SCALE must be a number above 0, not {text}"))
 }
 
-/// Reports that a test was skipped, and why. If `CI` is `true`, this is a failure. Otherwise the test runner
-/// counts the lines in the file that `SKEIN_SKIPPED` names.
+/// Returns whether these programs are installed. Reports the test as skipped if not.
 #[track_caller]
-#[expect(clippy::print_stdout, reason = "the runner shows what a test prints")]
-pub(crate) fn skipped(test: &str, reason: &str) {
-    println!("SKIPPED {test}: {reason}");
-    assert!(env("CI").as_deref() != Some("true"), "CI allows no skip; {test}: {reason}");
-    if let Some(file) = env("SKEIN_SKIPPED") {
-        let open = std::fs::OpenOptions::new().create(true).append(true).open(&file);
-        let mut file = open.unwrap_or_else(|error| panic!("open {file}: {error}"));
-        writeln!(file, "{test}: {reason}").expect("write the skip");
+pub(crate) fn has_programs(names: &[&str]) -> bool {
+    let missing = names.iter().find(|name| process::program(name).is_none());
+    if let Some(name) = missing {
+        skipped(std::thread::current().name().unwrap_or("a test"), &format!("{name} is not installed"));
     }
+    missing.is_none()
 }

@@ -1,7 +1,7 @@
 //! Valid records, registries and views for tests and for the simulator. A test changes only the fields that
 //! matter to it.
 //!
-//! Only tests and the simulator may depend on this crate. `tests/layout.rs` checks this.
+//! Only tests and the simulator may depend on this crate. `tests/layers` checks this.
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 

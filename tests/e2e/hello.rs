@@ -1,17 +1,15 @@
 //! Tests of the sample app `skein hello` as a process: environment variables, signals and `/crash`.
 
-mod support;
-
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 
-use support::process::{ChildGuard, signal};
-use support::{Request, TIMEOUT, eventually};
+use crate::support::process::{ChildGuard, signal};
+use crate::support::{Request, TIMEOUT, eventually};
 
 /// Starts `skein hello` on a port that the system chooses, and returns the process and its address.
 fn start() -> (ChildGuard, SocketAddr) {
-    let mut command = Command::new(support::cluster::SKEIN);
+    let mut command = Command::new(crate::support::cluster::SKEIN);
     command.arg("hello").env("PORT", "0").env("FLY_REGION", "lhr").env("FLY_APP_NAME", "hello");
     let mut owned = ChildGuard::start(command.stdin(Stdio::null()).stderr(Stdio::piped()));
     let mut line = String::new();
@@ -52,8 +50,8 @@ fn sigint_and_sigterm_exit_with_code_0() {
 
 #[test]
 fn invalid_port_variable_is_refused() {
-    let mut command = Command::new(support::cluster::SKEIN);
-    let result = support::process::run(command.arg("hello").env("PORT", "many"), TIMEOUT);
+    let mut command = Command::new(crate::support::cluster::SKEIN);
+    let result = crate::support::process::run(command.arg("hello").env("PORT", "many"), TIMEOUT);
     assert!(result.refused().contains("PORT"));
 }
 

@@ -1,21 +1,18 @@
 //! Suspending and resuming Machines. The processes are stopped, and keep their memory.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use common::{
-    Node, NodeProcess, alive, create_request, exit_event, pid_file, update_request, wait_for_exit,
-    wait_for_pids,
-};
 use serde_json::json;
 use skein_machine::MachineError;
 use skein_model::machine::MachineState;
 use skein_model::machine::MachineState::{Destroyed, Started, Stopped, Suspended};
 use skein_model::node_faults::MachineFaults;
+
+use crate::common::{
+    Node, NodeProcess, alive, create_request, exit_event, pid_file, update_request, wait_for_exit,
+    wait_for_pids,
+};
 
 /// A process, a child and a grandchild that count continuously. The descendants run in their own
 /// sessions.
@@ -33,7 +30,7 @@ fn last_count(node: &Node, id: skein_model::MachineId, name: &str) -> Option<(St
 
 async fn wait_for_counts(node: &Node, id: skein_model::MachineId, minimum: [u64; 3]) -> [(String, u64); 3] {
     let mut found = None;
-    common::eventually(|| {
+    crate::common::eventually(|| {
         let counts: Vec<_> = ["a", "b", "c"].iter().filter_map(|name| last_count(node, id, name)).collect();
         let all: Result<[(String, u64); 3], _> = counts.try_into();
         let all = all.map_err(|incomplete| format!("{incomplete:?}"))?;
@@ -181,7 +178,8 @@ async fn resume_leaves_a_process_stopped_that_was_stopped_before() {
     let script = "sh -c 'kill -STOP $$; sleep 1000' & echo child $!; exec tail -f /dev/null";
     let machine = node.script(script, json!({})).await;
     let child = node.wait_for_output(machine.id, "child ").await;
-    common::eventually(|| if process_state(&child) == 'T' { Ok(()) } else { Err("it runs".into()) }).await;
+    crate::common::eventually(|| if process_state(&child) == 'T' { Ok(()) } else { Err("it runs".into()) })
+        .await;
     node.machines.suspend(machine.id).await.unwrap();
     node.wait_for_state(machine.id, Suspended).await;
     node.machines.start_machine(machine.id).await.unwrap();
@@ -238,7 +236,7 @@ async fn injected_fault_stops_all_processes_of_a_started_machine_until_it_is_rem
         if running.is_empty() { Ok(()) } else { Err(format!("{running:?}")) }
     };
     node.machines.set_faults([(machine.id, MachineFaults { stopped: 1.0, checks_fail: false })].into());
-    common::eventually(all_stopped).await;
+    crate::common::eventually(all_stopped).await;
     assert_eq!(node.machines.get(machine.id).unwrap().state, Started);
 
     node.machines.suspend(machine.id).await.unwrap();

@@ -1,18 +1,11 @@
 //! Tests of volumes and snapshots on one node: who gets them, and what happens when files are missing or a copy
 //! is interrupted.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
-
-mod common;
-
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{
-    Node, TEST_TIMEOUT, create_request, eventually, make_readable_by_all_users, settings, update_request,
-};
 use serde_json::{Value, json};
 use skein_cluster::store::Store;
 use skein_machine::privileged::Author;
@@ -22,6 +15,10 @@ use skein_model::machine::MachineState;
 use skein_model::{AppId, NodeNumber, VolumeId};
 use skein_testing as testing;
 use ulid::Ulid;
+
+use crate::common::{
+    Node, TEST_TIMEOUT, create_request, eventually, make_readable_by_all_users, settings, update_request,
+};
 
 /// The app of [`create_request`].
 const APP: AppId = AppId(Ulid(7));

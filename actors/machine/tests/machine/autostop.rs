@@ -1,13 +1,8 @@
 //! Autostop and autostart of Machines.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use common::{Node, eventually, merge};
 use serde_json::{Value, json};
 use skein_cluster::{BoxFuture, SnapshotReader, published_snapshot};
 use skein_machine::autostop::{
@@ -25,6 +20,8 @@ use skein_routing::autostop::start::Demand;
 use skein_testing as testing;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+use crate::common::{Node, eventually, merge};
 
 const OWN: NodeNumber = NodeNumber(1);
 const INTERVAL: Duration = Duration::from_millis(50);

@@ -1,13 +1,10 @@
 //! Service checks, readiness, and external Machines.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
-use common::{Node, make_readable_by_all_users, merge};
 use serde_json::json;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState::{LaunchFailed, Started, Stopped};
+
+use crate::common::{Node, make_readable_by_all_users, merge};
 
 /// A failing check stops the routing to the Machine, and a passing check resumes it. The check
 /// never restarts the Machine.
@@ -46,7 +43,7 @@ async fn top_level_check_is_reported_but_does_not_affect_routing() {
     let checks = json!({"checks": {"never": {"type": "tcp", "port": 9, "interval": "1s"}}});
     let machine = node.script("exec tail -f /dev/null", checks).await;
     node.wait_for_record(machine.id, |record| record.routable()).await;
-    common::eventually(|| match node.machines.get(machine.id).unwrap().checks[0].status.as_str() {
+    crate::common::eventually(|| match node.machines.get(machine.id).unwrap().checks[0].status.as_str() {
         "critical" => Ok(()),
         other => Err(other.to_owned()),
     })
@@ -122,7 +119,7 @@ async fn machine_that_never_listens_reports_an_error_and_becomes_routable() {
     assert_eq!(node.machines.last_error(machine.id), Some(error));
     // The error disappears when the app starts to listen.
     std::fs::write(&file, "").unwrap();
-    common::eventually(|| node.machines.last_error(machine.id).map_or(Ok(()), Err)).await;
+    crate::common::eventually(|| node.machines.last_error(machine.id).map_or(Ok(()), Err)).await;
     node.end().await;
 }
 
@@ -136,11 +133,11 @@ async fn machine_that_exits_at_its_start_is_never_routable() {
         routable |= records[&machine.id].routable();
         records[&machine.id].state == Stopped
     });
-    drop(tokio::time::timeout(common::TEST_TIMEOUT, stopped).await.unwrap().unwrap());
+    drop(tokio::time::timeout(crate::common::TEST_TIMEOUT, stopped).await.unwrap().unwrap());
     assert!(!routable);
     let stopped = node.machines.get(machine.id).unwrap();
-    assert_eq!(common::exit_event(&stopped)["exit_code"], 0);
-    assert_eq!(common::exit_event(&stopped)["restarting"], false);
+    assert_eq!(crate::common::exit_event(&stopped)["exit_code"], 0);
+    assert_eq!(crate::common::exit_event(&stopped)["restarting"], false);
     node.end().await;
 }
 
@@ -151,7 +148,7 @@ async fn machine_that_does_not_answer_its_check_is_unhealthy() {
     let service = json!([{"internal_port": 8080, "checks": [check]}]);
     let machine =
         node.create(json!({"image": "skein/hello", "services": service, "env": {"MUTE": "1"}})).await;
-    common::eventually(|| match &node.machines.get(machine.id).unwrap().checks[..] {
+    crate::common::eventually(|| match &node.machines.get(machine.id).unwrap().checks[..] {
         [check] if check.status == "critical" && check.output.contains("no answer within 1000 ms") => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -172,7 +169,7 @@ async fn record_of_a_flapping_machine_changes_less_often_than_its_health() {
         node.create(json!({"image": "skein/hello", "services": service, "env": {"FLAP": "1"}})).await;
     node.wait_for_record(machine.id, |record| record.routable()).await;
     let (mut records, mut flaps, mut was_healthy, mut record_changes) = (node.machines.records(), 0, true, 0);
-    common::eventually(|| {
+    crate::common::eventually(|| {
         let healthy = node.locals.load()[&machine.id].healthy;
         flaps += u32::from(healthy != was_healthy);
         was_healthy = healthy;

@@ -2,100 +2,62 @@
 //!
 //! Each rule carries its reason, which the test prints when the rule is broken.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
-
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
 
-/// The crates of the workspace that each crate may depend on, and the reason why no others are allowed.
-const MAY_USE: &[(&str, &[&str], &str)] = &[
-    ("fly-toml", &[], "other projects can use it without Skein"),
-    ("folder-tree", &["skein-core"], "nodes and the launcher both use it; only its tests use skein-core"),
-    (
-        "skein-core",
-        &["fly-toml"],
-        "decisions are pure: they must run in a property test and in the simulator",
-    ),
-    ("skein-splice", &[], "nodes, the testbed and the command line all continue connections with it"),
-    (
-        "skein-cluster",
-        &["skein-core", "skein-splice"],
-        "the actors depend on the cluster's state, not the other way round",
-    ),
-    ("skein-supervise", &["skein-core"], "all kinds of actors use it, so it must depend on none of them"),
-    (
-        "skein-dns",
-        &["skein-cluster", "skein-core"],
-        "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
-    ),
-    (
-        "skein-edge",
-        &["skein-cluster", "skein-core", "skein-splice", "skein-supervise"],
-        "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
-    ),
-    (
-        "skein-machine",
-        &["folder-tree", "skein-cluster", "skein-core", "skein-supervise"],
-        "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
-    ),
-    (
-        "skein-certs",
-        &["skein-cluster", "skein-core"],
-        "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
-    ),
-    (
-        "skein-wireguard",
-        &["skein-cluster", "skein-core", "skein-splice"],
-        "kinds of actors communicate through messages and snapshots, and do not depend on each other's crates",
-    ),
-    ("skein-dashboard", &[], "it only serves files, which use the API like any other client"),
+/// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
+/// of actors are one layer, because they communicate through messages and snapshots.
+const LAYERS: &[&[&str]] = &[
+    &["fly-toml", "skein-dashboard", "skein-splice"],
+    &["skein-model"],
+    &["skein-testing"],
+    &["folder-tree", "skein-routing", "skein-supervise"],
+    &["skein-api-types", "skein-app-config", "skein-cluster"],
+    &["skein-api-client", "skein-hello"],
+    &["skein-testbed"],
+    &["skein-chaos", "skein-telemetry"],
+    &["skein-certs", "skein-dns", "skein-edge", "skein-machine", "skein-wireguard"],
+    &["skein-node"],
+    &["skein-api-server"],
+    &["skein", "skein-bench", "skein-bench-core", "skein-sim"],
+];
+
+/// The clients of the API, and what they share.
+const CLIENTS: &[&str] = &["fly-toml", "skein-api-client", "skein-api-types", "skein-model", "skein-routing"];
+
+/// Crates with a narrower rule: the only crates of the workspace that they may depend on, and the reason.
+const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
+    ("folder-tree", &[], "nodes and the launcher both use it"),
+    ("skein-api-client", &[CLIENTS], "it knows a node only by its API"),
     (
         "skein-testbed",
-        &["folder-tree", "skein-core", "skein-dashboard", "skein-splice"],
+        &[CLIENTS, &["folder-tree", "skein-dashboard", "skein-splice"]],
         "it starts the built program and uses only its API; the dashboard must load while no node lives",
     ),
+    ("skein-chaos", &[CLIENTS, &["skein-testbed"]], "its checks must use only what a user can observe"),
+    ("skein-hello", &[], "it is an app like any other"),
     (
-        "skein-chaos",
-        &["fly-toml", "skein-core", "skein-testbed"],
-        "its checks must use only what a user can observe",
+        "skein-sim",
+        &[&["skein-cluster", "skein-model", "skein-routing"]],
+        "it simulates decisions, not input and output",
     ),
-    ("skein-sim", &["skein-cluster", "skein-core"], "it simulates decisions, not input and output"),
     ("skein-bench", &[], "it measures Skein from outside, like the other proxies"),
-    ("skein-bench-core", &["skein-core"], "it measures only the cost of decisions"),
-    (
-        "skein",
-        &[
-            "fly-toml",
-            "skein-certs",
-            "skein-chaos",
-            "skein-cluster",
-            "skein-core",
-            "skein-dashboard",
-            "skein-dns",
-            "skein-edge",
-            "skein-machine",
-            "skein-splice",
-            "skein-supervise",
-            "skein-testbed",
-            "skein-wireguard",
-        ],
-        "it combines all crates except the simulator, which is only for tests",
-    ),
+    ("skein-bench-core", &[&["skein-model", "skein-routing"]], "it measures only the cost of decisions"),
 ];
+
+/// The crates whose decisions must run in a property test and in the simulator.
+const PURE: &[&str] = &["skein-api-types", "skein-app-config", "skein-model", "skein-routing"];
 
 /// Libraries that only some crates of the workspace may depend on directly.
 const WRAPPED: &[(&str, &[&str], &str)] = &[
-    ("bincode", &["skein-core"], "one codec module with a version byte; the crate is unmaintained"),
+    ("bincode", &["skein-model"], "one codec module with a version byte; the crate is unmaintained"),
     ("boringtun", &["skein-wireguard"], "its README announces changes, so only one crate uses its types"),
     ("chitchat", &["skein-cluster"], "its types stay behind skein-cluster's own, so it can be replaced"),
-    (
-        "hickory-resolver",
-        &["skein-certs", "skein-dns"],
-        "skein-core decides the answers, without handling packets",
-    ),
-    ("hickory-server", &["skein-dns"], "skein-core decides the answers, without handling packets"),
+    ("hickory-resolver", &["skein-certs", "skein-dns"], "only these crates ask name servers"),
+    ("hickory-server", &["skein-dns"], "only one crate reads and writes packets of DNS"),
     ("instant-acme", &["skein-certs"], "only one crate orders certificates"),
     ("openraft", &["skein-cluster"], "its types stay behind skein-cluster's own, so it can be replaced"),
     ("quinn", &["skein-cluster"], "all traffic between nodes passes the backhaul, which can simulate faults"),
@@ -103,31 +65,29 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
     (
         "rustls",
         &[
-            "skein",
+            "skein-api-client",
             "skein-bench",
             "skein-certs",
             "skein-chaos",
             "skein-cluster",
             "skein-edge",
             "skein-machine",
+            "skein-node",
+            "skein-telemetry",
         ],
         "edges, nodes, health checks, certificate orders, benchmarks and the load of scenarios use TLS",
     ),
     (
         "ractor",
-        &["skein", "skein-edge", "skein-machine", "skein-supervise"],
+        &["skein-dns", "skein-edge", "skein-machine", "skein-node", "skein-supervise", "skein-wireguard"],
         "only the crates with actors own state",
     ),
     ("saphyr-parser", &["fly-toml"], "only the reader of fly.yaml uses the events of a YAML parser"),
-    (
-        "smoltcp",
-        &["skein-core", "skein-wireguard"],
-        "skein-core reads and writes packets, and only one crate terminates connections",
-    ),
+    ("smoltcp", &["skein-wireguard"], "only one crate reads packets and terminates connections"),
     ("toml_parser", &["fly-toml"], "only the reader of fly.toml uses the tokens of a TOML parser"),
 ];
 
-/// Crates that `skein-core` may not depend on, directly or indirectly.
+/// Crates that the [`PURE`] crates may not depend on, directly or indirectly.
 const IMPURE: &[(&str, &str)] = &[
     ("tokio", "a runtime"),
     ("mio", "sockets"),
@@ -137,7 +97,7 @@ const IMPURE: &[(&str, &str)] = &[
     ("ractor", "actors"),
 ];
 
-/// Crates that `skein-core` may not depend on directly. imbl and ulid bring them in as indirect dependencies.
+/// Crates that the [`PURE`] crates may not depend on directly. imbl and ulid bring them in as indirect dependencies.
 const RANDOM: &[&str] = &["fastrand", "getrandom", "rand"];
 
 /// Crates that must not be built at all.
@@ -176,7 +136,7 @@ const LICENCES: &[&str] = &[
     "Zlib",
 ];
 
-struct Graph {
+pub(crate) struct Graph {
     /// Packages by id.
     packages: BTreeMap<String, Value>,
     /// For each package, the ids of its dependencies on this platform, without dev-dependencies.
@@ -186,7 +146,7 @@ struct Graph {
 
 impl Graph {
     /// Reads the graph for this platform: crates for other platforms are neither built nor downloaded.
-    fn read() -> Self {
+    pub(crate) fn read() -> Self {
         let version = Command::new(env!("CARGO")).arg("-vV").output().unwrap();
         let version = String::from_utf8(version.stdout).unwrap();
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap();
@@ -211,6 +171,12 @@ impl Graph {
             .collect();
         let members = list(&metadata["workspace_members"]);
         Self { packages, uses, members: members.iter().map(|m| m.as_str().unwrap().to_owned()).collect() }
+    }
+
+    /// Returns the folder of each crate of the workspace, by its name.
+    pub(crate) fn folders(&self) -> BTreeMap<String, PathBuf> {
+        let manifest = |id: &String| PathBuf::from(self.packages[id]["manifest_path"].as_str().unwrap());
+        self.members.iter().map(|id| (self.name(id), manifest(id).parent().unwrap().to_owned())).collect()
     }
 
     fn name(&self, id: &str) -> String {
@@ -244,12 +210,23 @@ fn workspace_crates_depend_only_on_the_listed_crates() {
     for id in &graph.members {
         let name = graph.name(id);
         let rule = MAY_USE.iter().find(|(crate_name, _, _)| *crate_name == name);
-        let (_, allowed, reason) =
-            rule.unwrap_or_else(|| panic!("{name} has no rule; give it one, with a reason"));
         for used in graph.direct_dependencies(id).intersection(&members) {
-            assert!(allowed.contains(&used.as_str()), "{name} must not depend on {used}: {reason}");
+            assert!(
+                layer(used) < layer(&name),
+                "{name} must not depend on {used}, which is in no lower layer"
+            );
+            if let Some((_, allowed, reason)) = rule.filter(|_| used != "skein-testing") {
+                assert!(
+                    allowed.concat().contains(&used.as_str()),
+                    "{name} must not depend on {used}: {reason}"
+                );
+            }
         }
     }
+}
+
+fn layer(name: &str) -> usize {
+    LAYERS.iter().position(|layer| layer.contains(&name)).unwrap_or_else(|| panic!("{name} is in no layer"))
 }
 
 #[test]
@@ -267,39 +244,50 @@ fn wrapped_libraries_are_used_only_by_the_listed_crates() {
 }
 
 #[test]
-fn core_depends_on_no_io_clock_or_randomness() {
+fn pure_crates_depend_on_no_io_clock_or_randomness() {
     let graph = Graph::read();
-    let core = graph.members.iter().find(|id| graph.name(id) == "skein-core").unwrap().clone();
-    for name in graph.direct_dependencies(&core) {
-        assert!(!RANDOM.contains(&name.as_str()), "ambient randomness in skein-core: {name}");
-    }
-    for (id, path) in graph.reachable_from([core]) {
-        let name = graph.name(&id);
-        let ban = IMPURE.iter().find(|(library, _)| *library == name);
-        assert!(ban.is_none(), "{} in skein-core; the dependency path is{path}", ban.unwrap().1);
+    for pure in PURE {
+        let id = graph.members.iter().find(|id| graph.name(id) == *pure).unwrap().clone();
+        for name in graph.direct_dependencies(&id) {
+            assert!(!RANDOM.contains(&name.as_str()), "ambient randomness in {pure}: {name}");
+        }
+        for (id, path) in graph.reachable_from([id]) {
+            let name = graph.name(&id);
+            let ban = IMPURE.iter().find(|(library, _)| *library == name);
+            assert!(ban.is_none(), "{} in {pure}; the dependency path is{path}", ban.unwrap().1);
+        }
     }
 }
 
 #[test]
-fn testing_features_are_enabled_only_for_tests_and_the_simulator() {
+fn only_tests_and_the_simulator_use_the_fixtures() {
     let graph = Graph::read();
-    let mut uses = 0;
-    for id in &graph.members {
-        let name = graph.name(id);
-        for dependency in graph.packages[id]["dependencies"].as_array().unwrap() {
-            let features = dependency["features"].as_array().unwrap();
-            let fixtures = features.iter().any(|feature| feature == "testing");
-            let allowed = dependency["kind"] == "dev" || name == "skein-sim";
-            assert!(!fixtures || allowed, "{name} has fixtures of tests in its own build");
-            uses += u32::from(fixtures);
-        }
-        for (feature, implied) in graph.packages[id]["features"].as_object().unwrap() {
-            let fixtures =
-                implied.as_array().unwrap().iter().any(|f| f.as_str().unwrap().ends_with("testing"));
-            assert!(!fixtures, "the feature {feature} of {name} brings fixtures of tests");
-        }
-    }
-    assert!(uses > 2, "some crates use the fixtures");
+    let is_fixtures = |id: &String| graph.name(id) == "skein-testing";
+    let users = graph.members.iter().filter(|id| graph.uses[*id].iter().any(is_fixtures));
+    assert_eq!(users.map(|id| graph.name(id)).collect::<Vec<_>>(), ["skein-sim"]);
+}
+
+/// A dependency with one more feature in tests is compiled a second time, and so is every crate above it.
+#[test]
+fn tests_need_no_other_features_of_dependencies_than_the_program() {
+    let features = |args: &[&str]| {
+        let mut tree = Command::new(env!("CARGO"));
+        tree.current_dir(env!("CARGO_MANIFEST_DIR"));
+        let out = tree
+            .args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]"])
+            .args(args)
+            .output()
+            .unwrap();
+        assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+        let lines = String::from_utf8(out.stdout).unwrap();
+        lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
+    };
+    let (program, tests) = (features(&["--edges=no-dev"]), features(&["--workspace"]));
+    let changed: Vec<_> = program.difference(&tests).collect();
+    assert!(
+        changed.is_empty(),
+        "tests have more features of these crates; give them to the program: {changed:#?}"
+    );
 }
 
 #[test]

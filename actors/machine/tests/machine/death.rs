@@ -1,15 +1,12 @@
 //! Cleanup after a node or a machine-init (the parent of a Machine's processes) is killed, and the grace period
 //! in which Machines survive their node.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::time::Duration;
 
-use common::{Node, NodeProcess, alive, pid_file, wait_for_exit, wait_for_pids};
 use serde_json::json;
 use skein_model::machine::MachineState::{Destroyed, Started, Stopped};
+
+use crate::common::{Node, NodeProcess, alive, pid_file, wait_for_exit, wait_for_pids};
 
 /// An app that ignores all signals that can be ignored, and leaves descendants in their own
 /// sessions. Each start appends four process ids to a file.

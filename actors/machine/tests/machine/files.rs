@@ -3,17 +3,12 @@
 //!
 //! These tests need root, which CI has. Without root they are skipped.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
 
-use common::{Node, TEST_TIMEOUT, make_readable_by_all_users, settings, skipped_without_root};
 use serde_json::{Value, json};
 use skein_machine::privileged::Author;
 use skein_machine::{Exec, MachinesConfig};
@@ -21,6 +16,8 @@ use skein_model::MachineId;
 use skein_model::isolation::Isolation;
 use skein_model::machine::MachineState::Started;
 use tempfile::TempDir;
+
+use crate::common::{Node, TEST_TIMEOUT, make_readable_by_all_users, settings, skipped_without_root};
 
 /// A node whose Machines have their own namespaces; `None` without root.
 async fn node() -> Option<Node> {

@@ -1,17 +1,14 @@
 //! The life cycle of Machines, with real processes under machine-init.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::time::Duration;
 
-use common::{Node, TEST_TIMEOUT, create_request, exit_event, merge, update_request, wait_for_exit};
 use nix::sys::signal::{SigHandler, Signal, signal};
 use serde_json::json;
 use skein_cluster::{Upstream, clock};
 use skein_machine::{MachineError, Update, WaitFor};
 use skein_model::machine::MachineState::{Destroyed, LaunchFailed, Started, Stopped};
+
+use crate::common::{Node, TEST_TIMEOUT, create_request, exit_event, merge, update_request, wait_for_exit};
 
 const FOREVER: &str = "echo up; exec tail -f /dev/null";
 
@@ -61,7 +58,7 @@ async fn duration_of_the_last_start_is_recorded() {
 /// A shell starts background processes with SIGINT ignored, and child processes inherit this.
 #[tokio::test]
 async fn machine_stops_on_sigint_even_if_its_node_ignores_sigint() {
-    // This applies to the whole test process, and so to the nodes of the other tests in this file.
+    // This applies to the whole test process, and so to the nodes of the other tests.
     #[allow(unsafe_code, reason = "installs no handler")]
     unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }.unwrap();
     let node = Node::new().await;
@@ -160,7 +157,7 @@ async fn process_that_ignores_signals_is_killed_with_its_descendants() {
     let machine = node.script(stubborn, json!({"stop_config": {"timeout": "100ms"}})).await;
     node.wait_for_output(machine.id, "up").await;
     let pid = node.wait_for_output(machine.id, "pid ").await;
-    assert!(common::alive(&pid));
+    assert!(crate::common::alive(&pid));
     node.machines.stop(machine.id, None, None).await.unwrap();
     let stopped = node.wait_for_state(machine.id, Stopped).await;
     assert_eq!(exit_event(&stopped)["signal"], 9);
@@ -195,7 +192,7 @@ async fn stop_waits_for_requests_in_flight() {
 #[tokio::test]
 async fn no_process_survives_the_first_process_of_a_machine() {
     let node = Node::new().await;
-    let (_dir, file) = common::pid_file();
+    let (_dir, file) = crate::common::pid_file();
     // The first process exits when the other three have written their ids.
     let script = format!(
         "for i in 1 2 3; do setsid sh -c 'echo $$ >> {0}; exec tail -f /dev/null' & done; \
@@ -205,8 +202,8 @@ async fn no_process_survives_the_first_process_of_a_machine() {
     let machine = node.script(&script, json!({"restart": {"policy": "no"}})).await;
     let stopped = node.wait_for_state(machine.id, Stopped).await;
     assert_eq!(exit_event(&stopped)["exit_code"], 7);
-    let pids = common::wait_for_pids(&file, 3).await;
-    assert!(pids.iter().all(|pid| !common::alive(pid)), "gone before the Machine counts as stopped");
+    let pids = crate::common::wait_for_pids(&file, 3).await;
+    assert!(pids.iter().all(|pid| !crate::common::alive(pid)), "gone before the Machine counts as stopped");
     node.end().await;
 }
 
@@ -257,7 +254,7 @@ async fn node_that_runs_as_root_starts_processes_as_nobody_by_default() {
         let other = json!({"init": {"exec": ["id"]}, "metadata": {"skein_user": "0"}});
         let refused = node.machines.create(create_request(other)).await.unwrap_err();
         assert!(refused.to_string().contains("run the node as root"), "{refused}");
-        common::skipped_without_root("users of processes");
+        crate::common::skipped_without_root("users of processes");
         return drop(node.end().await);
     }
     assert_eq!(plain, "65534:65534:65534");

@@ -1,19 +1,16 @@
 //! Commands that the operator runs in a Machine beside its main process (`exec`).
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::path::Path;
 use std::time::Duration;
 
-use common::{Node, TEST_TIMEOUT};
 use serde_json::{Value, json};
 use skein_machine::privileged::Author;
 use skein_machine::restart::Exit;
 use skein_machine::{Exec, Executed, MAX_EXEC_OUTPUT, MachineError};
 use skein_model::MachineId;
 use skein_model::machine::MachineState::{Started, Stopped};
+
+use crate::common::{Node, TEST_TIMEOUT};
 
 /// A node with a Machine that does nothing. `config` is added to the Machine's configuration.
 async fn node_with_started_machine(config: Value) -> (Node, MachineId) {
@@ -68,22 +65,22 @@ async fn exec_reports_which_output_is_truncated() {
 #[tokio::test]
 async fn exec_is_killed_at_its_timeout() {
     let (node, id) = node_with_started_machine(json!({})).await;
-    let (_dir, file) = common::pid_file();
+    let (_dir, file) = crate::common::pid_file();
     let command = ["sh", "-c", &endless_script(&file)].map(str::to_owned).to_vec();
     let short_exec =
         Exec { command, stdin: Vec::new(), timeout: Duration::from_millis(500), author: Author::Operator };
     let error = node.machines.exec(id, short_exec).await.unwrap_err();
     assert_eq!(error.status(), 408, "{error}");
-    common::wait_for_exit(&common::wait_for_pids(&file, 1).await).await;
+    crate::common::wait_for_exit(&crate::common::wait_for_pids(&file, 1).await).await;
     node.end().await;
 }
 
 #[tokio::test]
 async fn exec_fails_when_its_machine_is_stopped() {
     let (node, id) = node_with_started_machine(json!({})).await;
-    let (_dir, file) = common::pid_file();
+    let (_dir, file) = crate::common::pid_file();
     let stop_after_start = async {
-        common::wait_for_pids(&file, 1).await;
+        crate::common::wait_for_pids(&file, 1).await;
         node.machines.stop(id, None, None).await.unwrap();
     };
     let script = endless_script(&file);

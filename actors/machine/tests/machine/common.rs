@@ -1,12 +1,5 @@
 //! Helpers for the tests: nodes with their Machines in a temporary directory, and conditions to wait for.
 
-#![allow(
-    unreachable_pub,
-    dead_code,
-    clippy::unwrap_used,
-    reason = "shared by test programs that use different parts of it"
-)]
-
 use std::fs::Permissions;
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt;
@@ -26,42 +19,42 @@ use skein_model::{AppId, MachineId, NetworkId, NodeNumber};
 use tempfile::TempDir;
 
 /// The timeout for each expected event, long enough for a busy computer.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The program that serves as machine-init in these tests.
-pub const PROGRAM: &str = env!("CARGO_BIN_EXE_machine-init-test");
+pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_machine-init-test");
 
-pub struct Node {
-    pub machines: Machines,
-    pub locals: LocalReader,
-    pub dir: TempDir,
+pub(crate) struct Node {
+    pub(crate) machines: Machines,
+    pub(crate) locals: LocalReader,
+    pub(crate) dir: TempDir,
 }
 
 impl Node {
-    pub async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         Self::on(tempfile::tempdir().unwrap()).await
     }
 
-    pub async fn on(dir: TempDir) -> Self {
+    pub(crate) async fn on(dir: TempDir) -> Self {
         Self::with_grace(dir, Duration::ZERO).await
     }
 
     /// A node whose Machines survive it for `adopt_grace`.
-    pub async fn with_grace(dir: TempDir, adopt_grace: Duration) -> Self {
+    pub(crate) async fn with_grace(dir: TempDir, adopt_grace: Duration) -> Self {
         Self::with(dir, adopt_grace, TEST_TIMEOUT, Isolation::Portable).await
     }
 
     /// A node whose Machines have their own namespaces, and survive it for `adopt_grace`.
-    pub async fn with_namespaces(dir: TempDir, adopt_grace: Duration) -> Self {
+    pub(crate) async fn with_namespaces(dir: TempDir, adopt_grace: Duration) -> Self {
         Self::with(dir, adopt_grace, TEST_TIMEOUT, Isolation::Netns).await
     }
 
     /// A node that waits only 100 ms until a Machine listens, and then routes requests to it
     /// anyway.
-    pub async fn with_short_listen_timeout() -> Self {
+    pub(crate) async fn with_short_listen_timeout() -> Self {
         Self::with_listen_timeout_100ms(Isolation::Portable).await
     }
 
-    pub async fn with_listen_timeout_100ms(isolation: Isolation) -> Self {
+    pub(crate) async fn with_listen_timeout_100ms(isolation: Isolation) -> Self {
         Self::with(tempfile::tempdir().unwrap(), Duration::ZERO, Duration::from_millis(100), isolation).await
     }
 
@@ -76,39 +69,39 @@ impl Node {
     }
 
     /// Starts a node in `dir` with these settings.
-    pub async fn start(dir: TempDir, settings: MachinesConfig) -> Self {
+    pub(crate) async fn start(dir: TempDir, settings: MachinesConfig) -> Self {
         let (publisher, locals) = local::channel();
         Self { machines: Machines::start(settings, publisher).await.unwrap(), locals, dir }
     }
 
     /// Shuts the node down and returns its directory.
-    pub async fn end(self) -> TempDir {
+    pub(crate) async fn end(self) -> TempDir {
         self.machines.shutdown(TEST_TIMEOUT).await;
         self.dir
     }
 
-    pub async fn create(&self, config: Value) -> MachineJson {
+    pub(crate) async fn create(&self, config: Value) -> MachineJson {
         self.machines.create(create_request(config)).await.unwrap()
     }
 
     /// Creates a Machine that runs a shell script.
-    pub async fn script(&self, script: &str, more: Value) -> MachineJson {
+    pub(crate) async fn script(&self, script: &str, more: Value) -> MachineJson {
         self.create(merge(json!({"init": {"exec": ["/bin/sh", "-c", script]}}), more)).await
     }
 
-    pub async fn wait_for_state(&self, id: MachineId, state: MachineState) -> MachineJson {
+    pub(crate) async fn wait_for_state(&self, id: MachineId, state: MachineState) -> MachineJson {
         match self.machines.wait(id, state, TEST_TIMEOUT).await {
             Ok(machine) => machine,
             Err(error) => panic!("{error}\n{:#?}\n{:#?}", self.machines.get(id), self.output(id)),
         }
     }
 
-    pub fn output(&self, id: MachineId) -> Vec<String> {
+    pub(crate) fn output(&self, id: MachineId) -> Vec<String> {
         self.machines.logs(id).unwrap().into_iter().map(|line| line.line).collect()
     }
 
     /// Waits for a line of output that begins with `prefix`, and returns the rest of the line.
-    pub async fn wait_for_output(&self, id: MachineId, prefix: &str) -> String {
+    pub(crate) async fn wait_for_output(&self, id: MachineId, prefix: &str) -> String {
         let mut found = None;
         eventually(|| {
             found = self.output(id).iter().find_map(|line| line.strip_prefix(prefix).map(str::to_owned));
@@ -119,7 +112,7 @@ impl Node {
     }
 
     /// Waits until the Machine's record fulfils a condition.
-    pub async fn wait_for_record(
+    pub(crate) async fn wait_for_record(
         &self,
         id: MachineId,
         condition: impl Fn(&MachineRecord) -> bool,
@@ -134,7 +127,7 @@ impl Node {
 }
 
 /// The default settings of a node in `dir`.
-pub fn settings(dir: &Path) -> MachinesConfig {
+pub(crate) fn settings(dir: &Path) -> MachinesConfig {
     let store = Store::open(&dir.join("machines.redb")).unwrap();
     let (name, region) = ("iad-1".parse().unwrap(), "iad".parse().unwrap());
     MachinesConfig {
@@ -143,7 +136,7 @@ pub fn settings(dir: &Path) -> MachinesConfig {
     }
 }
 
-pub fn create_request(config: Value) -> Create {
+pub(crate) fn create_request(config: Value) -> Create {
     let config: MachineConfig = serde_json::from_value(config).unwrap();
     Create {
         app: AppId(ulid::Ulid(7)),
@@ -159,7 +152,7 @@ pub fn create_request(config: Value) -> Create {
 }
 
 /// An update by the operator that starts the Machine.
-pub fn update_request(config: MachineConfig) -> Update {
+pub(crate) fn update_request(config: MachineConfig) -> Update {
     Update {
         config,
         author: Author::Operator,
@@ -171,20 +164,20 @@ pub fn update_request(config: MachineConfig) -> Update {
 }
 
 /// Merges two JSON objects. The fields of `more` replace those of `base`.
-pub fn merge(mut base: Value, more: Value) -> Value {
+pub(crate) fn merge(mut base: Value, more: Value) -> Value {
     base.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     base
 }
 
 /// A node in its own process, which is killed when this value is dropped.
-pub struct NodeProcess(Child);
+pub(crate) struct NodeProcess(Child);
 
 impl NodeProcess {
-    pub fn on(dir: &Path, grace: Duration) -> Self {
+    pub(crate) fn on(dir: &Path, grace: Duration) -> Self {
         Self::with(dir, grace, Isolation::Portable)
     }
 
-    pub fn with(dir: &Path, grace: Duration, isolation: Isolation) -> Self {
+    pub(crate) fn with(dir: &Path, grace: Duration, isolation: Isolation) -> Self {
         let grace = grace.as_millis().to_string();
         let mut command = Command::new(PROGRAM);
         command.arg("node").arg(dir).args([&grace, isolation.as_str()]).stdin(Stdio::piped());
@@ -192,13 +185,13 @@ impl NodeProcess {
     }
 
     /// Lets the node suspend a Machine, and waits until the Machine is suspended.
-    pub async fn suspend(&mut self, dir: &Path, id: MachineId) {
+    pub(crate) async fn suspend(&mut self, dir: &Path, id: MachineId) {
         writeln!(self.0.stdin.as_mut().unwrap(), "{id}").unwrap();
         let done = dir.join(format!("suspended-{id}"));
         eventually(|| if done.exists() { Ok(()) } else { Err("not suspended".into()) }).await;
     }
 
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
     }
@@ -213,7 +206,7 @@ impl Drop for NodeProcess {
 }
 
 /// Waits until `file` has at least `count` process ids, one per line, and returns all of them.
-pub async fn wait_for_pids(file: &Path, count: usize) -> Vec<String> {
+pub(crate) async fn wait_for_pids(file: &Path, count: usize) -> Vec<String> {
     let mut pids = Vec::new();
     eventually(|| {
         let text = std::fs::read_to_string(file).unwrap_or_default();
@@ -225,7 +218,7 @@ pub async fn wait_for_pids(file: &Path, count: usize) -> Vec<String> {
 }
 
 /// A file that every user may write to, in a directory that is deleted after the test.
-pub fn pid_file() -> (tempfile::TempDir, PathBuf) {
+pub(crate) fn pid_file() -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("pids");
     std::fs::write(&file, "").unwrap();
@@ -236,7 +229,7 @@ pub fn pid_file() -> (tempfile::TempDir, PathBuf) {
 
 /// Waits until `condition` returns `Ok`; panics with its last error after [`TEST_TIMEOUT`]. It polls, because
 /// processes and files do not announce their changes.
-pub async fn eventually(mut condition: impl FnMut() -> Result<(), String>) {
+pub(crate) async fn eventually(mut condition: impl FnMut() -> Result<(), String>) {
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let Err(why) = condition() else { return };
@@ -246,12 +239,12 @@ pub async fn eventually(mut condition: impl FnMut() -> Result<(), String>) {
 }
 
 /// Whether a process exists and is not a zombie.
-pub fn alive(pid: &str) -> bool {
+pub(crate) fn alive(pid: &str) -> bool {
     let stat = std::fs::read_to_string(Path::new("/proc").join(pid).join("stat"));
     stat.is_ok_and(|stat| !stat.rsplit_once(')').unwrap().1.trim_start().starts_with('Z'))
 }
 
-pub async fn wait_for_exit(pids: &[String]) {
+pub(crate) async fn wait_for_exit(pids: &[String]) {
     eventually(|| {
         let left: Vec<_> = pids.iter().filter(|pid| alive(pid)).collect();
         if left.is_empty() { Ok(()) } else { Err(format!("still running: {left:?}")) }
@@ -260,18 +253,18 @@ pub async fn wait_for_exit(pids: &[String]) {
 }
 
 /// The `exit_event` of the newest exit.
-pub fn exit_event(machine: &MachineJson) -> Value {
+pub(crate) fn exit_event(machine: &MachineJson) -> Value {
     let exits = machine.events.iter().filter_map(|event| event.request.as_ref()?.get("exit_event"));
     exits.into_iter().next().cloned().unwrap_or_else(|| panic!("no exit in {:#?}", machine.events))
 }
 
 /// Lets every user list and read `dir`. Only its creator can read a temporary directory at first, and
 /// processes of Machines may run as another user.
-pub fn make_readable_by_all_users(dir: &Path) {
+pub(crate) fn make_readable_by_all_users(dir: &Path) {
     std::fs::set_permissions(dir, Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Reports that a test was skipped because it needs root.
-pub fn skipped_without_root(test: &str) {
+pub(crate) fn skipped_without_root(test: &str) {
     skein_testing::skipped(test, "not root");
 }

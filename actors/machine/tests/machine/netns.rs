@@ -2,16 +2,11 @@
 //!
 //! These tests need root, which CI has. Without root they are skipped.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use common::{Node, NodeProcess, PROGRAM, eventually, exit_event};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
@@ -20,11 +15,13 @@ use skein_model::isolation::Isolation;
 use skein_model::machine::MachineState::{Started, Stopped, Suspended};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::common::{Node, NodeProcess, PROGRAM, eventually, exit_event};
+
 /// Whether this test runs as root. Otherwise it is reported as skipped.
 fn runs_as_root(test: &str) -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        common::skipped_without_root(test);
+        crate::common::skipped_without_root(test);
     }
     root
 }
@@ -34,7 +31,7 @@ fn server(more: serde_json::Value) -> serde_json::Value {
     let base = json!({
         "image": "skein/hello", "env": {"HOST": "0.0.0.0"}, "services": [{"internal_port": 8080}]
     });
-    common::merge(base, more)
+    crate::common::merge(base, more)
 }
 
 /// All processes of a Machine, with the process ids of the host, including its inits but no
@@ -297,7 +294,7 @@ fn unprivileged_node_has_namespaces_only_with_access_to_dev_net_tun() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    common::make_readable_by_all_users(dir.path());
+    crate::common::make_readable_by_all_users(dir.path());
     // Replaces `/dev/net/tun` by another device node, only for this process and its children.
     let probe = |mode: &str| {
         let script = format!(
