@@ -85,6 +85,9 @@ pub(crate) struct Deploy {
     pub flycast: bool,
     /// The command of the Machines; empty if the file or `external` determines it.
     pub command: Vec<String>,
+    /// Whether the app is the sample app of `skein up`. It does not end by itself, so its Machines count as started as
+    /// soon as their checks pass.
+    pub is_sample: bool,
 }
 
 /// The result of a deploy.
@@ -115,8 +118,8 @@ pub(crate) async fn run(args: DeployArgs, ctx: &Ctx) -> anyhow::Result<()> {
     };
     let DeployArgs { config, app, org, external, flycast, command, .. } = args;
     let client = ctx.client()?;
-    let deployed =
-        deploy(&client, Deploy { config, app, org, placement, external, flycast, command }).await?;
+    let settings = Deploy { config, app, org, placement, external, flycast, command, is_sample: false };
+    let deployed = deploy(&client, settings).await?;
     if ctx.json {
         return out::json(&deployed);
     }
@@ -233,7 +236,7 @@ pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<De
     let mut starting = JoinSet::new();
     for machine in changed {
         let (client, app) = (client.clone(), app.clone());
-        starting.spawn(async move { wait_until_started(&client, &app, &machine).await });
+        starting.spawn(async move { wait_until_started(&client, &app, &machine, !deploy.is_sample).await });
     }
     while let Some(outcome) = starting.join_next().await {
         outcome.context("wait for a Machine")??;

@@ -19,8 +19,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// How long an app may fail a check after it has begun to respond.
 const FAILING_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
-/// The interval between requests for a Machine's checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The first pause between requests for a Machine's checks. Each further pause is twice as long.
+const FIRST_PAUSE: Duration = Duration::from_millis(25);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// The query for the states of a Machine whose process has ended or never ran, as the API's `wait` expects it.
 const ENDED_STATES: &str = "state=restarting&state=stopped&state=failed&state=launch_failed&state=destroyed";
 /// The error for a Machine that reached one of the states in [`ENDED_STATES`].
@@ -32,7 +33,8 @@ struct WaitResponse {
     state: MachineState,
 }
 
-/// Waits until this version of the Machine runs and its checks pass, and until its process has run for [`SETTLE_TIME`].
+/// Waits until this version of the Machine runs and its checks pass. A process that `may_end` by itself must also have
+/// run for [`SETTLE_TIME`].
 ///
 /// # Errors
 /// When the process ended, a check fails, or the API refuses the call. The message says which.
@@ -40,6 +42,7 @@ pub(crate) async fn wait_until_started(
     client: &Client,
     app: &AppName,
     machine: &MachineJson,
+    may_end: bool,
 ) -> anyhow::Result<()> {
     let path = machines::path(app, &machine.id.to_string());
     let version = machine.instance_id;
@@ -64,6 +67,9 @@ pub(crate) async fn wait_until_started(
         }
         Err(error) => return Err(error).with_context(|| format!("wait for Machine {}", machine.id)),
     }
+    if !may_end {
+        return wait_until_serving(client, &path).await;
+    }
     // A short command also reaches the state `started`. So this waits for an end of the process, and succeeds when that
     // wait times out.
     match client.get::<serde_json::Value>(&wait_path(ENDED_STATES, SETTLE_TIME.as_secs())).await {
@@ -83,7 +89,7 @@ pub(crate) async fn wait_until_started_or_done(
     app: &AppName,
     machine: &MachineJson,
 ) -> anyhow::Result<()> {
-    let Err(error) = wait_until_started(client, app, machine).await else { return Ok(()) };
+    let Err(error) = wait_until_started(client, app, machine, true).await else { return Ok(()) };
     let current: MachineJson = client.get(&machines::path(app, &machine.id.to_string())).await?;
     if !plan::is_done(&current) {
         return Err(error);
@@ -99,7 +105,7 @@ pub(crate) async fn wait_until_started_or_done(
 /// When a check does not pass.
 pub(crate) async fn wait_until_serving(client: &Client, path: &str) -> anyhow::Result<()> {
     let deadline = tokio::time::Instant::now() + START_TIMEOUT;
-    let mut failing_since = None;
+    let (mut failing_since, mut pause) = (None, FIRST_PAUSE);
     loop {
         let machine: MachineJson = client.get(path).await?;
         let (id, region) = (machine.id, machine.region);
@@ -140,7 +146,8 @@ pub(crate) async fn wait_until_serving(client: &Client, path: &str) -> anyhow::R
                 }
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 

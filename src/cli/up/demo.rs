@@ -64,6 +64,7 @@ pub(super) fn on_each_node(config: PathBuf) -> anyhow::Result<Deploy> {
         external: None,
         flycast: false,
         command: Vec::new(),
+        is_sample: false,
     })
 }
 

@@ -375,6 +375,7 @@ fn deploy_to(config: PathBuf, placement: Placement) -> anyhow::Result<Deploy> {
         external: None,
         flycast: false,
         command: Vec::new(),
+        is_sample: false,
     })
 }
 
