@@ -6,13 +6,15 @@
 //!
 //! Source: `networking/custom-domain` and `machines/api/certificates-resource` of `superfly/docs`.
 
+mod advice;
 pub mod due;
+mod proof;
 pub mod reason;
 
 use std::net::IpAddr;
 
+pub use proof::{Configured, Proof};
 pub use reason::{Reason, Trouble};
-use serde::{Deserialize, Serialize};
 
 use crate::facts::{AddressKind, ChallengeKind, Facts, HostnameEntry};
 use crate::tls::is_local;
@@ -32,36 +34,6 @@ pub struct Records {
     pub soa: Option<String>,
     /// The first lookup that failed, with its error. Other fields may then be incomplete.
     pub unanswered: Option<String>,
-}
-
-/// How it was proven that a host name belongs to an app.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Proof {
-    /// The name has an IPv6 address that belongs to the app, or in a testbed a loopback address. Also stands for names
-    /// below the cluster's base domain, which need no proof.
-    Address,
-    /// `_acme-challenge` is delegated to the app. This proof does not allow imported certificates.
-    Delegation,
-    /// A TXT record at `_fly-ownership` names the app or its organization.
-    Text,
-    /// The operator confirmed that the name belongs to the app, in a cluster whose names are not in public DNS.
-    Operator,
-}
-
-/// Which DNS settings of a host name are correct. Each field corresponds to one of
-/// [`Validation`](skein_api_types::certificates::Validation).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Configured {
-    /// A certificate authority that connects to port 443 of the name reaches an edge.
-    pub alpn: bool,
-    /// `_acme-challenge` is delegated to the name that the cluster serves for this host name.
-    pub dns: bool,
-    /// A certificate authority that connects to port 80 of the name reaches an edge, possibly through a
-    /// proxy.
-    pub http: bool,
-    /// A TXT record at `_fly-ownership` names the app or its organization.
-    pub text: bool,
 }
 
 /// The DNS records that a host name of an app needs.

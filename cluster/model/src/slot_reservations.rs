@@ -14,7 +14,7 @@ use crate::id::NodeNumber;
 /// world.
 pub const RESERVATION: Duration = Duration::from_millis(400);
 /// An edge that has not asked for a slot for this time is removed. A waiting edge asks every
-/// [`POLL_INTERVAL`](skein_routing::queue::POLL_INTERVAL).
+/// `POLL_INTERVAL` of `skein-routing`.
 pub const WAITING_EXPIRY: Duration = Duration::from_millis(1_000);
 
 /// The edges that wait for a slot, and the reserved slots.

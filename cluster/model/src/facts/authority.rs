@@ -8,21 +8,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::command::Refusal;
 use super::fact::FactKey;
+use super::types::hostnames::AppAuthority;
 use super::{Facts, Outcome};
-
-/// A certificate authority whose certificates clients trust: the one for the apps' own names, or the one for private
-/// names. Each is created once and never replaced.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppAuthority {
-    /// The certificate, DER.
-    pub certificate: Vec<u8>,
-    /// The private key, PKCS#8, encrypted with the cluster's data key.
-    pub key: Vec<u8>,
-}
 
 impl Facts {
     /// The authority for apps; `None` until the registry's leader has created it.

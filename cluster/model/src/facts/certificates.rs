@@ -6,124 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
-
 use super::command::Refusal;
-use super::fact::{App, FactKey};
+use super::fact::FactKey;
+use super::types::cluster::App;
+use super::types::hostnames::{Certificate, HostnameEntry, MAX_HOSTNAMES, Source};
 use super::{Facts, Outcome};
-use crate::id::{AppId, HostName, quote_wildcard};
-
-/// How long before the expiry of a certificate users are warned, in milliseconds: two weeks.
-pub const EXPIRY_WARNING_MS: u64 = 14 * 24 * 3600 * 1000;
-
-/// The maximum number of host names of one app.
-pub const MAX_HOSTNAMES: usize = 1_000;
-
-/// A host name that belongs to an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostnameEntry {
-    /// The name. A leading `*.` matches exactly one label.
-    pub name: HostName,
-    pub app: AppId,
-    /// Whether the cluster has to order a certificate for the name (ACME).
-    pub acme: bool,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-}
-
-/// The origin of a certificate. The first variant takes precedence.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Source {
-    /// A user imported the certificate.
-    Custom,
-    /// The cluster ordered the certificate from an authority (ACME, RFC 8555).
-    Acme,
-}
-
-impl Source {
-    /// What the user can do about a certificate of an app's host name that expires soon.
-    pub fn remedy(self, hostname: &str, app: &str) -> String {
-        let hostname = quote_wildcard(hostname);
-        match self {
-            Self::Custom => format!(
-                "import a new one with `skein certs import {hostname} -a {app} --fullchain FILE --private-key FILE`"
-            ),
-            Self::Acme => {
-                format!("`skein certs check {hostname} -a {app}` says why the cluster has no new one yet")
-            }
-        }
-    }
-}
-
-/// A certificate of a host name. It is validated before it is stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Certificate {
-    pub host: HostName,
-    /// The origin of the certificate.
-    pub source: Source,
-    /// The certificate chain, DER, the host's own certificate first.
-    pub chain: Vec<Vec<u8>>,
-    /// The private key, encrypted with the cluster's data key.
-    pub key: Vec<u8>,
-    /// The start of the validity, in milliseconds since 1970.
-    pub not_before_ms: u64,
-    /// The end of the validity, in milliseconds since 1970.
-    pub not_after_ms: u64,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-}
-
-impl Certificate {
-    /// Whether the certificate has expired, or expires within [`EXPIRY_WARNING_MS`] of `now_ms`.
-    pub fn expires_soon(&self, now_ms: u64) -> bool {
-        self.not_after_ms <= now_ms.saturating_add(EXPIRY_WARNING_MS)
-    }
-}
-
-/// The certificates by host name, separately for each origin.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Certificates {
-    custom: OrdMap<HostName, Arc<Certificate>>,
-    acme: OrdMap<HostName, Arc<Certificate>>,
-}
-
-impl Certificates {
-    fn by_source(&self, source: Source) -> &OrdMap<HostName, Arc<Certificate>> {
-        match source {
-            Source::Custom => &self.custom,
-            Source::Acme => &self.acme,
-        }
-    }
-
-    fn by_source_mut(&mut self, source: Source) -> &mut OrdMap<HostName, Arc<Certificate>> {
-        match source {
-            Source::Custom => &mut self.custom,
-            Source::Acme => &mut self.acme,
-        }
-    }
-
-    pub(super) fn get(&self, host: &str, source: Source) -> Option<&Arc<Certificate>> {
-        self.by_source(source).get(host)
-    }
-
-    pub(super) fn put(&mut self, certificate: Certificate) {
-        self.by_source_mut(certificate.source).insert(certificate.host.clone(), Arc::new(certificate));
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Certificate>> {
-        self.custom.values().chain(self.acme.values())
-    }
-
-    fn len(&self) -> usize {
-        self.custom.len() + self.acme.len()
-    }
-
-    pub(super) fn keys(&self) -> impl Iterator<Item = FactKey> {
-        self.iter().map(|certificate| FactKey::Certificate(certificate.host.clone(), certificate.source))
-    }
-}
+use crate::id::{AppId, HostName};
 
 /// The wildcard name that covers `host`.
 fn wildcard(host: &str) -> Option<String> {

@@ -9,44 +9,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::command::Refusal;
 use super::fact::FactKey;
+use super::types::hostnames::{Challenge, ChallengeKind};
 use super::{Facts, HostnameEntry, Outcome};
 use crate::id::{AppId, HostName};
 
 /// The longest name in DNS, in bytes, without its final dot.
 const LONGEST_NAME: usize = 253;
-
-/// The type of an ACME challenge.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ChallengeKind {
-    /// A TLS handshake on port 443 (RFC 8737).
-    TlsAlpn01,
-    /// An HTTP request on port 80 (RFC 8555 section 8.3).
-    Http01,
-    /// A TXT record (RFC 8555 section 8.4). The only type that works for wildcards.
-    Dns01,
-}
-
-/// A pending challenge. A host name has at most one at a time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Challenge {
-    /// The host name of the certificate, including a leading `*.`.
-    pub host: HostName,
-    /// The type of the challenge.
-    pub kind: ChallengeKind,
-    pub token: String,
-    /// The expected response: for HTTP-01 the key authorization, otherwise its SHA-256 hash in base64url
-    /// without padding.
-    pub answer: String,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-}
-
-crate::formats! { Challenge: "challenge", }
 
 impl Facts {
     /// All pending challenges.

@@ -6,19 +6,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use super::authority::AppAuthority;
-use super::certificates::{Certificate, MAX_HOSTNAMES, Source};
-use super::challenges::Challenge;
-use super::deferred::Deferred;
-use super::domains::{AcmeAccount, Issuance, Lease};
-use super::egress::{AddressPair, EgressPair, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS};
-use super::fact::{Address, AddressKind, App, JoinToken, Settings, Token};
-use super::flycast::{FlycastAddress, MAX_FLYCAST};
-use super::peers::{NewPeer, Peer};
-use super::pools::Pools;
-use super::replay_settings::MAX_REPLAY_SOURCES;
-use super::secrets::{MAX_SECRETS, Secret};
-use super::volumes::{MAX_VOLUMES, Volume};
+use super::types::addresses::{
+    Address, AddressKind, AddressPair, EgressPair, FlycastAddress, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS,
+    MAX_FLYCAST, NewPeer, Peer, Pools,
+};
+use super::types::apps::{Deferred, MAX_REPLAY_SOURCES, MAX_SECRETS, MAX_VOLUMES, Secret, Volume};
+use super::types::cluster::{App, JoinToken, Settings, Token};
+use super::types::hostnames::{
+    AcmeAccount, AppAuthority, Certificate, Challenge, Issuance, Lease, MAX_HOSTNAMES, Source,
+};
 use crate::domain::Proof;
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NetworkName, NodeName, NodeNumber, OrgId, OrgSlug,

@@ -4,46 +4,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
-use crate::id::{AppId, MachineId, NodeNumber, VersionId};
-
-/// The longest configuration of a deferred update, as JSON, in bytes. It is limited because every
-/// node stores the registry.
-pub const MAX_DEFERRED_CONFIG: usize = 64 << 10;
-
-/// Work that a node has to do on one of its Machines.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deferred {
-    /// Distinguishes this work from later work on the same Machine.
-    pub id: Ulid,
-    pub machine: MachineId,
-    pub app: AppId,
-    pub node: NodeNumber,
-    pub work: Work,
-}
-
-/// The kinds of work that can be deferred.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Work {
-    /// Replace the configuration and start the Machine with the new one.
-    Update {
-        /// The version that the user changed. If the Machine has another version when its node does the work,
-        /// the node leaves the Machine unchanged.
-        version: VersionId,
-        /// The new configuration, as JSON of at most [`MAX_DEFERRED_CONFIG`] bytes.
-        #[serde(with = "crate::codec::byte_string")]
-        config: Vec<u8>,
-        /// Whether the cluster's operator made the change.
-        by_operator: bool,
-    },
-    /// Destroy the Machine, even if it is running.
-    Destroy,
-}
+use super::types::apps::{Deferred, Work};
+use crate::id::{MachineId, NodeNumber};
 
 impl Facts {
     /// The work for a node.
@@ -106,6 +73,7 @@ impl Facts {
 mod tests {
     use super::*;
     use crate::facts::{Command, Proposal};
+    use crate::id::{AppId, VersionId};
     use crate::testing;
 
     const APP: AppId = AppId(Ulid(5));

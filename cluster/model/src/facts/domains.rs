@@ -8,79 +8,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::command::Refusal;
 use super::fact::FactKey;
+use super::types::hostnames::{AcmeAccount, Duty, Issuance, Lease, Ownership};
 use super::{Certificate, Facts, HostnameEntry, Outcome, Source};
-use crate::domain::{Configured, Proof, Trouble};
-use crate::id::{AppId, HostName, NodeNumber};
-
-/// The proof that a host name belongs to its app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ownership {
-    pub host: HostName,
-    /// The kind of proof.
-    pub proof: Proof,
-    /// When ownership was proven, in milliseconds since 1970.
-    pub proven_ms: u64,
-}
-
-/// The result of the last attempt to get a certificate for a host name, and the time of the next one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Issuance {
-    pub host: HostName,
-    /// The number of failures in a row.
-    pub failures: u32,
-    /// When the next attempt is due, in milliseconds since 1970.
-    pub next_ms: u64,
-    /// Why there is no new certificate; `None` when there is no problem.
-    pub trouble: Option<Trouble>,
-    /// The earliest time at which the authority allows another order, in milliseconds since 1970, if it named
-    /// one.
-    pub limited_ms: Option<u64>,
-    /// Which DNS settings were correct.
-    pub configured: Configured,
-    /// When this result was found, in milliseconds since 1970.
-    pub at_ms: u64,
-}
-
-/// A duty that one node at a time performs for the whole cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Duty {
-    /// Checking host names and ordering their certificates.
-    Certificates,
-}
-
-/// The longest duration of a lease, in milliseconds. If a lease ends later, the clock of the node that took it was
-/// ahead. Without this limit, such a lease would keep every other node from the duty until then.
-const LONGEST_LEASE_MS: u64 = 300_000;
-
-/// The assignment of a duty to a node, for a limited time. Two nodes can perform a duty at the same time when
-/// their clocks differ, so every duty has to tolerate that.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    pub duty: Duty,
-    pub node: NodeNumber,
-    /// When the lease ends, in milliseconds since 1970.
-    pub until_ms: u64,
-}
-
-impl Lease {
-    /// Whether the lease holds at `now_ms`.
-    pub fn holds_at(&self, now_ms: u64) -> bool {
-        (now_ms + 1..=now_ms.saturating_add(LONGEST_LEASE_MS)).contains(&self.until_ms)
-    }
-}
-
-/// The cluster's account at a certificate authority.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcmeAccount {
-    /// The directory URL of the authority (RFC 8555 section 7.1.1).
-    pub directory: String,
-    /// The account's credentials, encrypted with the cluster's data key.
-    pub credentials: Vec<u8>,
-}
+use crate::domain::Proof;
+use crate::id::{AppId, HostName};
 
 impl Facts {
     /// The proof that a host name belongs to its app, if there is one. An app's own name needs no proof.

@@ -7,71 +7,17 @@
 //! Source: `networking/egress-ips` of `superfly/docs`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
 
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
+use super::types::addresses::{
+    AddressPair, EgressAssignment, EgressPair, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS,
+};
 use crate::id::{AppId, MachineId, NodeNumber};
 use crate::region::RegionCode;
-
-/// The maximum number of Machines that can share a pair.
-pub const MAX_EGRESS_MACHINES: usize = 64;
-/// The maximum number of pairs that an app can have.
-pub const MAX_EGRESS_PAIRS: usize = 100;
-
-/// An IPv4 and an IPv6 address of the same host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each field is the address of that version")]
-pub struct AddressPair {
-    pub v4: Ipv4Addr,
-    pub v6: Ipv6Addr,
-}
-
-impl AddressPair {
-    /// Whether the pair only simulates public addresses, as in a testbed. Such a pair has a loopback IPv4 address, so
-    /// it can be the source only of connections to the same host.
-    pub fn is_simulated(&self) -> bool {
-        self.v4.is_loopback()
-    }
-
-    /// The address from which connections to `destination` leave.
-    pub fn source_for(&self, destination: IpAddr) -> IpAddr {
-        if destination.is_ipv4() { self.v4.into() } else { self.v6.into() }
-    }
-
-    fn overlaps(&self, other: &Self) -> bool {
-        self.v4 == other.v4 || self.v6 == other.v6
-    }
-}
-
-/// A pair of static egress addresses of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EgressPair {
-    pub addresses: AddressPair,
-    /// The app whose Machines use them.
-    pub app: AppId,
-    /// The only Machine that uses them; `None` if all Machines of the app in the region can.
-    pub machine: Option<MachineId>,
-    /// The node on whose host the addresses are configured.
-    pub node: NodeNumber,
-    /// The region of that node when the pair was allocated.
-    pub region: RegionCode,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-}
-
-/// The pair that a Machine uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EgressAssignment {
-    pub machine: MachineId,
-    pub node: NodeNumber,
-    /// The IPv4 address of the pair.
-    pub v4: Ipv4Addr,
-}
 
 impl Facts {
     /// All pairs, ordered by IPv4 address.

@@ -7,40 +7,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
+use super::types::addresses::{FlycastAddress, MAX_FLYCAST};
 use crate::id::{AppId, NetworkId};
 use crate::region::RegionCode;
 use crate::sixpn;
-
-/// The maximum number of Flycast addresses that an app can have.
-pub const MAX_FLYCAST: usize = 100;
-
-/// A Flycast address.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FlycastAddress {
-    /// The network whose Machines and peers can use the address.
-    pub network: NetworkId,
-    /// The number in the address. It is never reused, so that a client with an old DNS answer does not reach
-    /// another app.
-    pub number: u32,
-    /// The app that the address leads to.
-    pub app: AppId,
-    /// The region whose Machines are preferred; `None` for the nearest ones.
-    pub region: Option<RegionCode>,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-}
-
-impl FlycastAddress {
-    /// The address.
-    pub fn ip(&self) -> Ipv6Addr {
-        sixpn::flycast(self.network, self.number)
-    }
-}
 
 impl Facts {
     /// The Flycast addresses of an app, the oldest first.

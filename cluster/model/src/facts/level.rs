@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use super::Facts;
 use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
-use super::tenancy::TENANCY_LEVEL;
 
 /// The newest level that this program can read.
 pub const NEWEST_LEVEL: u32 = 3;
@@ -99,6 +98,9 @@ impl Facts {
         Ok(Outcome::Done)
     }
 }
+
+/// The format level from which the registry has these facts.
+pub const TENANCY_LEVEL: u32 = 3;
 
 #[cfg(test)]
 mod tests {

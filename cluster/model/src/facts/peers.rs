@@ -1,63 +1,18 @@
 //! WireGuard peers: users' computers on a private network. Each peer has one node as its gateway.
 
 use std::collections::BTreeSet;
-use std::net::Ipv6Addr;
 use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
 
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
-use crate::id::{NetworkId, NetworkName, NodeNumber, OrgId, PeerName};
+use super::types::addresses::{NewPeer, Peer};
+use crate::id::{OrgId, PeerName};
 use crate::sixpn;
 
 /// The last value of `Facts::last_peer`, which is the number of peers that a cluster can ever create. A WireGuard
 /// tunnel has a 24-bit index, and one bit of the index distinguishes peers from nodes.
 const LAST_PEER: u32 = (1 << 23) - 1;
-
-/// A user's computer on a private network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peer {
-    /// The organization of the network. The peer's name is unique in it.
-    pub org: OrgId,
-    pub name: PeerName,
-    pub network: NetworkId,
-    pub node: NodeNumber,
-    /// The peer's number, greater than [`sixpn::FIRST_PEER`]. It is never reused, so that no other peer ever
-    /// gets the same address.
-    pub number: u32,
-    /// The peer's public key (Curve25519).
-    pub key: [u8; 32],
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-}
-
-impl Peer {
-    /// The peer's address on its private network.
-    pub fn address(&self) -> Ipv6Addr {
-        sixpn::machine(self.network, self.node, self.number)
-    }
-
-    /// Whether the peer has a DNS name. Peers that a tool created for a single use have none.
-    pub fn is_named(&self) -> bool {
-        !self.name.as_str().starts_with("interactive-")
-    }
-}
-
-/// The parameters of a new peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewPeer {
-    pub org: OrgId,
-    /// The peer's network, which has to exist in the organization.
-    pub network: NetworkName,
-    /// The peer's name, which must be unique in the organization.
-    pub name: PeerName,
-    /// The node that becomes the peer's gateway.
-    pub node: NodeNumber,
-    /// The peer's public key. No other peer may have the same one.
-    pub key: [u8; 32],
-}
 
 impl Facts {
     /// All peers, by organization and name.
@@ -113,6 +68,7 @@ impl Facts {
 mod tests {
     use super::*;
     use crate::facts::{Command, Proposal};
+    use crate::id::{NetworkName, NodeNumber};
     use crate::testing;
     use crate::testing::ORG;
 

@@ -1,79 +1,19 @@
-//! The pools from which dedicated public addresses are assigned to apps.
+//! The public addresses of apps, and the pools from which dedicated ones are assigned.
 //!
 //! A cluster that never changed its pools uses those of its [`Settings`](super::Settings).
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use serde::{Deserialize, Serialize};
+use ulid::Ulid;
 
-use super::Facts;
-use super::command::Refusal;
-
-/// The longest prefix of an IPv6 pool, in bits. Such a pool has 65,536 addresses.
-const LONGEST_V6: u8 = 112;
-/// The IPv4 addresses that cannot be public: unspecified, loopback, multicast and broadcast.
-const NOT_PUBLIC_V4: [Ipv4Net; 4] = [
-    Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32),
-    Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8),
-    Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4),
-    Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32),
-];
-/// The IPv6 addresses that cannot be public: unspecified, loopback, multicast and those of private networks.
-const NOT_PUBLIC_V6: [Ipv6Net; 4] = [
-    Ipv6Net::new_assert(Ipv6Addr::UNSPECIFIED, 128),
-    Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128),
-    Ipv6Net::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0), 8),
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfdaa, 0, 0, 0, 0, 0, 0, 0), 16),
-];
-
-/// The pools of dedicated addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pools {
-    /// The networks from which dedicated IPv4 addresses are taken, in this order. The first and the last
-    /// address of a network are not used, unless the network has at most two addresses. If this is empty,
-    /// there are no dedicated IPv4 addresses.
-    pub v4: Vec<Ipv4Net>,
-    /// The network from which dedicated IPv6 addresses are taken, in ascending order. Each address is
-    /// assigned only once.
-    pub v6: Ipv6Net,
-}
-
-/// Why pools are not valid. The operator caused the error.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidPools {
-    /// The IPv6 pool is too small.
-    #[error("an IPv6 pool has a prefix of at most {LONGEST_V6}, unlike {0}")]
-    Small(Ipv6Net),
-    /// A pool contains addresses that cannot be public.
-    #[error(
-        "{0} is not a range of public addresses: it overlaps with loopback, multicast or the private network"
-    )]
-    NotPublic(ipnet::IpNet),
-}
-
-impl Pools {
-    /// Checks that all addresses of the pools can be public, and that the IPv6 pool is large enough.
-    ///
-    /// # Errors
-    /// [`InvalidPools`].
-    pub fn check(&self) -> Result<(), InvalidPools> {
-        let Self { v4, v6 } = self;
-        // Two networks overlap only if one contains the other.
-        let is_not_public =
-            |net: &&Ipv4Net| NOT_PUBLIC_V4.iter().any(|other| other.contains(*net) || net.contains(other));
-        if let Some(net) = v4.iter().find(is_not_public) {
-            return Err(InvalidPools::NotPublic((*net).into()));
-        }
-        if v6.prefix_len() > LONGEST_V6 {
-            return Err(InvalidPools::Small(*v6));
-        }
-        if NOT_PUBLIC_V6.iter().any(|other| other.contains(v6) || v6.contains(other)) {
-            return Err(InvalidPools::NotPublic((*v6).into()));
-        }
-        Ok(())
-    }
-}
+use super::command::{Outcome, Refusal};
+use super::fact::FactKey;
+use super::tables::Facts;
+use super::types::addresses::{Address, AddressKind, Pools};
+use crate::id::AppId;
 
 impl Facts {
     /// The pools; `None` before the cluster is initialized.
@@ -89,7 +29,7 @@ impl Facts {
     }
 
     /// The first dedicated IPv4 address of the pools that no app has.
-    pub(super) fn free_v4(&self, shared: Ipv4Addr) -> Result<Ipv4Addr, Refusal> {
+    fn free_v4(&self, shared: Ipv4Addr) -> Result<Ipv4Addr, Refusal> {
         let pools = self.pools().ok_or(Refusal::NotInitialized)?;
         let free = |ip: &Ipv4Addr| *ip != shared && self.dedicated_address((*ip).into()).is_none();
         let found = pools.v4.iter().flat_map(Ipv4Net::hosts).find(free);
@@ -98,7 +38,7 @@ impl Facts {
 
     /// The next IPv6 address of the pool that no app has. The number in the address only grows, so released addresses
     /// are not assigned again.
-    pub(super) fn next_v6(&mut self) -> Result<IpAddr, Refusal> {
+    fn next_v6(&mut self) -> Result<IpAddr, Refusal> {
         let Pools { v6, .. } = self.pools().ok_or(Refusal::NotInitialized)?;
         loop {
             self.counters.v6 += 1;
@@ -113,6 +53,77 @@ impl Facts {
                 return Ok(ip);
             }
         }
+    }
+
+    /// All public addresses of apps, by address.
+    pub fn addresses(&self) -> impl Iterator<Item = &Arc<Address>> {
+        self.addresses.values()
+    }
+
+    /// The public addresses of an app, in the order dedicated IPv4, shared IPv4, IPv6.
+    pub fn addresses_of(&self, app: AppId) -> Vec<&Arc<Address>> {
+        let addresses: Vec<_> = self.addresses.values().filter(|address| address.app == app).collect();
+        let of_kind = |kind| addresses.iter().copied().filter(move |address| address.kind == kind);
+        [AddressKind::V4, AddressKind::SharedV4, AddressKind::V6].into_iter().flat_map(of_kind).collect()
+    }
+
+    /// The entry of a dedicated address, which names the app. `None` for the shared address.
+    pub fn dedicated_address(&self, ip: IpAddr) -> Option<&Arc<Address>> {
+        let first = AppId(Ulid(0));
+        let (_, address) = self.addresses.range((ip, first)..).next()?;
+        (address.ip == ip && address.kind != AddressKind::SharedV4).then_some(address)
+    }
+
+    pub(super) fn allocate(
+        &mut self,
+        app: AppId,
+        kind: AddressKind,
+        now_ms: u64,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if !self.apps.contains_key(&app) {
+            return Err(Refusal::NotFound("app".into()));
+        }
+        let settings = self.settings.clone().ok_or(Refusal::NotInitialized)?;
+        let ip: IpAddr = match kind {
+            AddressKind::SharedV4 => {
+                let ip = IpAddr::V4(settings.shared_v4);
+                if let Some(address) = self.addresses.get(&(ip, app)) {
+                    return Ok(Outcome::Address(Address::clone(address)));
+                }
+                ip
+            }
+            AddressKind::V4 => self.free_v4(settings.shared_v4)?.into(),
+            AddressKind::V6 => {
+                changed.insert(FactKey::Counters);
+                self.next_v6()?
+            }
+        };
+        let address = Address { ip, app, kind, created_ms: now_ms };
+        self.addresses.insert((ip, app), Arc::new(address.clone()));
+        changed.insert(FactKey::Address(ip, app));
+        Ok(Outcome::Address(address))
+    }
+
+    pub(super) fn release(
+        &mut self,
+        app: AppId,
+        ip: IpAddr,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        self.addresses.remove(&(ip, app)).ok_or_else(|| Refusal::NotFound("address".into()))?;
+        changed.insert(FactKey::Address(ip, app));
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn set_pools(
+        &mut self,
+        pools: &Pools,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        self.pools = Some(Arc::new(pools.clone()));
+        changed.insert(FactKey::Pools);
+        Ok(Outcome::Done)
     }
 }
 

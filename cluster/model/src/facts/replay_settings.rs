@@ -10,33 +10,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::command::Refusal;
-use super::fact::{App, FactKey};
+use super::fact::FactKey;
+use super::types::apps::{MAX_REPLAY_SOURCES, ReplaySettings};
+use super::types::cluster::App;
 use super::{Facts, Outcome};
 use crate::id::OrgId;
-
-/// The maximum number of organizations that can be allowed to replay requests to another organization.
-pub const MAX_REPLAY_SOURCES: usize = 1_000;
-
-/// The settings of an organization for replays to its apps.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplaySettings {
-    pub org: OrgId,
-    /// Whether the organization's apps may replay requests to its apps on other networks.
-    pub cross_network_replays: bool,
-    /// The organizations whose apps may replay requests to this organization's apps on any network; at most
-    /// [`MAX_REPLAY_SOURCES`].
-    pub replay_sources: BTreeSet<OrgId>,
-}
-
-impl ReplaySettings {
-    /// The default settings.
-    pub fn defaults(org: OrgId) -> Self {
-        Self { org, cross_network_replays: false, replay_sources: BTreeSet::new() }
-    }
-}
 
 /// Why an app may not replay requests to another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

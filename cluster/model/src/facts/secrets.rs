@@ -4,58 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
+use super::types::apps::{MAX_SECRETS, Secret};
 use crate::id::{AppId, SecretName};
 
-/// The longest value of a secret, in bytes.
-pub const MAX_SECRET: usize = 64 << 10;
-/// The maximum number of secrets that an app can have.
-pub const MAX_SECRETS: usize = 256;
 /// The largest total size of an app's encrypted secrets, in bytes. They have to fit into the environment of a process.
 const MAX_TOTAL: usize = 1 << 20;
-
-/// The algorithm of a secret key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum KeyKind {
-    /// ECDSA over P-256 with SHA-256.
-    Es256,
-    /// HMAC with SHA-256.
-    Hs256,
-    /// HMAC with SHA-384.
-    Hs384,
-    /// HMAC with SHA-512.
-    Hs512,
-    /// HMAC with SHA-512, truncated to 32 bytes.
-    NaclAuth,
-    /// Ed25519.
-    NaclSign,
-    /// Encryption. The API names the type `xaes256gcm`, but Skein encrypts with AES-256-GCM.
-    Xaes256gcm,
-}
-
-/// A secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Secret {
-    pub app: AppId,
-    /// The secret's name. For an environment variable, it is the name of the variable.
-    pub name: SecretName,
-    /// The value, encrypted with the cluster's data key.
-    #[serde(with = "crate::codec::byte_string")]
-    pub sealed: Vec<u8>,
-    /// A keyed hash of the value. Clients use it to detect changes.
-    pub digest: String,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-    /// When the value was last set, in milliseconds since 1970.
-    pub updated_ms: u64,
-    /// The algorithm of a secret key; `None` for an environment variable.
-    pub key: Option<KeyKind>,
-}
 
 impl Facts {
     /// The environment variables among the secrets of an app, by name.
@@ -122,6 +78,7 @@ mod tests {
     use ulid::Ulid;
 
     use super::*;
+    use crate::facts::types::apps::KeyKind;
     use crate::facts::{Command, Proposal};
     use crate::testing;
 

@@ -1,10 +1,14 @@
 //! Tests of the registry's state machine: organizations, apps, addresses, nodes and stored outcomes.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use proptest::prelude::*;
+use ulid::Ulid;
 
+use super::apply::MAX_OUTCOMES;
 use super::*;
+use crate::id::{AppId, HostName, NetworkId, NodeNumber, OrgId, TokenId};
 use crate::testing::settings;
 use crate::{codec, testing};
 

@@ -3,36 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
-use crate::id::{AppId, NodeNumber, VolumeId, VolumeName};
-
-/// The maximum number of volumes that an app can have.
-pub const MAX_VOLUMES: usize = 1_000;
-
-/// A volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Volume {
-    pub id: VolumeId,
-    pub app: AppId,
-    /// The node that stores the files. Only Machines on this node can use the volume.
-    pub node: NodeNumber,
-    /// The name. Several volumes may have the same one.
-    pub name: VolumeName,
-    /// The requested size. It is not enforced.
-    pub size_gb: u32,
-    /// For how many days the snapshots of the volume are kept.
-    pub snapshot_retention: u32,
-    /// Whether the client requested scheduled snapshots. No snapshots are made by schedule.
-    pub auto_backup: bool,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-    /// Whether the volume was destroyed and its node still has to remove the files.
-    pub is_destroyed: bool,
-}
+use super::types::apps::{MAX_VOLUMES, Volume};
+use crate::id::{AppId, NodeNumber, VolumeId};
 
 impl Facts {
     /// All volumes, including destroyed ones whose files still exist.

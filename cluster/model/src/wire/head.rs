@@ -12,8 +12,30 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 
-use super::{RequestHead, ResponseHead};
 use crate::codec::CodecError;
+
+/// The head of an HTTP request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestHead {
+    pub method: Method,
+    /// Path and query.
+    pub target: Uri,
+    /// Headers. A name may occur more than once, with its values in the order received.
+    pub headers: HeaderMap,
+}
+
+/// The head of an HTTP response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResponseHead {
+    pub status: u16,
+    /// Headers, with the values of each name in the order received.
+    pub headers: HeaderMap,
+    /// Number of requests in flight at the Machine when it responded.
+    pub load: u32,
+    /// Whether the response has no body and no trailers, so that only empty `Trailers` follow. HTTP/2 then
+    /// sends the end of the stream with the head, and gRPC recognises a response that is only a status by it.
+    pub is_head_only: bool,
+}
 
 /// The version of the encoding of both heads.
 const VERSION: u8 = 1;

@@ -3,9 +3,9 @@
 use ulid::Ulid;
 
 use super::*;
-use crate::domain::Reason;
+use crate::domain::{Configured, Reason, Trouble};
 use crate::facts::{App, Challenge, ChallengeKind, Command, Fact, Proposal};
-use crate::id::{NetworkId, OrgId};
+use crate::id::{NetworkId, NodeNumber, OrgId};
 
 const APP: AppId = AppId(Ulid(1));
 

@@ -1,5 +1,7 @@
 //! Tests of the allocation of static egress addresses, and of their assignment to Machines.
 
+use std::net::Ipv6Addr;
+
 use ulid::Ulid;
 
 use super::*;

@@ -1,0 +1,159 @@
+//! Organizations, their networks and their apps.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::command::{Outcome, Refusal};
+use super::fact::FactKey;
+use super::tables::Facts;
+use super::types::cluster::{App, Network, Org, Settings, Token};
+use crate::id::{AppId, AppName, NetworkId, NetworkName, OrgId, OrgSlug};
+
+impl Facts {
+    /// All organizations, by id.
+    pub fn orgs(&self) -> impl Iterator<Item = &Arc<Org>> {
+        self.orgs.values()
+    }
+
+    /// The organization of that id.
+    pub fn org(&self, id: OrgId) -> Option<&Arc<Org>> {
+        self.orgs.get(&id)
+    }
+
+    /// The organization of that slug.
+    pub fn org_by_slug(&self, slug: &str) -> Option<&Arc<Org>> {
+        self.orgs.values().find(|org| org.slug.as_str() == slug)
+    }
+
+    /// All networks, by id.
+    pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+        self.networks.values()
+    }
+
+    /// The network of that id.
+    pub fn network(&self, id: NetworkId) -> Option<&Arc<Network>> {
+        self.networks.get(&id)
+    }
+
+    /// The network of that name inside an organization.
+    pub fn network_by_name(&self, org: OrgId, name: &str) -> Option<&Arc<Network>> {
+        self.networks.values().find(|network| network.org == org && network.name.as_str() == name)
+    }
+
+    /// All apps, by id.
+    pub fn apps(&self) -> impl Iterator<Item = &Arc<App>> {
+        self.apps.values()
+    }
+
+    /// The app of that id.
+    pub fn app(&self, id: AppId) -> Option<&Arc<App>> {
+        self.apps.get(&id)
+    }
+
+    /// The app of that name.
+    pub fn app_by_name(&self, name: &str) -> Option<&Arc<App>> {
+        self.apps.get(self.apps_by_name.get(name)?)
+    }
+
+    pub(super) fn init(
+        &mut self,
+        settings: &Settings,
+        org: OrgId,
+        slug: &OrgSlug,
+        token: &Token,
+        now_ms: u64,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if self.settings.is_some() {
+            return Err(Refusal::AlreadyInitialized);
+        }
+        self.set_settings(settings.clone());
+        let name = slug.to_string();
+        self.orgs.insert(org, Arc::new(Org { id: org, slug: slug.clone(), name, created_ms: now_ms }));
+        self.tokens.insert(token.id, Arc::new(token.clone()));
+        self.find_or_create_network(org, &NetworkName::default_network(), changed);
+        changed.extend([FactKey::Settings, FactKey::Org(org), FactKey::Token(token.id)]);
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn create_org(
+        &mut self,
+        id: OrgId,
+        slug: &OrgSlug,
+        name: &str,
+        now_ms: u64,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if self.org_by_slug(slug.as_str()).is_some() || self.orgs.contains_key(&id) {
+            return Err(Refusal::NameTaken(slug.to_string()));
+        }
+        let org = Org { id: id, slug: slug.clone(), name: name.to_owned(), created_ms: now_ms };
+        self.orgs.insert(id, Arc::new(org));
+        self.find_or_create_network(id, &NetworkName::default_network(), changed);
+        changed.insert(FactKey::Org(id));
+        Ok(Outcome::Org(id))
+    }
+
+    pub(super) fn create_app(
+        &mut self,
+        id: AppId,
+        name: &AppName,
+        org: OrgId,
+        network: &NetworkName,
+        now_ms: u64,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if self.apps_by_name.contains_key(name) || self.apps.contains_key(&id) {
+            return Err(Refusal::NameTaken(name.to_string()));
+        }
+        if !self.orgs.contains_key(&org) {
+            return Err(Refusal::NotFound("organization".into()));
+        }
+        let network = self.find_or_create_network(org, network, changed);
+        let app = App { id: id, name: name.clone(), org: org, network, created_ms: now_ms };
+        self.apps.insert(id, Arc::new(app.clone()));
+        self.apps_by_name.insert(name.clone(), id);
+        changed.insert(FactKey::App(id));
+        Ok(Outcome::App(app))
+    }
+
+    pub(super) fn destroy_app(
+        &mut self,
+        id: AppId,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        let app = self.apps.remove(&id).ok_or_else(|| Refusal::NotFound("app".into()))?;
+        self.apps_by_name.remove(&app.name);
+        self.remove_deferred_if(|deferred| deferred.app == id, changed);
+        self.remove_secrets_of(id, changed);
+        self.destroy_volumes_of(id, changed);
+        self.remove_hostnames_of(id, changed);
+        self.release_flycast_of(id, changed);
+        self.remove_policies_of(id, changed);
+        self.release_egress_of(id, changed);
+        changed.insert(FactKey::App(id));
+        let addresses: Vec<_> = self.addresses.keys().filter(|(_, app)| *app == id).copied().collect();
+        for key in addresses {
+            self.addresses.remove(&key);
+            changed.insert(FactKey::Address(key.0, key.1));
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Returns the organization's network of that name, and creates the network if there is none.
+    fn find_or_create_network(
+        &mut self,
+        org: OrgId,
+        name: &NetworkName,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> NetworkId {
+        if let Some(network) = self.networks.values().find(|n| n.org == org && n.name == *name) {
+            return network.id;
+        }
+        self.counters.network += 1;
+        let id = NetworkId(self.counters.network);
+        self.networks.insert(id, Arc::new(Network { id, org, name: name.clone() }));
+        changed.extend([FactKey::Counters, FactKey::Network(id)]);
+        id
+    }
+}

@@ -1,0 +1,184 @@
+//! Converts between the tables and the single facts that are stored and sent in snapshots.
+
+use std::sync::Arc;
+
+use super::fact::{Fact, FactKey};
+use super::tables::Facts;
+
+impl Facts {
+    /// The fact with that key; `None` if it does not exist or was removed.
+    pub fn fact(&self, key: &FactKey) -> Option<Fact> {
+        Some(match key {
+            FactKey::Settings => Fact::Settings(self.settings.as_deref()?.clone()),
+            FactKey::Counters => Fact::Counters(self.counters),
+            FactKey::Org(id) => Fact::Org(self.orgs.get(id)?.as_ref().clone()),
+            FactKey::Network(id) => Fact::Network(self.networks.get(id)?.as_ref().clone()),
+            FactKey::App(id) => Fact::App(self.apps.get(id)?.as_ref().clone()),
+            FactKey::Address(ip, app) => Fact::Address(self.addresses.get(&(*ip, *app))?.as_ref().clone()),
+            FactKey::Node(number) => Fact::Node(self.nodes.get(number)?.as_ref().clone()),
+            FactKey::Fenced(key) => Fact::Fenced(*self.fenced.get(key)?),
+            FactKey::Token(id) => Fact::Token(self.tokens.get(id)?.as_ref().clone()),
+            FactKey::JoinToken(id) => Fact::JoinToken(self.join_tokens.get(id)?.as_ref().clone()),
+            FactKey::Answered(request) => {
+                let (position, outcome) = &**self.outcomes.get(request)?;
+                Fact::Answered(*request, *position, outcome.clone())
+            }
+            FactKey::ReplaySettings(org) => {
+                Fact::ReplaySettings(self.replay_settings.get(org)?.as_ref().clone())
+            }
+            FactKey::Hostname(name) => Fact::Hostname(self.hostnames.get(name)?.as_ref().clone()),
+            FactKey::Certificate(name, source) => {
+                Fact::Certificate(self.certificate(name.as_str(), *source)?.as_ref().clone())
+            }
+            FactKey::Challenge(name) => Fact::Challenge(self.challenges.get(name)?.as_ref().clone()),
+            FactKey::Ownership(name) => Fact::Ownership(self.ownerships.get(name)?.as_ref().clone()),
+            FactKey::Issuance(name) => Fact::Issuance(self.issuances.get(name)?.as_ref().clone()),
+            FactKey::Lease(duty) => Fact::Lease(self.lease(*duty)?),
+            FactKey::AcmeAccount(directory) => {
+                Fact::AcmeAccount(self.acme_accounts.get(directory)?.as_ref().clone())
+            }
+            FactKey::AppAuthority => Fact::AppAuthority(self.app_authority.as_deref()?.clone()),
+            FactKey::Pools => Fact::Pools(self.pools.as_deref()?.clone()),
+            FactKey::Peer(org, name) => Fact::Peer(self.peers.get(&(*org, name.clone()))?.as_ref().clone()),
+            FactKey::LastPeer => Fact::LastPeer(Some(self.last_peer).filter(|last| *last > 0)?),
+            FactKey::Level => Fact::Level(Some(self.level).filter(|level| *level > 0)?),
+            FactKey::Deferred(machine) => Fact::Deferred(self.deferred.get(machine)?.as_ref().clone()),
+            FactKey::OperatorSecrets(app) => {
+                Fact::OperatorSecrets(self.operator_secrets.get(app)?.as_ref().clone())
+            }
+            FactKey::FormerTenant(org) => {
+                self.former_tenants.contains_key(org).then_some(Fact::FormerTenant(*org))?
+            }
+            FactKey::Secret(app, name) => {
+                Fact::Secret(self.secrets.get(&(*app, name.clone()))?.as_ref().clone())
+            }
+            FactKey::Volume(id) => Fact::Volume(self.volumes.get(id)?.as_ref().clone()),
+            FactKey::Flycast(network, number) => {
+                Fact::Flycast(self.flycast.get(&(*network, *number))?.as_ref().clone())
+            }
+            FactKey::Policy(app, id) => Fact::Policy(self.policies.get(&(*app, *id))?.as_ref().clone()),
+            FactKey::PrivateAuthority => {
+                Fact::PrivateAuthority(self.private_authority.as_ref()?.as_ref().clone())
+            }
+            FactKey::LastFlycast => Fact::LastFlycast(Some(self.last_flycast).filter(|last| *last > 0)?),
+            FactKey::Egress(v4) => Fact::Egress(self.egress.get(v4)?.as_ref().clone()),
+            FactKey::EgressAssignment(machine) => {
+                Fact::EgressAssignment(*self.egress_assignments.get(machine)?)
+            }
+        })
+    }
+
+    /// All facts, as a Raft snapshot contains them.
+    pub fn facts(&self) -> Vec<Fact> {
+        let mut keys = vec![FactKey::Settings, FactKey::AppAuthority, FactKey::Counters, FactKey::Pools];
+        keys.extend(self.orgs.keys().map(|id| FactKey::Org(*id)));
+        keys.extend(self.replay_settings.keys().map(|org| FactKey::ReplaySettings(*org)));
+        keys.extend(self.networks.keys().map(|id| FactKey::Network(*id)));
+        keys.extend(self.apps.keys().map(|id| FactKey::App(*id)));
+        keys.extend(self.addresses.keys().map(|(ip, app)| FactKey::Address(*ip, *app)));
+        keys.extend(self.hostnames.keys().map(|name| FactKey::Hostname(name.clone())));
+        keys.extend(self.certificates.keys());
+        keys.extend(self.challenges.keys().map(|name| FactKey::Challenge(name.clone())));
+        keys.extend(self.ownerships.keys().map(|name| FactKey::Ownership(name.clone())));
+        keys.extend(self.issuances.keys().map(|name| FactKey::Issuance(name.clone())));
+        keys.extend(self.leases.keys().map(|duty| FactKey::Lease(*duty)));
+        keys.extend(self.acme_accounts.keys().map(|directory| FactKey::AcmeAccount(directory.clone())));
+        keys.extend([FactKey::LastPeer, FactKey::Level]);
+        keys.extend(self.deferred.keys().map(|machine| FactKey::Deferred(*machine)));
+        keys.extend(self.secrets.keys().map(|(app, name)| FactKey::Secret(*app, name.clone())));
+        keys.extend(self.operator_secrets.keys().map(|app| FactKey::OperatorSecrets(*app)));
+        keys.extend(self.former_tenants.keys().map(|org| FactKey::FormerTenant(*org)));
+        keys.extend(self.volumes.keys().map(|id| FactKey::Volume(id.clone())));
+        keys.extend(self.flycast.keys().map(|(network, number)| FactKey::Flycast(*network, *number)));
+        keys.extend([FactKey::LastFlycast, FactKey::PrivateAuthority]);
+        keys.extend(self.policies.keys().map(|(app, id)| FactKey::Policy(*app, *id)));
+        keys.extend(self.egress.keys().map(|v4| FactKey::Egress(*v4)));
+        keys.extend(self.egress_assignments.keys().map(|machine| FactKey::EgressAssignment(*machine)));
+        keys.extend(self.peers.keys().map(|(org, name)| FactKey::Peer(*org, name.clone())));
+        keys.extend(self.nodes.keys().map(|number| FactKey::Node(*number)));
+        keys.extend(self.fenced.iter().map(|key| FactKey::Fenced(*key)));
+        keys.extend(self.tokens.keys().map(|id| FactKey::Token(*id)));
+        keys.extend(self.join_tokens.keys().map(|id| FactKey::JoinToken(*id)));
+        keys.extend(self.outcome_order.values().map(|request| FactKey::Answered(*request)));
+        keys.iter().filter_map(|key| self.fact(key)).collect()
+    }
+
+    /// Builds the state from `facts`, which can be in any order.
+    pub fn from_facts(facts: impl IntoIterator<Item = Fact>) -> Self {
+        let mut state = Self::default();
+        for fact in facts {
+            match fact {
+                Fact::Settings(settings) => state.set_settings(settings),
+                Fact::AppAuthority(authority) => state.app_authority = Some(Arc::new(authority)),
+                Fact::Counters(counters) => state.counters = counters,
+                Fact::Pools(pools) => state.pools = Some(Arc::new(pools)),
+                Fact::Org(org) => drop(state.orgs.insert(org.id, Arc::new(org))),
+                Fact::ReplaySettings(settings) => {
+                    state.replay_settings.insert(settings.org, Arc::new(settings));
+                }
+                Fact::Network(network) => drop(state.networks.insert(network.id, Arc::new(network))),
+                Fact::App(app) => {
+                    state.apps_by_name.insert(app.name.clone(), app.id);
+                    state.apps.insert(app.id, Arc::new(app));
+                }
+                Fact::Address(address) => {
+                    state.addresses.insert((address.ip, address.app), Arc::new(address));
+                }
+                Fact::Hostname(hostname) => {
+                    state.hostnames.insert(hostname.name.clone(), Arc::new(hostname));
+                }
+                Fact::Certificate(certificate) => state.certificates.put(certificate),
+                Fact::Challenge(challenge) => {
+                    state.challenges.insert(challenge.host.clone(), Arc::new(challenge));
+                }
+                Fact::Ownership(ownership) => {
+                    state.ownerships.insert(ownership.host.clone(), Arc::new(ownership));
+                }
+                Fact::Issuance(issuance) => {
+                    state.issuances.insert(issuance.host.clone(), Arc::new(issuance));
+                }
+                Fact::Lease(lease) => drop(state.leases.insert(lease.duty, lease)),
+                Fact::AcmeAccount(account) => {
+                    state.acme_accounts.insert(account.directory.clone(), Arc::new(account));
+                }
+                Fact::Peer(peer) => {
+                    state.peers.insert((peer.org, peer.name.clone()), Arc::new(peer));
+                }
+                Fact::LastPeer(last) => state.last_peer = last,
+                Fact::Level(level) => state.level = level,
+                Fact::Deferred(deferred) => {
+                    state.deferred.insert(deferred.machine, Arc::new(deferred));
+                }
+                Fact::Secret(secret) => {
+                    state.secrets.insert((secret.app, secret.name.clone()), Arc::new(secret));
+                }
+                Fact::OperatorSecrets(secrets) => {
+                    drop(state.operator_secrets.insert(secrets.app, Arc::new(secrets)))
+                }
+                Fact::FormerTenant(org) => drop(state.former_tenants.insert(org, ())),
+                Fact::Volume(volume) => drop(state.volumes.insert(volume.id.clone(), Arc::new(volume))),
+                Fact::Flycast(address) => {
+                    state.flycast.insert((address.network, address.number), Arc::new(address));
+                }
+                Fact::PrivateAuthority(authority) => state.private_authority = Some(Arc::new(authority)),
+                Fact::Policy(policy) => {
+                    state.policies.insert((policy.app, policy.id), Arc::new(policy));
+                }
+                Fact::LastFlycast(last) => state.last_flycast = last,
+                Fact::Egress(pair) => drop(state.egress.insert(pair.addresses.v4, Arc::new(pair))),
+                Fact::EgressAssignment(assignment) => {
+                    state.egress_assignments.insert(assignment.machine, assignment);
+                }
+                Fact::Node(node) => drop(state.nodes.insert(node.number, Arc::new(node))),
+                Fact::Fenced(key) => drop(state.fenced.insert(key)),
+                Fact::Token(token) => drop(state.tokens.insert(token.id, Arc::new(token))),
+                Fact::JoinToken(token) => drop(state.join_tokens.insert(token.id, Arc::new(token))),
+                Fact::Answered(request, position, outcome) => {
+                    state.outcomes.insert(request, Arc::new((position, outcome)));
+                    state.outcome_order.insert(position, request);
+                }
+            }
+        }
+        state
+    }
+}

@@ -1,0 +1,81 @@
+//! The first frame of a stream, which states its purpose.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::query::Query;
+use super::request::Preamble;
+use crate::id::{MachineId, NodeNumber};
+use crate::policy::Transport;
+
+/// The purpose of a new stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Open {
+    /// A request or a connection for a Machine.
+    Request(Box<Preamble>),
+    /// A query to the receiving node. The response is one `Answer`.
+    Query(Query),
+    /// One gossip message that is too large for a datagram.
+    Gossip(Vec<u8>),
+    /// A query that the receiving node forwards to another node. The forwarding node sends the same frame
+    /// on the last hop. The response is `Refused`, instead of an `Answer`, if the query did not reach that
+    /// node.
+    Relayed(Box<RelayedQuery>),
+    /// One datagram of a UDP service that is too large for a datagram of the backhaul.
+    Udp(Vec<u8>),
+    /// A connection from a Machine to another computer. The receiving node opens it from the Machine's static
+    /// egress address. The response is `Refused`, or an `Answer` with the source address and port. After that,
+    /// the stream carries the bytes of a TCP connection, or each datagram as `Data`.
+    Outbound(Outbound),
+    /// A terminal in a Machine of the receiving node, for a client of the sending node's API. The response is an
+    /// `Answer` with a `Result<(), TerminalRefusal>`. After `Ok`, the rest of the stream is raw bytes.
+    Terminal(Box<OpenTerminal>),
+}
+
+/// A connection from a Machine to another computer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outbound {
+    pub machine: MachineId,
+    /// The protocol of the connection.
+    pub transport: Transport,
+    /// The address that the Machine connects to.
+    pub to: SocketAddr,
+}
+
+/// A terminal in a Machine, and the command that runs on it. The sending node has checked that its client may
+/// access the Machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenTerminal {
+    pub machine: MachineId,
+    /// The program and its arguments. A shell runs if there are none.
+    pub command: Vec<String>,
+    /// Whether the client has the rights of the cluster's operator.
+    pub by_operator: bool,
+}
+
+/// Why a terminal was not opened.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TerminalRefusal {
+    /// The HTTP status of the response to the client.
+    pub status: u16,
+    /// The error text for the client.
+    pub error: String,
+}
+
+/// A query that is forwarded through one intermediate node because the direct link is down.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayedQuery {
+    /// The node that asks. The intermediate node forwards a query only from its original sender, so there
+    /// is at most one intermediate node.
+    pub from: NodeNumber,
+    pub to: NodeNumber,
+    /// How long the asking node waits for the answer, in milliseconds.
+    pub deadline_ms: u32,
+    pub query: Query,
+}
+
+crate::formats! {
+    Open: "opening of a stream",
+    Result<(), TerminalRefusal>: "answer to the opening of a terminal",
+}
