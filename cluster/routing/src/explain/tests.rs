@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Method;
 use proptest::prelude::*;
 use skein_model::code::ErrorCode;
-use skein_model::id::NodeNumber;
+use skein_model::id::{MachineId, NodeNumber, RequestId, TraceId};
 use skein_model::load::Limits;
 use skein_model::machine::MachineState;
 use skein_model::random::Seed;

@@ -3,28 +3,14 @@
 
 use std::sync::Arc;
 
-use skein_model::id::{AppId, NodeNumber};
+use skein_model::id::NodeNumber;
 use skein_model::relay;
-use skein_model::snapshot::MachineView;
 
-use super::{Choice, RelayState, Routing};
+use super::resources::{EdgeResources, Event, QueuePlace, RoutingInputs};
+use super::state::RelayState;
+use super::step::AttemptTarget;
+use super::{Choice, Routing};
 use crate::balance::{Candidate, Pick};
-use crate::routing::resources::{EdgeResources, Event, QueuePlace, RoutingInputs};
-
-/// The target of an attempt.
-#[derive(Debug, Clone)]
-pub struct AttemptTarget {
-    pub app: AppId,
-    pub machine: Arc<MachineView>,
-    /// Index of the service in the Machine's configuration.
-    pub service: usize,
-    /// The intermediate node that forwards the attempt, if this edge cannot reach the Machine's node.
-    pub via: Option<NodeNumber>,
-    /// Whether the request may switch to another Machine if this Machine's node stops responding.
-    may_switch_machine: bool,
-    /// Whether an intermediate node may forward the attempt.
-    may_relay: bool,
-}
 
 impl AttemptTarget {
     /// The node that the attempt is sent to.
@@ -70,9 +56,9 @@ impl<S: EdgeResources> Routing<S> {
             return Choice::Fail(error);
         }
         // The request has a Machine to try, so it no longer waits for a Machine to start.
-        self.awaited_start = None;
+        self.waiting.start = None;
         let Candidate { machine, service, load, limits, suspect, .. } = pick.candidate;
-        let may_relay = self.relay_state != RelayState::Disabled;
+        let may_relay = self.tries.relay_state != RelayState::Disabled;
         // Skip a node that both this edge and an intermediate node recently failed to reach. Once relaying is disabled,
         // a direct attempt is the last resort, so the node is tried anyway (see `retry_without_relay`).
         //
@@ -97,29 +83,36 @@ impl<S: EdgeResources> Routing<S> {
             inputs.shared.count(Event::Relayed);
         }
         // If the Machine has a free slot left after this request, wake the next queued request.
-        if let Some(queued) = &self.queue_entry
+        if let Some(queued) = &self.waiting.queued
             && limits.hard.is_none_or(|hard| load.saturating_add(1) < hard)
         {
             queued.place.on_more_slots();
         }
-        if std::mem::replace(&mut self.has_tried, true) {
+        if std::mem::replace(&mut self.tries.has_tried, true) {
             inputs.shared.count(Event::Retried);
         }
         // If this Machine replaces the preferred Machine, a request header tells the app so.
         self.set_preferred_unavailable_header(machine.record.id);
-        self.attempts += 1;
-        self.target = Some((machine.record.id, machine.node));
+        self.history.attempts += 1;
+        self.history.target = Some((machine.record.id, machine.node));
         let machine = Arc::clone(machine);
-        Choice::Attempt(AttemptTarget { app: self.app, machine, service, via, may_switch_machine, may_relay })
+        Choice::Attempt(AttemptTarget {
+            app: self.route.app,
+            machine,
+            service,
+            via,
+            may_switch_machine,
+            may_relay,
+        })
     }
 
     /// Switches to direct attempts after an intermediate node has failed to reach a Machine's node. The Machine's node
     /// may be slow rather than down, so a direct attempt can still succeed. Returns false if no intermediate node has
     /// failed.
     pub(super) fn retry_without_relay(&mut self) -> bool {
-        let has_failed = self.relay_state == RelayState::Failed;
+        let has_failed = self.tries.relay_state == RelayState::Failed;
         if has_failed {
-            self.relay_state = RelayState::Disabled;
+            self.tries.relay_state = RelayState::Disabled;
             // An unreachable Machine is recorded as a refusal, so readmit the refused Machines for the direct attempt.
             self.readmit_refused();
         }

@@ -6,39 +6,13 @@ use skein_model::random::Random;
 use skein_model::snapshot::AppView;
 use smallvec::SmallVec;
 
-use super::{AttemptTarget, Cause, Routing, RoutingError, Wait};
-use crate::autostop::wake::{self, StartDecision, WaitHistory, WakeContext, WakeRequest};
-use crate::balance::{self, Candidate, Constraint, PassedOver, Pick, Verdict};
-use crate::queue;
-use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
-
-/// What the request does next.
-#[derive(Debug)]
-pub enum Choice {
-    /// Try this Machine.
-    Attempt(AttemptTarget),
-    /// The request waits.
-    Wait(Wait),
-    /// Decide again, because the set of Machines that the request can try has changed.
-    Reconsider,
-    /// No Machine can take the request. The caller returns this error to the client, unless the request came from a
-    /// `fly-replay` redirect with `fallback` set: in that case the caller sends the request back to the Machine that
-    /// issued the redirect.
-    Fail(RoutingError),
-}
-
-/// The inputs and the result of a routing decision, for observers such as the simulator's checks.
-#[derive(Debug)]
-pub struct DecisionReport<'a, 's> {
-    /// The request's constraint on Machines.
-    pub constraint: &'a Constraint,
-    /// The verdict on each Machine of the app.
-    pub verdicts: &'a [Verdict<'s>],
-    /// The selected Machine, or the error code if there is none.
-    pub picked: Result<&'a Pick<'s>, ErrorCode>,
-    /// Whether the request is sent to the selected Machine instead of waiting.
-    pub should_send: bool,
-}
+use super::resources::{DecisionReport, EdgeResources, Event, RoutingInputs};
+use super::step::Choice;
+use super::{Cause, Routing, RoutingError, Wait};
+use crate::autostop::wake;
+use crate::autostop::wake::{StartDecision, WaitHistory, WakeContext, WakeRequest};
+use crate::balance::{Candidate, PassedOver, Pick, Verdict};
+use crate::{balance, queue};
 
 impl<S: EdgeResources> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
@@ -47,12 +21,14 @@ impl<S: EdgeResources> Routing<S> {
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
         }
-        let Some(app) = inputs.snapshot.apps.get(&self.app) else {
+        let Some(app) = inputs.snapshot.apps.get(&self.route.app) else {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.machine_verdicts(app, inputs);
         // If this request is not queued yet and others are, it queues behind them, even if a Machine has room.
-        if self.queue_entry.is_none() && inputs.shared.has_waiting(self.service(), || self.machine_filter()) {
+        if self.waiting.queued.is_none()
+            && inputs.shared.has_waiting(self.service(), || self.machine_filter())
+        {
             // The empty history is intended: until its turn, the request asks only for the starts that a new request
             // would ask for.
             let start_decision = self.decide_start(&verdicts, None, WaitHistory::default(), inputs);
@@ -62,21 +38,23 @@ impl<S: EdgeResources> Routing<S> {
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
         // Pick a Machine. If there is none, use the error code from earlier failed attempts; if no attempt has failed,
         // use `error_code_when_no_machine`.
-        let picked = balance::pick(&candidates, &self.constraint, inputs.regions, rng)
-            .ok_or_else(|| self.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app)));
+        let picked =
+            balance::pick(&candidates, &self.route.constraint, inputs.regions, rng).ok_or_else(|| {
+                self.tries.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app))
+            });
         let start_decision = match &picked {
             // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a
             // start.
-            Ok(_) if !self.wait_history.waited_for_start && !wake::any_startable(&verdicts) => {
+            Ok(_) if !self.waiting.history.waited_for_start && !wake::any_startable(&verdicts) => {
                 StartDecision::Nothing
             }
-            Ok(pick) => self.decide_start(&verdicts, Some(pick), self.wait_history, inputs),
-            Err(_) => self.decide_start(&verdicts, None, self.wait_history, inputs),
+            Ok(pick) => self.decide_start(&verdicts, Some(pick), self.waiting.history, inputs),
+            Err(_) => self.decide_start(&verdicts, None, self.waiting.history, inputs),
         };
         let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
-        let (constraint, picked_ref) = (&self.constraint, picked.as_ref().map_err(|code| *code));
-        let log = self.log.at(inputs.now.saturating_duration_since(self.began_at));
+        let (constraint, picked_ref) = (&self.route.constraint, picked.as_ref().map_err(|code| *code));
+        let log = self.log.at(inputs.now.saturating_duration_since(self.arrival.began_at));
         log.decided(&verdicts, picked_ref, constraint, inputs.regions);
         inputs.shared.on_decision(&DecisionReport {
             constraint,
@@ -88,7 +66,7 @@ impl<S: EdgeResources> Routing<S> {
             Ok(pick) if should_send => {
                 if let StartDecision::StartAndProceed(target) = start_decision {
                     inputs.shared.count(Event::StartWanted);
-                    inputs.shared.request_start(self.app, self.port.number(), target);
+                    inputs.shared.request_start(self.route.app, self.arrival.port.number(), target);
                 }
                 self.attempt(&pick, &candidates, inputs)
             }
@@ -102,7 +80,7 @@ impl<S: EdgeResources> Routing<S> {
     /// seems full is tried too, since the edge's view may be stale, until full Machines have refused the request
     /// [`queue::MAX_REFUSALS_BY_FULL_MACHINES`] times in total.
     fn is_worth_trying(&self, pick: &Pick<'_>) -> bool {
-        self.refusals_by_full_machines < queue::MAX_REFUSALS_BY_FULL_MACHINES || !pick.seems_full()
+        self.refusals.by_full_machines < queue::MAX_REFUSALS_BY_FULL_MACHINES || !pick.seems_full()
     }
 
     /// Decides what follows when no Machine is left to try. `code` says why there is none.
@@ -128,7 +106,7 @@ impl<S: EdgeResources> Routing<S> {
             return Choice::Reconsider;
         }
         // No Machine is available (PR01) although the request waited for a start, so the start has failed (PM03).
-        let has_start_failed = code == ErrorCode::PR01 && self.wait_history.waited_for_start;
+        let has_start_failed = code == ErrorCode::PR01 && self.waiting.history.waited_for_start;
         Choice::Fail(RoutingError::new(
             Cause::NoMachine,
             if has_start_failed { ErrorCode::PM03 } else { code },
@@ -139,8 +117,15 @@ impl<S: EdgeResources> Routing<S> {
     /// is passed over.
     fn machine_verdicts<'a>(&self, app: &'a AppView, inputs: &RoutingInputs<'_, S>) -> balance::Verdicts<'a> {
         let RoutingInputs { snapshot, proximity, estimates, now_ms, .. } = *inputs;
-        let mut verdicts =
-            balance::verdicts(app, snapshot, self.port, &self.constraint, proximity, estimates, now_ms);
+        let mut verdicts = balance::verdicts(
+            app,
+            snapshot,
+            self.arrival.port,
+            &self.route.constraint,
+            proximity,
+            estimates,
+            now_ms,
+        );
         // While this node drains, it sends no requests to its own Machines.
         if inputs.is_draining {
             for (machine, verdict) in &mut verdicts {
@@ -154,7 +139,7 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Whether any running Machine could take the request if it had a free slot.
     pub(super) fn has_candidate(&self, inputs: &RoutingInputs<'_, S>) -> bool {
-        let app = inputs.snapshot.apps.get(&self.app);
+        let app = inputs.snapshot.apps.get(&self.route.app);
         app.is_some_and(|app| self.machine_verdicts(app, inputs).iter().any(|(_, verdict)| verdict.is_ok()))
     }
 
@@ -172,10 +157,10 @@ impl<S: EdgeResources> Routing<S> {
             return StartDecision::Nothing;
         }
         let request = WakeRequest {
-            port: self.port.number(),
-            constraint: &self.constraint,
-            refusers_available_soon: &self.refusers_available_soon,
-            all_refusers: &self.all_refusers,
+            port: self.arrival.port.number(),
+            constraint: &self.route.constraint,
+            refusers_available_soon: &self.refusals.available_soon,
+            all_refusers: &self.refusals.machines,
             wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };
@@ -186,7 +171,7 @@ impl<S: EdgeResources> Routing<S> {
     /// The error code if no Machine can take the request: PR02 if the requested Machine does not exist, else PR01.
     fn error_code_when_no_machine(&self, app: &AppView) -> ErrorCode {
         let exists = |id: MachineId| app.machines.keys().any(|(machine, _)| *machine == id);
-        match self.constraint.machine {
+        match self.route.constraint.machine {
             Some(id) if !exists(id) => ErrorCode::PR02,
             Some(_) | None => ErrorCode::PR01,
         }

@@ -10,11 +10,12 @@ use skein_model::code::ErrorCode;
 use skein_model::id::MachineId;
 use skein_model::snapshot::AppView;
 
-use super::{Cause, RelayState, Routing, RoutingError};
+use super::resources::{EdgeResources, Event, RoutingInputs};
+use super::state::{MachineChoice, NamedMachine, RelayState};
+use super::{Cause, Routing, RoutingError};
 use crate::balance::Constraint;
-use crate::replay::Fallback;
-use crate::replay::client_selection::{self, ClientSelection};
-use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
+use crate::replay::client_selection::ClientSelection;
+use crate::replay::{Fallback, client_selection};
 
 /// How long a request waits for the start of a preferred Machine.
 pub const PREFERRED_START: Duration = Duration::from_secs(5);
@@ -30,42 +31,17 @@ pub const FORCED_PAUSES: [Duration; 4] = [
 /// The maximum length of a client's text in an error message, in characters.
 const MAX_QUOTED: usize = 80;
 
-/// How to use the Machine in the constraint. [`Routing`] boxes this, since most requests name no Machine.
-#[derive(Debug, Default)]
-pub(super) struct NamedMachine {
-    choice: MachineChoice,
-    /// The preferred Machine that cannot take the request, as the client or the instruction named it.
-    unavailable: Option<Box<str>>,
-    /// Whether the request returns to its source from a failed replay.
-    has_returned: bool,
-    /// The pause before the next decision.
-    pause: Option<Duration>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum MachineChoice {
-    /// Only this Machine.
-    #[default]
-    Require,
-    /// Only this Machine, with retries after pauses. The number is how many retries there were.
-    Force(u8),
-    /// This Machine, or another one with a header that names this Machine.
-    Prefer,
-    /// The Machine to which the request returns, or another Machine of its app.
-    Return,
-}
-
 impl<S: EdgeResources> Routing<S> {
     /// Applies the client's choice of regions and Machines to the constraint.
     pub(super) fn apply_selection(&mut self, app: &AppView, selection: ClientSelection) {
         let ClientSelection { machine, only, prefer } = selection;
-        (self.constraint.regions, self.constraint.prefer) = (only, prefer);
+        (self.route.constraint.regions, self.route.constraint.prefer) = (only, prefer);
         match machine {
             None => {}
             Some(client_selection::SelectedMachine::Prefer(machine)) => self.prefer(app, &machine),
             Some(client_selection::SelectedMachine::Force(text)) => match find_machine(app, &text) {
                 Some(machine) => {
-                    self.constraint.machine = Some(machine);
+                    self.route.constraint.machine = Some(machine);
                     self.named().choice = MachineChoice::Force(0);
                 }
                 None => {
@@ -80,7 +56,7 @@ impl<S: EdgeResources> Routing<S> {
     pub(super) fn prefer(&mut self, app: &AppView, text: &str) {
         match find_machine(app, text) {
             Some(machine) => {
-                self.constraint.machine = Some(machine);
+                self.route.constraint.machine = Some(machine);
                 self.named().choice = MachineChoice::Prefer;
             }
             None => self.named().unavailable = Some(truncated(text).into()),
@@ -89,22 +65,24 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Routes the request back to the Machine whose replay failed.
     pub(super) fn return_to(&mut self, source: MachineId, fallback: Fallback) {
-        self.constraint = Constraint { machine: Some(source), ..Constraint::default() };
+        self.route.constraint = Constraint { machine: Some(source), ..Constraint::default() };
         let choice = match fallback {
             Fallback::ForceSelf => MachineChoice::Require,
             Fallback::PreferSelf => MachineChoice::Return,
         };
-        self.named = Some(Box::new(NamedMachine { choice, has_returned: true, ..NamedMachine::default() }));
+        self.route.named =
+            Some(Box::new(NamedMachine { choice, has_returned: true, ..NamedMachine::default() }));
     }
 
     /// Whether the request has returned from a failed replay. Such a request cannot be replayed again.
     pub(super) fn has_returned(&self) -> bool {
-        self.named.as_ref().is_some_and(|named| named.has_returned)
+        self.route.named.as_ref().is_some_and(|named| named.has_returned)
     }
 
     /// Whether the Machine in the constraint is only preferred.
     pub(super) fn has_preferred_machine(&self) -> bool {
-        self.named
+        self.route
+            .named
             .as_ref()
             .is_some_and(|named| matches!(named.choice, MachineChoice::Prefer | MachineChoice::Return))
     }
@@ -115,13 +93,13 @@ impl<S: EdgeResources> Routing<S> {
         if !self.has_preferred_machine() {
             return false;
         }
-        let machine = self.constraint.machine.take();
+        let machine = self.route.constraint.machine.take();
         let named = self.named();
         if named.choice == MachineChoice::Prefer {
             named.unavailable = machine.map(|machine| machine.to_string().into());
         }
         named.choice = MachineChoice::Require;
-        (self.relay_state, self.refusals_by_full_machines) = (RelayState::Allowed, 0);
+        (self.tries.relay_state, self.refusals.by_full_machines) = (RelayState::Allowed, 0);
         self.log_preferred_unavailable(inputs);
         self.stop_waiting();
         true
@@ -129,7 +107,7 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Records that the preferred Machine cannot take the request.
     pub(super) fn log_preferred_unavailable(&mut self, inputs: &RoutingInputs<'_, S>) {
-        let Some(unavailable) = self.named.as_ref().and_then(|named| named.unavailable.clone()) else {
+        let Some(unavailable) = self.route.named.as_ref().and_then(|named| named.unavailable.clone()) else {
             return;
         };
         self.log(inputs.now).preferred_unavailable(&unavailable);
@@ -138,37 +116,39 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Sets the header that tells the Machine of the next attempt which preferred Machine it replaces.
     pub(super) fn set_preferred_unavailable_header(&mut self, machine: MachineId) {
-        let Some(unavailable) = self.named.as_ref().and_then(|named| named.unavailable.as_deref()) else {
+        let Some(unavailable) = self.route.named.as_ref().and_then(|named| named.unavailable.as_deref())
+        else {
             return;
         };
         let replaced = (machine.to_string() != unavailable).then_some(unavailable);
-        self.rewrite.get_or_insert_default().set_preferred_unavailable_header(replaced);
+        self.replay.rewrite.get_or_insert_default().set_preferred_unavailable_header(replaced);
     }
 
     /// Whether to retry a forced Machine, after the next of [`FORCED_PAUSES`]. False if there is no pause left, or
     /// if the pause is longer than the time left.
     pub(super) fn retry_forced_machine(&mut self, now: Instant) -> bool {
         let left = self.time_left(now);
-        let Some(NamedMachine { choice: MachineChoice::Force(tries), pause, .. }) = self.named.as_deref_mut()
+        let Some(NamedMachine { choice: MachineChoice::Force(tries), pause, .. }) =
+            self.route.named.as_deref_mut()
         else {
             return false;
         };
         let next_pause = FORCED_PAUSES.get(usize::from(*tries)).filter(|next_pause| **next_pause < left);
         let Some(next_pause) = next_pause else { return false };
         (*tries, *pause) = (*tries + 1, Some(*next_pause));
-        self.constraint.exclude.clear();
-        self.all_refusers.clear();
-        self.refusers_available_soon.clear();
+        self.route.constraint.exclude.clear();
+        self.refusals.machines.clear();
+        self.refusals.available_soon.clear();
         true
     }
 
     /// Takes the pause before the next decision.
     pub(super) fn take_pause(&mut self) -> Option<Duration> {
-        self.named.as_mut()?.pause.take()
+        self.route.named.as_mut()?.pause.take()
     }
 
     fn named(&mut self) -> &mut NamedMachine {
-        self.named.get_or_insert_default()
+        self.route.named.get_or_insert_default()
     }
 }
 

@@ -1,75 +1,32 @@
 //! Waiting for a free slot at a Machine, or for the start of a Machine.
 
-use std::time::{Duration, Instant};
-
 use skein_model::code::ErrorCode;
 
 use super::preferred::PREFERRED_START;
-use super::{Cause, Choice, RelayState, Routing, RoutingError};
-use crate::autostop::wake::{self, StartDecision, WaitHistory};
+use super::resources::{EdgeResources, Event, QueuePlace, RoutingInputs, Start};
+use super::state::{AwaitedStart, Queued, RelayState};
+use super::step::{Wait, Woken};
+use super::{Cause, Choice, Routing, RoutingError};
+use crate::autostop::wake;
+use crate::autostop::wake::{StartDecision, WaitHistory};
 use crate::explain::Awaited;
 use crate::queue::QueueFull;
-use crate::routing::resources::{EdgeResources, Event, QueuePlace, RoutingInputs, Start};
-
-/// What a request waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wait {
-    /// A pause of this length.
-    Pause(Duration),
-    /// The request's turn in its queue ([`Routing::place`]), until this time.
-    Turn {
-        /// When the wait times out.
-        until: Instant,
-        /// Whether a new snapshot also ends the wait, since it may contain the Machine that is being started.
-        or_snapshot_change: bool,
-    },
-}
-
-/// How a wait ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Woken {
-    /// It is the request's turn, or there is a new snapshot for which it waited.
-    Turn,
-    /// The wait timed out.
-    TimedOut,
-}
-
-/// The state of a request in a queue.
-#[derive(Debug)]
-pub(super) struct Queued<P> {
-    pub(super) place: P,
-    since: Instant,
-    until: Instant,
-    /// When the wait for the current turn began.
-    turn_wait_began: Instant,
-    /// When the last turn began.
-    turn_began: Instant,
-}
-
-/// The start of a Machine that the request waits for.
-#[derive(Debug)]
-pub(super) struct AwaitedStart<T> {
-    guard: T,
-    target: wake::StartTarget,
-    /// Whether the request waits only for this start, because no running Machine could take it.
-    is_only_option: bool,
-}
 
 impl<S: EdgeResources> Routing<S> {
     /// The request's position in the queue, while it waits.
     pub fn place(&self) -> Option<&S::Place> {
-        self.queue_entry.as_ref().map(|queued| &queued.place)
+        self.waiting.queued.as_ref().map(|queued| &queued.place)
     }
 
     /// The start that the request waits for.
     pub fn awaited_start(&self) -> Option<wake::StartTarget> {
-        self.awaited_start.as_ref().map(|start| start.target)
+        self.waiting.start.as_ref().map(|start| start.target)
     }
 
     /// Puts the request into the queue, and requests the start that `start_decision` names, if any.
     pub(super) fn wait(&mut self, start_decision: StartDecision, inputs: &RoutingInputs<'_, S>) -> Choice {
         self.await_start(start_decision, inputs);
-        let awaits_only_start = self.awaited_start.as_ref().is_some_and(|start| start.is_only_option);
+        let awaits_only_start = self.waiting.start.as_ref().is_some_and(|start| start.is_only_option);
         // A request waits for the start of a preferred Machine, but not for a free slot at it.
         if !awaits_only_start && self.drop_preferred_machine(inputs) {
             return Choice::Reconsider;
@@ -77,50 +34,50 @@ impl<S: EdgeResources> Routing<S> {
         if let Err(error) = self.charge_retry(inputs) {
             return Choice::Fail(error);
         }
-        self.relay_state = RelayState::Allowed;
+        self.tries.relay_state = RelayState::Allowed;
         self.readmit_refused();
         if let Err(QueueFull) = self.enter_queue(inputs) {
             let error = RoutingError::new(Cause::QueueFull, ErrorCode::PR04);
             return Choice::Fail(error.because("too many requests wait already"));
         }
-        let until = match &self.queue_entry {
+        let until = match &self.waiting.queued {
             Some(queued) if !awaits_only_start || self.has_preferred_machine() => queued.until,
             Some(_) | None => self.deadline,
         };
-        Choice::Wait(Wait::Turn { until, or_snapshot_change: self.awaited_start.is_some() })
+        Choice::Wait(Wait::Turn { until, or_snapshot_change: self.waiting.start.is_some() })
     }
 
     /// Keeps the request's position in the queue, or adds the request at the end.
     fn enter_queue(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), QueueFull> {
         let (filter, now) = (self.machine_filter(), inputs.now);
-        if let Some(queued) = &mut self.queue_entry {
+        if let Some(queued) = &mut self.waiting.queued {
             queued.turn_wait_began = now;
             queued.place.keep_waiting(filter);
             return Ok(());
         }
         let place = inputs.shared.join(self.service(), filter)?;
         let max_wait = if self.has_preferred_machine() {
-            self.timeouts.queue.min(PREFERRED_START)
+            self.arrival.timeouts.queue.min(PREFERRED_START)
         } else {
-            self.timeouts.queue
+            self.arrival.timeouts.queue
         };
         let until = self.deadline.min(now + max_wait);
-        self.queue_entry =
+        self.waiting.queued =
             Some(Box::new(Queued { place, since: now, until, turn_wait_began: now, turn_began: now }));
         Ok(())
     }
 
     /// A wait has ended.
     pub fn on_wake(&mut self, woken: Woken, inputs: &RoutingInputs<'_, S>) {
-        let Some(queued) = &mut self.queue_entry else { return };
+        let Some(queued) = &mut self.waiting.queued else { return };
         queued.turn_began = inputs.now;
         let waited = inputs.now.saturating_duration_since(queued.turn_wait_began);
-        let start = self.awaited_start.as_ref().map(|start| Awaited::new(start.target, start.is_only_option));
+        let start = self.waiting.start.as_ref().map(|start| Awaited::new(start.target, start.is_only_option));
         self.log(inputs.now).queued(waited, woken == Woken::Turn, start);
         if woken == Woken::Turn || self.drop_preferred_machine(inputs) {
             return;
         }
-        let (cause, code, why) = match &self.awaited_start {
+        let (cause, code, why) = match &self.waiting.start {
             Some(start) if start.is_only_option => {
                 (Cause::NotStarted, ErrorCode::PM03, "none came up in time")
             }
@@ -136,32 +93,32 @@ impl<S: EdgeResources> Routing<S> {
     /// Records which start the request waits for, and requests the start if it is new.
     fn await_start(&mut self, start_decision: StartDecision, inputs: &RoutingInputs<'_, S>) {
         let (target, is_only_option) = match start_decision {
-            StartDecision::Nothing => return self.awaited_start = None,
+            StartDecision::Nothing => return self.waiting.start = None,
             StartDecision::StartAndProceed(target) => (target, false),
             StartDecision::Wait(target) | StartDecision::WaitUntilReady(target) => (target, true),
         };
-        self.wait_history.record(start_decision, inputs.now_ms);
-        let existing = self.awaited_start.take().filter(|start| start.guard.is_for(self.app, target));
+        self.waiting.history.record(start_decision, inputs.now_ms);
+        let existing = self.waiting.start.take().filter(|start| start.guard.is_for(self.route.app, target));
         let request_start = || {
             inputs.shared.count(Event::StartWanted);
-            inputs.shared.await_start(self.app, self.port.number(), target)
+            inputs.shared.await_start(self.route.app, self.arrival.port.number(), target)
         };
         let guard = existing.map(|start| start.guard).or_else(request_start);
-        self.awaited_start = guard.map(|guard| AwaitedStart { guard, target, is_only_option });
+        self.waiting.start = guard.map(|guard| AwaitedStart { guard, target, is_only_option });
     }
 
     /// Leaves the queue and adds the time in it to the total.
     pub(super) fn leave_queue(&mut self) {
-        if let Some(queued) = self.queue_entry.take() {
+        if let Some(queued) = self.waiting.queued.take() {
             let waited = queued.turn_began.saturating_duration_since(queued.since);
-            self.time_in_queues = Some(self.time_in_queues.unwrap_or_default() + waited);
+            self.history.time_in_queues = Some(self.history.time_in_queues.unwrap_or_default() + waited);
         }
     }
 
     /// Leaves the queue and stops waiting for a start.
     pub(super) fn stop_waiting(&mut self) {
         self.leave_queue();
-        self.awaited_start = None;
-        self.wait_history = WaitHistory::default();
+        self.waiting.start = None;
+        self.waiting.history = WaitHistory::default();
     }
 }

@@ -7,8 +7,9 @@ use skein_model::code::ErrorCode;
 use skein_model::id::{AppId, MachineId};
 use skein_model::snapshot::AppView;
 
-use super::replays::Accepted;
+use super::resources::{EdgeResources, Event, RoutingInputs};
 use super::rewrite::RequestRewrite;
+use super::state::{Accepted, ReplayCacheState};
 use super::{Routing, RoutingError};
 use crate::explain::CacheEvent;
 use crate::replay::Replay;
@@ -17,33 +18,6 @@ use crate::replay::cache::invalidation::route_of;
 use crate::replay::cache::table::{Entry, InsertResult};
 use crate::replay::cache::{CONTROL_HEADER, Status, asks_for_bypass};
 use crate::replay::client_selection::ClientSelection;
-use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
-
-/// The state of a request in the replay cache.
-#[derive(Debug)]
-pub struct ReplayCacheState {
-    /// The app that the client addressed. Its instructions are cached.
-    origin: AppId,
-    key: CacheKey,
-    /// The Machines and regions that the client selects, needed if the cached target is unavailable.
-    selection: ClientSelection,
-    /// The entry that routed the request, until an app sends a new instruction or the request returns to its
-    /// origin.
-    hit: Option<Arc<Entry>>,
-    /// Whether the client bypasses the cache and is allowed to.
-    is_bypassed: bool,
-    /// Whether the next instruction of the origin may be cached under `key`.
-    may_cache: bool,
-    /// The mark of the cache when the request was sent to the origin.
-    mark: u64,
-}
-
-impl ReplayCacheState {
-    /// Creates the state of a request for `origin`. `mark` is the mark of the cache when the request arrived.
-    pub fn new(origin: AppId, key: CacheKey, selection: ClientSelection, mark: u64) -> Box<Self> {
-        Box::new(Self { origin, key, selection, hit: None, is_bypassed: false, may_cache: true, mark })
-    }
-}
 
 /// Whether the client asks to bypass the cache.
 fn skips_cache(headers: &HeaderMap) -> bool {
@@ -92,10 +66,11 @@ impl<S: EdgeResources> Routing<S> {
         self.redirect(app, &entry.replay, entry.source, inputs)?;
         self.log(inputs.now).replayed_from_cache(&entry.description);
         inputs.shared.count(Event::CacheHit);
-        if self.app != origin {
-            inputs.shared.count_request(self.app, inputs.now_ms);
+        if self.route.app != origin {
+            inputs.shared.count_request(self.route.app, inputs.now_ms);
         }
-        self.rewrite = Some(Box::new(RequestRewrite::from_cached_replay(self.replays, &entry.replay)));
+        self.replay.rewrite =
+            Some(Box::new(RequestRewrite::from_cached_replay(self.replay.count, &entry.replay)));
         self.log_preferred_unavailable(inputs);
         Ok(())
     }
@@ -108,7 +83,9 @@ impl<S: EdgeResources> Routing<S> {
     /// Routes the request to its origin if no Machine of the cached target can take it. Returns whether it
     /// did. If the target's Machines are full, the request waits for them instead, as after any replay.
     pub(super) fn return_to_origin(&mut self, error: &RoutingError, inputs: &RoutingInputs<'_, S>) -> bool {
-        let is_too_late = self.has_reached_app || !self.is_replayable || self.time_left(inputs.now).is_zero();
+        let is_too_late = self.history.has_reached_app
+            || !self.history.is_replayable
+            || self.time_left(inputs.now).is_zero();
         if is_too_late || error.code == ErrorCode::PR04 {
             return false;
         }
@@ -123,7 +100,7 @@ impl<S: EdgeResources> Routing<S> {
         );
         let Some(app) = inputs.snapshot.apps.get(&origin) else { return false };
         self.route_to(origin, Default::default());
-        (self.rewrite, self.fallback, self.replays) = (None, None, 0);
+        (self.replay.rewrite, self.replay.fallback, self.replay.count) = (None, None, 0);
         self.apply_selection(app, selection);
         true
     }
@@ -136,7 +113,7 @@ impl<S: EdgeResources> Routing<S> {
         key: impl FnOnce(&AppView) -> Option<CacheKey>,
         inputs: &RoutingInputs<'_, S>,
     ) -> Status {
-        let (app, mark, replay) = (accepted.app, self.mark, &accepted.replay);
+        let (app, mark, replay) = (accepted.app, self.arrival.mark, &accepted.replay);
         let new_state = || {
             Some(ReplayCacheState::new(
                 app,
@@ -153,7 +130,7 @@ impl<S: EdgeResources> Routing<S> {
         let fields = accepted.cache.clone().with(replay);
         let may_cache = std::mem::take(&mut cache_state.may_cache) && app == cache_state.origin;
         if fields.invalidate {
-            if self.app == cache_state.origin {
+            if self.route.app == cache_state.origin {
                 self.log(inputs.now).cached(CacheEvent::Invalidated, "", "");
                 // Instructions after this invalidation are newer and may be cached, unless the transform
                 // changes the request.

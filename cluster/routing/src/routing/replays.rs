@@ -4,16 +4,18 @@ use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderValue};
 use skein_model::code::ErrorCode;
-use skein_model::id::{AppId, MachineId};
-use skein_model::region::RegionCode;
+use skein_model::id::MachineId;
 use skein_model::snapshot::{AppView, MachineView};
 
+use super::resources::{EdgeResources, Event, RoutingInputs};
 use super::rewrite::RequestRewrite;
+use super::state::{Accepted, FallbackRoute};
 use super::{Cause, Routing, RoutingError};
-use crate::replay::cache::cache_fields::{self, CacheFields};
+use crate::replay;
+use crate::replay::cache::cache_fields;
+use crate::replay::cache::cache_fields::CacheFields;
 use crate::replay::fallback::{FallbackTarget, Reason};
-use crate::replay::{self, Form, Replay};
-use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
+use crate::replay::{Form, Replay};
 
 /// Minimum time that remains for a request after a replay instruction or after its return from a failed
 /// replay, even if the request's time limit has passed.
@@ -31,23 +33,6 @@ pub struct Instruction<'a> {
     pub source: &'a MachineView,
     /// The longest path that the instruction may set, in bytes.
     pub max_path: usize,
-}
-
-/// An instruction that is followed after the client's body has been read.
-#[derive(Debug)]
-pub(super) struct Accepted {
-    pub(super) replay: Replay,
-    form: Form,
-    pub(super) cache: CacheFields,
-    /// The app of the Machine that sent the instruction.
-    pub(super) app: AppId,
-    pub(super) source: MachineId,
-    region: RegionCode,
-    fallback_target: Option<FallbackTarget>,
-    /// The request changes that were in effect for that Machine.
-    source_rewrite: Option<Box<RequestRewrite>>,
-    /// Why the target is unavailable, if the request then returns to its source.
-    refused: Option<RoutingError>,
 }
 
 /// The client's request, as needed for the target of a replay.
@@ -69,19 +54,6 @@ pub enum BodyError {
     NotSent,
 }
 
-/// How a request returns to its source if the replay fails.
-#[derive(Debug)]
-pub(super) struct FallbackRoute {
-    fallback_target: FallbackTarget,
-    /// Number of replays, including this one.
-    replays: u32,
-    since: Instant,
-    /// Number of attempts before the replay.
-    attempts: u32,
-    /// The request changes that were in effect for the Machine that sent the instruction.
-    source_rewrite: Option<Box<RequestRewrite>>,
-}
-
 impl RoutingError {
     /// The instruction is invalid.
     pub fn invalid_replay(why: impl Into<String>) -> Self {
@@ -97,13 +69,13 @@ impl RoutingError {
 impl<S: EdgeResources> Routing<S> {
     /// The Machine of the last attempt responded with a replay instruction.
     pub fn on_instruction(&mut self, instruction: &Instruction<'_>, inputs: &RoutingInputs<'_, S>) {
-        self.has_reached_app = true;
+        self.history.has_reached_app = true;
         self.leave_queue();
         // The Machine responded, so the replay that led to it succeeded. Its timeout does not apply to the
         // next.
-        (self.fallback, self.replay_until) = (None, None);
-        let source_rewrite = self.rewrite.take();
-        let Some(app) = inputs.snapshot.apps.get(&self.app) else {
+        (self.replay.fallback, self.replay.until) = (None, None);
+        let source_rewrite = self.replay.rewrite.take();
+        let Some(app) = inputs.snapshot.apps.get(&self.route.app) else {
             self.ended = Some(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
             return;
         };
@@ -115,7 +87,7 @@ impl<S: EdgeResources> Routing<S> {
         let fallback_target = FallbackTarget::of(&replay, app, source.record.id);
         let refused = match self.redirect(app, &replay, source.record.id, inputs) {
             Ok(()) => {
-                let hop = self.replays;
+                let hop = self.replay.count;
                 self.log(inputs.now).replay_requested(source, hop, Ok((&replay, form)));
                 inputs.shared.count(Event::Replayed);
                 None
@@ -131,12 +103,12 @@ impl<S: EdgeResources> Routing<S> {
                 Some(error)
             }
         };
-        if self.app != app.app.id {
+        if self.route.app != app.app.id {
             // The request counts as a new request for the target app.
-            inputs.shared.count_request(self.app, inputs.now_ms);
+            inputs.shared.count_request(self.route.app, inputs.now_ms);
         }
-        self.deadline = (self.began_at + self.timeouts.route).max(inputs.now + MIN_TIME);
-        self.accepted = Some(Box::new(Accepted {
+        self.deadline = (self.arrival.began_at + self.arrival.timeouts.route).max(inputs.now + MIN_TIME);
+        self.replay.accepted = Some(Box::new(Accepted {
             replay,
             form,
             cache: instruction.cache.clone(),
@@ -160,7 +132,7 @@ impl<S: EdgeResources> Routing<S> {
             let why = "a request that came back from a replay can't be replayed again";
             return Err(RoutingError::invalid_replay(why));
         }
-        if self.replays >= replay::MAX_REPLAYS {
+        if self.replay.count >= replay::MAX_REPLAYS {
             return Err(RoutingError::new(Cause::NotReplayed, ErrorCode::PA02));
         }
         let replay = replay::read(instruction.form, text, inputs.regions)
@@ -194,7 +166,7 @@ impl<S: EdgeResources> Routing<S> {
         if let (Some(machine), None) = (&replay.prefer_instance, &replay.instance) {
             self.prefer(target_app, machine);
         }
-        self.replays += 1;
+        self.replay.count += 1;
         Ok(())
     }
 
@@ -206,7 +178,7 @@ impl<S: EdgeResources> Routing<S> {
         error: RoutingError,
         inputs: &RoutingInputs<'_, S>,
     ) -> RoutingError {
-        let hop = self.replays;
+        let hop = self.replay.count;
         self.log(inputs.now).replay_requested(source, hop, Err((error.code, error.why.as_deref())));
         inputs.shared.count(Event::NotReplayed);
         RoutingError { why: None, ..error }
@@ -219,7 +191,7 @@ impl<S: EdgeResources> Routing<S> {
         key: impl FnOnce(&AppView) -> Option<cache_fields::CacheKey>,
         inputs: &RoutingInputs<'_, S>,
     ) {
-        let Some(accepted) = self.accepted.take() else { return };
+        let Some(accepted) = self.replay.accepted.take() else { return };
         let Client { headers, body, unix_us } = client;
         let src =
             replay::src_header(accepted.source, accepted.region, unix_us, accepted.replay.state.as_deref());
@@ -237,19 +209,19 @@ impl<S: EdgeResources> Routing<S> {
             }
         };
         let mut rewrite =
-            RequestRewrite::replayed(self.replays, &accepted.replay, accepted.form, src, headers);
+            RequestRewrite::replayed(self.replay.count, &accepted.replay, accepted.form, src, headers);
         if accepted.refused.is_none() {
             rewrite.set_cache_status(self.update_cache(&accepted, headers, key, inputs));
         }
-        self.rewrite = Some(Box::new(rewrite));
+        self.replay.rewrite = Some(Box::new(rewrite));
         let Accepted { replay, fallback_target, source_rewrite, refused, .. } = *accepted;
         if let Some(timeout) = replay.timeout {
             let until = inputs.now.checked_add(timeout);
             self.deadline = until.map_or(self.deadline, |until| until.min(self.deadline));
-            self.replay_until = Some(self.deadline);
+            self.replay.until = Some(self.deadline);
         }
-        let (replays, attempts, since) = (self.replays, self.attempts, inputs.now);
-        self.fallback = fallback_target.map(|fallback_target| {
+        let (replays, attempts, since) = (self.replay.count, self.history.attempts, inputs.now);
+        self.replay.fallback = fallback_target.map(|fallback_target| {
             Box::new(FallbackRoute { fallback_target, replays, since, attempts, source_rewrite })
         });
         self.log_preferred_unavailable(inputs);
@@ -258,20 +230,21 @@ impl<S: EdgeResources> Routing<S> {
 
     /// The deadline that the instruction sets for admission by its target, if any.
     pub fn replay_until(&self) -> Option<Instant> {
-        self.replay_until
+        self.replay.until
     }
 
     /// Routes the request back to its source after the replay ended with `error`, if the instruction has a
     /// fallback. Returns whether it did.
     pub(super) fn fall_back(&mut self, error: &RoutingError, inputs: &RoutingInputs<'_, S>) -> bool {
-        let Some(fallback) = self.fallback.take() else { return false };
+        let Some(fallback) = self.replay.fallback.take() else { return false };
         let FallbackRoute { fallback_target, replays, since, attempts, source_rewrite } = *fallback;
         if !inputs.snapshot.apps.contains_key(&fallback_target.app) {
             return false;
         }
-        let attempts = self.attempts - attempts;
+        let attempts = self.history.attempts - attempts;
         let reason = Reason::of(self.time_left(inputs.now).is_zero(), attempts);
         let last_attempt = self
+            .history
             .target
             .filter(|_| attempts > 0)
             .and_then(|(machine, node)| Some((machine, inputs.snapshot.nodes.get(&node)?.record.region)));
@@ -282,8 +255,8 @@ impl<S: EdgeResources> Routing<S> {
         rewrite.set_replay_failed(&fallback_target.failed_header(last_attempt, reason, elapsed), reason);
         self.route_to(fallback_target.app, Default::default());
         self.return_to(fallback_target.source, fallback_target.fallback);
-        (self.rewrite, self.replays, self.replay_until) = (Some(rewrite), replays, None);
-        self.deadline = (self.began_at + self.timeouts.route).max(inputs.now + MIN_TIME);
+        (self.replay.rewrite, self.replay.count, self.replay.until) = (Some(rewrite), replays, None);
+        self.deadline = (self.arrival.began_at + self.arrival.timeouts.route).max(inputs.now + MIN_TIME);
         true
     }
 }

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use skein_model::code::ErrorCode;
 use skein_model::id::{AppId, MachineId, NodeNumber};
 use skein_model::region::Regions;
 use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::wire::Route as InvalidatedRoute;
 
-use super::choice::DecisionReport;
 use crate::autostop::wake;
+use crate::balance::{Constraint, Pick, Verdict};
 use crate::estimate::Estimates;
 use crate::queue::{MachineFilter, QueueFull, ServiceKey};
 use crate::replay::Replay;
@@ -148,4 +149,17 @@ pub enum Event {
     CacheMiss,
     /// The client of a replayed request bypassed the cache.
     CacheBypassed,
+}
+
+/// The inputs and the result of a routing decision, for observers such as the simulator's checks.
+#[derive(Debug)]
+pub struct DecisionReport<'a, 's> {
+    /// The request's constraint on Machines.
+    pub constraint: &'a Constraint,
+    /// The verdict on each Machine of the app.
+    pub verdicts: &'a [Verdict<'s>],
+    /// The selected Machine, or the error code if there is none.
+    pub picked: Result<&'a Pick<'s>, ErrorCode>,
+    /// Whether the request is sent to the selected Machine instead of waiting.
+    pub should_send: bool,
 }

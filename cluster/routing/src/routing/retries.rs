@@ -6,10 +6,12 @@ use skein_model::code::ErrorCode;
 use skein_model::snapshot::MachineView;
 use skein_model::wire::RefuseReason;
 
-use super::{AttemptTarget, Cause, RelayState, Routing, RoutingError};
+use super::resources::{EdgeResources, Event, RoutingInputs};
+use super::state::RelayState;
+use super::{AttemptTarget, Cause, Routing, RoutingError};
 use crate::autostop::wake::TemporaryRefusal;
-use crate::retry::{self, Attempted, Failure, Next};
-use crate::routing::resources::{EdgeResources, Event, RoutingInputs};
+use crate::retry;
+use crate::retry::{Attempted, Failure, Next};
 
 /// How many failures with [`Failed::is_stale`] a request may have, at all Machines together, before each further
 /// one excludes its Machine.
@@ -70,7 +72,7 @@ impl<S: EdgeResources> Routing<S> {
     pub(super) fn skip_unreachable_machine(&mut self, machine: &MachineView, inputs: &RoutingInputs<'_, S>) {
         let failed = Failed::new(Failure::Refused(RefuseReason::Unreachable));
         // Nothing was sent, so the request can be repeated.
-        let request = Repeatable { is_idempotent: true, is_replayable: self.is_replayable };
+        let request = Repeatable { is_idempotent: true, is_replayable: self.history.is_replayable };
         self.record_failure(machine, failed, request, inputs);
     }
 
@@ -82,19 +84,19 @@ impl<S: EdgeResources> Routing<S> {
         inputs: &RoutingInputs<'_, S>,
     ) {
         let Failed { failure, code, load, is_stale, is_budget_charged, took } = failed;
-        self.last_failure = Some(code);
-        self.is_replayable = request.is_replayable;
+        self.history.last_failure = Some(code);
+        self.history.is_replayable = request.is_replayable;
         self.log(inputs.now).failed(machine, failure, load, is_stale, took);
         let has_reached_app = matches!(failure, Failure::Broken { reached_app: true, .. });
-        self.has_reached_app |= has_reached_app;
+        self.history.has_reached_app |= has_reached_app;
         if has_reached_app && !request.is_idempotent {
             // Returning the request to its source could repeat an action that the target has already done.
-            self.fallback = None;
+            self.replay.fallback = None;
         }
         let before_admission = retry::is_before_admission(failure);
-        self.failures += u32::from(!before_admission);
+        self.tries.failures += u32::from(!before_admission);
         let so_far = Attempted {
-            attempts: self.failures,
+            attempts: self.tries.failures,
             idempotent: request.is_idempotent,
             replayable: request.is_replayable,
             left: self.time_left(inputs.now),
@@ -111,24 +113,27 @@ impl<S: EdgeResources> Routing<S> {
                 return;
             }
         }
-        self.must_charge_retry |= !before_admission && !is_budget_charged;
-        if failure == Failure::Refused(RefuseReason::Unreachable) && self.relay_state == RelayState::Allowed {
-            self.relay_state = RelayState::Failed;
+        self.tries.must_charge_retry |= !before_admission && !is_budget_charged;
+        if failure == Failure::Refused(RefuseReason::Unreachable)
+            && self.tries.relay_state == RelayState::Allowed
+        {
+            self.tries.relay_state = RelayState::Failed;
         }
-        self.stale_failures += u32::from(is_stale);
-        if !is_stale || self.stale_failures > MAX_STALE {
+        self.tries.stale_failures += u32::from(is_stale);
+        if !is_stale || self.tries.stale_failures > MAX_STALE {
             let id = machine.record.id;
-            self.constraint.exclude.push(id);
+            self.route.constraint.exclude.push(id);
             if before_admission {
-                self.all_refusers.push(id);
+                self.refusals.machines.push(id);
             }
             if let Failure::Refused(reason) = failure {
-                self.refusers_available_soon
+                self.refusals
+                    .available_soon
                     .extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
             }
         }
-        self.refusals_by_full_machines += u32::from(failure == Failure::Refused(RefuseReason::Full));
-        self.failed_attempts_code = Some(match (failure, self.failed_attempts_code) {
+        self.refusals.by_full_machines += u32::from(failure == Failure::Refused(RefuseReason::Full));
+        self.tries.failed_attempts_code = Some(match (failure, self.tries.failed_attempts_code) {
             // A full Machine takes precedence over later reasons, since it may soon have a free slot.
             (Failure::Refused(RefuseReason::Full), _) | (_, Some(ErrorCode::PR04)) => ErrorCode::PR04,
             (Failure::Refused(reason), _) => retry::refusal_code(reason),
@@ -140,7 +145,9 @@ impl<S: EdgeResources> Routing<S> {
     /// Takes the retry for the next attempt from the app's budget. Call this only if there is another attempt
     /// to make, since a request that ends must not use up the budget.
     pub(super) fn charge_retry(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), RoutingError> {
-        if !std::mem::take(&mut self.must_charge_retry) || inputs.shared.take_retry(self.app, inputs.now_ms) {
+        if !std::mem::take(&mut self.tries.must_charge_retry)
+            || inputs.shared.take_retry(self.route.app, inputs.now_ms)
+        {
             return Ok(());
         }
         inputs.shared.count(Event::BudgetSpent);
@@ -150,9 +157,7 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Allows Machines that only refused the request to be tried again.
     pub(super) fn readmit_refused(&mut self) {
-        let refused = std::mem::take(&mut self.all_refusers);
-        self.constraint.exclude.retain(|machine| !refused.contains(machine));
-        self.refusers_available_soon.clear();
-        self.refusals_by_full_machines = 0;
+        let refused = std::mem::take(&mut self.refusals).machines;
+        self.route.constraint.exclude.retain(|machine| !refused.contains(machine));
     }
 }
