@@ -1,10 +1,11 @@
 //! Copies a tree under a temporary name, which it loses once the copy is on the disk.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs::{DirBuilder, File};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, ioctl_ficlone, linkat, mkdirat, mknodat, openat, readlinkat, renameat,
@@ -12,8 +13,9 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::walk::{Cursor, Entry, Step, open_handle, open_parent, walk};
-use crate::{LinkCounts, at, metadata, remove, resolve, sync_names};
+use crate::in_place::{LinkCounts, resolve};
+use crate::walk::{Cursor, Entry, Step, at, open_handle, open_parent, walk};
+use crate::{metadata, remove, sync_names};
 
 /// The number of bytes after which a copy checks whether it is cancelled.
 const CHUNK: u64 = 8 << 20;

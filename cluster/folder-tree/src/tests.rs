@@ -1,14 +1,17 @@
 use std::cell::Cell;
 use std::ffi::OsStr;
+use std::fs::File;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, FileTypeExt, chown, symlink};
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
 
 use rustix::fs::{CWD, FileType, Gid, Mode, RenameFlags, Uid, XattrFlags};
 use skein_testing::skipped;
 
 use super::*;
+use crate::walk::{Step, walk};
 
 /// A temporary folder with a `volume`, a folder `outside` with a file `secret`, and a place for a `copy`.
 struct Folders {

@@ -1,15 +1,13 @@
 //! Visits all entries of a tree by descriptors.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Metadata};
-use std::io;
+use std::fs::{File, Metadata};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags, openat};
-
-use crate::at;
 
 /// The number of folders that an error names. Deeper ones are left out.
 const MAX_NAMED_DEPTH: usize = 16;
@@ -162,4 +160,9 @@ impl Walk {
         path.extend(name);
         path
     }
+}
+
+/// Adds a path to an error. The path is quoted, because its names can contain control characters.
+pub(crate) fn at(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{path:?}: {error}"))
 }
