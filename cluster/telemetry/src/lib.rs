@@ -33,6 +33,13 @@ use export::Export;
 /// How long the shutdown of a node waits for the last spans to be sent.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The paths by which filters of earlier releases name modules, and the crates that hold these modules.
+const RELEASED_PATHS: [(&str, &str); 3] = [
+    ("skein::node", "skein_node"),
+    ("skein::api", "skein_api_server"),
+    ("skein::telemetry", "skein_telemetry"),
+];
+
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -78,13 +85,24 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     Ok(Telemetry(export))
 }
 
+/// Returns the filter with a copy of each directive that begins with one of [`RELEASED_PATHS`], for the crate.
+fn with_current_paths(filter: &str) -> String {
+    let copies = filter.split(',').flat_map(|directive| {
+        let copy = move |(released, current)| {
+            Some(format!(",{current}{}", directive.trim().strip_prefix(released)?))
+        };
+        RELEASED_PATHS.into_iter().filter_map(copy)
+    });
+    filter.to_owned() + &copies.collect::<String>()
+}
+
 /// The layer that writes log lines. It disables spans that no log line would show, because the libraries below create
 /// one for each packet.
 fn logs<S>(config: &TelemetryConfig) -> anyhow::Result<impl Layer<S> + use<S>>
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
 {
-    let filter = EnvFilter::try_new(&config.log)
+    let filter = EnvFilter::try_new(with_current_paths(&config.log))
         .with_context(|| format!("`log` is not a filter: {:?}; write for example \"info\"", config.log))?;
     // Exported spans are left out of the log: they would repeat the access log.
     let no_spans = Targets::new()

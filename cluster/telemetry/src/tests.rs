@@ -35,6 +35,21 @@ fn spans_that_are_neither_logged_nor_exported_are_disabled() {
 }
 
 #[test]
+fn filter_with_released_paths_selects_the_lines_of_the_crates() {
+    let filter = "warn,skein::node=debug,skein::node::health=off,skein::api::auth=info,skein::telemetry,skein::access=info";
+    let subscriber = tracing_subscriber::registry().with(logs(&config(filter)).unwrap());
+    tracing::subscriber::with_default(subscriber, || {
+        assert!(!tracing::debug_span!(target: "skein_node::run", "line").is_disabled());
+        assert!(tracing::trace_span!(target: "skein_node::run", "line").is_disabled());
+        assert!(tracing::error_span!(target: "skein_node::health", "line").is_disabled());
+        assert!(!tracing::info_span!(target: "skein_api_server::auth", "line").is_disabled());
+        assert!(tracing::info_span!(target: "skein_api_server::apps", "line").is_disabled());
+        assert!(!tracing::trace_span!(target: "skein_telemetry::export", "line").is_disabled());
+        assert!(!tracing::info_span!(target: "skein::access", "line").is_disabled());
+    });
+}
+
+#[test]
 fn invalid_collector_address_is_shown_in_the_error() {
     let config = TelemetryConfig { otlp: vec!["not an address".into()], ..config("info") };
     let error = super::export(&config, &Environment::default()).unwrap_err();
