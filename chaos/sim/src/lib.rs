@@ -1,4 +1,4 @@
-//! A simulator that runs the production logic of `skein-core` and `skein-cluster` for many nodes on a
+//! A simulator that runs the production logic of `skein-routing` and `skein-cluster` for many nodes on a
 //! virtual clock and a virtual network.
 //!
 //! A seed always produces the same run ([`run::Plan`]): events are data ([`input`]), every random

@@ -1,7 +1,5 @@
 //! Tests of load balancing, queueing, autostart and autostop, as scenarios in the simulated world.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
-
 use std::collections::BTreeMap;
 
 use skein_routing::queue::Bounds;

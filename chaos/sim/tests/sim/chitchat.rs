@@ -1,7 +1,5 @@
 //! Tests of the real chitchat over the simulated network.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
-
 use std::time::Duration;
 
 use skein_cluster::Members;

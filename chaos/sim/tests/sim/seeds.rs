@@ -1,7 +1,5 @@
 //! Runs fixed seeds and a new one, and checks that runs are reproducible.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
-
 use std::process::{Command, Output};
 
 use proptest::prelude::*;
@@ -31,11 +29,11 @@ fn drained_node_does_not_keep_a_request_from_starting_another_machine() {
     check_seed(3_899_794_142);
 }
 
+/// The seed is random only on request, because a rare failure would otherwise be blamed on an unrelated change.
 #[test]
 fn new_seed_breaks_no_invariant() {
-    let seed = Entropy::default().next_u64() >> 32;
-    println!("fresh seed {seed}");
-    check_seed(seed);
+    let is_random = std::env::var_os("SKEIN_SIM_RANDOM").is_some();
+    check_seed(if is_random { Entropy::default().next_u64() >> 32 } else { 11 });
 }
 
 fn log_of(seed: &str) -> Output {
