@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::args::Args;
 use crate::figure::{Figure, SATURATED};
 use crate::load::Load;
 use crate::process;
@@ -113,9 +114,16 @@ fn valid_rounds(rounds: Vec<Vec<Sample>>) -> Vec<Vec<Sample>> {
     if saturated.is_empty() { rounds } else { saturated }
 }
 
-/// Returns the processor time that these processes have used.
-pub(crate) fn cpu_time(pids: &[u32]) -> anyhow::Result<Duration> {
-    pids.iter().map(|pid| process::cpu_time(*pid)).sum()
+pub(crate) fn rounds(args: &Args) -> Rounds {
+    Rounds { count: args.rounds, time: Duration::from_secs(args.seconds) }
+}
+
+pub(crate) fn settings(args: &Args) -> String {
+    format!(
+        "medians of {} interleaved rounds of {} s, {} keep-alive connections, 100-byte bodies, 1 core; \
+         1 % of Skein's requests traced",
+        args.rounds, args.seconds, args.connections
+    )
 }
 
 #[cfg(test)]

@@ -13,11 +13,9 @@ mod up;
 mod wake;
 
 use std::pin::Pin;
-use std::time::Duration;
 
 use crate::Args;
 use crate::report::Report;
-use crate::rounds::Rounds;
 
 type Measurement<'a> = Pin<Box<dyn Future<Output = anyhow::Result<Report>> + 'a>>;
 
@@ -144,16 +142,4 @@ pub(crate) fn find(name: &str) -> Result<&'static Row, String> {
 pub(crate) fn help() -> String {
     let lines = ROWS.iter().map(|row| format!("  {:<12} {}\n", row.name, row.summary));
     format!("Rows:\n{}", lines.collect::<String>())
-}
-
-fn rounds(args: &Args) -> Rounds {
-    Rounds { count: args.rounds, time: Duration::from_secs(args.seconds) }
-}
-
-fn settings(args: &Args) -> String {
-    format!(
-        "medians of {} interleaved rounds of {} s, {} keep-alive connections, 100-byte bodies, 1 core; \
-         1 % of Skein's requests traced",
-        args.rounds, args.seconds, args.connections
-    )
 }

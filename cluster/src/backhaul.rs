@@ -6,10 +6,13 @@
 //! the other end, is identified by the number and key in its certificate, never by its address.
 
 mod ask;
+mod close_codes;
 mod conn;
+mod counters;
 mod datagram;
 mod endpoint;
 mod halves;
+mod parts;
 mod peer;
 mod peers;
 mod serve;
@@ -19,7 +22,7 @@ mod types;
 mod unread;
 mod unverified;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -27,12 +30,17 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use endpoint::Cores;
+pub(crate) use close_codes::JOIN_ENDED;
+use close_codes::{OWN_IDENTITY, REMOVED, SHUTDOWN};
+pub(crate) use counters::Counters;
+use counters::count;
 pub use endpoint::enlarge_buffers;
 use imbl::OrdMap;
+pub use parts::Backhaul;
+use parts::{BackhaulParts, Handlers};
 use peer::Peer;
 pub use peers::{PeerReport, Peers};
-use quinn::{ConnectionError, Endpoint, VarInt};
+use quinn::{ConnectionError, Endpoint};
 use skein_model::NodeNumber;
 use skein_model::region::Regions;
 use skein_model::wire::{Frame, Open, OpenTerminal, Outbound, Preamble};
@@ -46,105 +54,15 @@ pub use types::{
     AskError, BackhaulConfig, BackhaulCounts, BackhaulError, Inbound, JoinPolicy, OpenError, PeerRecord,
 };
 
-use crate::entropy::{self, Entropy};
+use crate::entropy::Entropy;
 use crate::identity::{Identity, certificate_name};
-use crate::link::{self, LinkTable, canonical};
+use crate::link::{LinkTable, canonical};
 use crate::supervision::{TaskSupervisor, Tasks};
-use crate::{BoxFuture, clock};
-
-// The codes with which connections are closed.
-
-/// The node is shutting down.
-const SHUTDOWN: VarInt = VarInt::from_u32(0);
-/// A newer connection with the same node replaced this connection.
-const REPLACED: VarInt = VarInt::from_u32(1);
-/// The peer is not a member or not the expected one, or supports no protocol version of this node.
-const NOT_A_MEMBER: VarInt = VarInt::from_u32(2);
-/// The node was removed from the cluster.
-const REMOVED: VarInt = VarInt::from_u32(3);
-/// The connection of a joining node is no longer needed, or the node broke the join protocol.
-pub(crate) const JOIN_ENDED: VarInt = VarInt::from_u32(4);
-/// The peer presented this node's own identity. The close reason is [`BackhaulParts::process_id`].
-const OWN_IDENTITY: VarInt = VarInt::from_u32(5);
-/// The peer did not answer in time.
-const PEER_TIMED_OUT: VarInt = VarInt::from_u32(6);
+use crate::{BoxFuture, clock, entropy, link};
 
 /// How many refusals in a row this node needs before it accepts that it was removed. A single
 /// member may not know yet that the key was admitted again.
 const REMOVAL_REFUSALS: u32 = 3;
-
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    refused_connections: AtomicU64,
-    invalid_frames: AtomicU64,
-    failed_dials: AtomicU64,
-    lost_connections: AtomicU64,
-    gossip_dropped: AtomicU64,
-    pub(crate) joined: AtomicU64,
-    pub(crate) joins_refused: AtomicU64,
-    /// The second (since 1970) in which a connection or a join was last refused.
-    last_refusal_second: AtomicU64,
-}
-
-impl Counters {
-    /// Whether a refusal may be logged as a warning. At most one warning per second is allowed, so
-    /// that unknown clients cannot fill the disk.
-    pub(crate) fn may_log_refusal(&self) -> bool {
-        let second = clock::unix_ms() / 1_000;
-        self.last_refusal_second.swap(second, Ordering::Relaxed) != second
-    }
-}
-
-fn count(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
-}
-
-/// The connections of this node with its peers. Clones share them.
-#[derive(Clone)]
-pub struct Backhaul(Arc<BackhaulParts>);
-
-struct Handlers {
-    inbound: Arc<dyn Inbound>,
-    join_policy: Arc<dyn JoinPolicy>,
-}
-
-struct BackhaulParts {
-    config: BackhaulConfig,
-    identity: Arc<Identity>,
-    /// Identifies this process among processes with the same identity: the start time in
-    /// microseconds, then random bytes. The value of an older process is smaller.
-    process_id: [u8; 16],
-    endpoint: Endpoint,
-    client: quinn::ClientConfig,
-    /// The simulated distances and faults of the links to peers.
-    links: LinkTable,
-    /// The round trip to each peer, and whether the peer is suspect.
-    proximity: Arc<Peers>,
-    /// The connections with each peer.
-    peers: ArcSwap<OrdMap<NodeNumber, Arc<Peer>>>,
-    /// The addresses of all members in the registry. Peers listen on them and dial from them.
-    addresses: ArcSwap<HashSet<SocketAddr>>,
-    /// Held while the set of peers changes.
-    peers_lock: Mutex<()>,
-    /// The SHA-256 of the public keys of removed nodes.
-    fenced: ArcSwap<BTreeSet<[u8; 32]>>,
-    /// The number of times in a row that members refused this node because it was removed.
-    removal_refusals: watch::Sender<u32>,
-    handlers: OnceLock<Handlers>,
-    serving: watch::Sender<bool>,
-    counters: Counters,
-    /// The runtime for tasks that answer queries and manage connections.
-    runtime: Handle,
-    /// The runtimes for tasks that carry packets and requests.
-    cores: Cores,
-    /// Restarts the tasks that keep the connections to peers open.
-    supervisor: Arc<dyn TaskSupervisor>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
-    /// Stops the task that sends delayed packets of simulated links. It is cancelled last, so that
-    /// peers receive the closing messages.
-    stop_delivery: CancellationToken,
-}
 
 fn process_id() -> [u8; 16] {
     let mut process_id = entropy::secret::<16>();
@@ -482,70 +400,6 @@ impl Backhaul {
         };
         tokio::time::timeout(timeout, opening).await.map_err(|_| OpenError::Timeout(to))?
     }
-}
-
-impl BackhaulParts {
-    /// Runs a task until backhaul is closed.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(task), &self.runtime);
-    }
-
-    /// Like [`Self::spawn`], but on the given core, for tasks that carry packets.
-    fn spawn_on(&self, core: &Handle, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(task), core);
-    }
-
-    /// Runs a task that ends with its stream. The tasks are spread over the cores; this is cheaper
-    /// than [`Self::spawn`].
-    fn spawn_stream(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(task, self.cores.next());
-    }
-
-    /// Runs a task that answers a query and ends with its stream.
-    fn spawn_answer(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(task, &self.runtime);
-    }
-
-    /// Returns the peer with this number. It is created if the registry does not list it yet.
-    fn get_or_add_peer(&self, number: NodeNumber) -> Arc<Peer> {
-        let _guard = self.peers_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let table = self.peers.load_full();
-        if let Some(peer) = table.get(&number) {
-            return Arc::clone(peer);
-        }
-        let peer = Arc::new(Peer::new(number, self.proximity.get_or_insert(number, None), &self.stop));
-        self.peers.store(Arc::new(table.update(number, Arc::clone(&peer))));
-        peer
-    }
-
-    /// Waits until [`Backhaul::serve`] has set the handlers, and returns them.
-    async fn handlers(&self) -> Option<&Handlers> {
-        if self.handlers.get().is_none() {
-            self.serving.subscribe().wait_for(|serving| *serving).await.ok()?;
-        }
-        self.handlers.get()
-    }
-
-    /// Records that a member refused this node because it was removed.
-    fn record_removal_refusal(&self) {
-        let accepted = |conn: &Arc<conn::Conn>| {
-            conn.accepted.load(Ordering::Relaxed) && conn.connection.close_reason().is_none()
-        };
-        let accepted_by_another = self.peers.load().values().any(|peer| peer.conns().iter().any(accepted));
-        self.removal_refusals.send_modify(|count| *count = if accepted_by_another { 0 } else { *count + 1 });
-    }
-
-    /// Returns the interval between probes of an idle peer.
-    fn probe_idle(&self) -> Duration {
-        let peers = self.peers.load().len() as u32;
-        idle_interval(peers).clamp(self.config.probe_busy, self.config.probe_idle)
-    }
-}
-
-/// Keeps the number of probes low: up to ten peers get at most 10 probes per second in total, and 50
-/// peers about 3, since gossip also detects dead nodes.
-fn idle_interval(peers: u32) -> Duration {
-    Duration::from_millis(100) * peers * peers.max(10) / 10
 }
 
 #[cfg(test)]

@@ -24,10 +24,10 @@ use skein_model::{NodeName, Random as _, RegionCode, codec};
 
 use crate::backhaul::tls::{provider, unusable};
 use crate::backhaul::{Counters, JOIN_ENDED, JoinPolicy, TlsError};
-use crate::clock;
 use crate::entropy::Entropy;
 use crate::identity::{Identity, IdentityError, NodeKey, sha256};
 use crate::token::{InvalidToken, JoinTokenText};
+use crate::{BoxFuture, clock};
 
 /// The maximum size of a join request, in bytes.
 const REQUEST_LIMIT: usize = 16 << 10;
@@ -89,8 +89,8 @@ pub enum JoinError {
 ///
 /// # Errors
 /// [`JoinError`]. The refusal of a member is final; an unreachable member is skipped.
-pub async fn join(token: &str, args: JoinArgs) -> Result<(Identity, JoinReply), JoinError> {
-    join_within(token, args, &Retries::default()).await
+pub fn join(token: &str, args: JoinArgs) -> BoxFuture<'_, Result<(Identity, JoinReply), JoinError>> {
+    Box::pin(async move { join_within(token, args, &Retries::default()).await })
 }
 
 /// The retry policy for members that cannot decide yet.

@@ -1,8 +1,11 @@
 //! The cluster layer of a node: identity, connections to other nodes, gossip, the registry, and the
 //! published snapshot.
 //!
-//! The decisions are in `skein-core`. This crate does the I/O, keeps the state, and publishes it as
+//! The decisions are in `skein-model`. This crate does the I/O, keeps the state, and publishes it as
 //! an immutable snapshot that readers load without a lock.
+//!
+//! Large functions that are not on the path of a request return a [`BoxFuture`]. As an `async fn`, each would be
+//! compiled again in every crate that awaits it, together with the generic code of openraft and redb.
 
 pub mod admission;
 pub mod backhaul;
@@ -41,7 +44,4 @@ pub use link::LinkTable;
 pub use local::{Destination, LastExit, LocalMachine, LocalPublisher, LocalReader, OwnAddresses, Upstream};
 pub use published_snapshot::{SnapshotPublisher, SnapshotReader};
 pub use sockets::NamespaceSockets;
-pub use supervision::{TaskSupervisor, Tasks};
-
-/// A boxed future that can be sent between threads.
-pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub use supervision::{BoxFuture, TaskSupervisor, Tasks};

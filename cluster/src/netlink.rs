@@ -1,103 +1,93 @@
 //! Reads and changes the kernel's network configuration over rtnetlink (`man 7 rtnetlink`).
 //!
-//! The existing crates need an async runtime. `machine-init`, the process that starts and supervises the
-//! processes of a Machine, also uses this module and has no such runtime. Numbers in messages have the native
-//! byte order.
+//! The socket blocks, because `machine-init`, the process that starts and supervises the processes of a Machine,
+//! also uses this module and has no async runtime.
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket,
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use nix::sys::socket::{self, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType};
 use skein_model::sixpn::outside::Route;
 
-/// The length in bytes of `nlmsghdr`, the header of each message.
-const HEADER_LENGTH: usize = 16;
-/// The length in bytes of `rtmsg`, which precedes the attributes of a route.
-const ROUTE_LENGTH: usize = 12;
-/// Makes the kernel return the matching entry of the routing table instead of the resolved route
-/// (`linux/rtnetlink.h`).
-const RTM_F_FIB_MATCH: u32 = 0x2000;
+/// Flags of a request that adds something and is acknowledged.
+const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
 
-/// An rtnetlink socket of the network namespace in which it was opened.
+/// An rtnetlink socket of the network namespace in which it was opened. Errors of the kernel keep their `errno`.
 #[derive(Debug)]
 pub struct Netlink(OwnedFd);
 
-/// A request to the kernel.
-#[derive(Debug)]
-pub struct Request(Vec<u8>);
-
-impl Request {
-    /// Creates a request of type `kind` with the given `NLM_F_` flags. `body` is the structure for this type, in parts.
-    pub fn new(kind: u16, flags: libc::c_int, body: &[&[u8]]) -> Self {
-        let flags = (libc::NLM_F_REQUEST | flags) as u16;
-        // The header: length (set when the request is sent), type, flags, sequence number and port.
-        let header: [&[u8]; 5] = [&[0; 4], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 4], &[0; 4]];
-        Self([&header[..], body].concat().concat())
-    }
-
-    /// Adds an attribute. The length of `value` must be a multiple of four bytes, because no
-    /// padding is added.
-    #[must_use]
-    pub fn attribute(mut self, kind: u16, value: &[u8]) -> Self {
-        debug_assert!(value.len().is_multiple_of(4), "attributes are padded to four bytes");
-        let length = 4 + value.len() as u16;
-        self.0.extend([length.to_ne_bytes(), kind.to_ne_bytes()].concat());
-        self.0.extend(value);
-        self
-    }
-}
-
 impl Netlink {
     /// Opens a socket in the network namespace of this thread.
-    ///
-    /// # Errors
-    /// An error from the kernel, for example if the process has no file descriptors left.
     pub fn open() -> io::Result<Self> {
-        let protocol = SockProtocol::NetlinkRoute;
-        Ok(Self(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?))
+        let (family, protocol) = (socket::AddressFamily::Netlink, SockProtocol::NetlinkRoute);
+        Ok(Self(socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?))
     }
 
-    /// Sends a request and returns the body of the answer. The body is empty if the request only
-    /// asks for an acknowledgement.
-    ///
-    /// # Errors
-    /// An error from the kernel, with its `errno`.
-    pub fn ask(&self, Request(mut bytes): Request) -> io::Result<Vec<u8>> {
-        let length = bytes.len() as u32;
-        bytes[..4].copy_from_slice(&length.to_ne_bytes());
-        sendto(self.0.as_raw_fd(), &bytes, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-        let mut answer = [0; 4 << 10];
-        let read = recv(self.0.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-        let malformed = || io::Error::from_raw_os_error(libc::EBADMSG);
-        let (header, body) = answer[..read].split_first_chunk::<HEADER_LENGTH>().ok_or_else(malformed)?;
-        if u16::from_ne_bytes([header[4], header[5]]) != libc::NLMSG_ERROR as u16 {
-            return Ok(body.to_vec());
-        }
-        // The code is 0 or a negative `errno`.
-        match body.first_chunk().map(|code| i32::from_ne_bytes(*code)).ok_or_else(malformed)? {
-            0 => Ok(Vec::new()),
-            code => Err(io::Error::from_raw_os_error(-code)),
-        }
+    /// Brings an interface up.
+    pub fn bring_up(&self, index: u32) -> io::Result<()> {
+        let mut link = LinkMessage::default();
+        (link.header.index, link.header.flags, link.header.change_mask) =
+            (index, LinkFlags::Up, LinkFlags::Up);
+        self.ask(RouteNetlinkMessage::NewLink(link), NLM_F_ACK).map(drop)
+    }
+
+    /// Sets the longest packet of an interface in bytes, and how many packets can wait to be sent.
+    pub fn set_limits(&self, index: u32, mtu: u32, queue_length: u32) -> io::Result<()> {
+        let mut link = LinkMessage::default();
+        link.header.index = index;
+        link.attributes = vec![LinkAttribute::Mtu(mtu), LinkAttribute::TxQueueLen(queue_length)];
+        self.ask(RouteNetlinkMessage::NewLink(link), NLM_F_ACK).map(drop)
+    }
+
+    /// Adds an address to an interface on whose link there is no other computer.
+    pub fn add_address(&self, index: u32, ip: IpAddr, prefix_bits: u8) -> io::Result<()> {
+        let mut address = AddressMessage::default();
+        (address.header.family, address.header.prefix_len, address.header.index) =
+            (family(ip), prefix_bits, index);
+        address.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
+        // Duplicate address detection would only cost time.
+        address.attributes.extend(ip.is_ipv6().then_some(AddressAttribute::Flags(AddressFlags::Nodad)));
+        self.ask(RouteNetlinkMessage::NewAddress(address), CREATE).map(drop)
+    }
+
+    /// Adds a default route through an interface, without a gateway. Its connections come from `source`.
+    pub fn add_default_route(&self, index: u32, source: IpAddr) -> io::Result<()> {
+        let mut route = RouteMessage::default();
+        route.header = RouteHeader {
+            address_family: family(source),
+            table: RouteHeader::RT_TABLE_MAIN,
+            protocol: RouteProtocol::Boot,
+            scope: if source.is_ipv4() { RouteScope::Link } else { RouteScope::Universe },
+            kind: RouteType::Unicast,
+            ..RouteHeader::default()
+        };
+        route.attributes = vec![RouteAttribute::Oif(index), RouteAttribute::PrefSource(source.into())];
+        self.ask(RouteNetlinkMessage::NewRoute(route), CREATE).map(drop)
     }
 
     /// Returns the route of a new connection from this host to `ip`.
     ///
     /// # Errors
     /// An error if there is no route, or if the route rejects packets.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other type of route delivers packets")]
     pub fn route_to(&self, ip: IpAddr) -> io::Result<Route> {
-        let answer = self.ask(route_request(ip, RTM_F_FIB_MATCH))?;
-        let [_, prefix_bits, _, _, _, _, _, kind, ..] = answer[..] else {
-            return Err(io::Error::from_raw_os_error(libc::EBADMSG));
-        };
-        match kind {
-            libc::RTN_UNICAST => Ok(Route::Unicast { prefix_bits }),
-            libc::RTN_LOCAL | libc::RTN_ANYCAST => Ok(Route::Local),
-            libc::RTN_BROADCAST | libc::RTN_MULTICAST => Ok(Route::Group),
-            // For example `unreachable` and `prohibit`. Most kernels report them as an error
-            // already.
+        // The flag asks for the matching entry of the routing table instead of the resolved route.
+        let route = self.route(ip, RouteFlags::FibMatch)?.header;
+        match route.kind {
+            RouteType::Unicast => Ok(Route::Unicast { prefix_bits: route.destination_prefix_length }),
+            RouteType::Local | RouteType::Anycast => Ok(Route::Local),
+            RouteType::Broadcast | RouteType::Multicast => Ok(Route::Group),
+            // For example `unreachable` and `prohibit`. Most kernels report them as an error already.
             _ => Err(io::ErrorKind::NetworkUnreachable.into()),
         }
     }
@@ -106,41 +96,54 @@ impl Netlink {
     ///
     /// # Errors
     /// As [`Self::route_to`].
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a route has dozens of other attributes")]
     pub fn source_for(&self, ip: IpAddr) -> io::Result<IpAddr> {
-        let answer = self.ask(route_request(ip, 0))?;
-        let source = attribute(answer.get(ROUTE_LENGTH..).unwrap_or_default(), libc::RTA_PREFSRC);
-        let source = source.and_then(|octets| match ip {
-            IpAddr::V4(_) => <[u8; 4]>::try_from(octets).ok().map(IpAddr::from),
-            IpAddr::V6(_) => <[u8; 16]>::try_from(octets).ok().map(IpAddr::from),
+        let source = self.route(ip, RouteFlags::empty())?.attributes.iter().find_map(|found| match found {
+            RouteAttribute::PrefSource(RouteAddress::Inet(source)) => Some(IpAddr::V4(*source)),
+            RouteAttribute::PrefSource(RouteAddress::Inet6(source)) => Some(IpAddr::V6(*source)),
+            _ => None,
         });
         source.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
     }
-}
 
-/// Creates a request for the route to an address.
-fn route_request(ip: IpAddr, flags: u32) -> Request {
-    let (family, octets) = match ip {
-        IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
-        IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
-    };
-    let bits = octets.len() as u8 * 8;
-    // `rtmsg`: family, prefix lengths of destination and source, TOS, table, protocol, scope, type,
-    // flags.
-    let body: [&[u8]; 2] = [&[family as u8, bits, 0, 0, 0, 0, 0, 0], &flags.to_ne_bytes()];
-    Request::new(libc::RTM_GETROUTE, 0, &body).attribute(libc::RTA_DST, &octets)
-}
-
-/// Returns the value of an attribute.
-fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let [length_low, length_high, kind_low, kind_high, ..] = *attributes else { return None };
-        let length = usize::from(u16::from_ne_bytes([length_low, length_high]));
-        let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes([kind_low, kind_high]) == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    fn route(&self, to: IpAddr, flags: RouteFlags) -> io::Result<RouteMessage> {
+        let mut route = RouteMessage::default();
+        (route.header.address_family, route.header.flags) = (family(to), flags);
+        route.header.destination_prefix_length = if to.is_ipv4() { 32 } else { 128 };
+        route.attributes = vec![RouteAttribute::Destination(to.into())];
+        let answer = self.ask(RouteNetlinkMessage::GetRoute(route), 0)?;
+        let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) = answer else {
+            return Err(io::Error::from_raw_os_error(libc::EBADMSG));
+        };
+        Ok(route)
     }
+
+    fn ask(
+        &self,
+        request: RouteNetlinkMessage,
+        flags: u16,
+    ) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
+        let mut request = NetlinkMessage::from(request);
+        request.header.flags = NLM_F_REQUEST | flags;
+        request.finalize();
+        let mut bytes = vec![0; request.buffer_len()];
+        request.serialize(&mut bytes);
+        socket::sendto(self.0.as_raw_fd(), &bytes, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
+        let mut answer = [0; 4 << 10];
+        let read = socket::recv(self.0.as_raw_fd(), &mut answer, MsgFlags::empty())?;
+        let answer = NetlinkMessage::deserialize(&answer[..read]).map_err(io::Error::other)?.payload;
+        // An error without a code is an acknowledgement.
+        if let NetlinkPayload::Error(error) = &answer
+            && error.code.is_some()
+        {
+            return Err(error.to_io());
+        }
+        Ok(answer)
+    }
+}
+
+fn family(ip: IpAddr) -> AddressFamily {
+    if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 #[cfg(test)]
@@ -213,6 +216,23 @@ mod tests {
             let found = in_namespace("ip link set lo up", move |netlink| netlink.source_for(to)).unwrap();
             assert!(found.is_err(), "there is no route");
         }
+    }
+
+    #[test]
+    fn added_addresses_and_default_routes_are_used() {
+        let setup = "ip link add near index 7 type veth peer name far; ip link set far up";
+        let own: [IpAddr; 2] = ["10.77.9.1", "fd77:9::1"].map(|ip| ip.parse().unwrap());
+        let sources = in_namespace(setup, move |netlink| {
+            netlink.set_limits(7, 1_420, 2_048).unwrap();
+            netlink.bring_up(7).unwrap();
+            for ip in own {
+                netlink.add_address(7, ip, 24).unwrap();
+                netlink.add_default_route(7, ip).unwrap();
+            }
+            assert_eq!(netlink.add_address(7, own[0], 24).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            ["192.0.2.1", "3fff::1"].map(|to| netlink.source_for(to.parse().unwrap()).unwrap())
+        });
+        sources.map_or_else(skipped, |sources| assert_eq!(sources, own));
     }
 
     fn skipped() {

@@ -8,30 +8,11 @@
 //! and is readable without a leader. A write ends within its own timeout, even if Raft gives no
 //! answer. A node whose log is older than what it has confirmed adds no entry and elects no node that lacks one.
 
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-
-use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use openraft::{Config, SnapshotPolicy};
-use skein_model::facts::{Facts, Outcome, Proposal};
-use skein_model::node_faults::DiskFaults;
-use skein_model::{NodeNumber, codec};
-use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, DropGuard};
-use ulid::Ulid;
-
-use crate::entropy::Entropy;
-use crate::metrics::Durations;
-use crate::supervision::TaskSupervisor;
-use crate::{BoxFuture, clock, database};
-
 mod absence;
 mod appends;
 mod candidacy;
 mod comparison;
+mod config;
 mod digest;
 mod disk;
 mod file;
@@ -41,6 +22,7 @@ mod mark;
 mod members;
 mod message;
 mod network;
+mod parts;
 mod propose;
 mod recover;
 mod snapshots;
@@ -51,22 +33,38 @@ mod trouble;
 mod types;
 mod view;
 
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
 pub use candidacy::{CHECK_INTERVAL, ElectionGuard};
 use comparison::Comparison;
-use disk::Disk;
+pub use config::{RegistryConfig, RegistryError};
 use link::Links;
 pub use link::RaftTransport;
 use message::{Request, Response};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use parts::Inner;
+pub use parts::RaftRegistry;
 pub use propose::{BootstrapError, ProposeError};
 pub use recover::Recovery;
+use skein_model::facts::{Facts, Outcome, Proposal};
+use skein_model::node_faults::DiskFaults;
+use skein_model::{NodeNumber, codec};
 use snapshots::SnapshotReceiver;
 use standing::Standing;
 pub use standing::{Divergence, Outdated};
-use state_machine::Published;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use transfer::transfer_time;
 pub use trouble::Trouble;
 use types::{Raft, Types};
 use view::RaftView;
+
+use crate::metrics::Durations;
+use crate::supervision::TaskSupervisor;
+use crate::{BoxFuture, clock, database};
 
 /// How long the other nodes may take to elect a leader and replace the votes of a node that leaves.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,135 +82,6 @@ pub trait Registry: Send + Sync + 'static {
     /// # Errors
     /// [`ProposeError`]. Only [`ProposeError::Refused`] guarantees that nothing changed.
     fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>>;
-}
-
-/// The configuration of a registry. [`RegistryConfig::new`] has the values for a real cluster.
-#[derive(Debug, Clone)]
-pub struct RegistryConfig {
-    /// This node's number. A number must never be used again with an empty file: the leader would
-    /// see a log that went backwards.
-    pub node: NodeNumber,
-    pub path: PathBuf,
-    /// Whether to create a missing file. Set it only for a node that has just joined or that starts
-    /// a cluster: a node that lost its file has lost its votes and must join again.
-    pub create: bool,
-    /// The interval of the leader's heartbeats. openraft also repeats a message after this time, so it should exceed
-    /// the longest round trip plus the time of a follower's disk write.
-    pub heartbeat: Duration,
-    /// The range of the random election timeout. A follower becomes a candidate after the upper
-    /// bound plus a random time from this range without a message from a leader. Both bounds must
-    /// exceed `heartbeat`.
-    pub election: (Duration, Duration),
-    /// The timeout of [`RaftRegistry::propose`]. A large command gets more time.
-    pub write_timeout: Duration,
-    /// How long this node's facts are trusted after it was last known to have all changes.
-    pub trust_for: Duration,
-    /// The number of voters once the cluster has that many nodes: 3 or 5.
-    pub voters: usize,
-    /// How long a voter may be unreachable or far behind before a learner replaces it.
-    pub replace_after: Duration,
-    /// The number of log entries after which a snapshot is made and the log is truncated.
-    pub snapshot_after: u64,
-    /// The number of entries kept in the log before a snapshot, for followers that are only
-    /// slightly behind.
-    pub keep: u64,
-}
-
-impl RegistryConfig {
-    /// Returns the usual values for `node` with its file at `path`.
-    pub fn new(node: NodeNumber, path: PathBuf) -> Self {
-        Self {
-            node,
-            path,
-            create: true,
-            // The longest round trip between two of the documented regions is 270 ms.
-            heartbeat: Duration::from_millis(400),
-            election: (Duration::from_millis(600), Duration::from_millis(1_200)),
-            write_timeout: Duration::from_secs(5),
-            trust_for: Duration::from_secs(15),
-            voters: 3,
-            replace_after: Duration::from_secs(300),
-            snapshot_after: 2_000,
-            keep: 500,
-        }
-    }
-
-    /// How long writes wait for a majority that does not answer and cannot be reached before they are
-    /// refused. Two heartbeats may get lost; openraft sends one every 1.5 intervals.
-    fn majority_grace(&self) -> Duration {
-        self.election.1.max(self.heartbeat * 4)
-    }
-
-    fn raft(&self) -> Config {
-        let ms = |duration: Duration| duration.as_millis() as u64;
-        Config {
-            cluster_name: "skein".into(),
-            heartbeat_interval: ms(self.heartbeat),
-            election_timeout_min: ms(self.election.0),
-            election_timeout_max: ms(self.election.1),
-            // The membership task enables elections when they are safe.
-            enable_elect: false,
-            max_payload_entries: 64,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
-            max_in_snapshot_log_to_keep: self.keep,
-            // Must exceed `snapshot_after`; otherwise a snapshot is sent where log entries would
-            // do.
-            replication_lag_threshold: self.snapshot_after * 2,
-            ..Config::default()
-        }
-    }
-}
-
-/// Why a registry could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum RegistryError {
-    /// Another process has the file open.
-    #[error("another node runs in this data directory: it has the registry {0}")]
-    InUse(PathBuf),
-    /// The file cannot be opened: the permissions do not allow it, or the file is damaged.
-    #[error(
-        "cannot open the registry {path}: {reason}; if the file is damaged, put a copy of the file back, or run \
-         `skein node remove NODE` at another node and then let this node join again with an empty data directory"
-    )]
-    Open { path: PathBuf, reason: String },
-    /// The file is missing, and the configuration does not allow a new one.
-    #[error(
-        "the registry {path} is gone, and with it what node {node} has agreed to; put a copy of the file back, or run \
-         `skein node remove NODE` at another node and then let this node join again with an empty data directory; \
-         a node that was alone begins a new cluster there"
-    )]
-    Missing {
-        path: PathBuf,
-        /// The number of this node.
-        node: NodeNumber,
-    },
-    /// The file is an older copy, and no other node exists that could have the missing entries.
-    #[error(
-        "the registry {path} is an older copy: it ends with entry {stored}, and this node has confirmed entry \
-         {confirmed}; put a newer copy back, or give up the later changes with `skein node recover --accept-copy`"
-    )]
-    Restored {
-        path: PathBuf,
-        /// The index of the file's last entry.
-        stored: u64,
-        /// The index of the last entry that the node had.
-        confirmed: u64,
-    },
-    /// The file belongs to a node with another number.
-    #[error("the registry {path} belongs to node {owner}, this is node {node}")]
-    OtherNode {
-        path: PathBuf,
-        /// The number of the node that the file belongs to.
-        owner: NodeNumber,
-        /// The number of this node.
-        node: NodeNumber,
-    },
-    /// The configuration is invalid; the message names the values.
-    #[error("the registry's configuration: {0}")]
-    Config(String),
-    /// openraft did not start, or [`Recovery`] failed.
-    #[error("the registry did not start: {0}")]
-    Start(String),
 }
 
 /// The state of a registry, for reports.
@@ -236,35 +105,6 @@ pub struct RegistryStatus {
     pub stopped: Option<String>,
 }
 
-/// A node's registry. Clones share it.
-#[derive(Clone)]
-pub struct RaftRegistry(Arc<Inner>);
-
-struct Inner {
-    config: RegistryConfig,
-    raft: Raft,
-    transport: Arc<dyn RaftTransport>,
-    published: watch::Receiver<Published>,
-    /// Keeps `published` open after Raft has stopped and dropped its state machine. Otherwise all tasks that follow the
-    /// facts would end, and the node with them.
-    _publisher: watch::Sender<Published>,
-    snapshot_receiver: SnapshotReceiver,
-    disk: Arc<Disk>,
-    comparison: Comparison,
-    /// The id that the registry's file got when it was created.
-    file_id: Ulid,
-    /// The number of append requests accepted from leaders.
-    leader_messages: Arc<AtomicU64>,
-    /// Whether this node is about to be removed from the cluster.
-    leaving: watch::Sender<bool>,
-    entropy: Mutex<Entropy>,
-    /// Held while the membership task runs.
-    running: Arc<tokio::sync::Mutex<()>>,
-    stop: CancellationToken,
-    /// Stops the membership task when the last clone is dropped without a shutdown.
-    _stop: DropGuard,
-}
-
 impl std::fmt::Debug for RaftRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Registry").field(&self.0.config.node).finish()
@@ -279,71 +119,73 @@ impl RaftRegistry {
     ///
     /// # Errors
     /// [`RegistryError`].
-    pub async fn open(
+    pub fn open(
         config: RegistryConfig,
         transport: Arc<dyn RaftTransport>,
         supervisor: &dyn TaskSupervisor,
-    ) -> Result<Self, RegistryError> {
-        let raft_config =
-            config.raft().validate().map_err(|error| RegistryError::Config(error.to_string()))?;
-        let (path, node) = (config.path.clone(), config.node);
-        if !config.create && !database::exists(&path) {
-            return Err(RegistryError::Missing { path, node });
-        }
-        let (log, state_machine) = file::open(path.clone(), node).await?;
-        let (disk, end) = (Arc::clone(&log.disk), log.mark.end());
-        if end.is_restored() && end.confirmed.alone {
-            disk.close().await;
-            let [stored, confirmed] =
-                [end.stored, end.confirmed.last].map(|last| last.map_or(0, |last| last.index));
-            return Err(RegistryError::Restored { path, stored, confirmed });
-        }
-        let (published, publisher) = (state_machine.watch(), state_machine.publisher());
-        let links = Links::new(Arc::clone(&transport), node.0, config.heartbeat);
-        let raft = Raft::new(node.0, Arc::new(raft_config), links.clone(), log.clone(), state_machine)
-            .await
-            .map_err(|error| RegistryError::Start(error.to_string()))?;
-        // The metrics are empty until Raft has handled its first message.
-        raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
-        let standing = watch::Sender::new(Standing::new(clock::now()));
-        let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
-        let (stop, leader_messages) = (CancellationToken::new(), Arc::<AtomicU64>::default());
-        let running = Arc::new(tokio::sync::Mutex::new(()));
-        let leaving = watch::Sender::new(false);
-        let membership = members::MembershipTask {
-            raft: raft.clone(),
-            facts: published.clone(),
-            transport: Arc::clone(&transport),
-            target_voters: config.voters,
-            replace_after: config.replace_after,
-            leaving: leaving.subscribe(),
-            leader_messages: Arc::clone(&leader_messages),
-            candidacy: ElectionGuard::new(config.election.1),
-            comparison: comparison.clone(),
-            stop: stop.clone(),
-            running: Arc::clone(&running),
-        };
-        let task = move |cancel| -> BoxFuture<'static, Result<(), String>> {
-            Box::pin(membership.clone().run(cancel))
-        };
-        supervisor.supervise("registry".to_owned(), Arc::new(task));
-        Ok(Self(Arc::new(Inner {
-            config,
-            raft,
-            transport,
-            published,
-            _publisher: publisher,
-            snapshot_receiver: SnapshotReceiver::default(),
-            disk,
-            comparison,
-            file_id: end.confirmed.file,
-            leader_messages,
-            leaving,
-            entropy: Mutex::default(),
-            running,
-            _stop: stop.clone().drop_guard(),
-            stop,
-        })))
+    ) -> BoxFuture<'_, Result<Self, RegistryError>> {
+        Box::pin(async move {
+            let raft_config =
+                config.raft().validate().map_err(|error| RegistryError::Config(error.to_string()))?;
+            let (path, node) = (config.path.clone(), config.node);
+            if !config.create && !database::exists(&path) {
+                return Err(RegistryError::Missing { path, node });
+            }
+            let (log, state_machine) = file::open(path.clone(), node).await?;
+            let (disk, end) = (Arc::clone(&log.disk), log.mark.end());
+            if end.is_restored() && end.confirmed.alone {
+                disk.close().await;
+                let [stored, confirmed] =
+                    [end.stored, end.confirmed.last].map(|last| last.map_or(0, |last| last.index));
+                return Err(RegistryError::Restored { path, stored, confirmed });
+            }
+            let (published, publisher) = (state_machine.watch(), state_machine.publisher());
+            let links = Links::new(Arc::clone(&transport), node.0, config.heartbeat);
+            let raft = Raft::new(node.0, Arc::new(raft_config), links.clone(), log.clone(), state_machine)
+                .await
+                .map_err(|error| RegistryError::Start(error.to_string()))?;
+            // The metrics are empty until Raft has handled its first message.
+            raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
+            let standing = watch::Sender::new(Standing::new(clock::now()));
+            let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
+            let (stop, leader_messages) = (CancellationToken::new(), Arc::<AtomicU64>::default());
+            let running = Arc::new(tokio::sync::Mutex::new(()));
+            let leaving = watch::Sender::new(false);
+            let membership = members::MembershipTask {
+                raft: raft.clone(),
+                facts: published.clone(),
+                transport: Arc::clone(&transport),
+                target_voters: config.voters,
+                replace_after: config.replace_after,
+                leaving: leaving.subscribe(),
+                leader_messages: Arc::clone(&leader_messages),
+                candidacy: ElectionGuard::new(config.election.1),
+                comparison: comparison.clone(),
+                stop: stop.clone(),
+                running: Arc::clone(&running),
+            };
+            let task = move |cancel| -> BoxFuture<'static, Result<(), String>> {
+                Box::pin(membership.clone().run(cancel))
+            };
+            supervisor.supervise("registry".to_owned(), Arc::new(task));
+            Ok(Self(Arc::new(Inner {
+                config,
+                raft,
+                transport,
+                published,
+                _publisher: publisher,
+                snapshot_receiver: SnapshotReceiver::default(),
+                disk,
+                comparison,
+                file_id: end.confirmed.file,
+                leader_messages,
+                leaving,
+                entropy: Mutex::default(),
+                running,
+                _stop: stop.clone().drop_guard(),
+                stop,
+            })))
+        })
     }
 
     /// Returns the facts as of the last entry applied on this node.
@@ -378,21 +220,23 @@ impl RaftRegistry {
     /// # Errors
     /// [`ProposeError::Timeout`] if no other node has taken over in time; this node continues as
     /// before.
-    pub async fn hand_over(&self) -> Result<(), ProposeError> {
-        self.0.leaving.send_replace(true);
-        let own = self.0.config.node.0;
-        let mut metrics = self.0.raft.metrics();
-        let others_lead = metrics.wait_for(|metrics| {
-            let votes = metrics.membership_config.membership().voter_ids().any(|id| id == own);
-            !votes && metrics.current_leader.is_some_and(|leader| leader != own)
-        });
-        let others_lead =
-            tokio::time::timeout(HANDOVER_TIMEOUT, others_lead).await.is_ok_and(|result| result.is_ok());
-        if !others_lead {
-            self.0.leaving.send_replace(false);
-            return Err(ProposeError::Timeout);
-        }
-        Ok(())
+    pub fn hand_over(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            self.0.leaving.send_replace(true);
+            let own = self.0.config.node.0;
+            let mut metrics = self.0.raft.metrics();
+            let others_lead = metrics.wait_for(|metrics| {
+                let votes = metrics.membership_config.membership().voter_ids().any(|id| id == own);
+                !votes && metrics.current_leader.is_some_and(|leader| leader != own)
+            });
+            let others_lead =
+                tokio::time::timeout(HANDOVER_TIMEOUT, others_lead).await.is_ok_and(|result| result.is_ok());
+            if !others_lead {
+                self.0.leaving.send_replace(false);
+                return Err(ProposeError::Timeout);
+            }
+            Ok(())
+        })
     }
 
     /// Answers a message from the registry of node `from`.
@@ -401,36 +245,40 @@ impl RaftRegistry {
     /// The reason why there is no answer, as text for the sender's log. A node that was removed
     /// from the cluster gets no answer: Raft does not inform it of the removal, and its votes would
     /// disturb elections.
-    pub async fn handle(&self, from: NodeNumber, message: Bytes) -> Result<Bytes, String> {
-        let request = codec::decode(&message).map_err(|error| error.to_string())?;
-        if self.state().was_removed(from) {
-            return Err(format!("node {from} was removed from the cluster"));
-        }
-        // openraft would block on this message, and on all later ones, until the disk has room.
-        if self.0.disk.disk_space.is_full() && !matches!(request, Request::Propose { .. } | Request::Report) {
-            return Err(Trouble::DiskFull.to_string());
-        }
-        let (raft, comparison) = (&self.0.raft, &self.0.comparison);
-        let response = match request {
-            Request::Append(request) => self.append(request).await?,
-            Request::Vote(request) => {
-                // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
-                let (last, own) = (request.last_log_id, comparison.log.mark.end());
-                if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
-                    return Err("the candidate may lack entries that this node has confirmed".to_owned());
+    pub fn handle(&self, from: NodeNumber, message: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move {
+            let request = codec::decode(&message).map_err(|error| error.to_string())?;
+            if self.state().was_removed(from) {
+                return Err(format!("node {from} was removed from the cluster"));
+            }
+            // openraft would block on this message, and on all later ones, until the disk has room.
+            if self.0.disk.disk_space.is_full()
+                && !matches!(request, Request::Propose { .. } | Request::Report)
+            {
+                return Err(Trouble::DiskFull.to_string());
+            }
+            let (raft, comparison) = (&self.0.raft, &self.0.comparison);
+            let response = match request {
+                Request::Append(request) => self.append(request).await?,
+                Request::Vote(request) => {
+                    // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
+                    let (last, own) = (request.last_log_id, comparison.log.mark.end());
+                    if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
+                        return Err("the candidate may lack entries that this node has confirmed".to_owned());
+                    }
+                    Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)
                 }
-                Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)
-            }
-            Request::Snapshot(part) => self.0.snapshot_receiver.receive(raft, from.0, part).await?,
-            Request::Propose { proposal, hops, patience_ms } => {
-                let longest = self.0.config.write_timeout + transfer_time(message.len());
-                let timeout = Duration::from_millis(patience_ms.into()).min(longest);
-                Response::Propose(self.attempt(&proposal, hops, timeout).await)
-            }
-            Request::Report => Response::Report(Box::new(comparison.report(from.0))),
-            Request::Lend(vote) => comparison.lend(from.0, vote).await.map(|()| Response::Lent)?,
-        };
-        Ok(codec::encode(&response).into())
+                Request::Snapshot(part) => self.0.snapshot_receiver.receive(raft, from.0, part).await?,
+                Request::Propose { proposal, hops, patience_ms } => {
+                    let longest = self.0.config.write_timeout + transfer_time(message.len());
+                    let timeout = Duration::from_millis(patience_ms.into()).min(longest);
+                    Response::Propose(self.attempt(&proposal, hops, timeout).await)
+                }
+                Request::Report => Response::Report(Box::new(comparison.report(from.0))),
+                Request::Lend(vote) => comparison.lend(from.0, vote).await.map(|()| Response::Lent)?,
+            };
+            Ok(codec::encode(&response).into())
+        })
     }
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<Response, String> {
@@ -457,16 +305,18 @@ impl RaftRegistry {
 
     /// Stops Raft and closes the file, which can then be opened again. Reads still work; writes
     /// fail.
-    pub async fn shutdown(&self) {
-        self.0.stop.cancel();
-        // Writes that wait for disk space fail. They were never acknowledged.
-        self.0.disk.disk_space.stop_waiting();
-        drop(self.0.running.lock().await);
-        if let Err(error) = self.0.raft.shutdown().await {
-            tracing::warn!(%error, "the registry's Raft instance ended with an error");
-        }
-        self.0.comparison.log.mark.sync().await;
-        self.0.disk.close().await;
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.stop.cancel();
+            // Writes that wait for disk space fail. They were never acknowledged.
+            self.0.disk.disk_space.stop_waiting();
+            drop(self.0.running.lock().await);
+            if let Err(error) = self.0.raft.shutdown().await {
+                tracing::warn!(%error, "the registry's Raft instance ended with an error");
+            }
+            self.0.comparison.log.mark.sync().await;
+            self.0.disk.close().await;
+        })
     }
 
     fn view(&self) -> RaftView {

@@ -13,7 +13,8 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::BoxFuture;
+/// A boxed future that can be sent between threads.
+pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Starts the task; each call starts it again. The task ends soon after the token is cancelled.
 /// `Ok` means that it has finished for good, an error is the reason of a failure.

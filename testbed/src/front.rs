@@ -20,6 +20,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use skein_api_types::{EndpointJson, EndpointRequest};
+use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -112,9 +113,7 @@ fn is_operator(headers: &HeaderMap, token: &str) -> bool {
     let presented =
         headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let presented = presented.strip_prefix("Bearer ").unwrap_or_default().as_bytes();
-    // Compares all bytes, so that the duration reveals nothing about the token.
-    let different = presented.iter().zip(token.as_bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-    presented.len() == token.len() && different == 0
+    presented.ct_eq(token.as_bytes()).into()
 }
 
 async fn describe(State(shared): State<FrontParts>) -> Response {

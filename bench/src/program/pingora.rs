@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::{Program, Running, StartResult, free_port, loopback, version};
+use super::running::{free_port, loopback, version};
+use super::{Program, Running, StartResult};
 use crate::process::{ChildGuard, command_line, on_cores};
 use crate::{Args, PROXY_CORE};
 

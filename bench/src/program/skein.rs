@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use hyper::Method;
+use hyper::http::request::Builder;
 use serde_json::Value;
 
-use super::{Program, Running, StartResult, version};
+use super::running::version;
+use super::{Program, Running, StartResult};
 use crate::app::REPLAY_REGION;
 use crate::{Args, LOAD_CORE, PROXY_CORE, process};
 
@@ -262,9 +265,10 @@ impl Cluster {
         self.json["nodes"].as_array().into_iter().flatten()
     }
 
-    /// Returns the operator's token.
-    pub(crate) fn token(&self) -> &str {
-        self.json["api"]["token"].as_str().unwrap_or_default()
+    /// Returns a request to the API with the operator's token.
+    pub(crate) fn request(&self, method: Method, url: &str) -> Builder {
+        let token = self.json["api"]["token"].as_str().unwrap_or_default();
+        Builder::new().method(method).uri(url).header("authorization", format!("Bearer {token}"))
     }
 }
 

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use super::{Program, Running, StartResult, free_port, loopback, missing, version};
+use super::running::{free_port, loopback, missing, version};
+use super::{Program, Running, StartResult};
 use crate::PROXY_CORE;
 use crate::process::{ChildGuard, command_line, on_cores};
 

@@ -4,7 +4,7 @@ use crate::Args;
 use crate::datagrams::{Echo, saturate};
 use crate::program::{DATAGRAMS, start_selected};
 use crate::report::{Better, Report};
-use crate::row::rounds;
+use crate::rounds::rounds;
 
 /// Measures how many datagrams with their responses a program forwards per second of processor time.
 pub(super) async fn exchange(args: &Args) -> anyhow::Result<Report> {

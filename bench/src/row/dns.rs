@@ -3,16 +3,18 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context as _;
+use hyper::Method;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::Args;
 use crate::dns_client::DnsClient;
 use crate::figure::Figure;
+use crate::http::Client;
 use crate::program::skein::{Cluster, Cores};
 use crate::program::{DNS, start_selected};
 use crate::report::{Better, Report, format_value};
-use crate::row::rounds;
+use crate::rounds::rounds;
 
 /// Measures the processor time of a query whose answer has the addresses of two Machines.
 pub(super) async fn query(args: &Args) -> anyhow::Result<Report> {
@@ -52,11 +54,9 @@ pub(super) async fn stop(args: &Args) -> anyhow::Result<Report> {
     let machine: Value = serde_json::from_str(&machine).context("read what `skein machine run` printed")?;
     let id = machine["id"].as_str().context("the Machine has no id")?;
     let api = cluster.json["nodes"][0]["api"].as_str().context("no API")?;
-    let call = async |method: reqwest::Method, verb: &str| -> anyhow::Result<()> {
+    let call = async |method: Method, verb: &str| -> anyhow::Result<()> {
         let url = format!("{api}/v1/apps/bench/machines/{id}/{verb}");
-        let answer = reqwest::Client::new().request(method, url).bearer_auth(cluster.token()).send().await?;
-        anyhow::ensure!(answer.status().is_success(), "{verb}: {}", answer.text().await?);
-        Ok(())
+        Client::new().send(cluster.request(method, &url)).await.map(drop)
     };
     let mut servers = Vec::new();
     for node in cluster.nodes() {
@@ -67,11 +67,11 @@ pub(super) async fn stop(args: &Args) -> anyhow::Result<Report> {
     for _ in 0..args.changes {
         wait_for_addresses(&mut servers, 1).await?;
         let begin = Instant::now();
-        call(reqwest::Method::POST, "stop").await?;
+        call(Method::POST, "stop").await?;
         wait_for_addresses(&mut servers, 0).await?;
         delays.push(begin.elapsed().as_secs_f64() * 1e3);
         // The address is removed from DNS before the process has exited.
-        call(reqwest::Method::GET, "wait?state=stopped").await?;
+        call(Method::GET, "wait?state=stopped").await?;
         cluster.skein(&["machines", "start", id])?;
     }
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);

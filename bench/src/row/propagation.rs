@@ -5,10 +5,12 @@
 //! so both times come from the same clock.
 
 use anyhow::Context as _;
+use hyper::Method;
 use serde_json::Value;
 
 use crate::Args;
 use crate::figure::Figure;
+use crate::http::Client;
 use crate::program::skein::{Cluster, Cores};
 use crate::report::{Better, Report, format_value};
 
@@ -22,14 +24,13 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
         .skein(&["machine", "run", "-a", "bench", "--region", &region, "--json", "--", "sleep", "3600"])?;
     let machine: Value = serde_json::from_str(&machine).context("read what `skein machine run` printed")?;
     let id = machine["id"].as_str().context("the Machine has no id")?.to_owned();
-    let client = reqwest::Client::new();
+    let client = Client::new();
     let api = cluster.json["nodes"][0]["api"].as_str().context("no API")?.to_owned();
     let mut delays = Vec::new();
     for change in 0..args.changes {
         let verb = if change % 2 == 0 { "cordon" } else { "uncordon" };
         let url = format!("{api}/v1/apps/bench/machines/{id}/{verb}");
-        let answer = client.post(url).bearer_auth(cluster.token()).send().await?;
-        anyhow::ensure!(answer.status().is_success(), "{verb}: {}", answer.status());
+        client.send(cluster.request(Method::POST, &url)).await?;
         delays.push(wait_for_all_nodes(&client, &cluster, &id, verb == "cordon").await?);
     }
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
@@ -44,7 +45,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
 
 /// Returns the milliseconds from the change until the last node learned of it.
 async fn wait_for_all_nodes(
-    client: &reqwest::Client,
+    client: &Client,
     cluster: &Cluster,
     id: &str,
     cordoned: bool,
@@ -56,7 +57,7 @@ async fn wait_for_all_nodes(
         let mut tries = 0;
         loop {
             let machines: Vec<Value> =
-                client.get(&url).bearer_auth(cluster.token()).send().await?.json().await?;
+                serde_json::from_slice(&client.send(cluster.request(Method::GET, &url)).await?)?;
             let machine = machines.iter().find(|machine| machine["id"] == id);
             if let Some(machine) = machine
                 && machine["cordoned"] == cordoned

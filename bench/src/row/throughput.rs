@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{rounds, settings};
-use crate::Args;
 use crate::app::{App, CACHED, REPLAYED};
 use crate::load::Load;
-use crate::program::{self, ONE_HOP, Program, REPLAYS, Running, TWO_HOPS};
+use crate::program::{ONE_HOP, Program, REPLAYS, Running, TWO_HOPS};
 use crate::report::{Better, Report};
+use crate::rounds::{rounds, settings};
+use crate::{Args, program};
 
 const PER_SECOND: &str = "requests/s";
 

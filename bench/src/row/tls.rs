@@ -7,11 +7,11 @@ use anyhow::Context as _;
 use rustls::HandshakeKind;
 use tokio::time::Instant;
 
-use super::rounds;
 use crate::Args;
 use crate::app::App;
 use crate::program::{Running, START_TIMEOUT, TLS, start_selected};
 use crate::report::{Better, Report};
+use crate::rounds::rounds;
 use crate::tls::Clients;
 
 /// The number of connections for large bodies.

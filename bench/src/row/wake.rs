@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use hyper::Request;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::Args;
 use crate::figure::Figure;
+use crate::http::{Client, is_connect};
 use crate::process::ChildGuard;
 use crate::program::skein::{Cluster, Cores};
 use crate::report::{Better, Report};
@@ -101,17 +103,15 @@ fn start_sample_app(args: &Args) -> anyhow::Result<(ChildGuard, SocketAddr)> {
 
 /// Sends a request and waits for a successful answer. Retries every 0.2 ms while the process does not listen yet.
 async fn wait_for_answer(address: SocketAddr) -> anyhow::Result<()> {
-    let client = reqwest::Client::builder().pool_max_idle_per_host(0).timeout(TIMEOUT).build()?;
-    let deadline = Instant::now() + TIMEOUT;
+    let (client, deadline) = (Client::new(), Instant::now() + TIMEOUT);
     loop {
-        let result = client.get(format!("http://{address}/")).header("host", HOST).send().await;
-        match result {
-            Ok(response) if response.status().is_success() => return Ok(()),
-            Ok(response) => anyhow::bail!("{address} answered {}", response.status()),
-            Err(error) if error.is_connect() && Instant::now() < deadline => {
+        let request = Request::get(format!("http://{address}/")).header("host", HOST);
+        let answer = tokio::time::timeout(TIMEOUT, client.send(request)).await;
+        match answer.with_context(|| format!("{address} does not answer"))? {
+            Err(error) if is_connect(&error) && Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_micros(200)).await;
             }
-            Err(error) => return Err(error).with_context(|| format!("send a request to {address}")),
+            answer => return answer.map(drop),
         }
     }
 }

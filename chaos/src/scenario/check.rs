@@ -3,14 +3,24 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use fly_toml::fields::Report;
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
-use super::parse::Parts;
-use super::reader::Reader;
-use super::{AppSpec, Load, Scenario, TimedFault};
+use super::{AppSpec, Expect, Load, Scenario, Step, TimedFault};
 use crate::fault::{Fault, LEADER};
 use crate::rules::rules;
+
+/// What was read, with the positions that later checks need.
+pub(super) struct Parts {
+    pub(super) nodes: Vec<NodeSpec>,
+    pub(super) loads: Vec<(Load, Range<usize>)>,
+    pub(super) faults: Vec<(TimedFault, Range<usize>)>,
+    pub(super) steps: Vec<(Step, Range<usize>)>,
+    pub(super) expect: Expect,
+    pub(super) expect_span: Range<usize>,
+    pub(super) duration: Option<(Duration, Range<usize>)>,
+}
 
 /// The cluster lacks regions or nodes that the scenario needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +46,7 @@ pub fn fits(scenario: &Scenario, nodes: &[NodeSpec]) -> Result<(), MissingRegion
 
 /// Reports impossible times, unknown places, writes that can't be counted, and faults that exclude each
 /// other.
-pub(super) fn report_contradictions(reader: &Reader<'_>, parts: &Parts, duration: Duration) {
+pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, duration: Duration) {
     let end = seconds(duration);
     let is_region = |region: &RegionCode| parts.nodes.iter().any(|node| node.region == *region);
     let regions = || {
@@ -47,76 +57,80 @@ pub(super) fn report_contradictions(reader: &Reader<'_>, parts: &Parts, duration
     for (load, span) in &parts.loads {
         for region in load.from.iter().filter(|region| !is_region(region)) {
             let problem = format!("{region} is not a region of this cluster, which has {}", regions());
-            reader.error(span, "load.from", problem);
+            report.error(span.clone(), "load.from", problem);
         }
         let last = load.end.unwrap_or(duration);
         if load.start >= last {
-            reader.error(
-                span,
+            report.error(
+                span.clone(),
                 "load.start",
                 format!("the load would begin after its end, at {}", seconds(last)),
             );
         } else if last > duration {
-            reader.error(
-                span,
+            report.error(
+                span.clone(),
                 "load.end",
                 format!("is {}, after the end of the scenario at {end}", seconds(last)),
             );
         }
     }
     if parts.expect.repeated_requests.is_some() {
-        check_writes(reader, parts);
+        check_writes(report, parts);
     }
     for (fault, span) in &parts.faults {
         let over = fault.at + fault.lasts.unwrap_or_default();
         if over > duration {
             let problem = format!("is over at {}, after the end of the scenario at {end}", seconds(over));
-            reader.error(span, "fault", problem);
+            report.error(span.clone(), "fault", problem);
         }
         if let Err(problem) = check_places(&fault.fault, &parts.nodes) {
-            reader.error(span, "fault.inject", problem);
+            report.error(span.clone(), "fault.inject", problem);
         }
     }
     for (step, span) in parts.steps.iter().filter(|(step, _)| step.at > duration) {
         let problem = format!("is {}, after the end of the scenario at {end}", seconds(step.at));
-        reader.error(span, "step.at", problem);
+        report.error(span.clone(), "step.at", problem);
     }
     for (index, (later, span)) in parts.faults.iter().enumerate() {
         for (earlier, _) in &parts.faults[..index] {
             if let Some(problem) = exclusion(earlier, later) {
-                reader.error(span, "fault", problem);
+                report.error(span.clone(), "fault", problem);
             }
         }
     }
     for region in parts.expect.served_from.iter().filter(|region| !is_region(region)) {
         let problem = format!("{region} is not a region of this cluster, which has {}", regions());
-        reader.error(&parts.expect_span, "expect.served_from", problem);
+        report.error(parts.expect_span.clone(), "expect.served_from", problem);
     }
 }
 
 /// Reports loads with `calls` whose two apps are not both the sample app.
-pub(super) fn report_impossible_calls(reader: &Reader<'_>, loads: &[(Load, Range<usize>)], apps: &[AppSpec]) {
+pub(super) fn report_impossible_calls(
+    report: &mut Report<'_>,
+    loads: &[(Load, Range<usize>)],
+    apps: &[AppSpec],
+) {
     for (load, span) in loads {
         let Some(called) = &load.calls else { continue };
         let is_sample = |name: &AppName| apps.iter().any(|app| app.name == *name && app.is_sample);
         if let Some(other) = [&load.app, &called.app].into_iter().find(|name| !is_sample(name)) {
             let problem =
                 format!("works only between sample apps: describe {other} in an [[app]] without `config`");
-            reader.error(span, "load.calls", problem);
+            report.error(span.clone(), "load.calls", problem);
         }
     }
 }
 
 /// Checks that `repeated_requests` can be counted. PUT and DELETE requests may be repeated, and an app lists them like
 /// the others.
-fn check_writes(reader: &Reader<'_>, parts: &Parts) {
+fn check_writes(report: &mut Report<'_>, parts: &Parts) {
     let counted: Vec<&Load> =
         parts.loads.iter().map(|(load, _)| load).filter(|load| !load.is_idempotent()).collect();
     // A load with a mistake is missing here.
-    if counted.is_empty() && !reader.has_errors() {
+    if counted.is_empty() && !report.has_errors() {
         let problem = "counts only writes that must not be repeated, and the load sends none: \
                        add a [[load]] with method = \"POST\"";
-        reader.error(&parts.expect_span, "expect.repeated_requests", problem);
+        report.error(parts.expect_span.clone(), "expect.repeated_requests", problem.to_owned());
     }
     for (load, span) in parts.loads.iter().filter(|(load, _)| load.is_repeatable_write()) {
         if let Some(other) = counted.iter().find(|other| other.app == load.app) {
@@ -126,7 +140,7 @@ fn check_writes(reader: &Reader<'_>, parts: &Parts) {
                  for `repeated_requests`, move this [[load]] to another scenario",
                 other.method
             );
-            reader.error(span, "load.method", problem);
+            report.error(span.clone(), "load.method", problem);
         }
     }
 }

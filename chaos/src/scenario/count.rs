@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::reader::Fields;
+use super::table::Table;
 use super::value;
 
 /// The limits of a count. At least one of them is set.
@@ -39,7 +39,7 @@ impl fmt::Display for Counted {
 }
 
 /// Reads an `[[expect.count]]`.
-pub(super) fn read(fields: &mut Fields<'_, '_>) -> Option<ExpectedCount> {
+pub(super) fn read(fields: &mut Table<'_, '_>) -> Option<ExpectedCount> {
     let metric = fields.optional("metric", value::sentence);
     let log = fields.optional("log", value::sentence);
     let at_least = fields.optional("at_least", value::count);

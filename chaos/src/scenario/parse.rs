@@ -1,20 +1,20 @@
 //! The fields of a scenario file.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use fly_toml::Diagnostic;
+use fly_toml::fields::{Item, Node, Report};
 use skein_model::code::ErrorCode;
 use skein_model::region::Regions;
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
-use toml::de::DeTable;
 
-use super::reader::{Fields, Reader};
+use super::check::Parts;
+use super::table::Table;
 use super::{
-    AppSpec, CalledMachine, ClusterSpec, Expect, Load, SAMPLE_APP, Scenario, Step, TimedFault, check, count,
-    step, value,
+    AppSpec, CalledMachine, ClusterSpec, Expect, Load, SAMPLE_APP, Scenario, TimedFault, check, count, step,
+    value,
 };
 use crate::fault::Fault;
 
@@ -37,40 +37,21 @@ const CONNECTIONS: u32 = 200;
 /// The largest value of [`Load::connections`].
 const MOST_CONNECTIONS: u32 = 2_000;
 
-/// What was read, with the positions that later checks need.
-pub(super) struct Parts {
-    pub(super) nodes: Vec<NodeSpec>,
-    pub(super) loads: Vec<(Load, Range<usize>)>,
-    pub(super) faults: Vec<(TimedFault, Range<usize>)>,
-    pub(super) steps: Vec<(Step, Range<usize>)>,
-    pub(super) expect: Expect,
-    pub(super) expect_span: Range<usize>,
-    pub(super) duration: Option<(Duration, Range<usize>)>,
-}
-
 /// Reads a scenario.
 ///
 /// # Errors
 /// All mistakes, in the order of the text.
 pub fn parse(text: &str) -> Result<Scenario, Vec<Diagnostic>> {
-    let reader = Reader::new(text);
-    let table = match DeTable::parse(text) {
-        Ok(table) => table,
-        Err(error) => {
-            reader.error(&error.span().unwrap_or(0..0), "", format!("this is no TOML: {}", error.message()));
-            return Err(reader.into_diagnostics());
-        }
-    };
-    let mut fields = Fields::new(&reader, table.get_ref(), "", 0..0);
-    let scenario = read(&reader, &mut fields);
-    fields.finish();
-    match reader.into_diagnostics() {
-        diagnostics if diagnostics.is_empty() => scenario.ok_or_else(Vec::new),
-        diagnostics => Err(diagnostics),
+    let mut report = Report::about(text);
+    let root = Node { span: 0..0, ..fly_toml::fields::parse(text, &mut report) };
+    if report.has_errors() {
+        return Err(report.finish());
     }
+    let scenario = Table::read(&Item { node: &root, path: String::new() }, &mut report, read).flatten();
+    scenario.filter(|_| !report.has_errors()).ok_or_else(|| report.finish())
 }
 
-fn read<'t>(reader: &Reader<'t>, fields: &mut Fields<'_, 't>) -> Option<Scenario> {
+fn read(fields: &mut Table<'_, '_>) -> Option<Scenario> {
     let title = fields.required("title", "what happens in the world, in one sentence", value::sentence);
     let text = fields.optional("text", value::text);
     let cluster = fields.table("cluster", cluster);
@@ -82,7 +63,11 @@ fn read<'t>(reader: &Reader<'t>, fields: &mut Fields<'_, 't>) -> Option<Scenario
     let apps = fields.tables("app", |fields| app(fields, &cluster.nodes));
     for (index, (app, span)) in apps.iter().enumerate() {
         if apps[..index].iter().any(|(earlier, _)| earlier.name == app.name) {
-            reader.error(span, "app.name", format!("another [[app]] has the name {}", app.name));
+            fields.report.error(
+                span.clone(),
+                "app.name",
+                format!("another [[app]] has the name {}", app.name),
+            );
         }
     }
     let apps: Vec<AppSpec> = apps.into_iter().map(|(app, _)| app).collect();
@@ -99,7 +84,7 @@ fn read<'t>(reader: &Reader<'t>, fields: &mut Fields<'_, 't>) -> Option<Scenario
     {
         loads.push((default_load(app, DEFAULT_RATE, &regions), 0..0));
     }
-    check::report_impossible_calls(reader, &loads, &apps);
+    check::report_impossible_calls(fields.report, &loads, &apps);
     let faults = fields.tables("fault", fault);
     let steps = fields.tables("step", step::read);
     let duration = fields.optional("duration", value::positive_duration);
@@ -118,7 +103,7 @@ fn read<'t>(reader: &Reader<'t>, fields: &mut Fields<'_, 't>) -> Option<Scenario
     let last = last_fault.max(last_step).map_or(DURATION_WITHOUT_FAULTS, |last| last + AFTER_LAST_FAULT);
     let duration =
         parts.duration.as_ref().map_or(last.max(last_load.unwrap_or_default()), |(given, _)| *given);
-    check::report_contradictions(reader, &parts, duration);
+    check::report_contradictions(fields.report, &parts, duration);
     Some(Scenario {
         title: title?,
         text,
@@ -132,7 +117,7 @@ fn read<'t>(reader: &Reader<'t>, fields: &mut Fields<'_, 't>) -> Option<Scenario
     })
 }
 
-fn cluster(fields: &mut Fields<'_, '_>) -> ClusterSpec {
+fn cluster(fields: &mut Table<'_, '_>) -> ClusterSpec {
     let nodes =
         fields.required("regions", "where the nodes are, for example [\"iad:2\", \"lhr\"]", |value| {
             let list = value::list(value, value::text)?;
@@ -148,7 +133,7 @@ fn cluster(fields: &mut Fields<'_, '_>) -> ClusterSpec {
     }
 }
 
-fn app(fields: &mut Fields<'_, '_>, nodes: &[NodeSpec]) -> Option<AppSpec> {
+fn app(fields: &mut Table<'_, '_>, nodes: &[NodeSpec]) -> Option<AppSpec> {
     let name: Option<AppName> = fields.required("name", "what the app is called", value::parsed);
     let regions = fields.optional("regions", |value| value::list(value, value::region)).unwrap_or_default();
     let is_unknown = |region: &&RegionCode| !nodes.iter().any(|node| node.region == **region);
@@ -229,7 +214,7 @@ fn default_load(app: &AppName, rate: f64, from: &[RegionCode]) -> Load {
     }
 }
 
-fn load(fields: &mut Fields<'_, '_>, only_app: Option<&AppName>, regions: &[RegionCode]) -> Option<Load> {
+fn load(fields: &mut Table<'_, '_>, only_app: Option<&AppName>, regions: &[RegionCode]) -> Option<Load> {
     let app = match only_app {
         Some(only) => fields.optional("app", value::parsed).or_else(|| Some(only.clone())),
         None => fields.required("app", "which of the apps gets the requests", value::parsed),
@@ -307,7 +292,7 @@ fn called_machine(text: &str) -> Result<CalledMachine, String> {
     Ok(CalledMachine { app, region })
 }
 
-fn fault(fields: &mut Fields<'_, '_>) -> Option<TimedFault> {
+fn fault(fields: &mut Table<'_, '_>) -> Option<TimedFault> {
     let at = fields.required("at", "when it is injected, for example \"5s\"", value::duration);
     let lasts = fields.optional("for", value::positive_duration);
     let fault: Option<Fault> =
@@ -321,7 +306,7 @@ fn fault(fields: &mut Fields<'_, '_>) -> Option<TimedFault> {
     Some(TimedFault { at, lasts, fault })
 }
 
-fn expect(fields: &mut Fields<'_, '_>) -> Expect {
+fn expect(fields: &mut Table<'_, '_>) -> Expect {
     let failed_requests = fields.optional("failed_requests", value::count);
     let failed_percent = fields.optional("failed_percent", value::percent);
     let recovered_within = fields.optional("recovered_within", value::duration);

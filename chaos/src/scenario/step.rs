@@ -2,7 +2,7 @@
 
 use skein_model::region::Regions;
 
-use super::reader::Fields;
+use super::table::Table;
 use super::{Command, Step, value};
 
 /// The words of `machines VERB` that a scenario can use.
@@ -11,7 +11,7 @@ const MACHINE_VERBS: [&str; 7] = ["start", "stop", "suspend", "restart", "cordon
 const MOST_TIMES: u32 = 500;
 
 /// Reads a `[[step]]`.
-pub(super) fn read(fields: &mut Fields<'_, '_>) -> Option<Step> {
+pub(super) fn read(fields: &mut Table<'_, '_>) -> Option<Step> {
     let at = fields.required("at", "when it is run, for example \"5s\"", value::duration);
     let command =
         fields.required("run", "a command of skein, for example \"machines stop hello lhr\"", |value| {

@@ -6,24 +6,22 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use fly_toml::did_you_mean;
+use fly_toml::fields::{Node, Value};
 use skein_model::RegionCode;
 use skein_model::region::Regions;
-use toml::de::DeValue;
-
-use super::reader::Value;
 
 /// The longest time that a scenario can name.
 const LONGEST: Duration = Duration::from_secs(24 * 3_600);
 
-pub(super) fn text(value: &Value<'_>) -> Result<String, String> {
-    let DeValue::String(text) = value.get_ref() else {
-        return Err(format!("is {}, and a text in quotes is needed", kind(value.get_ref())));
+pub(super) fn text(value: &Node) -> Result<String, String> {
+    let Value::String(text) = &value.value else {
+        return Err(format!("is {}, and a text in quotes is needed", kind(value)));
     };
-    Ok(text.as_ref().to_owned())
+    Ok(text.clone())
 }
 
 /// A text on one line that is not empty.
-pub(super) fn sentence(value: &Value<'_>) -> Result<String, String> {
+pub(super) fn sentence(value: &Node) -> Result<String, String> {
     let text = text(value)?;
     match text.trim() {
         "" => Err("is empty".into()),
@@ -33,12 +31,12 @@ pub(super) fn sentence(value: &Value<'_>) -> Result<String, String> {
 }
 
 /// A text that `T` can parse.
-pub(super) fn parsed<T: FromStr<Err: Display>>(value: &Value<'_>) -> Result<T, String> {
+pub(super) fn parsed<T: FromStr<Err: Display>>(value: &Node) -> Result<T, String> {
     text(value)?.parse().map_err(|error: T::Err| error.to_string())
 }
 
 /// A text that is one of `words`.
-pub(super) fn one_of(value: &Value<'_>, words: &[&str]) -> Result<String, String> {
+pub(super) fn one_of(value: &Node, words: &[&str]) -> Result<String, String> {
     let text = text(value)?;
     if words.contains(&text.as_str()) {
         return Ok(text);
@@ -47,39 +45,38 @@ pub(super) fn one_of(value: &Value<'_>, words: &[&str]) -> Result<String, String
     Err(format!("{text:?} is none of {}{near}", words.join(", ")))
 }
 
-pub(super) fn duration(value: &Value<'_>) -> Result<Duration, String> {
+pub(super) fn duration(value: &Node) -> Result<Duration, String> {
     let duration = crate::units::duration(&text(value)?)?;
     if duration > LONGEST { Err("is longer than a day".into()) } else { Ok(duration) }
 }
 
 /// A duration above zero.
-pub(super) fn positive_duration(value: &Value<'_>) -> Result<Duration, String> {
+pub(super) fn positive_duration(value: &Node) -> Result<Duration, String> {
     let duration = duration(value)?;
     if duration.as_millis() == 0 { Err("is too short: write 1ms or more".into()) } else { Ok(duration) }
 }
 
-pub(super) fn count(value: &Value<'_>) -> Result<u64, String> {
-    let DeValue::Integer(number) = value.get_ref() else {
-        return Err(format!("is {}, and a number is needed", kind(value.get_ref())));
+pub(super) fn count(value: &Node) -> Result<u64, String> {
+    let Value::Integer(number) = &value.value else {
+        return Err(format!("is {}, and a number is needed", kind(value)));
     };
-    u64::from_str_radix(number.as_str(), number.radix())
-        .map_err(|_| format!("{} is not a number from 0 on", number.as_str()))
+    u64::try_from(*number).map_err(|_| format!("{number} is not a number from 0 on"))
 }
 
 /// A number from `least` to `most`.
-pub(super) fn count_between(value: &Value<'_>, least: u32, most: u32) -> Result<u32, String> {
+pub(super) fn count_between(value: &Node, least: u32, most: u32) -> Result<u32, String> {
     let number = count(value)?;
     let in_range = u32::try_from(number).ok().filter(|number| (least..=most).contains(number));
     in_range.ok_or_else(|| format!("is {number}, and can be {least} to {most}"))
 }
 
 /// A share in percent, as a number or as `"0.5%"`.
-pub(super) fn percent(value: &Value<'_>) -> Result<f64, String> {
-    let number = match value.get_ref() {
-        DeValue::Float(number) => number.as_str().parse().ok(),
-        DeValue::Integer(_) => Some(count(value)? as f64),
-        DeValue::String(text) => text.trim_end_matches('%').trim().parse::<f64>().ok(),
-        DeValue::Boolean(_) | DeValue::Datetime(_) | DeValue::Array(_) | DeValue::Table(_) => None,
+pub(super) fn percent(value: &Node) -> Result<f64, String> {
+    let number = match &value.value {
+        Value::Float(number) => Some(*number),
+        Value::Integer(_) => Some(count(value)? as f64),
+        Value::String(text) => text.trim_end_matches('%').trim().parse::<f64>().ok(),
+        Value::Bool(_) | Value::Date(_) | Value::List(_) | Value::Table(_) => None,
     };
     number
         .filter(|number: &f64| (0.0..=100.0).contains(number))
@@ -87,7 +84,7 @@ pub(super) fn percent(value: &Value<'_>) -> Result<f64, String> {
 }
 
 /// Requests per second: `100/s`, or `30/m` for one every two seconds.
-pub(super) fn rate(value: &Value<'_>) -> Result<f64, String> {
+pub(super) fn rate(value: &Node) -> Result<f64, String> {
     const MOST: f64 = 10_000.0;
     let text = text(value)?;
     let number = [("/s", 1.0), ("/m", 60.0)].into_iter().find_map(|(unit, seconds)| {
@@ -104,40 +101,34 @@ pub(super) fn rate(value: &Value<'_>) -> Result<f64, String> {
 }
 
 /// An array whose elements `read` reads.
-pub(super) fn list<'t, T>(
-    value: &Value<'t>,
-    read: impl Fn(&Value<'t>) -> Result<T, String>,
-) -> Result<Vec<T>, String> {
-    let DeValue::Array(array) = value.get_ref() else {
-        let kind = kind(value.get_ref());
+pub(super) fn list<T>(value: &Node, read: impl Fn(&Node) -> Result<T, String>) -> Result<Vec<T>, String> {
+    let Value::List(array) = &value.value else {
+        let kind = kind(value);
         return Err(format!("is {kind}, and a list is needed, such as [\"iad\", \"lhr\"]"));
     };
     array.iter().map(read).collect()
 }
 
-pub(super) fn region(value: &Value<'_>) -> Result<RegionCode, String> {
+pub(super) fn region(value: &Node) -> Result<RegionCode, String> {
     let name = text(value)?;
     Regions::default().find(&name).map(|region| region.code).map_err(|error| error.to_string())
 }
 
 /// A table of texts.
-pub(super) fn texts(value: &Value<'_>) -> Result<BTreeMap<String, String>, String> {
-    let DeValue::Table(table) = value.get_ref() else {
-        return Err(format!(
-            "is {}, and a table is needed, such as {{ name = \"value\" }}",
-            kind(value.get_ref())
-        ));
+pub(super) fn texts(value: &Node) -> Result<BTreeMap<String, String>, String> {
+    let Value::Table(table) = &value.value else {
+        return Err(format!("is {}, and a table is needed, such as {{ name = \"value\" }}", kind(value)));
     };
-    table.iter().map(|(key, value)| Ok((key.get_ref().as_ref().to_owned(), text(value)?))).collect()
+    table.iter().map(|(key, value)| Ok((key.name.clone(), text(value)?))).collect()
 }
 
-fn kind(value: &DeValue<'_>) -> &'static str {
-    match value {
-        DeValue::String(_) => "a text",
-        DeValue::Integer(_) | DeValue::Float(_) => "a number",
-        DeValue::Boolean(_) => "true or false",
-        DeValue::Datetime(_) => "a date",
-        DeValue::Array(_) => "a list",
-        DeValue::Table(_) => "a table",
+fn kind(value: &Node) -> &'static str {
+    match &value.value {
+        Value::String(_) => "a text",
+        Value::Integer(_) | Value::Float(_) => "a number",
+        Value::Bool(_) => "true or false",
+        Value::Date(_) => "a date",
+        Value::List(_) => "a list",
+        Value::Table(_) => "a table",
     }
 }

@@ -52,6 +52,14 @@ mod words;
 #[cfg(test)]
 mod tests;
 
+/// The reader of tables and their fields, for other kinds of TOML files that are reported in the same way.
+pub mod fields {
+    pub use crate::report::Report;
+    pub use crate::syntax::toml::parse;
+    pub use crate::tree::{Key, Node, Value};
+    pub use crate::value::{Fields, Item};
+}
+
 pub use address::IpType;
 pub use diagnostic::{Diagnostic, Severity};
 pub use duration::{GoDuration, InvalidDuration};

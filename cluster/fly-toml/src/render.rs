@@ -1,5 +1,7 @@
 //! Prints diagnostics with the lines that they are about, as a compiler does.
 
+use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
+
 use crate::diagnostic::{Diagnostic, Severity};
 
 /// The maximum number of characters of a line that are shown.
@@ -60,21 +62,21 @@ impl Diagnostic {
 fn render_with_line(diagnostic: &Diagnostic, file: &str, text: &str, line: Option<&str>) -> String {
     let message = format!("{file}:{diagnostic}");
     let Some(line) = line else { return message };
-    let number = diagnostic.line.to_string();
-    let gutter = " ".repeat(number.len());
+    // A line can have a million characters, and the renderer would measure all of them.
     let first = diagnostic.column.saturating_sub(MAX_CHARS_BEFORE);
-    let mut excerpt: String = line.chars().skip(first).take(MAX_LINE_CHARS).map(printable).collect();
-    let pad = diagnostic.column - 1 - first.min(diagnostic.column - 1);
-    let available = excerpt.chars().count().saturating_sub(pad);
-    let marked = text.get(diagnostic.span.clone()).and_then(|span| span.lines().next());
-    let marks = "^".repeat(
-        marked.map_or(1, |span| span.chars().take(MAX_LINE_CHARS).count()).clamp(1, available.max(1)),
-    );
-    if line.chars().nth(first + MAX_LINE_CHARS).is_some() {
-        excerpt.push('…');
-    }
-    let (start, pad) = if first > 0 { ("…", " ".repeat(pad + 1)) } else { ("", " ".repeat(pad)) };
-    format!("{message}\n{gutter} |\n{number} | {start}{excerpt}\n{gutter} | {pad}{marks}")
+    let mut excerpt = String::from(if first > 0 { "…" } else { "" });
+    let mut rest = line.chars().skip(first).map(printable);
+    excerpt.extend(rest.by_ref().take(diagnostic.column - 1 - first));
+    let start = excerpt.len();
+    let mut rest = rest.take(MAX_LINE_CHARS + first + 1 - diagnostic.column);
+    let marked = text.get(diagnostic.span.clone()).and_then(|span| span.lines().next()).unwrap_or_default();
+    excerpt.extend(marked.chars().zip(rest.by_ref()).map(|(_, shown)| shown));
+    let marks = AnnotationKind::Primary.span(start..excerpt.len());
+    excerpt.extend(rest.chain(line.chars().nth(first + MAX_LINE_CHARS).map(|_| '…')));
+    let snippet = Snippet::source(excerpt).line_start(diagnostic.line).annotation(marks);
+    // A character is at most two columns wide, so the renderer does not shorten the line again.
+    let renderer = Renderer::plain().term_width(3 * MAX_LINE_CHARS);
+    format!("{message}\n{}", renderer.render(&[Group::with_level(Level::ERROR).element(snippet)]))
 }
 
 /// The character as it is printed. Control characters, invisible characters and changes of the writing direction are

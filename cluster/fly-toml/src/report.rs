@@ -12,23 +12,37 @@ const MAX_DIAGNOSTICS: usize = 100;
 const MAX_MESSAGE: usize = 500;
 
 /// The diagnostics found so far, and the platform that is asked for more.
-pub(crate) struct Report<'a> {
+pub struct Report<'a> {
     text: &'a str,
     platform: &'a dyn Fn(Setting<'_>) -> Option<Finding>,
     line_starts: Vec<usize>,
     diagnostics: Vec<Diagnostic>,
     dropped: usize,
     errors: usize,
+    max_message: usize,
 }
 
 impl<'a> Report<'a> {
     pub(crate) fn new(text: &'a str, platform: &'a dyn Fn(Setting<'_>) -> Option<Finding>) -> Self {
         let newlines = text.bytes().enumerate().filter(|(_, b)| *b == b'\n').map(|(at, _)| at + 1);
         let line_starts = std::iter::once(0).chain(newlines).collect();
-        Self { text, platform, line_starts, diagnostics: Vec::new(), dropped: 0, errors: 0 }
+        Self {
+            text,
+            platform,
+            line_starts,
+            diagnostics: Vec::new(),
+            dropped: 0,
+            errors: 0,
+            max_message: MAX_MESSAGE,
+        }
     }
 
-    pub(crate) fn has_errors(&self) -> bool {
+    /// A report about a file that is not a `fly.toml`. Its messages are not shortened.
+    pub fn about(text: &'a str) -> Self {
+        Self { max_message: usize::MAX, ..Self::new(text, &|_| None) }
+    }
+
+    pub fn has_errors(&self) -> bool {
         self.errors > 0
     }
 
@@ -38,7 +52,7 @@ impl<'a> Report<'a> {
         self.diagnostics.len() >= MAX_DIAGNOSTICS
     }
 
-    pub(crate) fn error(&mut self, span: Range<usize>, key_path: &str, message: String) {
+    pub fn error(&mut self, span: Range<usize>, key_path: &str, message: String) {
         self.push(Severity::Error, span, key_path, message);
     }
 
@@ -55,7 +69,7 @@ impl<'a> Report<'a> {
 
     fn push(&mut self, severity: Severity, span: Range<usize>, key_path: &str, mut message: String) {
         self.errors += usize::from(severity == Severity::Error);
-        if let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE) {
+        if let Some((end, _)) = message.char_indices().nth(self.max_message) {
             message.truncate(end);
             message.push('…');
         }
@@ -89,7 +103,7 @@ impl<'a> Report<'a> {
     }
 
     /// The diagnostics in the order of the text.
-    pub(crate) fn finish(mut self) -> Vec<Diagnostic> {
+    pub fn finish(mut self) -> Vec<Diagnostic> {
         self.diagnostics.sort_by_key(|diagnostic| (diagnostic.span.start, diagnostic.severity));
         if self.dropped > 0 {
             let end = self.text.len();

@@ -7,20 +7,20 @@ pub(crate) const MAX_DEPTH: usize = 32;
 
 /// A value and its range of bytes in the text.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Node {
-    pub(crate) value: Value,
-    pub(crate) span: Range<usize>,
+pub struct Node {
+    pub value: Value,
+    pub span: Range<usize>,
 }
 
 /// A key and its range of bytes in the text.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Key {
-    pub(crate) name: String,
-    pub(crate) span: Range<usize>,
+pub struct Key {
+    pub name: String,
+    pub span: Range<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Value {
+pub enum Value {
     String(String),
     Integer(i64),
     Float(f64),

@@ -11,9 +11,9 @@ use crate::tree::{Key, Node, Value, short};
 
 /// A value and the path of the keys that lead to it.
 #[derive(Debug, Clone)]
-pub(crate) struct Item<'a> {
-    pub(crate) node: &'a Node,
-    pub(crate) path: String,
+pub struct Item<'a> {
+    pub node: &'a Node,
+    pub path: String,
 }
 
 /// The unit of a duration that is written as a number. It differs between keys.
@@ -25,7 +25,7 @@ pub(crate) enum NumberUnit {
 }
 
 impl<'a> Item<'a> {
-    pub(crate) fn span(&self) -> Range<usize> {
+    pub fn span(&self) -> Range<usize> {
         self.node.span.clone()
     }
 
@@ -180,7 +180,8 @@ impl<'a> Item<'a> {
         None
     }
 
-    fn items(&self, nodes: &'a [Node]) -> Vec<Item<'a>> {
+    /// The elements of this list, which are `nodes`.
+    pub fn items(&self, nodes: &'a [Node]) -> Vec<Item<'a>> {
         let path = |index| format!("{}[{index}]", self.path);
         nodes.iter().enumerate().map(|(index, node)| Item { node, path: path(index) }).collect()
     }
@@ -201,20 +202,24 @@ impl<'a> Item<'a> {
 
     /// The entries of a table.
     pub(crate) fn fields(&self, report: &mut Report<'_>) -> Option<Fields<'a>> {
-        if let Value::Table(entries) = &self.node.value {
-            let path = self.path.clone();
-            return Some(Fields { span: self.span(), path, entries, known: Vec::new() });
-        }
-        self.report_mismatch("a table", report);
-        None
+        self.as_fields().or_else(|| {
+            self.report_mismatch("a table", report);
+            None
+        })
+    }
+
+    /// The entries, or `None` if the value is not a table.
+    pub fn as_fields(&self) -> Option<Fields<'a>> {
+        let Value::Table(entries) = &self.node.value else { return None };
+        Some(Fields { span: self.span(), path: self.path.clone(), entries, known: Vec::new() })
     }
 }
 
-/// The entries of a table. The reader takes each key that it knows; [`Fields::finish`] reports the others.
+/// The entries of a table. The reader takes each key that it knows; [`Fields::unknown`] lists the others.
 #[derive(Clone)]
-pub(crate) struct Fields<'a> {
-    pub(crate) span: Range<usize>,
-    pub(crate) path: String,
+pub struct Fields<'a> {
+    pub span: Range<usize>,
+    pub path: String,
     entries: &'a [(Key, Node)],
     known: Vec<&'static str>,
 }
@@ -224,7 +229,8 @@ impl<'a> Fields<'a> {
         self.entries.is_empty()
     }
 
-    fn path_of(&self, key: &str) -> String {
+    /// The name of a field in messages.
+    pub fn path_of(&self, key: &str) -> String {
         let plain = !key.is_empty()
             && key.len() <= 64
             && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
@@ -237,9 +243,14 @@ impl<'a> Fields<'a> {
         self.entries.iter().find(|(key, _)| key.name == name).map(|(key, _)| key.span.clone())
     }
 
-    /// The value of a key, which [`Self::finish`] then does not report as unknown.
-    pub(crate) fn take(&mut self, name: &'static str) -> Option<Item<'a>> {
+    /// The value of a key, which is then no longer [unknown](Self::unknown).
+    pub fn take(&mut self, name: &'static str) -> Option<Item<'a>> {
         self.known.push(name);
+        self.get(name)
+    }
+
+    /// The value of a key, without taking it.
+    pub fn get(&self, name: &str) -> Option<Item<'a>> {
         let (_, node) = self.entries.iter().find(|(key, _)| key.name == name)?;
         Some(Item { node, path: self.path_of(name) })
     }
@@ -296,9 +307,19 @@ impl<'a> Fields<'a> {
         nearest(name, known()).or_else(|| known().find(|known| extends(name, known) || extends(known, name)))
     }
 
+    /// The keys that the reader has asked for.
+    pub fn known(&self) -> &[&'static str] {
+        &self.known
+    }
+
+    /// The keys that were not taken.
+    pub fn unknown(&self) -> impl Iterator<Item = &'a Key> {
+        self.entries.iter().map(|(key, _)| key).filter(|key| !self.known.contains(&key.name.as_str()))
+    }
+
     /// Reports the keys that were not taken.
     pub(crate) fn finish(self, report: &mut Report<'_>) {
-        for (key, _) in self.entries.iter().filter(|(key, _)| !self.known.contains(&key.name.as_str())) {
+        for key in self.unknown() {
             let suggestion = if report.is_full() { None } else { self.suggestion(&key.name) };
             let hint =
                 suggestion.map_or_else(String::new, |suggestion| format!("; did you mean `{suggestion}`?"));

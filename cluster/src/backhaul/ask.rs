@@ -12,9 +12,11 @@ use skein_model::suspicion::Proximity as _;
 use skein_model::wire::{Frame, Open, Query, RefuseReason, Refused, RelayPolicy, RelayedQuery};
 use skein_model::{NodeNumber, relay};
 
-use super::stream::{self, FrameStream, StreamError};
-use super::{AskError, Backhaul, BackhaulParts, OpenError, count};
-use crate::clock;
+use super::counters::count;
+use super::parts::BackhaulParts;
+use super::stream::{FrameStream, StreamError};
+use super::{AskError, Backhaul, OpenError, stream};
+use crate::{BoxFuture, clock};
 
 /// The longest time that a relaying node waits for an answer, whatever deadline the query has.
 const MAX_RELAY_TIME: Duration = Duration::from_secs(120);
@@ -31,28 +33,35 @@ impl Backhaul {
     ///
     /// # Errors
     /// [`AskError`].
-    pub async fn ask(&self, to: NodeNumber, query: Query, timeout: Duration) -> Result<Bytes, AskError> {
-        let deadline = clock::now() + timeout;
-        match query.relay_policy() {
-            RelayPolicy::Beside => self.ask_direct_and_relayed(to, query, deadline).await,
-            RelayPolicy::Instead if self.0.proximity.suspect(to) => {
-                // Other nodes may not reach the peer either, and the peer may only be slow. After half of
-                // the time, no further node is tried, so that time remains for the direct path.
-                let relay_until = deadline - timeout / 2;
-                for via in self.relay_candidates(to) {
-                    if clock::now() > relay_until {
-                        break;
+    pub fn ask(
+        &self,
+        to: NodeNumber,
+        query: Query,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, AskError>> {
+        Box::pin(async move {
+            let deadline = clock::now() + timeout;
+            match query.relay_policy() {
+                RelayPolicy::Beside => self.ask_direct_and_relayed(to, query, deadline).await,
+                RelayPolicy::Instead if self.0.proximity.suspect(to) => {
+                    // Other nodes may not reach the peer either, and the peer may only be slow. After half of
+                    // the time, no further node is tried, so that time remains for the direct path.
+                    let relay_until = deadline - timeout / 2;
+                    for via in self.relay_candidates(to) {
+                        if clock::now() > relay_until {
+                            break;
+                        }
+                        if let Some(answer) = self.ask_through_relay(via, to, query.clone(), deadline).await {
+                            return answer;
+                        }
                     }
-                    if let Some(answer) = self.ask_through_relay(via, to, query.clone(), deadline).await {
-                        return answer;
-                    }
+                    self.send_query(to, Open::Query(query), deadline).await
                 }
-                self.send_query(to, Open::Query(query), deadline).await
+                RelayPolicy::Instead | RelayPolicy::Never => {
+                    self.send_query(to, Open::Query(query), deadline).await
+                }
             }
-            RelayPolicy::Instead | RelayPolicy::Never => {
-                self.send_query(to, Open::Query(query), deadline).await
-            }
-        }
+        })
     }
 
     /// Sends a query directly, and also through other nodes once the peer is silent, since the peer

@@ -12,13 +12,16 @@ use rustls_pki_types::CertificateDer;
 use skein_model::NodeNumber;
 use skein_model::wire::{ALPN, Frame, JOIN_ALPNS, Open};
 
+use super::close_codes::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED};
 use super::conn::{Conn, Probes};
+use super::counters::count;
 use super::datagram::Datagram;
 use super::halves::WaitingHalves;
+use super::parts::BackhaulParts;
 use super::peer::Peer;
 use super::stream::{FrameReceiver, FrameStream, INVALID_FRAME, InFlight, NO_FIRST_FRAME};
 use super::unverified::{UnverifiedLimit, Verdict};
-use super::{BackhaulParts, NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED, ask, count, endpoint};
+use super::{ask, endpoint};
 use crate::identity::{PeerIdentity, UnreadableCertificate};
 use crate::link::canonical;
 use crate::{clock, join};

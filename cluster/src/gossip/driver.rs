@@ -9,16 +9,17 @@ use chitchat::{
 };
 use skein_model::NodeNumber;
 use skein_model::key::GossipKey;
-use tokio::sync::{Mutex, mpsc};
-use tokio::time::{self, Instant, MissedTickBehavior};
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::socket::{self, SocketProvider};
+use super::config::GossipTransport;
+use super::counters::count;
+use super::node::{GossipNode, OwnState, UNREADABLE, machine_key, node_key};
+use super::socket::{MessageQueue, SocketProvider};
 use super::view::{GossipView, number_of};
-use super::{
-    GossipNode, GossipTransport, OwnState, RestartState, UNREADABLE, VersionReply, count, machine_key,
-    node_key, push,
-};
+use super::{push, socket};
 use crate::clock;
 use crate::entropy::Entropy;
 
@@ -27,6 +28,23 @@ use crate::entropy::Entropy;
 const RELAY_PAUSE: Duration = Duration::from_millis(100);
 /// The number of seeds without a sign of life that are contacted at each tick.
 const SEEDS_PER_TICK: usize = 3;
+
+pub(super) type VersionReply = oneshot::Sender<(u64, u64)>;
+
+/// State that is kept across restarts of chitchat. The running instance holds its lock.
+#[derive(Debug)]
+pub(super) struct RestartState {
+    pub(super) generation: u64,
+    pub(super) starts: u64,
+    /// Messages that arrived before the first start of chitchat.
+    pub(super) waiting: Option<MessageQueue>,
+    /// The members known so far.
+    pub(super) view: GossipView,
+    /// Requests for this node's version.
+    pub(super) version_requests: mpsc::Receiver<VersionReply>,
+    /// Requests that are answered after the next read of chitchat's state.
+    pub(super) pending_replies: Vec<VersionReply>,
+}
 
 /// When this node next relays the changes of other nodes.
 struct Relay {

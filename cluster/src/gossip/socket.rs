@@ -16,7 +16,9 @@ use skein_model::NodeNumber;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::{GossipNode, GossipTransport, count};
+use super::GossipTransport;
+use super::counters::count;
+use super::node::GossipNode;
 
 /// The port of all synthetic addresses. No socket listens on it.
 const PORT: u16 = 1;

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chitchat::Serializable;
+use skein_model::snapshot::NodeFacts;
 use skein_model::{MachineId, NodeNumber};
+use ulid::Ulid;
 
 use super::net::{Net, assert_holds, config, node, record, until};
 use super::*;

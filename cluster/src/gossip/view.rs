@@ -17,9 +17,11 @@ use skein_model::snapshot::NodeFacts;
 use skein_model::{MachineId, NodeNumber};
 use tokio::time::Instant;
 
-use super::entry::{self, Skipped};
+use super::counters::{Counters, count};
+use super::entry::Skipped;
+use super::node::node_key;
 use super::push::PushCandidate;
-use super::{Counters, Members, count, node_key, socket};
+use super::{Members, entry, socket};
 
 /// The state that chitchat has for one node.
 #[derive(Debug)]

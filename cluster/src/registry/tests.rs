@@ -2,7 +2,7 @@
 //! that can be cut.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use skein_model::AppId;
 use skein_model::facts::{Command, Outcome, Proposal, Refusal};
@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use ulid::Ulid;
 
 use super::*;
+use crate::registry::disk::Disk;
 use crate::supervision::Tasks;
 
 mod cluster;

@@ -1,0 +1,52 @@
+//! The options that all rows share, and the cores that they use.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// The core of the measured program.
+pub(crate) const PROXY_CORE: usize = 0;
+/// The core of the clients, the app and this process.
+pub(crate) const LOAD_CORE: usize = 1;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The program to measure
+    #[arg(long, default_value = "target/skein")]
+    pub(crate) skein: PathBuf,
+    /// Measures this build of the program too, as a peer
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) beside: Option<PathBuf>,
+    /// Only these peers, for example nginx,haproxy, or `none`
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(crate) peers: Option<Vec<String>>,
+    /// Rounds; each runs every program once
+    #[arg(long, default_value_t = 5)]
+    pub(crate) rounds: usize,
+    /// Seconds of load on each program in each round
+    #[arg(long, default_value_t = 4)]
+    pub(crate) seconds: u64,
+    /// The number of client connections
+    #[arg(long, default_value_t = 64)]
+    pub(crate) connections: usize,
+    /// The number of connections in the row `connections`
+    #[arg(long, default_value_t = 10_000)]
+    pub(crate) idle: usize,
+    /// The number of nodes in the rows `propagation` and `dns-stop`
+    #[arg(long, default_value_t = 25)]
+    pub(crate) nodes: usize,
+    /// The number of changes in the rows `propagation` and `dns-stop`
+    #[arg(long, default_value_t = 200)]
+    pub(crate) changes: usize,
+    /// Records CPU profiles of Skein with perf into this folder, for flame graphs
+    #[arg(long, value_name = "FOLDER")]
+    pub(crate) profile: Option<PathBuf>,
+    /// Serves the benchmark's app at this address
+    #[arg(long, value_name = "ADDRESS", hide = true)]
+    pub(crate) serve: Option<SocketAddr>,
+    /// Writes all results to this file as JSON
+    #[arg(long, value_name = "FILE")]
+    pub(crate) json: Option<PathBuf>,
+    /// Draws the results to this file as SVG
+    #[arg(long, value_name = "FILE")]
+    pub(crate) svg: Option<PathBuf>,
+}

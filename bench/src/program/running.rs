@@ -1,0 +1,101 @@
+//! A measured program while it runs, and what is needed to start one.
+
+use std::any::Any;
+use std::net::{SocketAddr, TcpListener};
+use std::process::Command;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::figure::Figure;
+use crate::load::Load;
+use crate::process::Memory;
+use crate::{Args, process};
+
+/// The timeout until a program answers for the first time.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A program that can be measured.
+pub(crate) struct Program {
+    pub(crate) name: &'static str,
+    /// Starts the program in front of the app at the given address.
+    pub(super) start: fn(&Args, SocketAddr) -> anyhow::Result<StartResult>,
+}
+
+/// The result of starting a program.
+pub(crate) enum StartResult {
+    Running(Running),
+    /// The program is not installed. The text says how to install it.
+    Skipped(String),
+    /// The program is measured only on request (`--beside`).
+    NotRequested,
+}
+
+/// A running program. It stops when dropped.
+pub(crate) struct Running {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    pub(crate) command: String,
+    pub(crate) address: SocketAddr,
+    /// The processes that handle requests.
+    pub(crate) pids: Vec<u32>,
+    /// Stops the program when dropped.
+    pub(super) guard: Box<dyn Any>,
+}
+
+impl Running {
+    /// Returns the processor time that the program has used.
+    pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
+        self.pids.iter().map(|pid| process::cpu_time(*pid)).sum()
+    }
+
+    /// Returns the memory that the program uses.
+    pub(crate) fn memory(&self) -> anyhow::Result<Memory> {
+        let mut each = self.pids.iter().map(|pid| process::memory(*pid));
+        each.try_fold(Memory::default(), |sum, memory| Ok(sum + memory?))
+    }
+
+    /// Keeps `folder` until the program has stopped, and removes it then.
+    pub(super) fn with_folder(self, folder: tempfile::TempDir) -> Self {
+        Self { guard: Box::new((self.guard, folder)), ..self }
+    }
+
+    pub(crate) fn figure(&self, values: Vec<f64>) -> Figure {
+        Figure::new(&self.name, &self.version, &self.command, values)
+    }
+
+    /// Waits until the program returns correct answers.
+    pub(crate) async fn ready(&self, path: &'static str) -> anyhow::Result<()> {
+        let load = Load { address: self.address, path, connections: 1 };
+        let end = Instant::now() + START_TIMEOUT;
+        loop {
+            match load.connect().await {
+                Ok(_) => return Ok(()),
+                Err(error) if Instant::now() > end => {
+                    return Err(error.context(format!("{} does not answer as it should", self.name)));
+                }
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    }
+}
+
+/// Returns the first line that the program prints about its version.
+pub(super) fn version(program: &str, flag: &str) -> Option<String> {
+    let output = Command::new(program).arg(flag).output().ok()?;
+    let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
+    String::from_utf8_lossy(&text).lines().next().map(|line| line.trim().to_owned())
+}
+
+pub(super) fn missing(package: &str) -> StartResult {
+    StartResult::Skipped(format!("it is not installed (Debian package {package})"))
+}
+
+/// Returns a free port for a program that is started next.
+pub(super) fn free_port() -> anyhow::Result<u16> {
+    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+}
+
+pub(super) fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}

@@ -1,0 +1,286 @@
+//! A scenario and its parts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skein_model::{AppName, NetworkName, RegionCode};
+use skein_testbed::NodeSpec;
+
+use super::count::ExpectedCount;
+use crate::fault::Fault;
+use crate::millis;
+
+/// The app that a scenario uses when it describes none: Skein's sample app.
+pub const SAMPLE_APP: &str = "hello";
+
+/// A scenario whose values are valid and do not contradict each other.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Scenario {
+    /// What happens, in one sentence.
+    pub title: String,
+    /// A longer description.
+    pub text: Option<String>,
+    /// The cluster that the scenario needs.
+    pub cluster: ClusterSpec,
+    /// The apps to deploy. Empty means the sample app, with a Machine for each node.
+    pub apps: Vec<AppSpec>,
+    /// The requests. There is always at least one load.
+    pub loads: Vec<Load>,
+    /// The faults, in order of time.
+    pub faults: Vec<TimedFault>,
+    /// The commands, in order of time.
+    pub steps: Vec<Step>,
+    /// How long the load lasts.
+    pub duration: Duration,
+    /// What must hold.
+    pub expect: Expect,
+}
+
+impl Scenario {
+    /// The regions of the scenario's nodes, each once, in their order.
+    pub fn regions(&self) -> Vec<RegionCode> {
+        let mut regions: Vec<RegionCode> = Vec::new();
+        for node in &self.cluster.nodes {
+            if !regions.contains(&node.region) {
+                regions.push(node.region);
+            }
+        }
+        regions
+    }
+
+    /// Puts the app `name` in the place of the sample app, in loads, faults and commands.
+    #[must_use]
+    pub fn with_app(mut self, name: &AppName) -> Self {
+        let replace = |app: &mut AppName| {
+            if app.as_str() == SAMPLE_APP {
+                *app = name.clone();
+            }
+        };
+        self.loads.iter_mut().for_each(|load| replace(&mut load.app));
+        for timed in &mut self.faults {
+            match &mut timed.fault {
+                Fault::Machine { machine: word, .. } | Fault::Expire { host: word } => {
+                    replace_sample_app(word, name);
+                }
+                Fault::Kill { .. }
+                | Fault::Pause { .. }
+                | Fault::Restart { .. }
+                | Fault::Restore { .. }
+                | Fault::Clone { .. }
+                | Fault::Drain { .. }
+                | Fault::Link { .. }
+                | Fault::Inside { .. } => {}
+            }
+        }
+        for step in &mut self.steps {
+            match &mut step.command {
+                Command::Machines { app, .. } | Command::Deploy { app } => replace(app),
+                Command::Other(words) => {
+                    // The words after `--` are the command of a Machine.
+                    let arguments = words.iter_mut().take_while(|word| word.as_str() != "--");
+                    arguments.for_each(|word| replace_sample_app(word, name));
+                }
+            }
+        }
+        self.apps.retain(|app| app.name.as_str() != SAMPLE_APP);
+        self
+    }
+}
+
+/// The cluster that a scenario needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterSpec {
+    pub nodes: Vec<NodeSpec>,
+    /// Whether the real latency between the regions is simulated.
+    pub real_latency: bool,
+    /// How Machines are isolated: `auto`, `netns` or `portable`.
+    pub isolation: String,
+}
+
+/// An app that is deployed before the load begins.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AppSpec {
+    pub name: AppName,
+    /// The regions with Machines. Empty means one Machine for each node.
+    pub regions: Vec<RegionCode>,
+    /// The number of Machines in each of the regions.
+    pub machines: u32,
+    /// Its private network; `None` means the default one.
+    pub network: Option<NetworkName>,
+    /// The text of its `fly.toml`. The sample app's text must end with the table `[env]`, because
+    /// [`Self::with_writes`] appends a key.
+    pub config: String,
+    /// Whether it is the sample app, which can keep the ids of the writes that it executes.
+    pub is_sample: bool,
+}
+
+impl AppSpec {
+    /// The same app, which keeps the ids of writes.
+    #[must_use]
+    pub fn with_writes(mut self, place: &WritesPlace) -> Self {
+        let (folder, mount) = match place {
+            WritesPlace::Volume => ("/data", "[[mounts]]\nsource = \"data\"\ndestination = \"/data\"\n"),
+            WritesPlace::Folder(folder) => (folder.as_str(), ""),
+        };
+        self.config.push_str(&format!("WRITES_FOLDER = {folder:?}\n{mount}"));
+        self
+    }
+}
+
+/// Where the sample app keeps the ids of writes, so that they survive its process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WritesPlace {
+    /// In a volume.
+    Volume,
+    /// In a folder of this computer, which all Machines can use.
+    Folder(String),
+}
+
+/// Requests at a steady rate.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Load {
+    pub app: AppName,
+    /// Requests per second, of all regions together.
+    pub rate: f64,
+    /// The regions of the clients.
+    pub from: Vec<RegionCode>,
+    pub method: String,
+    /// The path, with its query.
+    pub path: String,
+    /// Additional headers.
+    pub headers: BTreeMap<String, String>,
+    pub body: String,
+    /// A text that the body of a successful answer has to contain. Empty if any body is accepted.
+    pub answer_contains: String,
+    /// The statuses that count as a success. Empty means all below 400.
+    pub statuses: Vec<u16>,
+    /// The Machine to which the sample app passes each request on, over its private network.
+    pub calls: Option<CalledMachine>,
+    /// The maximum number of connections that the clients of a region have open.
+    pub connections: u32,
+    /// How long a client waits for the end of an answer.
+    pub timeout: Duration,
+    /// When the load begins.
+    pub start: Duration,
+    /// When the load ends; `None` means at the end of the scenario.
+    pub end: Option<Duration>,
+}
+
+impl Load {
+    /// Whether the method only reads.
+    pub fn is_safe(&self) -> bool {
+        self.method.parse::<http::Method>().is_ok_and(|method| method.is_safe())
+    }
+
+    /// Whether the method allows clients and the proxy to repeat a request.
+    pub fn is_idempotent(&self) -> bool {
+        self.method.parse::<http::Method>().is_ok_and(|method| method.is_idempotent())
+    }
+
+    /// Whether the method writes, and allows to repeat a request: PUT and DELETE.
+    pub(crate) fn is_repeatable_write(&self) -> bool {
+        self.is_idempotent() && !self.is_safe()
+    }
+}
+
+/// A Machine that is called at the private address that it has when the load begins.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CalledMachine {
+    pub app: AppName,
+    pub region: RegionCode,
+}
+
+/// A fault on the time line.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TimedFault {
+    /// When it is injected.
+    pub at: Duration,
+    /// After which time it is healed; `None` for faults that are over at once, such as a restart.
+    pub lasts: Option<Duration>,
+    pub fault: Fault,
+}
+
+/// A command of `skein` on the time line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// When it is run.
+    pub at: Duration,
+    pub command: Command,
+    /// How often it is run, all at the same time.
+    pub times: u32,
+    /// Words in the error with which the command must fail; `None` if it must succeed.
+    pub fails_with: Option<String>,
+    /// The maximum duration of the command.
+    pub within: Option<Duration>,
+}
+
+/// A command of `skein`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command {
+    /// `machines VERB APP [REGION]`: changes all Machines of an app, or those in a region.
+    Machines {
+        /// `start`, `stop`, `suspend`, `restart`, `cordon`, `uncordon` or `destroy`.
+        verb: String,
+        app: AppName,
+        /// The region; `None` means all.
+        region: Option<RegionCode>,
+    },
+    /// `deploy APP`: deploys an app again as the scenario describes it.
+    Deploy { app: AppName },
+    /// Any other command, with its arguments as the command line expects them. `{n}` in an argument stands for the
+    /// number of the run, from 1, of a command that is run several times.
+    Other(Vec<String>),
+}
+
+/// What must hold. The invariants of [`skein_model::invariants`] must always hold, without being listed.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Expect {
+    /// The maximum number of requests that may fail. Without this and `failed_percent`, none may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_requests: Option<u64>,
+    /// The largest share of requests that may fail, in percent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_percent: Option<f64>,
+    /// How long after a fault begins or is healed, or after a command, requests may fail.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "millis::option")]
+    pub recovered_within: Option<Duration>,
+    /// The time in which 99 of 100 requests are answered.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "millis::option")]
+    pub p99: Option<Duration>,
+    /// The maximum number of writes that the app may execute twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeated_requests: Option<u64>,
+    /// The only regions whose Machines may answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub served_from: Vec<RegionCode>,
+    /// The maximum number of Machines that may be started during the run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machines_started: Option<u32>,
+    /// The maximum number of nodes that others may consider dead at the same time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_nodes: Option<u32>,
+    /// The only error codes of the proxy with which requests may fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error_codes: Option<Vec<String>>,
+    /// How often something happens on the nodes during the run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub counts: Vec<ExpectedCount>,
+    /// How long after the last healing the nodes may disagree.
+    #[serde(with = "millis")]
+    pub agree_within: Duration,
+}
+
+/// Puts the app `name` in the place of the sample app in a word of a fault or command: the app's name, an option such
+/// as `--app=hello`, or a host name such as `hello.localhost`.
+fn replace_sample_app(word: &mut String, name: &AppName) {
+    for domain in ["", ".localhost", ".flycast", ".internal"] {
+        let before = word.strip_suffix(domain).and_then(|rest| rest.strip_suffix(SAMPLE_APP));
+        let Some(before) = before else { continue };
+        let is_subdomain = !domain.is_empty() && before.ends_with('.');
+        if is_subdomain || matches!(before, "" | "-a" | "-a=" | "--app=") {
+            *word = format!("{before}{name}{domain}");
+            return;
+        }
+    }
+}
