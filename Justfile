@@ -2,7 +2,7 @@
 
 set positional-arguments := true
 
-skipped := justfile_directory() / "target/skipped.txt"
+servers := "server_network:: public_ports:: restored_registry:: revocation::"
 
 [private]
 default:
@@ -18,24 +18,17 @@ lint:
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 
-# All tests. Where nextest is missing, cargo runs them.
+# The tests that need nothing but Rust, as in the README.
 test *args:
-    #!/usr/bin/env bash
-    set -euo pipefail
-    rm -f "{{ skipped }}" && mkdir -p "$(dirname "{{ skipped }}")"
-    export SKEIN_SKIPPED="{{ skipped }}"
-    status=0
-    if cargo nextest --version >/dev/null 2>&1; then
-        cargo test --workspace --locked --quiet --doc
-        cargo nextest run --workspace --locked "$@" || status=$?
-    else
-        cargo test --workspace --locked "$@" || status=$?
-    fi
-    if [ -s "{{ skipped }}" ]; then
-        printf '%s skipped:\n' "$(wc -l < "{{ skipped }}")"
-        cat "{{ skipped }}"
-    fi
-    exit "$status"
+    .ci/count-tests cargo test --workspace --locked --no-fail-fast "$@"
+
+# Those tests, then the ones with other people's programs (tests/acceptance) and under load (tests/soak).
+test-all:
+    .ci/count-tests sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak'
+
+# Only the tests that start nodes as on servers, each with its own folder or network.
+test-servers:
+    .ci/count-tests cargo test --workspace --locked --test e2e -- {{ servers }}
 
 # Only the programs of other people (tests/acceptance).
 acceptance *args:
@@ -96,13 +89,13 @@ sim-fit *args:
 sim-figures:
     cargo run --release --locked --quiet -p skein-sim -- figures --out docs/performance
 
-# The program at its fastest, as target/skein: optimized with a profile of its load. The first time takes three builds.
+# The program for packages, as target/skein: optimized at link time and with a profile of its load. The first time takes three builds.
 release:
     #!/usr/bin/env bash
     set -euo pipefail
     pgo="{{ justfile_directory() }}/target/pgo"
     host=$(rustc -vV | sed -n 's/^host: //p')
-    build() { cargo build --release --locked --bin skein --target "$host" --target-dir "$pgo"; }
+    build() { cargo build --profile dist --locked --bin skein --target "$host" --target-dir "$pgo"; }
     if [ ! -s "$pgo/skein.profdata" ]; then
         merge="$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata"
         [ -x "$merge" ] || rustup component add llvm-tools
@@ -110,15 +103,15 @@ release:
         rm -rf "$pgo/data"
         RUSTFLAGS="-Cprofile-generate=$pgo/data" build
         target/release/skein-bench hop two-hops replay cached tls-bulk --peers none --rounds 2 --seconds 3 \
-            --skein "$pgo/$host/release/skein"
+            --skein "$pgo/$host/dist/skein"
         "$merge" merge -o "$pgo/skein.profdata" "$pgo"/data/*.profraw
     fi
     RUSTFLAGS="-Cprofile-use=$pgo/skein.profdata" build
-    ln -f "$pgo/$host/release/skein" target/skein
+    ln -f "$pgo/$host/dist/skein" target/skein
 
-# Measures that program beside its peers; `just bench --help` lists the rows.
-bench *args: release
-    cargo build --release --locked -p skein-bench
+# Measures the program that `cargo install` makes beside its peers; `just bench --help` lists the rows.
+bench *args:
+    cargo build --release --locked -p skein -p skein-bench
     target/release/skein-bench "$@"
 
 # Builds the peer that is a library: pingora.
@@ -168,6 +161,12 @@ fuzz target="all" seconds="60":
 deny:
     cargo deny --locked check bans licenses sources
 
-# What CI runs. The test runner's own summary is its last word.
-ci: lint deny planted-apply (sim-planted "hard-limit" "full-machines")
-    NEXTEST_PROFILE=ci just test
+# What CI runs: the checks of `lint` as a part of the tests' build, and all tests. Their totals are its last line.
+ci: deny planted-apply
+    #!/usr/bin/env bash
+    set -euo pipefail
+    cargo fmt --all --check
+    cargo metadata --locked --format-version 1 >/dev/null
+    export RUSTC_WORKSPACE_WRAPPER="$PWD/.ci/lint-and-compile" RUSTDOC="$PWD/.ci/document-and-test"
+    just sim-planted hard-limit full-machines
+    just test-all

@@ -93,7 +93,7 @@ fn varies_by_encoding(response: &ReceivedResponse) -> bool {
     response.headers.get_all("vary").iter().any(|name| name == "Accept-Encoding")
 }
 
-/// `skein-core` tests the full set of rules. This test covers how the proxy applies them.
+/// `protocol::encoding` tests the full set of rules. This test covers how the proxy applies them.
 #[tokio::test]
 async fn responses_that_must_not_be_compressed_are_unchanged() {
     const WITHOUT_COMPRESSION: &str = r#"{"internal_port":8080,"concurrency":{"type":"requests"},
