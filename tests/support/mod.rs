@@ -33,12 +33,15 @@ pub(crate) fn eventually<T, E: Debug>(
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
     let end = now() + deadline;
+    let mut pause = Duration::from_millis(20);
     loop {
         match probe() {
             Ok(value) => return value,
             Err(last) if now() >= end => panic!("{description}: not within {deadline:?}; at last: {last:#?}"),
-            Err(_) => std::thread::sleep(Duration::from_millis(20)),
+            Err(_) => std::thread::sleep(pause),
         }
+        // Many probes start a process, which takes the processor from the other tests.
+        pause = (pause * 5 / 4).min(Duration::from_millis(400));
     }
 }
 
