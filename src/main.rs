@@ -1,12 +1,8 @@
 //! The program `skein`. Its command line is here; the node, the API server and the sample app are crates of their own.
 
-mod allocator;
 mod cli;
 
 use std::process::ExitCode;
-
-#[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     disable_huge_pages();

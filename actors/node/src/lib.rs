@@ -12,6 +12,7 @@ pub mod recover;
 pub mod secrets;
 
 mod activity;
+mod allocator;
 mod authority;
 mod autostop;
 mod bootstrap;

@@ -20,7 +20,11 @@ const MAX_SELF_ALIGNED: usize = 4_096;
 
 /// mimalloc, called through the plain `malloc` path wherever its alignment suffices.
 #[derive(Debug)]
-pub(crate) struct Allocator;
+struct Allocator;
+
+// Not in the crate with `main`, which the profile `release` does not optimize.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// The size to pass to the plain `malloc` so that the block is aligned as `layout` requires; `None` if no size
 /// guarantees that.
