@@ -1,12 +1,305 @@
-//! The program `skein`. Its command line is here; the node, the API server and the sample app are crates of their own.
+//! The program `skein` and its command line: parses arguments, calls the API and prints results.
+//!
+//! Commands reach a cluster only through its API. The exceptions are `up`, `down` and `chaos run`, which start and stop
+//! testbeds, `node run`, which runs a node in this process, and `node recover`, which changes the files of a stopped
+//! node.
 
-mod cli;
+mod app_arg;
+mod apps;
+mod certs;
+mod chaos;
+mod checks;
+mod config;
+mod ctx;
+mod deploy;
+mod dig;
+mod doctor;
+mod down;
+mod egress;
+mod endpoint;
+mod explain;
+mod generate;
+mod ips;
+mod logs;
+mod machines;
+mod networks;
+mod node;
+mod open;
+mod orgs;
+mod out;
+mod policies;
+mod printable;
+mod proxy;
+mod regions;
+mod runtime;
+mod secrets;
+mod signals;
+mod snapshot;
+mod ssh;
+mod status;
+mod steps;
+mod text;
+mod tokens;
+mod top;
+mod trace;
+mod up;
+mod volumes;
+mod wireguard;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
+
+use clap::{CommandFactory as _, Parser, Subcommand};
+use ctx::{Ctx, Environment};
+use skein_machine::user_namespace;
+use skein_model::isolation::IsolationChoice;
+
+/// Fly.io's networking on your own machines.
+#[derive(Debug, Parser)]
+#[command(name = "skein", version, propagate_version = true, subcommand_required = true)]
+struct Cli {
+    /// The testbed to use when several run
+    #[arg(long, global = true, value_name = "NAME")]
+    cluster: Option<String>,
+    /// Prints the result as JSON
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Launches a cluster on this computer
+    Up(Box<up::UpArgs>),
+    /// Ends a cluster on this computer
+    Down(down::DownArgs),
+    /// Deploys an app from its fly.toml
+    Deploy(Box<deploy::DeployArgs>),
+    /// Shows the logs of an app's Machines
+    Logs(logs::LogsArgs),
+    /// Opens an app in the browser
+    Open(open::OpenArgs),
+    /// Forwards a local port to the private network
+    Proxy(proxy::ProxyArgs),
+    /// Shells in Machines: console
+    #[command(subcommand)]
+    Ssh(ssh::SshCommand),
+    /// Secret environment variables of an app's Machines: set, unset, list, import, deploy
+    #[command(subcommand, visible_alias = "secret")]
+    Secrets(secrets::SecretsCommand),
+    /// Persistent storage of Machines: create, fork, snapshots, list, show, destroy
+    #[command(subcommand, visible_alias = "volume")]
+    Volumes(volumes::VolumesCommand),
+    /// Shows the cluster's nodes, or an app
+    Status(status::StatusArgs),
+    /// Shows nodes, Machines, apps and requests live in the terminal
+    Top(top::TopArgs),
+    /// Shows the local address of an app's public port
+    Endpoint(endpoint::EndpointArgs),
+    /// Queries the private network's DNS, as a Machine does
+    Dig(dig::DigArgs),
+    /// Machines: run, list, status, start, stop, suspend, restart, destroy, exec, cordon, uncordon, egress-ip
+    #[command(subcommand, visible_alias = "machine")]
+    Machines(machines::MachinesCommand),
+    /// Health checks: list
+    #[command(subcommand, visible_alias = "check")]
+    Checks(checks::ChecksCommand),
+    /// Apps: create, list, destroy
+    #[command(subcommand, visible_alias = "app")]
+    Apps(apps::AppsCommand),
+    /// Organizations: create, list, cross-network-replays, replay-sources
+    #[command(subcommand, visible_alias = "org")]
+    Orgs(orgs::OrgsCommand),
+    /// API tokens: create, list, revoke
+    #[command(subcommand, visible_alias = "token")]
+    Tokens(tokens::TokensCommand),
+    /// Addresses of an app: list, allocate-v4, allocate-v6, allocate-egress, release, release-egress
+    #[command(subcommand, visible_alias = "ip")]
+    Ips(ips::IpsCommand),
+    /// Static addresses of outgoing connections: check
+    #[command(subcommand)]
+    Egress(egress::EgressCommand),
+    /// Private networks: list
+    #[command(subcommand, visible_alias = "network")]
+    Networks(networks::NetworksCommand),
+    /// Network policies of an app: list, apply, remove, explain
+    #[command(subcommand, visible_alias = "policy")]
+    Policies(policies::PoliciesCommand),
+    /// Computers on a private network: create, list, remove, reset
+    #[command(subcommand, visible_alias = "wg")]
+    Wireguard(wireguard::WireguardCommand),
+    /// Certificates of host names: add, check, setup, list, show, import, remove, ca
+    #[command(subcommand)]
+    Certs(certs::CertsCommand),
+    /// Nodes: run, list, token, drain, undrain, remove, limits, restart, recover
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Reads a fly.toml: validate, show
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Lists the regions
+    Regions,
+    /// Shows which features for Machines this computer supports, and what is missing
+    Doctor,
+    /// Shows a request's trace
+    Trace(trace::TraceArgs),
+    /// Explains the routing decisions for a request
+    Explain(explain::ExplainArgs),
+    /// Writes the dashboard with the last minutes into one HTML file, which can be opened without Skein
+    Snapshot(snapshot::SnapshotArgs),
+    /// Faults and scenarios: run, inject, heal, list
+    Chaos(chaos::ChaosArgs),
+    /// Prints completions for a shell
+    Completions(generate::CompletionsArgs),
+    /// Prints the man page, or writes one per command
+    Man(generate::ManArgs),
+}
 
 fn main() -> ExitCode {
     disable_huge_pages();
-    cli::main()
+    // These subcommands run as processes inside Machines. They start before anything else is set up, to stay small.
+    match std::env::args_os().nth(1).as_deref().and_then(|verb| verb.to_str()) {
+        Some("machine-init") => return skein_machine::machine_init_main(),
+        Some("hello") => return skein_hello::main(),
+        Some(skein_machine::terminal::SUBCOMMAND) => return skein_machine::terminal::main(),
+        _ => {}
+    }
+    let Cli { cluster, json, verb } = match Cli::try_parse() {
+        Ok(cli) => cli,
+        // Help and versions are no errors.
+        Err(error) if error.use_stderr() && runs_scenarios(std::env::args_os()) => {
+            // Nothing can be done if stderr is closed.
+            let _printed = error.print();
+            return ExitCode::from(chaos::run::NOT_RUN);
+        }
+        Err(error) => error.exit(),
+    };
+    let ctx = Ctx { json, cluster, environment: Environment::read(|name| std::env::var_os(name)) };
+    match run(verb, &ctx) {
+        Ok(code) => code,
+        Err(error) => {
+            out::error(&error);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Whether a command line is `skein chaos run`, whose exit codes 1 and 2 are verdicts.
+fn runs_scenarios(args: impl Iterator<Item = OsString>) -> bool {
+    let mut words = args.skip(1).skip_while(|word| word != "chaos").skip(1);
+    words.find(|word| !word.as_encoded_bytes().starts_with(b"-")).is_some_and(|word| word == "run")
+}
+
+fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
+    let success = |()| ExitCode::SUCCESS;
+    let (runtime, command): (_, runtime::Command<'_>) = match verb {
+        Verb::Regions => return regions::run(ctx).map(success),
+        Verb::Config(command) => return config::run(command, ctx),
+        Verb::Completions(args) => return generate::completions(&args, Cli::command()).map(success),
+        Verb::Man(args) => return generate::man(args, Cli::command()).map(success),
+        Verb::Ssh(command) => {
+            let runtime = runtime::single_thread()?;
+            let code = runtime.block_on::<runtime::Command<'_>>(Box::pin(ssh::run(command, ctx)));
+            // Dropping the runtime would wait until the user presses a key, because a thread reads from the terminal.
+            runtime.shutdown_background();
+            return code;
+        }
+        Verb::Doctor => {
+            // The same step as for a node, so that the test gives the same result.
+            user_namespace::enter();
+            (runtime::single_thread()?, Box::pin(async move { doctor::run(ctx).await.map(success) }))
+        }
+        Verb::Up(args) => (runtime::multi_thread()?, Box::pin(up::run(*args, ctx, steps::INTERPRETER))),
+        Verb::Down(args) => (runtime::multi_thread()?, Box::pin(down::run(args, ctx))),
+        Verb::Node(node::NodeCommand::Run(args)) => {
+            let config = args.node_config()?;
+            if config.isolation != IsolationChoice::Portable {
+                // A user namespace can only be entered while the process has a single thread.
+                user_namespace::enter();
+            }
+            let runtime = skein_node::runtime(&config)?;
+            let node = skein_node::run(config, skein_api_server::router);
+            (runtime, Box::pin(async move { node.await.map(success) }))
+        }
+        Verb::Node(node::NodeCommand::Recover(args)) => {
+            (runtime::single_thread()?, Box::pin(async move { node::recover(args).await.map(success) }))
+        }
+        Verb::Trace(args) => (runtime::single_thread()?, Box::pin(trace::run(args, ctx))),
+        Verb::Explain(args) => (runtime::single_thread()?, Box::pin(explain::run(args, ctx))),
+        Verb::Top(args) => (runtime::single_thread()?, Box::pin(top::run(args, ctx))),
+        Verb::Machines(machines::MachinesCommand::Exec(args)) => {
+            (runtime::single_thread()?, Box::pin(machines::exec(args, ctx)))
+        }
+        Verb::Chaos(args) => (runtime::multi_thread()?, Box::pin(chaos::run(args, ctx, steps::INTERPRETER))),
+        Verb::Deploy(_)
+        | Verb::Logs(_)
+        | Verb::Open(_)
+        | Verb::Proxy(_)
+        | Verb::Secrets(_)
+        | Verb::Volumes(_)
+        | Verb::Snapshot(_)
+        | Verb::Status(_)
+        | Verb::Endpoint(_)
+        | Verb::Dig(_)
+        | Verb::Machines(_)
+        | Verb::Checks(_)
+        | Verb::Apps(_)
+        | Verb::Orgs(_)
+        | Verb::Tokens(_)
+        | Verb::Ips(_)
+        | Verb::Egress(_)
+        | Verb::Networks(_)
+        | Verb::Policies(_)
+        | Verb::Wireguard(_)
+        | Verb::Certs(_)
+        | Verb::Node(_) => {
+            (runtime::single_thread()?, Box::pin(async move { call(verb, ctx).await.map(success) }))
+        }
+    };
+    runtime.block_on(command)
+}
+
+/// Runs the commands that only call the API.
+async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
+    match verb {
+        Verb::Deploy(args) => deploy::run(*args, ctx).await,
+        Verb::Logs(args) => logs::run(args, ctx).await,
+        Verb::Open(args) => open::run(args, ctx).await,
+        Verb::Proxy(args) => proxy::run(args, ctx).await,
+        Verb::Secrets(command) => secrets::run(command, ctx).await,
+        Verb::Volumes(command) => volumes::run(command, ctx).await,
+        Verb::Snapshot(args) => snapshot::run(args, ctx).await,
+        Verb::Status(args) => status::run(args, ctx).await,
+        Verb::Endpoint(args) => endpoint::run(args, ctx).await,
+        Verb::Dig(args) => dig::run(args, ctx).await,
+        Verb::Machines(command) => machines::run(command, ctx).await,
+        Verb::Checks(command) => checks::run(command, ctx).await,
+        Verb::Apps(command) => apps::run(command, ctx).await,
+        Verb::Orgs(command) => orgs::run(command, ctx).await,
+        Verb::Tokens(command) => tokens::run(command, ctx).await,
+        Verb::Ips(command) => ips::run(command, ctx).await,
+        Verb::Egress(command) => egress::run(command, ctx).await,
+        Verb::Networks(command) => networks::run(command, ctx).await,
+        Verb::Policies(command) => policies::run(command, ctx).await,
+        Verb::Wireguard(command) => wireguard::run(command, ctx).await,
+        Verb::Certs(command) => certs::run(command, ctx).await,
+        Verb::Node(command) => node::run(command, ctx).await,
+        Verb::Up(_)
+        | Verb::Down(_)
+        | Verb::Config(_)
+        | Verb::Regions
+        | Verb::Doctor
+        | Verb::Trace(_)
+        | Verb::Explain(_)
+        | Verb::Top(_)
+        | Verb::Ssh(_)
+        | Verb::Completions(_)
+        | Verb::Man(_)
+        | Verb::Chaos(_) => {
+            anyhow::bail!("invariant: this verb is run elsewhere")
+        }
+    }
 }
 
 /// Keeps the kernel from backing this process with transparent huge pages where the system's setting is "always".
@@ -18,3 +311,6 @@ fn disable_huge_pages() {
     // A sandbox may forbid the call. The process then works, but uses more memory.
     nix::sys::prctl::set_thp_disable(true).ok();
 }
+
+#[cfg(test)]
+mod tests;

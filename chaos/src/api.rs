@@ -1,14 +1,13 @@
 //! The routes for faults and for the leases of scenarios, below `/skein/v1/testbed`. They are part of the
 //! testbed's API server ([`skein_testbed::Front`]), which checks the token.
 
-use std::error::Error;
-
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get};
 use axum::{Json, Router};
 use http::StatusCode;
+use skein_api_client::ErrorChain;
 use skein_testbed::refusal;
 
 use crate::engine::Faults;
@@ -32,12 +31,7 @@ pub fn router(faults: Faults) -> Router {
 
 impl IntoResponse for ChaosError {
     fn into_response(self) -> Response {
-        let mut text = self.to_string();
-        let mut cause = self.source();
-        while let Some(error) = cause {
-            text.push_str(&format!(": {error}"));
-            cause = error.source();
-        }
+        let text = ErrorChain(&self).to_string();
         refusal(StatusCode::from_u16(self.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), &text)
     }
 }

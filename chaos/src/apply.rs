@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Serialize;
+use skein_api_client::{Call, CallError, Client};
 use skein_api_types::LinksJson;
 use skein_model::NodeName;
 use skein_model::node_faults::NodeFaults;
-use skein_testbed::{CallError, NodeSpec, Testbed};
+use skein_testbed::{NodeSpec, Testbed};
 
 use crate::error::ChaosError;
 use crate::fault::Fault;
@@ -61,13 +61,13 @@ impl AppliedFaults {
                 *applied = Applied::none(incarnation);
             }
             let faults = node_faults(active.iter().map(|(fault, targets)| (fault, &targets[..])), name);
-            let links_url = format!("{api}/skein/v1/links");
-            let faults_url = format!("{api}/skein/v1/faults");
-            let mut result = send(testbed, &links_url, LinksJson { rules }, &mut applied.links).await;
+            let client = testbed.client(api, CALL_TIMEOUT);
+            let mut result = send(&client, Client::set_links, LinksJson { rules }, &mut applied.links).await;
             // A restarted node is ready once all others have seen it. A fault such as a full disk would
             // prevent that, so the node gets its faults afterwards.
             if node.ready {
-                result = result.and(send(testbed, &faults_url, faults, &mut applied.faults).await);
+                result =
+                    result.and(send(&client, Client::set_node_faults, faults, &mut applied.faults).await);
             }
             if let Err(source) = result {
                 failed = failed.or(Some(ChaosError::Apply { node: name.clone(), source }));
@@ -78,9 +78,9 @@ impl AppliedFaults {
 }
 
 /// Sends a value if the node does not have it.
-async fn send<T: PartialEq + Serialize>(
-    testbed: &Testbed,
-    url: &str,
+async fn send<T: PartialEq>(
+    client: &Client,
+    set: fn(&Client, &T) -> Call<()>,
     value: T,
     applied: &mut Option<T>,
 ) -> Result<(), CallError> {
@@ -89,7 +89,7 @@ async fn send<T: PartialEq + Serialize>(
     }
     // If this future is dropped during the call, the value of the node is unknown.
     let previous = applied.take();
-    let result = testbed.client().put(url, &value, CALL_TIMEOUT).await;
+    let result = set(client, &value).await;
     *applied = match result {
         Ok(()) => Some(value),
         // The node has changed nothing. A node of an earlier release answers so if it does not know a fault.

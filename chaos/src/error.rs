@@ -1,7 +1,8 @@
 //! The reasons why a fault cannot be injected or healed.
 
+use skein_api_client::CallError;
 use skein_model::NodeName;
-use skein_testbed::{CallError, TestbedError};
+use skein_testbed::TestbedError;
 
 use crate::place::UnknownPlace;
 

@@ -15,10 +15,11 @@ use axum::routing::{post, put};
 use axum::{Json, Router};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
+use skein_api_client::{CallError, Client, MachineVerb, path};
 use skein_api_types::SeenMachineJson;
 use skein_model::machine::MachineState;
 use skein_model::{AppName, MachineId};
-use skein_testbed::{CallError, NodeClient, Testbed, TestbedError, refusal};
+use skein_testbed::{Testbed, TestbedError, boxed, refusal};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -102,7 +103,7 @@ async fn begin(State(runs): State<Runs>, body: Result<Json<BeginRun>, JsonReject
     if let Err(refused) = check_apps_are_new(runs.0.faults.testbed(), &apps).await {
         return refused;
     }
-    let machines = match machines(runs.0.faults.testbed()).await {
+    let machines = match front(runs.0.faults.testbed()).seen_machines().await {
         Ok(machines) => machines,
         Err(error) => return refusal(StatusCode::BAD_GATEWAY, &format!("list the Machines: {error}")),
     };
@@ -117,13 +118,12 @@ async fn begin(State(runs): State<Runs>, body: Result<Json<BeginRun>, JsonReject
 /// Refuses a run whose apps exist already: the run would replace them, and its end would destroy them.
 async fn check_apps_are_new(testbed: &Testbed, apps: &[AppName]) -> Result<(), Response> {
     for app in apps {
-        let url = format!("{}/v1/apps/{app}", testbed.api_url());
-        match testbed.client().get::<serde_json::Value>(&url, CALL_TIMEOUT).await {
+        match front(testbed).app(app).ignore_body().await {
             Err(CallError::Refused { status: 404, .. }) => {}
             Err(error) => {
                 return Err(refusal(StatusCode::BAD_GATEWAY, &format!("look for the app {app}: {error}")));
             }
-            Ok(_) => {
+            Ok(()) => {
                 let error = format!(
                     "the scenario deploys and destroys an app {app}, and this cluster has an app of that name; run \
                      the scenario on a cluster of its own: `skein chaos run` without --cluster"
@@ -198,7 +198,7 @@ impl Runs {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(task);
+        tasks.spawn(boxed(task));
     }
 
     /// Ends the lease `id` if `condition` holds, and undoes the effects of the run. Returns `None` if there is no
@@ -212,17 +212,16 @@ impl Runs {
     async fn undo(&self, ending: Current) -> Result<(), String> {
         self.0.faults.wait_for_changes().await;
         let healed = self.0.faults.heal_all().await.map_err(|error| format!("heal the faults: {error}"));
-        let testbed = self.0.faults.testbed();
-        let api = testbed.api_url();
+        let client = front(self.0.faults.testbed());
         let mut failed = healed.err();
         for app in &ending.apps {
-            match testbed.client().delete(&format!("{api}/v1/apps/{app}"), CALL_TIMEOUT).await {
+            match client.destroy_app(app).await {
                 // The run ended before it made the app.
                 Ok(()) | Err(CallError::Refused { status: 404, .. }) => {}
                 Err(error) => failed = failed.or(Some(format!("destroy the app {app}: {error}"))),
             }
         }
-        let now = match machines(testbed).await {
+        let now = match client.seen_machines().await {
             Ok(now) => now,
             Err(error) => return Err(failed.unwrap_or(format!("list the Machines: {error}"))),
         };
@@ -230,10 +229,7 @@ impl Runs {
             let Some(before) = ending.machines.get(&machine.id) else { continue };
             for verb in restoring_verbs(before, &machine) {
                 let Some(app) = &machine.app else { continue };
-                let url = format!("{api}/v1/apps/{app}/machines/{}/{verb}", machine.id);
-                let empty = serde_json::json!({});
-                let result = testbed.client().post::<serde_json::Value>(&url, &empty, CALL_TIMEOUT).await;
-                if let Err(error) = result {
+                if let Err(error) = client.change_machine(app, &machine.id, verb).await {
                     failed = failed.or(Some(format!("{verb} the Machine {}: {error}", machine.id)));
                 }
             }
@@ -242,22 +238,23 @@ impl Runs {
     }
 }
 
-async fn machines(testbed: &Testbed) -> Result<Vec<SeenMachineJson>, CallError> {
-    testbed.client().get(&format!("{}/skein/v1/machines", testbed.api_url()), CALL_TIMEOUT).await
+/// A client for the testbed's API front.
+fn front(testbed: &Testbed) -> Client {
+    testbed.client(testbed.api_url(), CALL_TIMEOUT)
 }
 
 /// The calls that start a Machine, and uncordon or cordon it, as before the run. A Machine that was stopped
 /// before and runs now keeps running.
-fn restoring_verbs(before: &SeenMachineJson, now: &SeenMachineJson) -> Vec<&'static str> {
+fn restoring_verbs(before: &SeenMachineJson, now: &SeenMachineJson) -> Vec<MachineVerb> {
     let ran = before.state == MachineState::Started;
     let rests = matches!(now.state, MachineState::Stopped | MachineState::Suspended);
     let mut verbs = Vec::new();
     if ran && rests {
-        verbs.push("start");
+        verbs.push(MachineVerb::Start);
     }
     match (before.cordoned, now.cordoned) {
-        (false, true) => verbs.push("uncordon"),
-        (true, false) => verbs.push("cordon"),
+        (false, true) => verbs.push(MachineVerb::Uncordon),
+        (true, false) => verbs.push(MachineVerb::Cordon),
         (true, true) | (false, false) => {}
     }
     verbs
@@ -267,41 +264,36 @@ fn restoring_verbs(before: &SeenMachineJson, now: &SeenMachineJson) -> Vec<&'sta
 /// back after a few seconds.
 #[derive(Debug)]
 pub struct Lease {
-    client: NodeClient,
-    url: String,
+    client: Client,
+    path: String,
     /// The task that renews the lease. It ends when the testbed has taken the lease back.
     renewal: JoinSet<()>,
 }
 
 impl Lease {
-    /// Takes the lease of the cluster with the API address `api`. `apps` are destroyed at its end.
+    /// Takes the lease of a cluster. `apps` are destroyed at its end.
     ///
     /// # Errors
     /// The message of the testbed, for example if another scenario is running.
-    pub async fn take(
-        client: NodeClient,
-        api: &str,
-        scenario: &str,
-        apps: Vec<AppName>,
-    ) -> Result<Self, String> {
+    pub async fn take(client: Client, scenario: &str, apps: Vec<AppName>) -> Result<Self, String> {
         let body = BeginRun { scenario: scenario.to_owned(), apps };
-        let begun: Result<RunJson, _> = client.post(&format!("{api}{RUNS}"), &body, CALL_TIMEOUT).await;
-        let RunJson { id } = begun.map_err(|error| error.message())?;
-        let url = format!("{api}{RUNS}/{id}");
+        let begun = client.with_timeout(CALL_TIMEOUT).post(RUNS, &body).await;
+        let run: RunJson = begun.map_err(|error| error.message())?;
+        let path = path!("{RUNS}/{}", run.id);
         let mut renewal = JoinSet::new();
-        let (renewing, renewed_url) = (client.clone(), url.clone());
-        renewal.spawn(async move {
+        let (renewing, renewed_path) = (client.with_timeout(RENEWAL), path.clone());
+        renewal.spawn(boxed(async move {
             loop {
                 tokio::time::sleep(RENEWAL).await;
                 // The lease outlasts a failed renewal, and the next one follows soon. The timeout is short, because a
                 // renewal without an answer would otherwise outlast the lease.
-                let renewed = renewing.put(&renewed_url, &serde_json::json!({}), RENEWAL).await;
+                let renewed = renewing.put::<RunJson>(&renewed_path, &run).await;
                 if matches!(renewed, Err(CallError::Refused { status: 404, .. })) {
                     return;
                 }
             }
-        });
-        Ok(Self { client, url, renewal })
+        }));
+        Ok(Self { client, path, renewal })
     }
 
     /// Returns when the testbed has taken the lease back, for example because this process was stopped for a while.
@@ -314,7 +306,8 @@ impl Lease {
     /// # Errors
     /// What could not be undone, or why the testbed did not answer.
     pub async fn end(self) -> Result<(), String> {
-        self.client.delete(&self.url, END_TIMEOUT).await.map_err(|error| error.message())
+        let ended = self.client.with_timeout(END_TIMEOUT).delete::<RunJson>(&self.path).ignore_body();
+        ended.await.map_err(|error| error.message())
     }
 }
 
@@ -331,8 +324,8 @@ mod tests {
             .fallback(async || refuse_ended_run());
         let mut server = JoinSet::new();
         server.spawn(async move { axum::serve(listener, testbed).await.unwrap() });
-        let client = NodeClient::new(String::new()).unwrap();
-        let mut lease = Lease::take(client, &api, "test", Vec::new()).await.unwrap();
+        let client = Client::internal(&api, "");
+        let mut lease = Lease::take(client, "test", Vec::new()).await.unwrap();
 
         let lost = tokio::time::timeout(END_TIMEOUT, lease.until_lost()).await;
 
@@ -354,7 +347,10 @@ mod tests {
             configured: true,
         };
         let started = machine(MachineState::Started, false);
-        assert_eq!(restoring_verbs(&started, &machine(MachineState::Stopped, true)), ["start", "uncordon"]);
+        assert_eq!(
+            restoring_verbs(&started, &machine(MachineState::Stopped, true)),
+            [MachineVerb::Start, MachineVerb::Uncordon]
+        );
         assert!(restoring_verbs(&started, &started).is_empty());
         assert!(restoring_verbs(&machine(MachineState::Stopped, false), &started).is_empty());
     }

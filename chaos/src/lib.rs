@@ -9,6 +9,7 @@
 
 mod api;
 mod apply;
+mod calls;
 mod confirm;
 mod display;
 mod engine;
@@ -33,6 +34,7 @@ mod units;
 mod verdict;
 
 pub use api::router;
+pub use calls::FaultCalls;
 pub use engine::Faults;
 pub use error::ChaosError;
 pub use fault::{ActiveJson, Fault, InjectJson, LEADER, LinkFault, MachineFault, NodeFault};

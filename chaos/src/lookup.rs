@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
-use skein_api_types::certificates::CertificateList;
-use skein_api_types::{NodeJson, SeenMachineJson, StatusJson};
-use skein_model::machine::{MachineConfig, MachineJson, MachineState};
+use skein_api_client::{CallError, Client};
+use skein_api_types::machines::{SendSignal, Signal};
+use skein_api_types::{SeenMachineJson, StatusJson};
+use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::{AppName, NodeName, NodeNumber};
-use skein_testbed::{CallError, NodeView, Testbed, TestbedError};
+use skein_testbed::{NodeView, Testbed, TestbedError};
 
 use crate::error::ChaosError;
 use crate::fault::MachineFault;
@@ -30,7 +30,7 @@ pub(crate) async fn leader(testbed: &Testbed) -> Result<String, ChaosError> {
     let mut votes: BTreeMap<NodeName, usize> = BTreeMap::new();
     for api in nodes.iter().filter_map(NodeView::api) {
         // A node that does not answer has no vote.
-        let Ok(seen) = testbed.client().nodes(api, CALL_TIMEOUT).await else { continue };
+        let Ok(seen) = testbed.client(api, CALL_TIMEOUT).nodes().await else { continue };
         if let Some(leader) = seen.into_iter().find(|node| node.registry == "leader" && running(&node.name)) {
             *votes.entry(leader.name).or_default() += 1;
         }
@@ -51,8 +51,8 @@ pub(crate) async fn machines(
     effect: MachineFault,
 ) -> Result<Vec<(AffectedMachine, AppName)>, ChaosError> {
     let node = any_node(testbed)?;
-    let seen: Vec<SeenMachineJson> = get(testbed, &node, "/skein/v1/machines").await?;
-    let nodes: Vec<NodeJson> = get(testbed, &node, "/skein/v1/nodes").await?;
+    let seen = node.client.seen_machines().await.map_err(node.failed())?;
+    let nodes = node.client.nodes().await.map_err(node.failed())?;
     let name_of = |number: NodeNumber| nodes.iter().find(|node| node.number == number).map(|node| &node.name);
     let all: Vec<(&SeenMachineJson, &AppName, &NodeName)> =
         seen.iter().filter_map(|seen| Some((seen, seen.app.as_ref()?, name_of(seen.node)?))).collect();
@@ -86,7 +86,7 @@ pub(crate) async fn machines(
     let mut targets = Vec::new();
     for (seen, app, node) in there {
         if effect == MachineFault::FailChecks
-            && !has_checks(testbed, &running_node_named(testbed, node)?, seen, app).await?
+            && !has_checks(&running_node_named(testbed, node)?, seen, app).await?
         {
             continue;
         }
@@ -100,15 +100,9 @@ pub(crate) async fn machines(
     Ok(targets)
 }
 
-async fn has_checks(
-    testbed: &Testbed,
-    node: &RunningNode,
-    seen: &SeenMachineJson,
-    app: &AppName,
-) -> Result<bool, ChaosError> {
-    let path = format!("/v1/apps/{app}/machines/{}", seen.id);
-    let MachineJson { config: MachineConfig { services, checks, .. }, .. } =
-        get(testbed, node, &path).await?;
+async fn has_checks(node: &RunningNode, seen: &SeenMachineJson, app: &AppName) -> Result<bool, ChaosError> {
+    let MachineConfig { services, checks, .. } =
+        node.client.machine(app, &seen.id).await.map_err(node.failed())?.config;
     Ok(!checks.is_empty() || services.iter().any(|service| !service.checks.is_empty()))
 }
 
@@ -122,10 +116,8 @@ pub(crate) async fn crash(
     app: &AppName,
 ) -> Result<(), ChaosError> {
     let node = running_node_named(testbed, &target.node)?;
-    let url = format!("{}/v1/apps/{app}/machines/{}/signal", node.api, target.machine);
-    let body = serde_json::json!({ "signal": "SIGKILL" });
-    let response = testbed.client().post::<serde_json::Value>(&url, &body, CALL_TIMEOUT).await;
-    response.map(drop).map_err(|source| node.error(source))
+    let request = SendSignal { signal: Signal::Name("SIGKILL".to_owned()) };
+    node.client.signal_machine(app, &target.machine, &request).await.map_err(node.failed())
 }
 
 /// Checks that clients can connect to an app by the host name `host`.
@@ -134,8 +126,8 @@ pub(crate) async fn crash(
 /// [`ChaosError::NoTarget`], or an error of a node.
 pub(crate) async fn check_host(testbed: &Testbed, host: &str) -> Result<(), ChaosError> {
     let node = any_node(testbed)?;
-    let StatusJson { base_domain, .. } = get(testbed, &node, "/skein/v1/status").await?;
-    let seen: Vec<SeenMachineJson> = get(testbed, &node, "/skein/v1/machines").await?;
+    let StatusJson { base_domain, .. } = node.client.status().await.map_err(node.failed())?;
+    let seen = node.client.seen_machines().await.map_err(node.failed())?;
     let apps: BTreeSet<&AppName> = seen.iter().filter_map(|machine| machine.app.as_ref()).collect();
     let mut known: BTreeSet<String> = apps.iter().map(|app| format!("{app}.{base_domain}")).collect();
     if known.contains(host) || apps.iter().any(|app| format!("{app}.{FLYCAST}") == host) {
@@ -144,8 +136,7 @@ pub(crate) async fn check_host(testbed: &Testbed, host: &str) -> Result<(), Chao
     // The certificate can be for the host name itself or for `*.domain`.
     let domain = host.split_once('.').map_or(host, |(_, domain)| domain);
     for app in apps {
-        let path = format!("/v1/apps/{app}/certificates");
-        let list: CertificateList = get(testbed, &node, &path).await?;
+        let list = node.client.certificates(app, "").await.map_err(node.failed())?;
         known.extend(list.certificates.into_iter().map(|certificate| certificate.hostname));
     }
     if known.contains(host) || known.contains(&format!("*.{domain}")) {
@@ -172,12 +163,12 @@ fn no_target<'a>(
 /// A node that runs.
 struct RunningNode {
     name: NodeName,
-    api: String,
+    client: Client,
 }
 
 impl RunningNode {
-    fn error(&self, source: CallError) -> ChaosError {
-        TestbedError::Call { node: self.name.clone(), source }.into()
+    fn failed(&self) -> impl FnOnce(CallError) -> ChaosError {
+        |source| TestbedError::Call { node: self.name.clone(), source }.into()
     }
 }
 
@@ -185,25 +176,16 @@ impl RunningNode {
 fn any_node(testbed: &Testbed) -> Result<RunningNode, ChaosError> {
     let nodes = testbed.nodes();
     let ready = nodes.iter().filter(|node| node.ready);
-    let mut running = ready.chain(&nodes).filter_map(running_node);
+    let mut running = ready.chain(&nodes).filter_map(|node| running_node(testbed, node));
     running.next().ok_or(ChaosError::NoNode)
 }
 
-fn running_node(node: &NodeView) -> Option<RunningNode> {
-    Some(RunningNode { name: node.spec.name.clone(), api: node.api()?.to_owned() })
+fn running_node(testbed: &Testbed, node: &NodeView) -> Option<RunningNode> {
+    Some(RunningNode { name: node.spec.name.clone(), client: testbed.client(node.api()?, CALL_TIMEOUT) })
 }
 
 fn running_node_named(testbed: &Testbed, name: &NodeName) -> Result<RunningNode, ChaosError> {
     let node = testbed.nodes().into_iter().find(|node| node.spec.name == *name);
     let not_running = || TestbedError::NotRunning { node: name.clone() }.into();
-    node.as_ref().and_then(running_node).ok_or_else(not_running)
-}
-
-async fn get<T: DeserializeOwned>(
-    testbed: &Testbed,
-    node: &RunningNode,
-    path: &str,
-) -> Result<T, ChaosError> {
-    let url = format!("{}{path}", node.api);
-    testbed.client().get(&url, CALL_TIMEOUT).await.map_err(|source| node.error(source))
+    node.and_then(|node| running_node(testbed, &node)).ok_or_else(not_running)
 }

@@ -35,8 +35,8 @@ async fn inject(faults: &Faults, text: &str, for_ms: Option<u64>) -> Result<Acti
 /// Returns the peers for which a node has link rules, or `None` if the node received none.
 async fn peers_with_rules(testbed: &Testbed, node: usize) -> Option<Vec<String>> {
     let nodes = testbed.nodes();
-    let url = format!("{}/skein/v1/links", nodes[node].api().unwrap());
-    let links: Option<LinksJson> = testbed.client().get(&url, TIMEOUT).await.unwrap();
+    let client = testbed.client(nodes[node].api().unwrap(), TIMEOUT);
+    let links: Option<LinksJson> = client.get("/skein/v1/links").await.unwrap();
     links.map(|links| links.rules.iter().map(|link| link.peer.to_string()).collect())
 }
 
@@ -150,7 +150,7 @@ async fn failed_drain_is_ended() {
     set_refusing(&testbed, 1, true);
     inject(&faults, "drain lhr-1", None).await.unwrap_err();
     let api = testbed.nodes()[0].api().unwrap().to_owned();
-    let nodes = testbed.client().nodes(&api, TIMEOUT).await.unwrap();
+    let nodes = testbed.client(&api, TIMEOUT).nodes().await.unwrap();
     assert!(nodes.iter().all(|node| !node.draining));
     assert!(faults.list().is_empty());
 }
@@ -209,8 +209,7 @@ async fn restarted_node_receives_the_active_link_rules() {
 
 /// Returns the faults that a node received, or `None` if it received none.
 async fn node_faults(testbed: &Testbed, node: usize) -> Option<serde_json::Value> {
-    let url = format!("{}/skein/v1/faults", testbed.nodes()[node].api().unwrap());
-    testbed.client().get(&url, TIMEOUT).await.unwrap()
+    testbed.client(testbed.nodes()[node].api().unwrap(), TIMEOUT).get("/skein/v1/faults").await.unwrap()
 }
 
 #[tokio::test]

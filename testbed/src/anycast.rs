@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::error::TestbedError;
 use crate::node::NodeView;
+use crate::task::boxed;
 use crate::testbed::Testbed;
 
 /// The time for which the nodes' reports about each other are cached.
@@ -114,7 +115,7 @@ impl Anycast {
         fronts.insert(key.clone(), front);
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
-        listeners.spawn(async move {
+        listeners.spawn(boxed(async move {
             let mut connections = JoinSet::new();
             loop {
                 let accepted = listener.accept().await;
@@ -128,7 +129,7 @@ impl Anycast {
                             continue;
                         };
                         let key = key.clone();
-                        connections.spawn(async move {
+                        connections.spawn(boxed(async move {
                             let _permit = permit;
                             let Some(edge) = shared.open(&key, client).await else { return };
                             // A connection must not keep the testbed alive, because the testbed ends when
@@ -138,7 +139,7 @@ impl Anycast {
                             let _slower = (stream.set_nodelay(true), edge.set_nodelay(true));
                             // Both sides see how the connection ends, so the result is not needed.
                             let _ended = splice(stream, edge).await;
-                        });
+                        }));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "a front could not accept a connection");
@@ -146,7 +147,7 @@ impl Anycast {
                     }
                 }
             }
-        });
+        }));
         Ok(front)
     }
 }
@@ -201,9 +202,9 @@ impl RegionFronts {
         let running = ready.into_iter().chain(others).filter(|view| view.api().is_some());
         let mut calls = JoinSet::new();
         for (index, view) in running.take(REPORTERS).enumerate() {
-            let (client, name) = (self.testbed.client().clone(), view.spec.name.clone());
-            let api = view.api().unwrap_or_default().to_owned();
-            calls.spawn(async move { (index, name, client.nodes(&api, CALL_TIMEOUT).await) });
+            let nodes = self.testbed.client(view.api().unwrap_or_default(), CALL_TIMEOUT).nodes();
+            let name = view.spec.name.clone();
+            calls.spawn(async move { (index, name, nodes.await) });
         }
         let mut reports = BTreeMap::new();
         while let Some(call) = calls.join_next().await {
@@ -249,8 +250,7 @@ impl RegionFronts {
             protocol: None,
             with_proxy_header: true,
         };
-        let url = format!("{}/skein/v1/endpoints", view.api()?);
-        let response = self.testbed.client().post::<Vec<EndpointJson>>(&url, &request, CALL_TIMEOUT).await;
+        let response = self.testbed.client(view.api()?, CALL_TIMEOUT).endpoints(&request).await;
         let endpoints =
             response.inspect_err(|error| tracing::debug!(%error, "an edge does not listen")).ok()?;
         endpoints.iter().find(|endpoint| endpoint.public == key.public.ip()).map(|endpoint| endpoint.connect)

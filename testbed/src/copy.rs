@@ -3,8 +3,8 @@
 use std::{fs, io};
 
 use crate::error::TestbedError;
-use crate::launch::{Starter, config_path};
 use crate::node::Node;
+use crate::starter::{Starter, config_path};
 
 /// The words in the log of a copy that has found its original.
 const REFUSAL: &str = "runs already";

@@ -5,14 +5,14 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use skein_api_client::Client;
 use skein_api_types::ClusterJson;
 use tokio::time::Instant;
 
-use crate::client::NodeClient;
 use crate::error::TestbedError;
 use crate::home::ClusterDir;
-use crate::launch::POLL_INTERVAL;
 use crate::leftover;
+use crate::starter::POLL_INTERVAL;
 
 /// The time that the daemon has to answer an API call before it gets a signal.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,9 +71,7 @@ pub async fn end(dir: &ClusterDir) -> Result<DownResult, TestbedError> {
 /// Asks the daemon through its API to end the testbed. Returns `false` if the daemon cannot be reached.
 async fn request_shutdown(dir: &ClusterDir) -> bool {
     let Ok(Some(ClusterJson { api, .. })) = dir.read_description() else { return false };
-    let Ok(client) = NodeClient::new(api.token) else { return false };
-    let url = format!("{}/skein/v1/testbed/down", api.url);
-    client.post::<serde_json::Value>(&url, &serde_json::json!({}), CALL_TIMEOUT).await.is_ok()
+    Client::internal(&api.url, &api.token).with_timeout(CALL_TIMEOUT).end_testbed().await.is_ok()
 }
 
 /// Whether the process is running. A process that has ended but was not waited for by its parent (a zombie)

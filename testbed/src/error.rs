@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use skein_api_client::CallError;
 use skein_model::NodeName;
 
-use crate::client::CallError;
 use crate::home::LockError;
 use crate::otlp::CollectorError;
 use crate::spec::SpecError;

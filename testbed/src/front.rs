@@ -19,7 +19,8 @@ use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use skein_api_types::{EndpointJson, EndpointRequest};
+use skein_api_client::ErrorChain;
+use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson};
 use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
@@ -31,7 +32,8 @@ use crate::error::TestbedError;
 use crate::node::{NodeView, ProcessState};
 use crate::send::{self, SendJson};
 use crate::target::{PreferredNodes, targets};
-use crate::testbed::{ErrorChain, Testbed};
+use crate::task::boxed;
+use crate::testbed::Testbed;
 
 /// The maximum size of an endpoint request and of its response, in bytes.
 const MAX_ENDPOINT_BODY: usize = 1 << 20;
@@ -59,12 +61,12 @@ impl Front {
         let listener = testbed.take_listener().ok_or(TestbedError::AlreadyServed)?;
         let router = router(testbed.clone(), extra_routes);
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             // `serve` returns only if it fails.
             if let Err(error) = axum::serve(listener, router).await {
                 tracing::error!(%error, "the API front ended");
             }
-        });
+        }));
         Ok(Self(tasks))
     }
 }
@@ -92,7 +94,7 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
 
 /// Returns an error response in the format of the node's API.
 pub fn refusal(status: StatusCode, error: &str) -> Response {
-    (status, Json(serde_json::json!({ "error": error }))).into_response()
+    (status, Json(ErrorJson { error: error.to_owned(), code: None })).into_response()
 }
 
 impl IntoResponse for TestbedError {
@@ -324,7 +326,7 @@ async fn forward_upgrade(
         Err(error) => return bad_gateway(&error),
     };
     // The request and the upgraded stream report the same error to the caller.
-    shared.tasks.spawn(async move { drop(connection.with_upgrades().await) });
+    shared.tasks.spawn(boxed(async move { drop(connection.with_upgrades().await) }));
     let mut request = copy_head(&request);
     request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     request.headers_mut().insert(header::UPGRADE, protocol);
@@ -334,14 +336,14 @@ async fn forward_upgrade(
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let node_upgrade = hyper::upgrade::on(&mut response);
-        shared.tasks.spawn(async move {
+        shared.tasks.spawn(boxed(async move {
             if let (Ok(client_upgrade), Ok(node_upgrade)) = tokio::join!(client_upgrade, node_upgrade) {
                 // The other side sees the end of the connection itself.
                 let _broken =
                     copy_bidirectional(&mut TokioIo::new(client_upgrade), &mut TokioIo::new(node_upgrade))
                         .await;
             }
-        });
+        }));
     }
     response.map(Body::new)
 }
@@ -361,12 +363,12 @@ async fn send_to_node(
     request: Request,
 ) -> Result<Response, hyper::Error> {
     let (mut sender, connection) = http1::handshake(io).await?;
-    shared.tasks.spawn(async move {
+    shared.tasks.spawn(boxed(async move {
         // The request and the response body report the same error to the caller.
         if let Err(error) = connection.await {
             tracing::debug!(error = %ErrorChain(&error), "a connection to a node ended");
         }
-    });
+    }));
     let mut response = sender.send_request(request).await?;
     response.headers_mut().remove(header::CONNECTION);
     Ok(response.map(Body::new))

@@ -8,7 +8,7 @@ use skein_api_types::RunningNodeJson;
 use tokio::time::Instant;
 
 use crate::home::ClusterDir;
-use crate::launch::POLL_INTERVAL;
+use crate::starter::POLL_INTERVAL;
 
 /// The time that these nodes have to end by themselves.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);

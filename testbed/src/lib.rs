@@ -5,7 +5,6 @@
 //! the node reports its addresses and token, and nothing of the node's internals.
 
 mod anycast;
-mod client;
 mod copy;
 mod down;
 mod egress;
@@ -19,18 +18,21 @@ mod otlp;
 mod process;
 mod send;
 mod spec;
+mod starter;
 mod target;
+mod task;
 mod testbed;
 pub mod trace;
 
-pub use client::{CallError, NodeClient};
 pub use down::{DownResult, end};
 pub use error::TestbedError;
 pub use front::{Front, refusal};
 pub use home::{ClusterDir, ClusterName, Home, InvalidName, Lock, LockError};
-pub use launch::{Latency, LaunchOptions, Progress};
+pub use launch::{Latency, LaunchOptions};
 pub use node::{AcmeOptions, NODE_LOG, NodeView, ProcessState};
 pub use otlp::{Collector, CollectorError, Store, StoreLimits};
 pub use process::adopt_orphans;
 pub use spec::{MAX_NODES, NodeSpec, SpecError, by_count, by_regions, default_nodes};
+pub use starter::Progress;
+pub use task::boxed;
 pub use testbed::{RESTART_TIMEOUT, Testbed};

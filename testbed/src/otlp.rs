@@ -16,8 +16,6 @@ pub use store::{Store, StoreLimits};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-/// The maximum size of a message after decompression, in bytes.
-const MAX_MESSAGE: usize = 16 << 20;
 /// The lowest priority of a thread, as a nice value.
 const LOWEST_PRIORITY: i32 = 19;
 

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::node::ProcessState;
+use crate::task::boxed;
 
 /// All processes of a testbed.
 #[derive(Debug)]
@@ -50,11 +51,11 @@ impl Processes {
         let mut signals = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child())?;
         let mut watcher = JoinSet::new();
         let watched_table = table.clone();
-        watcher.spawn(async move {
+        watcher.spawn(boxed(async move {
             while signals.recv().await.is_some() {
                 with(&watched_table, Table::update);
             }
-        });
+        }));
         Ok(Self { table, _watcher: watcher })
     }
 

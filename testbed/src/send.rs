@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::launch::BASE_DOMAIN;
+use crate::task::boxed;
 
 /// The timeout for the complete response.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +87,7 @@ pub(crate) async fn send(json: &SendJson, to: SocketAddr) -> Result<SentJson, Se
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
         let mut tasks = JoinSet::new();
         // The request reports the same error.
-        tasks.spawn(async move { drop(connection.await) });
+        tasks.spawn(boxed(async move { drop(connection.await) }));
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
         let (request_id, location) = (header("fly-request-id"), header(LOCATION.as_str()));

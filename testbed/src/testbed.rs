@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use skein_api_client::{Call, CallError, Client, ErrorChain};
 use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
 use skein_model::NodeName;
 use skein_model::isolation::Isolation;
@@ -12,12 +13,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::client::{CallError, NodeClient};
 use crate::error::TestbedError;
 use crate::home::{ClusterDir, Lock};
-use crate::launch::{POLL_INTERVAL, Starter};
 use crate::node::{Node, NodeView, ProcessState};
 use crate::otlp::{Collector, Store};
+use crate::starter::{POLL_INTERVAL, Starter};
+use crate::task::boxed;
 
 /// The timeout for a short call of a node's API.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +47,7 @@ struct Inner {
     nodes: Vec<Arc<Node>>,
     starter: Arc<Starter>,
     token: String,
-    client: NodeClient,
+    client: Client,
     collector: Collector,
     api_listener: Mutex<Option<TcpListener>>,
     api_url: String,
@@ -63,7 +64,7 @@ pub(crate) struct Parts {
     pub(crate) nodes: Vec<Arc<Node>>,
     pub(crate) starter: Arc<Starter>,
     pub(crate) token: String,
-    pub(crate) client: NodeClient,
+    pub(crate) client: Client,
     pub(crate) collector: Collector,
     pub(crate) listener: TcpListener,
 }
@@ -118,7 +119,7 @@ impl Testbed {
         };
         let mut watchers = self.0.watchers.lock().unwrap_or_else(PoisonError::into_inner);
         while watchers.try_join_next().is_some() {}
-        watchers.spawn(task);
+        watchers.spawn(boxed(task));
     }
 
     /// Returns the testbed's directory.
@@ -131,9 +132,9 @@ impl Testbed {
         &self.0.token
     }
 
-    /// Returns an API client with the operator's token.
-    pub fn client(&self) -> &NodeClient {
-        &self.0.client
+    /// Returns a client with the operator's token, for the address of a node's API or of the front.
+    pub fn client(&self, api: &str, timeout: Duration) -> Client {
+        self.0.client.at(api).with_timeout(timeout)
     }
 
     /// Returns the address of the API front. It responds while [`crate::Front`] is running.
@@ -218,7 +219,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node, it does not run, or its API returns an error.
     pub async fn drain(&self, name: &str) -> Result<(), TestbedError> {
-        self.post_command(self.node(name)?, "drain", DRAIN_TIMEOUT).await
+        self.call(self.node(name)?, DRAIN_TIMEOUT, Client::drain).await
     }
 
     /// Ends the drain of a node.
@@ -226,7 +227,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node, it does not run, or its API returns an error.
     pub async fn undrain(&self, name: &str) -> Result<(), TestbedError> {
-        self.post_command(self.node(name)?, "undrain", DRAIN_TIMEOUT).await
+        self.call(self.node(name)?, DRAIN_TIMEOUT, Client::undrain).await
     }
 
     /// Restarts a node with the same configuration. A running node is first drained and terminated, and the
@@ -268,11 +269,8 @@ impl Testbed {
 
     /// Makes a change without consequences through `node`: a join token that expires at once.
     async fn change_registry(&self, node: &Node) -> Result<(), TestbedError> {
-        let view = node.view();
-        let url = format!("{}/skein/v1/join_tokens", view.api().ok_or_else(|| not_running(node))?);
-        let body = CreateJoinToken { uses: 1, ttl_seconds: 1 };
-        let response = self.0.client.post::<serde_json::Value>(&url, &body, DRAIN_TIMEOUT).await;
-        response.map(drop).map_err(|source| TestbedError::Call { node: node.spec.name.clone(), source })
+        let request = CreateJoinToken { uses: 1, ttl_seconds: 1 };
+        self.call(node, DRAIN_TIMEOUT, |client, _| client.create_join_token(&request).ignore_body()).await
     }
 
     async fn end_for_restart(&self, node: &Node) -> Result<(), TestbedError> {
@@ -301,10 +299,13 @@ impl Testbed {
         self.write_description()?;
         let deadline = Instant::now() + self.ready_timeout();
         self.retry(node, deadline, "did not end its drain", || {
-            self.post_command(node, "undrain", CALL_TIMEOUT)
+            self.call(node, CALL_TIMEOUT, Client::undrain)
         })
         .await?;
-        self.retry(node, deadline, "was not seen by all", || self.barrier(node)).await?;
+        self.retry(node, deadline, "was not seen by all", || {
+            self.call(node, DRAIN_TIMEOUT, |client, _| client.barrier())
+        })
+        .await?;
         self.wait_until_visible(deadline, Some(&node.spec.name)).await?;
         node.with(|state| state.ready = true);
         self.0.changes.send_modify(|count| *count += 1);
@@ -323,21 +324,16 @@ impl Testbed {
         crate::copy::start_until_refused(&self.0.starter, node).await
     }
 
-    async fn barrier(&self, node: &Node) -> Result<(), TestbedError> {
-        let view = node.view();
-        let api = view.api().ok_or_else(|| not_running(node))?;
-        let url = format!("{api}/skein/v1/barrier");
-        let response =
-            self.0.client.post::<serde_json::Value>(&url, &serde_json::json!({}), DRAIN_TIMEOUT).await;
-        response.map(drop).map_err(|source| TestbedError::Call { node: node.spec.name.clone(), source })
-    }
-
-    async fn post_command(&self, node: &Node, verb: &str, timeout: Duration) -> Result<(), TestbedError> {
-        let view = node.view();
-        let api = view.api().ok_or_else(|| not_running(node))?;
-        let url = format!("{api}/skein/v1/nodes/{}/{verb}", node.spec.name);
-        let response = self.0.client.post::<serde_json::Value>(&url, &serde_json::json!({}), timeout).await;
-        response.map(drop).map_err(|source| TestbedError::Call { node: node.spec.name.clone(), source })
+    /// Makes a call to the API of `node`. `call` gets the node's name.
+    async fn call(
+        &self,
+        node: &Node,
+        timeout: Duration,
+        call: impl FnOnce(&Client, &NodeName) -> Call<()>,
+    ) -> Result<(), TestbedError> {
+        let client = self.client(node.view().api().ok_or_else(|| not_running(node))?, timeout);
+        let name = &node.spec.name;
+        call(&client, name).await.map_err(|source| TestbedError::Call { node: name.clone(), source })
     }
 
     /// Repeats `attempt` until it succeeds, the node ends, or the deadline passes.
@@ -393,7 +389,7 @@ impl Testbed {
                     return Err(self.0.starter.startup_error(started, how));
                 }
                 let Some(api) = node.view().api().map(str::to_owned) else { break };
-                let status = match self.0.client.nodes(&api, CALL_TIMEOUT).await {
+                let status = match self.client(&api, CALL_TIMEOUT).nodes().await {
                     Ok(seen) => match self.describe_missing(&seen, &node.spec.name, restarted) {
                         None => break,
                         Some(missing) => missing,
@@ -535,19 +531,4 @@ impl Testbed {
 
 fn not_running(node: &Node) -> TestbedError {
     TestbedError::NotRunning { node: node.spec.name.clone() }
-}
-
-/// Displays an error and its causes on one line.
-pub(crate) struct ErrorChain<'a>(pub(crate) &'a dyn std::error::Error);
-
-impl std::fmt::Display for ErrorChain<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.0)?;
-        let mut next = self.0.source();
-        while let Some(cause) = next {
-            write!(f, ": {cause}")?;
-            next = cause.source();
-        }
-        Ok(())
-    }
 }

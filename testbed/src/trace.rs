@@ -1,83 +1,12 @@
-//! Traces as JSON, and as a text tree with durations.
+//! Shows a trace as a text tree with durations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+pub use skein_api_types::trace::{EventJson, SpanJson, TraceJson};
 use skein_model::attr;
 
 /// The width of the duration bars, in characters.
 const BAR_WIDTH: usize = 32;
-
-/// The collected spans of one trace.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct TraceJson {
-    /// The trace id: 32 hexadecimal digits.
-    pub trace_id: String,
-    /// The ids of the requests in the trace (`Fly-Request-Id`).
-    pub request_ids: Vec<String>,
-    /// The spans in the order of their arrival.
-    pub spans: Vec<SpanJson>,
-    /// The number of spans that were dropped because of the limit.
-    #[serde(default)]
-    pub dropped_spans: u64,
-}
-
-/// One span.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct SpanJson {
-    /// The span id: 16 hexadecimal digits.
-    pub span_id: String,
-    /// The id of the parent span, or `null` for a root.
-    pub parent_span_id: Option<String>,
-    pub name: String,
-    /// `internal`, `server`, `client`, `producer` or `consumer`.
-    pub kind: String,
-    /// The resource attribute `service.name`.
-    pub service: String,
-    /// The resource attribute `service.instance.id`. For Skein this is the node's name.
-    pub instance: Option<String>,
-    /// The resource attribute `cloud.region`.
-    pub region: Option<String>,
-    /// The start time in nanoseconds since the Unix epoch.
-    pub start_unix_ns: u64,
-    /// The end time in nanoseconds since the Unix epoch.
-    pub end_unix_ns: u64,
-    /// The message of the error status, or `null` if there was no error.
-    pub error: Option<String>,
-    pub attributes: BTreeMap<String, Value>,
-    /// The events during the span.
-    #[serde(default)]
-    pub events: Vec<EventJson>,
-}
-
-/// An event during a span.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct EventJson {
-    pub name: String,
-    /// The time in nanoseconds since the Unix epoch.
-    pub unix_ns: u64,
-    #[serde(default)]
-    pub attributes: BTreeMap<String, Value>,
-}
-
-impl TraceJson {
-    /// Whether the spans form one tree: they have exactly one root, or, if a client started the trace, exactly one
-    /// parent that is missing.
-    pub fn is_connected(&self) -> bool {
-        let known: BTreeSet<&str> = self.spans.iter().map(|span| span.span_id.as_str()).collect();
-        let mut roots = 0;
-        let mut unknown = BTreeSet::new();
-        for span in &self.spans {
-            match &span.parent_span_id {
-                None => roots += 1,
-                Some(parent) if !known.contains(parent.as_str()) => drop(unknown.insert(parent)),
-                Some(_) => {}
-            }
-        }
-        roots + unknown.len() == 1
-    }
-}
 
 /// Returns the tree as text. Each span has one line with its start relative to the first span, and a bar
 /// for its duration. Lines have no trailing spaces.
@@ -241,7 +170,7 @@ fn bar(start: u64, duration: u64, total: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

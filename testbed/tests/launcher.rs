@@ -6,6 +6,12 @@ mod fake;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::request::Builder;
+use axum::http::{Request, Response};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::client::legacy;
+use hyper_util::rt::TokioExecutor;
 use skein_testbed::{Front, Home, LaunchOptions, ProcessState, Progress, SpecError, Testbed, TestbedError};
 
 #[test]
@@ -26,11 +32,18 @@ fn pids(testbed: &Testbed) -> Vec<u32> {
     testbed.describe().nodes.iter().map(|node| node.pid).collect()
 }
 
+/// Sends a request on a connection of its own, and reads the whole response.
+async fn exchange(request: Builder, body: impl Into<Bytes>) -> Response<Bytes> {
+    let client = legacy::Client::builder(TokioExecutor::new()).build_http();
+    let response = client.request(request.body(Full::new(body.into())).unwrap()).await.unwrap();
+    let (head, body) = response.into_parts();
+    Response::from_parts(head, body.collect().await.unwrap().to_bytes())
+}
+
 async fn get(testbed: &Testbed, path: &str, token: &str) -> (u16, serde_json::Value) {
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
-    let request = client.get(format!("{}{path}", testbed.api_url())).bearer_auth(token);
-    let response = request.send().await.unwrap();
-    (response.status().as_u16(), response.json().await.unwrap())
+    let request = Request::get(format!("{}{path}", testbed.api_url()));
+    let response = exchange(request.header("authorization", format!("Bearer {token}")), "").await;
+    (response.status().as_u16(), serde_json::from_slice(response.body()).unwrap())
 }
 
 #[tokio::test]
@@ -127,10 +140,9 @@ async fn api_front_answers_while_any_node_is_alive() {
     let testbed = testbed(&dir, "iad,lhr").await;
     let _front = Front::serve(&testbed, Router::new()).unwrap();
     assert_eq!(get(&testbed, "/skein/v1/nodes", fake::TOKEN).await.1.as_array().unwrap().len(), 2);
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let body = "x".repeat(1 << 20);
-    let echo = client.post(format!("{}/v1/echo", testbed.api_url())).body(body.clone());
-    assert_eq!(echo.send().await.unwrap().text().await.unwrap(), body);
+    let echo = Request::post(format!("{}/v1/echo", testbed.api_url()));
+    assert_eq!(exchange(echo, body.clone()).await.into_body(), body);
 
     testbed.kill("iad-1").await.unwrap();
     assert_eq!(get(&testbed, "/skein/v1/nodes", fake::TOKEN).await.0, 200);
@@ -152,12 +164,11 @@ async fn dashboard_loads_without_a_token_even_while_no_node_lives() {
     let url = testbed.describe().dashboard.unwrap();
     let (page, token) = url.split_once("#token=").unwrap();
     assert_eq!(token, fake::TOKEN);
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
-    let response = client.get(page).send().await.unwrap();
+    let response = exchange(Request::get(page), "").await;
     assert_eq!(response.status(), 200);
     let policy = response.headers()["content-security-policy"].to_str().unwrap().to_owned();
     assert!(policy.starts_with("default-src 'none'"), "{policy}");
-    assert!(!response.text().await.unwrap().contains(fake::TOKEN));
+    assert!(!str::from_utf8(response.body()).unwrap().contains(fake::TOKEN));
 }
 
 #[tokio::test]
@@ -230,8 +241,8 @@ async fn shutdown_request_over_the_api_reaches_the_launcher() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad").await;
     let _front = Front::serve(&testbed, Router::new()).unwrap();
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
-    let down = client.post(format!("{}/skein/v1/testbed/down", testbed.api_url())).bearer_auth(fake::TOKEN);
-    assert_eq!(down.send().await.unwrap().status(), 202);
+    let down = Request::post(format!("{}/skein/v1/testbed/down", testbed.api_url()));
+    let down = down.header("authorization", format!("Bearer {}", fake::TOKEN));
+    assert_eq!(exchange(down, "").await.status(), 202);
     tokio::time::timeout(Duration::from_secs(30), testbed.until_shutdown_requested()).await.unwrap();
 }

@@ -116,6 +116,7 @@ const TWICE: &[(&str, &str)] = &[
         "openraft and chitchat use 1.x; it is a derive macro and in no public API of the workspace",
     ),
     ("socket2", "fast-socks5 uses 0.5, but opens no socket here: it gets tokio streams"),
+    ("lru", "ratatui uses 0.18, and chitchat 0.17"),
 ];
 
 /// Licences that are compatible with distributing the program under Apache-2.0.

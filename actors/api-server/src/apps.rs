@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
+use skein_api_types::apps::{AppJson, AppList, CreateApp, CreatedApp, OrgInfo};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::facts::{App, Command, Facts, Outcome};
@@ -16,7 +16,7 @@ use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, Params, json, ok};
 use super::error::ApiError;
-use super::routes::{Access, Route, delete, get, post};
+use super::route::{Access, Route, delete, get, post};
 
 /// How long the destruction of an app waits until the app's Machines are gone.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,55 +32,13 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct CreateApp {
-    #[serde(alias = "app_name")]
-    name: Option<String>,
-    org_slug: Option<String>,
-    network: Option<String>,
-    enable_subdomains: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct AppJson {
-    id: String,
-    name: AppName,
-    status: &'static str,
-    machine_count: usize,
-    volume_count: usize,
-    network: String,
-    organization: OrgInfo,
-}
-
-/// The response to the creation of an app. fly-go reads it as a whole app.
-#[derive(Debug, Serialize)]
-struct CreatedApp {
-    #[serde(flatten)]
-    app: AppJson,
-    /// Milliseconds since 1970.
-    created_at: u64,
-}
-
-#[derive(Debug, Serialize)]
-struct OrgInfo {
-    name: String,
-    slug: String,
-}
-
-#[derive(Debug, Serialize)]
-struct AppList {
-    total_apps: usize,
-    apps: Vec<AppJson>,
-}
-
 fn app_json(facts: &Facts, snapshot: &Snapshot, app: &App) -> AppJson {
     let machines = snapshot.apps.get(&app.id).map_or(0, |view| view.machines.len());
     let org = facts.org(app.org);
     AppJson {
         id: app.id.to_string(),
         name: app.name.clone(),
-        status: if machines == 0 { "pending" } else { "deployed" },
+        status: if machines == 0 { "pending" } else { "deployed" }.to_owned(),
         machine_count: machines,
         volume_count: facts.volumes_of(app.id).count(),
         network: facts.network(app.network).map(|network| network.name.to_string()).unwrap_or_default(),

@@ -3,6 +3,8 @@
 //! Clients of the Machines API rely on two conventions of Go's JSON package: `null` in a request counts as absent, and
 //! members without a value are left out of responses.
 
+pub(crate) mod complete;
+
 use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
@@ -18,24 +20,13 @@ use super::error::ApiError;
 /// The content type of every JSON response.
 const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
 
-/// Responses of `/skein/v1`, which keep all members, also with the value `null`.
-pub(crate) mod complete {
-    use super::{Response, Serialize, StatusCode, json_response};
-
-    /// A JSON response.
-    pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
-        json_response(status, serde_json::to_vec(value))
-    }
-
-    /// 200 with a JSON body.
-    pub(crate) fn ok(value: &impl Serialize) -> Response {
-        json(StatusCode::OK, value)
-    }
-}
-
 /// A JSON response of the Machines API, without members that are `null` or an empty object.
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
-    let value = serde_json::to_value(value).map(|mut value| {
+    without_unset(status, serde_json::to_value(value))
+}
+
+fn without_unset(status: StatusCode, value: serde_json::Result<Value>) -> Response {
+    let value = value.map(|mut value| {
         remove_unset(&mut value, |member| {
             member.is_null() || member.as_object().is_some_and(serde_json::Map::is_empty)
         });

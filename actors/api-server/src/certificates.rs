@@ -19,7 +19,7 @@ use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, Params, json, no_content, ok};
 use super::error::ApiError;
-use super::routes::{Access, Route, delete, get, post};
+use super::route::{Access, Route, delete, get, post};
 
 /// The default number of host names per page.
 const DEFAULT_PAGE_SIZE: usize = 25;

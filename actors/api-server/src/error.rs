@@ -3,7 +3,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use skein_api_types::ErrorJson;
 use skein_api_types::address_check::AddressMismatch;
 use skein_cluster::registry::ProposeError;
 use skein_machine::MachineError;
@@ -19,15 +19,6 @@ pub(crate) struct ApiError {
     pub(crate) message: String,
     /// A code for programs, for errors that have one in the Machines API.
     pub(crate) code: Option<&'static str>,
-}
-
-/// The body of [`ApiError`].
-#[derive(Debug, Serialize)]
-struct Body<'a> {
-    error: &'a str,
-    /// [`ApiError::code`], which the Machines API calls `status`.
-    #[serde(rename = "status", skip_serializing_if = "Option::is_none")]
-    code: Option<&'static str>,
 }
 
 impl ApiError {
@@ -158,7 +149,7 @@ impl From<TerminalRefusal> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = Body { error: &self.message, code: self.code };
+        let body = ErrorJson { error: self.message, code: self.code.map(str::to_owned) };
         let mut response = super::body::json(self.status, &body);
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
+use skein_api_types::ErrorJson;
 use skein_model::wire::{ApiAnswer, ApiCall, Query};
 use skein_model::{NodeNumber, codec};
 use skein_node::FromPeer;
@@ -181,7 +182,7 @@ pub(crate) async fn wait_until_dead(state: &ApiState, node: NodeNumber) {
 
 /// Sends a `GET` call to several nodes concurrently and returns their responses. Nodes that fail are left out and
 /// logged.
-pub(crate) async fn ask_all<T: serde::de::DeserializeOwned + Send + 'static>(
+pub(crate) async fn ask_all<T: serde::de::DeserializeOwned>(
     state: &ApiState,
     nodes: impl IntoIterator<Item = NodeNumber>,
     headers: &HeaderMap,
@@ -190,14 +191,11 @@ pub(crate) async fn ask_all<T: serde::de::DeserializeOwned + Send + 'static>(
     let mut queries = JoinSet::new();
     for node in nodes {
         let (state, call) = (state.clone(), call(state, headers, "GET", target, Bytes::new()));
-        queries.spawn(async move {
-            let answer = ask(&state, node, call, READ_TIMEOUT).await;
-            (node, answer.and_then(|answer| parse_json::<T>(&answer)))
-        });
+        queries.spawn(query(state, node, call));
     }
     let mut answers = BTreeMap::new();
     while let Some(answer) = queries.join_next().await {
-        match answer {
+        match answer.map(|(node, answer)| (node, answer.and_then(|answer| parse_json(&answer)))) {
             Ok((node, Ok(answer))) => drop(answers.insert(node, answer)),
             Ok((node, Err(error))) => {
                 tracing::debug!(%node, error = error.message, target, "the answer of a node is missing from the result");
@@ -206,6 +204,15 @@ pub(crate) async fn ask_all<T: serde::de::DeserializeOwned + Send + 'static>(
         }
     }
     answers
+}
+
+/// Reads from a node, and returns the node with its response.
+async fn query(
+    state: ApiState,
+    node: NodeNumber,
+    call: ApiCall,
+) -> (NodeNumber, Result<ApiAnswer, ApiError>) {
+    (node, ask(&state, node, call, READ_TIMEOUT).await)
 }
 
 /// Converts another node's response to this node's response.
@@ -229,13 +236,9 @@ pub(crate) fn response(answer: ApiAnswer) -> Response {
 /// # Errors
 /// The error in the response, or 503 when the response can't be read.
 pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(answer: &ApiAnswer) -> Result<T, ApiError> {
-    #[derive(serde::Deserialize)]
-    struct ErrorBody {
-        error: String,
-    }
     let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::BAD_GATEWAY);
     if !status.is_success() {
-        let error = serde_json::from_slice::<ErrorBody>(&answer.body)
+        let error = serde_json::from_slice::<ErrorJson>(&answer.body)
             .map_or_else(|_| format!("the node answered {status}"), |body| body.error);
         return Err(ApiError::new(status, error));
     }

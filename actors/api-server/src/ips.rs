@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
 use skein_api_types::address_check::{check_ports_for_flycast_address, check_ports_for_shared_address};
+use skein_api_types::ips::{AllocateIp, IpJson, IpList, IpNetwork, PRIVATE};
 use skein_cluster::clock;
 use skein_model::facts::{Address, AddressKind, App, Command, Facts, FlycastAddress, Outcome};
 use skein_model::machine::MachineConfig;
 use skein_model::region::{RegionCode, Regions};
-use skein_model::{AppId, NetworkId, NetworkName, OrgSlug};
+use skein_model::{AppId, NetworkId, NetworkName};
 
 use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, no_content, ok};
 use super::error::ApiError;
-use super::routes::{Access, Route, delete, get, post};
+use super::route::{Access, Route, delete, get, post};
 
 /// The region of an address that is not bound to one.
 const GLOBAL: &str = "global";
@@ -30,17 +30,6 @@ pub(super) fn routes() -> Vec<Route> {
         post("/v1/apps/{app}/ip_assignments", Token, allocate),
         delete("/v1/apps/{app}/ip_assignments/{ip}", Token, release),
     ]
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct AllocateRequest {
-    #[serde(rename = "type")]
-    kind: String,
-    region: String,
-    service_name: String,
-    network: String,
-    org_slug: String,
 }
 
 /// The type of an address in requests.
@@ -72,96 +61,76 @@ enum RequestedAddress {
     Flycast { region: Option<RegionCode> },
 }
 
-impl AllocateRequest {
-    fn check(&self, regions: &Regions) -> Result<RequestedAddress, ApiError> {
-        let address_type = AddressType::parse(&self.kind)?;
-        if !self.service_name.is_empty() {
-            return Err(ApiError::not_supported("service_name"));
-        }
-        let region = Some(self.region.as_str()).filter(|region| !matches!(*region, "" | GLOBAL));
-        let kind = match address_type {
-            AddressType::Public(kind) => kind,
-            AddressType::Private => {
-                let region = region.map(|region| regions.find(region)).transpose();
-                let region = region.map_err(|error| ApiError::bad_request(error.to_string()))?;
-                return Ok(RequestedAddress::Flycast { region: region.map(|region| region.code) });
-            }
-        };
-        if region.is_some() {
-            return Err(ApiError::not_supported("region (public addresses are global)"));
-        }
-        if !self.network.is_empty() || !self.org_slug.is_empty() {
-            return Err(ApiError::bad_request("network and org_slug are for private addresses only"));
-        }
-        Ok(RequestedAddress::Public(kind))
+fn check_request(request: &AllocateIp, regions: &Regions) -> Result<RequestedAddress, ApiError> {
+    let address_type = AddressType::parse(&request.kind)?;
+    if !request.service_name.is_empty() {
+        return Err(ApiError::not_supported("service_name"));
     }
-
-    /// The network that gets a private address: by default the network `default` of the app's organization, also for
-    /// an app in another network.
-    fn network(&self, facts: &Facts, caller: Caller, app: &App) -> Result<NetworkId, ApiError> {
-        let org = match self.org_slug.as_str() {
-            "" => app.org,
-            slug => caller.org(facts, Some(slug))?.id,
-        };
-        let default = NetworkName::default_network();
-        let name = if self.network.is_empty() { default.as_str() } else { &self.network };
-        let network = facts.network_by_name(org, name);
-        Ok(network.ok_or_else(|| ApiError::bad_request("network not found"))?.id)
-    }
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize)]
-struct IpJson {
-    ip: IpAddr,
-    region: String,
-    service_name: &'static str,
-    shared: bool,
-    created_at: String,
-    #[serde(rename = "type")]
-    kind: &'static str,
-    /// The network that can use a private address. Public addresses have none.
-    network: Option<NetworkJson>,
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize)]
-struct NetworkJson {
-    name: NetworkName,
-    org_slug: Option<OrgSlug>,
-}
-
-impl From<&Address> for IpJson {
-    fn from(address: &Address) -> Self {
-        Self {
-            ip: address.ip,
-            region: GLOBAL.to_owned(),
-            service_name: "",
-            shared: address.kind == AddressKind::SharedV4,
-            created_at: clock::rfc3339(address.created_ms),
-            kind: match address.kind {
-                AddressKind::V4 => "v4",
-                AddressKind::V6 => "v6",
-                AddressKind::SharedV4 => "shared_v4",
-            },
-            network: None,
+    let region = Some(request.region.as_str()).filter(|region| !matches!(*region, "" | GLOBAL));
+    let kind = match address_type {
+        AddressType::Public(kind) => kind,
+        AddressType::Private => {
+            let region = region.map(|region| regions.find(region)).transpose();
+            let region = region.map_err(|error| ApiError::bad_request(error.to_string()))?;
+            return Ok(RequestedAddress::Flycast { region: region.map(|region| region.code) });
         }
+    };
+    if region.is_some() {
+        return Err(ApiError::not_supported("region (public addresses are global)"));
+    }
+    if !request.network.is_empty() || !request.org_slug.is_empty() {
+        return Err(ApiError::bad_request("network and org_slug are for private addresses only"));
+    }
+    Ok(RequestedAddress::Public(kind))
+}
+
+/// The network that gets a private address: by default the network `default` of the app's organization, also for
+/// an app in another network.
+fn requested_network(
+    request: &AllocateIp,
+    facts: &Facts,
+    caller: Caller,
+    app: &App,
+) -> Result<NetworkId, ApiError> {
+    let org = match request.org_slug.as_str() {
+        "" => app.org,
+        slug => caller.org(facts, Some(slug))?.id,
+    };
+    let default = NetworkName::default_network();
+    let name = if request.network.is_empty() { default.as_str() } else { &request.network };
+    let network = facts.network_by_name(org, name);
+    Ok(network.ok_or_else(|| ApiError::bad_request("network not found"))?.id)
+}
+
+fn public_json(address: &Address) -> IpJson {
+    let kind = match address.kind {
+        AddressKind::V4 => "v4",
+        AddressKind::V6 => "v6",
+        AddressKind::SharedV4 => "shared_v4",
+    };
+    IpJson {
+        ip: address.ip,
+        region: GLOBAL.to_owned(),
+        service_name: String::new(),
+        shared: address.kind == AddressKind::SharedV4,
+        created_at: clock::rfc3339(address.created_ms),
+        kind: kind.to_owned(),
+        network: None,
     }
 }
 
-impl IpJson {
-    fn of_flycast(facts: &Facts, address: &FlycastAddress) -> Self {
-        let network = facts.network(address.network);
-        Self {
-            ip: address.ip().into(),
-            region: address.region.map_or_else(|| GLOBAL.to_owned(), |region| region.to_string()),
-            service_name: "",
-            shared: false,
-            created_at: clock::rfc3339(address.created_ms),
-            kind: "private_v6",
-            network: network.map(|network| NetworkJson {
-                name: network.name.clone(),
-                org_slug: facts.org(network.org).map(|org| org.slug.clone()),
-            }),
-        }
+fn flycast_json(facts: &Facts, address: &FlycastAddress) -> IpJson {
+    let network = facts.network(address.network).and_then(|network| {
+        Some(IpNetwork { name: network.name.clone(), org_slug: facts.org(network.org)?.slug.clone() })
+    });
+    IpJson {
+        ip: address.ip().into(),
+        region: address.region.map_or_else(|| GLOBAL.to_owned(), |region| region.to_string()),
+        service_name: String::new(),
+        shared: false,
+        created_at: clock::rfc3339(address.created_ms),
+        kind: PRIVATE.to_owned(),
+        network,
     }
 }
 
@@ -172,30 +141,29 @@ async fn list(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.id;
-    let public = facts.addresses_of(app).into_iter().map(|address| IpJson::from(&**address));
-    let private = facts.flycast_of(app).into_iter().map(|address| IpJson::of_flycast(&facts, address));
-    let ips: Vec<IpJson> = public.chain(private).collect();
-    Ok(ok(&serde_json::json!({ "ips": ips })))
+    let public = facts.addresses_of(app).into_iter().map(|address| public_json(address));
+    let private = facts.flycast_of(app).into_iter().map(|address| flycast_json(&facts, address));
+    Ok(ok(&IpList { ips: public.chain(private).collect() }))
 }
 
 async fn allocate(
     State(state): State<ApiState>,
     caller: Caller,
     Path(app): Path<String>,
-    JsonBody(request): JsonBody<AllocateRequest>,
+    JsonBody(request): JsonBody<AllocateIp>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?;
-    let kind = match request.check(&state.node().regions)? {
+    let kind = match check_request(&request, &state.node().regions)? {
         RequestedAddress::Public(kind) => kind,
         RequestedAddress::Flycast { region } => {
-            let network = request.network(&facts, caller, app)?;
+            let network = requested_network(&request, &facts, caller, app)?;
             check_ports_for_flycast_address(configs(&state, app.id).iter().map(|config| &**config))?;
             let command = Command::AllocateFlycast { app: app.id, network, region };
             let Outcome::Flycast(address) = state.propose(command).await? else {
                 return Err(ApiError::internal("the registry allocated no address and gave no reason"));
             };
-            return Ok(ok(&IpJson::of_flycast(&facts, &address)));
+            return Ok(ok(&flycast_json(&facts, &address)));
         }
     };
     check_app_ports(&state, app, configs(&state, app.id).iter().map(|config| &**config))?;
@@ -206,7 +174,7 @@ async fn allocate(
     let Outcome::Address(address) = state.propose(Command::Allocate { app, kind }).await? else {
         return Err(ApiError::internal("the registry allocated no address and gave no reason"));
     };
-    Ok(ok(&IpJson::from(&address)))
+    Ok(ok(&public_json(&address)))
 }
 
 /// Refuses configurations with a port that this node does not open for the app.
@@ -271,10 +239,10 @@ mod tests {
             created_ms: 0,
         };
         assert_eq!(
-            serde_json::to_value(IpJson::from(&address)).unwrap(),
+            serde_json::to_value(public_json(&address)).unwrap(),
             serde_json::json!({
                 "ip": "203.0.113.1", "region": "global", "service_name": "", "shared": true,
-                "created_at": "1970-01-01T00:00:00Z", "type": "shared_v4", "network": null,
+                "created_at": "1970-01-01T00:00:00Z", "type": "shared_v4",
             })
         );
     }
@@ -290,9 +258,8 @@ mod tests {
     #[test]
     fn unsupported_address_options_are_refused_by_name() {
         let regions = Regions::default();
-        let refused = |body| {
-            serde_json::from_value::<AllocateRequest>(body).unwrap().check(&regions).unwrap_err().message
-        };
+        let refused =
+            |body| check_request(&serde_json::from_value(body).unwrap(), &regions).unwrap_err().message;
         for (name, value) in [("region", "iad"), ("service_name", "web"), ("network", "n"), ("org_slug", "o")]
         {
             let error = refused(serde_json::json!({ "type": "v6", name: value }));
@@ -300,7 +267,7 @@ mod tests {
         }
         let flyctl = serde_json::json!({"type": "v6", "region": "global", "org_slug": "", "network": ""});
         assert_eq!(
-            serde_json::from_value::<AllocateRequest>(flyctl).unwrap().check(&regions).unwrap(),
+            check_request(&serde_json::from_value(flyctl).unwrap(), &regions).unwrap(),
             RequestedAddress::Public(AddressKind::V6)
         );
         let nowhere = serde_json::json!({"type": "private_v6", "region": "nowhere"});

@@ -1,6 +1,6 @@
 //! The HTTP API that every node serves: the Machines API under `/v1`, and Skein's own calls under `/skein/v1`.
 //!
-//! `routes` declares the access rule of each route, and `admission` checks it. Handlers make no decisions
+//! Each `Route` declares its access rule, and `admission` checks it. Handlers make no decisions
 //! about routing or Machines: they find the node that owns the resource (`forward`) and use its `NodeHandle`. A call
 //! for another node is forwarded unchanged, with its token, and that node authenticates it again.
 
@@ -14,22 +14,22 @@ mod forward;
 mod ips;
 mod lease;
 mod machines;
+mod name_locks;
 mod org_queue;
 mod placement;
 mod platform;
 mod policies;
+mod route;
 mod routes;
 mod secret_keys;
 mod secrets;
 mod silence;
 mod skein;
+mod state;
 #[cfg(test)]
 mod test_nodes;
 mod validate;
 mod volumes;
-
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -37,65 +37,14 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use error::ApiError;
-use lease::Leases;
-pub use silence::UNKNOWN_NODES;
-pub use skein::{FRAMED_HEADER, STREAM_PROTOCOL, SecretFilter, SnapshotJson, select, snapshot_html};
+pub use skein::{SecretFilter, select, snapshot_html};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_cluster::registry::Registry as _;
-use skein_model::facts::{Command, Facts, Outcome};
 use skein_model::machine::MachineConfig;
 use skein_model::{RequestId, TokenId};
 use skein_node::NodeHandle;
-use tokio_util::task::TaskTracker;
+use state::{ApiState, READ_YOUR_WRITES};
 use validate::InvalidConfig;
-pub use volumes::VOLUME_COPY_TIMEOUT;
-
-/// How long a call waits until its change has reached this node's own snapshot. After that the response is sent anyway.
-const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
-
-/// The state that all handlers share.
-#[derive(Clone)]
-pub(crate) struct ApiState {
-    node: Arc<NodeHandle>,
-    // Locked only for short accesses to a small map, never across an await.
-    leases: Arc<Mutex<Leases>>,
-    name_locks: Arc<machines::NameLocks>,
-    /// The calls that create and remove WireGuard peers.
-    peer_changes: Arc<org_queue::OrgQueues>,
-    /// Tasks that outlive the call that started them, such as streams to Machines. They end with the node.
-    tasks: TaskTracker,
-}
-
-impl ApiState {
-    /// The node that serves the API.
-    pub(crate) fn node(&self) -> &NodeHandle {
-        &self.node
-    }
-
-    /// The newest registry state that this node has applied.
-    pub(crate) fn facts(&self) -> Arc<Facts> {
-        self.node.registry.state()
-    }
-
-    /// Accesses the leases of this node's Machines.
-    pub(crate) fn leases<T>(&self, with: impl FnOnce(&mut Leases) -> T) -> T {
-        with(&mut self.leases.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Waits until this node has applied the registry entry with this index. Returns `false` after `timeout`.
-    pub(crate) async fn wait_until_applied(&self, index: u64, timeout: Duration) -> bool {
-        let mut facts = self.node.registry.watch();
-        let applied = facts.wait_for(|(applied, _)| *applied >= index);
-        matches!(tokio::time::timeout(timeout, applied).await, Ok(Ok(_)))
-    }
-
-    /// Proposes a change to the registry.
-    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let (outcome, _) = self.node.registry.propose(command).await?;
-        Ok(outcome)
-    }
-}
 
 /// Checks whether the API would accept a Machine with this configuration.
 ///
@@ -107,13 +56,7 @@ pub fn check_config(config: &MachineConfig) -> Result<(), InvalidConfig> {
 
 /// All routes of a node.
 pub fn router(node: NodeHandle) -> Router {
-    let state = ApiState {
-        node: Arc::new(node),
-        leases: Arc::default(),
-        name_locks: Arc::default(),
-        peer_changes: Arc::default(),
-        tasks: TaskTracker::new(),
-    };
+    let state = ApiState::new(node, routes::router);
     routes::router(&state)
         .fallback(route_not_found)
         .method_not_allowed_fallback(method_not_allowed)
@@ -126,7 +69,7 @@ pub fn router(node: NodeHandle) -> Router {
 /// Adds a request id to each response, as the Machines API does.
 async fn add_request_id(State(state): State<ApiState>, request: Request, next: Next) -> Response {
     let TokenId(ulid) = TokenId::generate(clock::unix_ms(), &mut Entropy::default());
-    let id = RequestId { ulid, region: state.node.region };
+    let id = RequestId { ulid, region: state.node().region };
     let mut response = next.run(request).await;
     if let Ok(value) = HeaderValue::from_str(&id.to_string()) {
         response.headers_mut().insert("fly-request-id", value);

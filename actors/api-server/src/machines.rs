@@ -13,13 +13,14 @@ mod naming;
 mod owner;
 mod processes;
 mod rights;
+mod target;
 mod verbs;
 mod wait;
 
-pub(super) use naming::NameLocks;
-pub(super) use owner::{TargetMachine, at_owner};
+pub(super) use owner::at_owner;
+pub(super) use target::TargetMachine;
 
-use super::routes::{Access, Route, any, delete, get, patch, post, put};
+use super::route::{Access, Route, any, delete, get, patch, post, put};
 
 /// The routes for Machines.
 ///

@@ -14,7 +14,7 @@ use super::auth::Caller;
 use super::body::{JsonBody, ok};
 use super::error::ApiError;
 use super::placement::open_regions;
-use super::routes::{Access, Route, any, get, post};
+use super::route::{Access, Route, any, get, post};
 
 /// The paths of the Machines API that are not implemented.
 const NOT_SUPPORTED: [&str; 6] = [

@@ -18,7 +18,7 @@ use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, Params, json, ok, ok_true};
 use super::error::ApiError;
-use super::routes::{Access, Route, delete, get, post};
+use super::route::{Access, Route, delete, get, post};
 
 /// The routes for network policies. Programs in Machines can read the policies of their app, and not change them.
 pub(super) fn routes() -> Vec<Route> {

@@ -1,80 +1,12 @@
-//! The routes of the API and their access rules.
-//!
-//! The router is built only from [`Route`]s, and each of them has an [`Access`] rule, so a handler never runs for a
-//! caller that its route does not admit. Handlers check the resources that the path and the body name: they look up
-//! apps and organizations through the [`Caller`], which returns only those that it can access.
+//! Builds the router from the routes of all modules, each behind the check of its access rule.
 
-use std::fmt;
-
-use axum::handler::Handler;
-use axum::routing::{self, MethodRouter};
 use axum::{Extension, Router, middleware};
 
-pub(super) use super::admission::Access;
-use super::admission::{Rule, admit};
+use super::admission::admit;
+use super::route::{OlderClient, Route};
 use super::{
     ApiState, apps, certificates, ips, machines, platform, policies, secret_keys, secrets, skein, volumes,
 };
-
-/// A route: its method, path, access rule and handler.
-#[derive(Clone)]
-pub(super) struct Route {
-    method: &'static str,
-    path: &'static str,
-    rule: Rule,
-    /// Whether the route concerns one Machine and must be served by that Machine's node.
-    at_owner: bool,
-    handler: MethodRouter<ApiState>,
-}
-
-impl Route {
-    /// Permits read-only tokens, for a route that changes nothing although its method is not GET.
-    pub(super) fn reads(mut self) -> Self {
-        self.rule.reads = true;
-        self
-    }
-
-    /// Permits the operator also on a node that can't trust its registry, for a route that is needed to deal with such a
-    /// node.
-    pub(super) fn repairs(mut self) -> Self {
-        self.rule.repairs = true;
-        self
-    }
-
-    /// Forwards each call to the node of the Machine in the path. The handler gets the Machine as `TargetMachine`.
-    pub(super) fn at_owner(self) -> Self {
-        Self { at_owner: true, ..self }
-    }
-}
-
-impl fmt::Display for Route {
-    /// Formats the route as, for example, `POST /v1/apps`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.method, self.path)
-    }
-}
-
-/// Defines the constructor for routes of one method.
-macro_rules! method {
-    ($(#[$doc:meta])* $name:ident, $method:literal) => {
-        $(#[$doc])*
-        pub(super) fn $name<H: Handler<T, ApiState>, T: 'static>(
-            path: &'static str,
-            access: Access,
-            handler: H,
-        ) -> Route {
-            let rule = Rule { access, reads: false, repairs: false };
-            Route { method: $method, path, rule, at_owner: false, handler: routing::$name(handler) }
-        }
-    };
-}
-
-method!(/** `GET`, and `HEAD`. */ get, "GET");
-method!(/** `POST`. */ post, "POST");
-method!(/** `PUT`. */ put, "PUT");
-method!(/** `PATCH`. */ patch, "PATCH");
-method!(/** `DELETE`. */ delete, "DELETE");
-method!(/** Every method. */ any, "ANY");
 
 /// All routes of a node.
 pub(super) fn all() -> Vec<Route> {
@@ -103,10 +35,6 @@ pub(super) fn router(state: &ApiState) -> Router<ApiState> {
     let older = router_of(machines_api, state).layer(Extension(OlderClient));
     router_of(all(), state).nest(OLDER_CLIENTS_PREFIX, older)
 }
-
-/// Marks the requests of clients written before 2025.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct OlderClient;
 
 fn router_of(routes: impl IntoIterator<Item = Route>, state: &ApiState) -> Router<ApiState> {
     let mut router = Router::new();

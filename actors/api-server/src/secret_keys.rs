@@ -20,7 +20,7 @@ use self::key::{Key, generate};
 use super::auth::Caller;
 use super::body::{JsonBody, Params, json, no_content, ok};
 use super::error::ApiError;
-use super::routes::{Access, Route, delete, get, post};
+use super::route::{Access, Route, delete, get, post};
 use super::{ApiState, secrets};
 
 /// The routes for secret keys. Programs in Machines can use the keys of their app.

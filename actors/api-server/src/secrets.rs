@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use data_encoding::HEXLOWER;
 use ring::hmac;
-use serde::{Deserialize, Serialize};
+use skein_api_types::secrets::{SecretJson, SecretList, SetSecret, UpdateSecrets};
 use skein_cluster::clock;
 use skein_cluster::identity::DataKey;
 use skein_model::facts::{Command, MAX_SECRET, Secret, TENANCY_LEVEL};
@@ -20,7 +20,7 @@ use skein_node::secrets::context;
 use super::auth::Caller;
 use super::body::{JsonBody, JsonBodyWithNull, Params, json, ok};
 use super::error::ApiError;
-use super::routes::{Access, OlderClient, Route, delete, get, post};
+use super::route::{Access, OlderClient, Route, delete, get, post};
 use super::{ApiState, READ_YOUR_WRITES};
 
 /// The routes for secrets.
@@ -37,22 +37,12 @@ pub(super) fn routes() -> Vec<Route> {
     routes
 }
 
-#[derive(Debug, Serialize)]
-struct SecretJson {
-    name: SecretName,
-    digest: String,
-    created_at: String,
-    updated_at: String,
-}
-
-impl From<&Secret> for SecretJson {
-    fn from(secret: &Secret) -> Self {
-        Self {
-            name: secret.name.clone(),
-            digest: secret.digest.clone(),
-            created_at: clock::rfc3339(secret.created_ms),
-            updated_at: clock::rfc3339(secret.updated_ms),
-        }
+fn secret_json(secret: &Secret) -> SecretJson {
+    SecretJson {
+        name: secret.name.clone(),
+        digest: secret.digest.clone(),
+        created_at: clock::rfc3339(secret.created_ms),
+        updated_at: clock::rfc3339(secret.updated_ms),
     }
 }
 
@@ -129,8 +119,8 @@ async fn list(
     if older.is_some() {
         return Ok(with_type::list(&facts, app));
     }
-    let secrets: Vec<SecretJson> = facts.secrets_of(app).map(|secret| SecretJson::from(&**secret)).collect();
-    Ok(ok(&serde_json::json!({ "secrets": secrets })))
+    let secrets: Vec<SecretJson> = facts.secrets_of(app).map(|secret| secret_json(secret)).collect();
+    Ok(ok(&SecretList { secrets }))
 }
 
 async fn show(
@@ -144,14 +134,7 @@ async fn show(
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.id;
     let secret = facts.secrets_of(app).find(|secret| secret.name.as_str() == name);
-    Ok(ok(&SecretJson::from(&**secret.ok_or_else(|| ApiError::not_found("secret"))?)))
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct UpdateSecrets {
-    /// `null` removes a secret.
-    values: BTreeMap<String, Option<String>>,
+    Ok(ok(&secret_json(secret.ok_or_else(|| ApiError::not_found("secret"))?)))
 }
 
 /// Changes several secrets atomically. Returns those that were set, and the registry's version after the change.
@@ -193,14 +176,8 @@ async fn update(
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     let (_, version) = change(&state, caller, app, body.values).await?;
     let facts = state.facts();
-    let secrets: Vec<SecretJson> = facts.secrets_of(app).map(|secret| SecretJson::from(&**secret)).collect();
+    let secrets: Vec<SecretJson> = facts.secrets_of(app).map(|secret| secret_json(secret)).collect();
     Ok(ok(&serde_json::json!({ "secrets": secrets, "version": version, "Version": version })))
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct SetSecret {
-    value: Option<String>,
 }
 
 async fn set(
@@ -212,7 +189,7 @@ async fn set(
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     let value = body.value.ok_or_else(|| ApiError::bad_request("value is needed"))?;
     let (secrets, version) = change(&state, caller, app, BTreeMap::from([(name, Some(value))])).await?;
-    let secret = secrets.first().map(SecretJson::from);
+    let secret = secrets.first().map(secret_json);
     let secret = serde_json::to_value(secret).map_err(|error| ApiError::internal(error.to_string()))?;
     let mut body_json = serde_json::json!({ "version": version, "Version": version });
     if let (Some(members), serde_json::Value::Object(secret)) = (body_json.as_object_mut(), secret) {

@@ -3,16 +3,12 @@
 //! Only its own node stores a Machine, and gossip is kept in memory. A node that starts while another is away
 //! therefore knows nothing of that node's Machines, and a node that is cut off misses the new ones.
 
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
-use skein_model::NodeNumber;
+use skein_model::{NodeName, NodeNumber};
 
 use super::error::ApiError;
 use super::{ApiState, forward};
-
-/// A header of a list of Machines that may be incomplete. It has the names of the nodes whose Machines are unknown,
-/// separated by commas.
-pub const UNKNOWN_NODES: HeaderName = HeaderName::from_static("skein-unknown-nodes");
 
 /// The other nodes of the registry, by what gossip says of them.
 #[derive(Debug, Default)]
@@ -74,4 +70,14 @@ pub(super) fn unknown_machine(state: &ApiState, silent: &[NodeNumber]) -> ApiErr
 pub(super) fn machine_not_in_snapshot(state: &ApiState) -> ApiError {
     let OtherNodes { dead, unheard, .. } = OtherNodes::of(state);
     unknown_machine(state, &[dead, unheard].concat())
+}
+
+/// 404 for an unknown node. The message lists the known nodes.
+pub(super) fn no_node<'a>(name: &str, names: impl Iterator<Item = &'a NodeName>) -> ApiError {
+    let names: Vec<&str> = names.map(NodeName::as_str).collect();
+    let name: String = name.chars().take(80).collect();
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        format!("there is no node {name:?}; the nodes are {}", names.join(", ")),
+    )
 }

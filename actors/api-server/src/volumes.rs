@@ -1,37 +1,33 @@
 //! `/v1/apps/{app}/volumes`: persistent directories for the files of Machines. Each volume is on one node.
 
+mod lookup;
 pub(super) mod mounts;
 mod org_list;
 mod snapshots;
-
-use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use skein_api_types::volumes::{CreateVolume, VOLUME_COPY_TIMEOUT, VolumeJson};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, Facts, Volume};
-use skein_model::machine::{MachineConfig, MachineState};
-use skein_model::snapshot::Snapshot;
-use skein_model::{AppId, MachineId, NodeName, NodeNumber, RegionCode, VolumeId, VolumeName};
+use skein_model::{NodeNumber, VolumeId};
 use snapshots::Source;
-pub use snapshots::VOLUME_COPY_TIMEOUT;
 
+use self::lookup::{FOLDER, find, volume_json};
 use super::auth::Caller;
 use super::body::{JsonBody, ok};
 use super::error::ApiError;
 use super::placement::choose_node;
-use super::routes::{Access, Route, delete, get, post, put};
+use super::route::{Access, Route, delete, get, post, put};
 use super::{ApiState, forward};
 
 /// The greatest size of a volume, in GB.
 const MAX_SIZE_GB: u32 = 500;
-/// The `fstype` of all volumes.
-const FOLDER: &str = "folder";
 /// The default retention of snapshots, as on the platform.
 const DEFAULT_RETENTION_DAYS: u32 = 5;
 
@@ -51,66 +47,6 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-#[derive(Debug, Serialize)]
-struct VolumeJson {
-    id: VolumeId,
-    name: VolumeName,
-    state: &'static str,
-    region: Option<RegionCode>,
-    size_gb: u32,
-    /// The node that has the volume's files.
-    zone: Option<NodeName>,
-    encrypted: bool,
-    fstype: &'static str,
-    attached_machine_id: Option<MachineId>,
-    attached_alloc_id: Option<MachineId>,
-    auto_backup_enabled: bool,
-    snapshot_retention: u32,
-    created_at: String,
-    host_status: &'static str,
-    app_name: String,
-}
-
-/// The Machine that mounts a volume, as far as gossip has told. Only the node of the volume knows for certain.
-fn attached_machine(snapshot: &Snapshot, app: AppId, volume: &VolumeId) -> Option<MachineId> {
-    let machines = snapshot.apps.get(&app)?.machines.values();
-    let uses = |config: &MachineConfig| config.mounts.iter().any(|mount| mount.volume == volume.as_str());
-    let mut using = machines.filter(|machine| {
-        machine.record.state != MachineState::Destroyed
-            && machine.last_config().is_some_and(|config| uses(config))
-    });
-    using.next().map(|machine| machine.record.id)
-}
-
-fn state_name(volume: &Volume) -> &'static str {
-    if volume.is_destroyed { "destroyed" } else { "created" }
-}
-
-fn volume_json(facts: &Facts, snapshot: &Snapshot, volume: &Volume) -> VolumeJson {
-    let node = facts.node(volume.node);
-    let machine = attached_machine(snapshot, volume.app, &volume.id);
-    VolumeJson {
-        id: volume.id.clone(),
-        name: volume.name.clone(),
-        state: state_name(volume),
-        region: node.map(|node| node.region),
-        size_gb: volume.size_gb,
-        zone: node.map(|node| node.name.clone()),
-        encrypted: false,
-        fstype: FOLDER,
-        attached_machine_id: machine,
-        attached_alloc_id: machine,
-        auto_backup_enabled: volume.auto_backup,
-        snapshot_retention: volume.snapshot_retention,
-        created_at: clock::rfc3339(volume.created_ms),
-        host_status: match snapshot.nodes.get(&volume.node) {
-            Some(node) if node.alive => "ok",
-            Some(_) | None => "unreachable",
-        },
-        app_name: facts.app(volume.app).map(|app| app.name.to_string()).unwrap_or_default(),
-    }
-}
-
 async fn list(
     State(state): State<ApiState>,
     caller: Caller,
@@ -121,21 +57,6 @@ async fn list(
     let volumes: Vec<VolumeJson> =
         facts.volumes_of(app).map(|volume| volume_json(&facts, &snapshot, volume)).collect();
     Ok(ok(&volumes))
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct CreateVolume {
-    name: String,
-    region: Option<String>,
-    size_gb: Option<u32>,
-    snapshot_retention: Option<u32>,
-    auto_backup_enabled: Option<bool>,
-    fstype: Option<String>,
-    snapshot_id: Option<String>,
-    source_volume_id: Option<String>,
-    /// The node for the new volume. An extension of Skein: an existing Machine needs its volumes on its own node.
-    node: Option<NodeName>,
 }
 
 fn size(requested: Option<u32>) -> Result<u32, ApiError> {
@@ -260,13 +181,6 @@ fn node_for_new_volume(
 async fn put_volume(state: &ApiState, volume: Volume) -> Result<Response, ApiError> {
     state.propose(Command::PutVolume { volume: volume.clone() }).await?;
     Ok(ok(&volume_json(&state.facts(), &state.node().reader.load(), &volume)))
-}
-
-/// Finds a volume of an app that the caller can access.
-fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Result<Arc<Volume>, ApiError> {
-    let app = caller.accessible_app(facts, app)?.id;
-    let found = volume.parse().ok().and_then(|id| facts.volume(&id));
-    found.filter(|volume| volume.app == app).cloned().ok_or_else(|| ApiError::not_found("volume"))
 }
 
 async fn show(

@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skein_api_types::ClusterJson;
+use skein_api_client::CallError;
 use skein_model::AppName;
 use skein_model::invariants::Violation;
-use skein_testbed::CallError;
 use tokio::task::JoinSet;
 
 use super::resources::{self, NodeResources};
@@ -87,7 +86,7 @@ pub(super) async fn check_registry(
 ) -> Result<(), CallError> {
     let app = &context.options.scratch_app;
     for acknowledged in writer.join_all().await {
-        for verdict in registry::check(&context.client, context.api(), app, &acknowledged).await? {
+        for verdict in registry::check(&context.client, app, &acknowledged).await? {
             state.check(at, verdict);
         }
     }
@@ -105,8 +104,7 @@ pub(super) async fn check_resources(
     before: &NodeResources,
 ) -> Result<(), RunError> {
     // The nodes are listed again, since a restarted node has another process.
-    let cluster: ClusterJson =
-        context.client.get(&format!("{}/skein/v1/testbed", context.api()), TIMEOUT).await?;
+    let cluster = context.client.with_timeout(TIMEOUT).testbed().await?;
     let after = resources::read(&cluster.nodes)?;
     for verdict in resources::compare(before, &after, &state.nodes_with_same_machine_count()) {
         state.check(at, verdict);

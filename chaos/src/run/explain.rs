@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use skein_api_client::{CallError, Client};
 use skein_api_types::ClusterJson;
-use skein_routing::explain::{RequestRecord, lines};
-use skein_testbed::{CallError, NodeClient};
+use skein_routing::explain::lines;
 
 use super::traffic::Explained;
 
@@ -13,7 +13,7 @@ const WAIT_MS: u64 = 2_000;
 
 /// Asks why a request failed. `id` is `None` if the client got no answer.
 pub(super) async fn explain(
-    client: NodeClient,
+    client: Client,
     apis: Vec<String>,
     id: Option<String>,
     time_text: fn(u64) -> String,
@@ -30,16 +30,15 @@ pub(super) async fn explain(
 /// The record of a request as text. `apis` are asked in order, because the edge of the request may be cut off
 /// from the other nodes.
 pub(super) async fn explanation(
-    client: &NodeClient,
+    client: &Client,
     apis: Vec<String>,
     id: &str,
     time_text: fn(u64) -> String,
 ) -> Explained {
     let mut explained = Explained { edge_is_lost: true, ..Explained::default() };
     for api in apis {
-        let url = format!("{api}/skein/v1/explain/{id}?wait_ms={WAIT_MS}");
         let timeout = Duration::from_millis(WAIT_MS) * 2;
-        match client.get::<RequestRecord>(&url, timeout).await {
+        match client.at(&api).with_timeout(timeout).explain(&id, WAIT_MS).await {
             Ok(record) => {
                 let code = record.ended.code.as_deref().map(str::to_owned);
                 let lines = lines(&record, &time_text(record.begun_ms));

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use skein_testbed::{CallError, NodeClient};
+use skein_api_client::{CallError, Client};
 use tokio::time::Instant;
 
-use super::state::millis;
+use super::traffic::millis;
+use crate::calls::FaultCalls as _;
 use crate::fault::{ActiveJson, InjectJson};
 use crate::scenario::TimedFault;
 
-/// The path of faults in the testbed's API.
-const PATH: &str = "/skein/v1/testbed/faults";
 /// The timeout for injecting and healing a fault. A restart waits until all nodes see the node.
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// How much later than planned the testbed heals a fault if the run does not.
@@ -20,27 +19,21 @@ const HEALING_GRACE: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The message of the API.
-pub(super) async fn inject(client: NodeClient, api: String, timed: TimedFault) -> Result<ActiveJson, String> {
+pub(super) async fn inject(client: Client, timed: TimedFault) -> Result<ActiveJson, String> {
     // The testbed heals the fault by itself if this run can't.
     let for_ms = timed.lasts.map(|lasts| millis(lasts + HEALING_GRACE));
     let body = InjectJson { fault: timed.fault, for_ms };
-    let result = client.post(&format!("{api}{PATH}"), &body, TIMEOUT).await;
-    result.map_err(|error| error.message())
+    client.with_timeout(TIMEOUT).inject(&body).await.map_err(|error| error.message())
 }
 
 /// Heals a fault at a time. Without a time, the fault is over already.
 ///
 /// # Errors
 /// The message of the API.
-pub(super) async fn heal(
-    client: NodeClient,
-    api: String,
-    id: String,
-    at: Option<Instant>,
-) -> Result<(), String> {
+pub(super) async fn heal(client: Client, id: String, at: Option<Instant>) -> Result<(), String> {
     let Some(at) = at else { return Ok(()) };
     tokio::time::sleep_until(at).await;
-    match client.delete(&format!("{api}{PATH}/{id}"), TIMEOUT).await {
+    match client.with_timeout(TIMEOUT).heal(&id).ignore_body().await {
         // The API does not know a fault that is over already, for example because its node was restarted.
         Ok(()) | Err(CallError::Refused { status: 404, .. }) => Ok(()),
         Err(error) => Err(error.message()),
@@ -64,7 +57,7 @@ mod tests {
         server.spawn(async move {
             axum::serve(listener, Router::new().fallback(move || async move { status })).await.unwrap();
         });
-        heal(NodeClient::new(String::new()).unwrap(), api, "f1".into(), Some(Instant::now())).await
+        heal(Client::internal(&api, ""), "f1".into(), Some(Instant::now())).await
     }
 
     #[tokio::test]

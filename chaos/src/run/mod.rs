@@ -6,7 +6,9 @@
 
 mod checks;
 mod client;
+mod context;
 mod counts;
+mod error;
 mod explain;
 mod inject;
 mod load;
@@ -24,99 +26,23 @@ mod writes;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-use std::path::PathBuf;
-
+pub use context::{RunOptions, RunProgress};
+pub use error::RunError;
+use skein_api_client::Client;
 use skein_api_types::ClusterJson;
-use skein_model::{AppName, NodeName, RegionCode};
-use skein_testbed::{CallError, NodeClient, NodeSpec};
+use skein_model::AppName;
+use skein_testbed::NodeSpec;
 pub use step::Runner;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::state::{RunState, millis};
+use self::context::Context;
+use self::state::RunState;
 use self::target::Targets;
-use crate::record::{RunRecord, Second, TimelineEntry, Writes};
+use self::traffic::millis;
+use crate::record::{RunRecord, Writes};
 use crate::scenario::Scenario;
 use crate::verdict::{Verdicts, judge};
-
-/// How a scenario is run.
-#[derive(Clone)]
-pub struct RunOptions {
-    pub scenario: String,
-    /// The seed of the random numbers.
-    pub seed: u64,
-    /// The command that repeats the run.
-    pub repeat: String,
-    /// Runs the commands of the scenario.
-    pub runner: Runner,
-    /// Formats milliseconds since 1970 as a time (RFC 3339).
-    pub time_text: fn(u64) -> String,
-    /// When the run begins, in milliseconds since 1970.
-    pub began_ms: u64,
-    /// The name of an app that the run makes, to write to the registry. The caller destroys it.
-    pub scratch_app: AppName,
-}
-
-/// What happens during a run, for a live display.
-#[derive(Debug, Clone, PartialEq)]
-pub enum RunProgress {
-    /// An entry of the time line.
-    TimelineEntry(TimelineEntry),
-    /// The requests that finished in the last second.
-    Second {
-        /// The second, from 1.
-        at: u64,
-        /// Its requests.
-        traffic: Second,
-    },
-}
-
-/// The reasons why a scenario can't be run on a cluster.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// The cluster has no app of this name.
-    #[error("the cluster has no app {app}, to which the scenario sends requests")]
-    NoApp { app: AppName },
-    /// The app serves no HTTP on port 80.
-    #[error(
-        "app {app} has no Machine that serves HTTP on port 80, so the scenario can't send requests to it"
-    )]
-    NoService { app: AppName },
-    /// The app that a load calls has no Machine in the region.
-    #[error("app {app} has no Machine in {region}, which a load of the scenario calls")]
-    NoCalledMachine { app: AppName, region: RegionCode },
-    /// The log of a node could not be read.
-    #[error("read {}: {cause}", path.display())]
-    Log { path: PathBuf, cause: io::Error },
-    /// A call of the API failed.
-    #[error(transparent)]
-    Call(#[from] CallError),
-    /// The memory and the open files of a node could not be read.
-    #[error("read the resources of {node} below /proc: {cause}")]
-    Resources { node: NodeName, cause: io::Error },
-    /// A client could not be set up.
-    #[error("set up the clients of the load: {0}")]
-    Client(String),
-}
-
-/// What all parts of a run use.
-struct Context<'a> {
-    client: NodeClient,
-    cluster: &'a ClusterJson,
-    scenario: &'a Scenario,
-    options: RunOptions,
-    targets: Targets,
-    /// When the load began.
-    began: Instant,
-}
-
-impl Context<'_> {
-    /// The address of the testbed's API.
-    fn api(&self) -> &str {
-        &self.cluster.api.url
-    }
-}
 
 /// Runs a scenario on a cluster whose apps are ready. `display` gets what happens, as it happens.
 ///
@@ -130,12 +56,12 @@ pub async fn run(
     cluster: &ClusterJson,
     scenario: &Scenario,
     options: RunOptions,
-    display: impl FnMut(RunProgress),
+    display: &mut dyn FnMut(RunProgress),
 ) -> Result<RunRecord, RunError> {
-    let client = NodeClient::new(cluster.api.token.clone())?;
-    let targets = target::find(&client, &cluster.api.url, &scenario.loads).await?;
+    let client = Client::internal(&cluster.api.url, &cluster.api.token);
+    let targets = target::find(&client, &scenario.loads).await?;
     let clients = load::clients(&scenario.loads, &targets)?;
-    registry::make_app(&client, &cluster.api.url, &options.scratch_app).await?;
+    registry::make_app(&client, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
     let logs = counts::Logs::before_load(&cluster.nodes)?;
     let mut state = state_before(cluster, scenario, &targets);
@@ -146,7 +72,6 @@ pub async fn run(
     let mut registry_writer = JoinSet::new();
     registry_writer.spawn(registry::write(
         context.client.clone(),
-        context.api().to_owned(),
         context.options.scratch_app.clone(),
         context.began,
         scenario.duration,

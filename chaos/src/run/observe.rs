@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use skein_api_types::{ClusterJson, RunningNodeJson};
+use skein_api_client::Client;
+use skein_api_types::RunningNodeJson;
 use skein_model::NodeName;
-use skein_testbed::NodeClient;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -18,20 +18,14 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Sends an observation at each interval, until the receiver is gone.
-pub(super) async fn observe(
-    client: NodeClient,
-    api: String,
-    began: Instant,
-    observations: mpsc::Sender<Observation>,
-) {
+pub(super) async fn observe(client: Client, began: Instant, observations: mpsc::Sender<Observation>) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut nodes = Vec::new();
     loop {
         ticks.tick().await;
         // A restarted node may have a new address. If the testbed does not answer, the last ones are used.
-        let url = format!("{api}/skein/v1/testbed");
-        if let Ok(cluster) = client.get::<ClusterJson>(&url, TIMEOUT).await {
+        if let Ok(cluster) = client.with_timeout(TIMEOUT).testbed().await {
             nodes = cluster.nodes;
         }
         let observation = observe_once(&client, &nodes, began).await;
@@ -42,15 +36,11 @@ pub(super) async fn observe(
 }
 
 /// Asks all nodes at the same time.
-pub(super) async fn observe_once(
-    client: &NodeClient,
-    nodes: &[RunningNodeJson],
-    began: Instant,
-) -> Observation {
+pub(super) async fn observe_once(client: &Client, nodes: &[RunningNodeJson], began: Instant) -> Observation {
     let mut reports = JoinSet::new();
-    for RunningNodeJson { name, pid, api, metrics, .. } in nodes.iter().cloned() {
-        let client = client.clone();
-        reports.spawn(async move { (name, report(&client, pid, &api, &metrics, began).await) });
+    for RunningNodeJson { name, pid, api, .. } in nodes.iter().cloned() {
+        let client = client.at(&api).with_timeout(TIMEOUT);
+        reports.spawn(async move { (name, report(&client, pid, began).await) });
     }
     let mut observation = Observation { at: began.elapsed(), ..Observation::default() };
     while let Some(reported) = reports.join_next().await {
@@ -61,17 +51,9 @@ pub(super) async fn observe_once(
     observation
 }
 
-async fn report(
-    client: &NodeClient,
-    pid: u32,
-    api: &str,
-    metrics_url: &str,
-    began: Instant,
-) -> Option<NodeReport> {
-    let machines_url = format!("{api}/skein/v1/machines");
-    let page = async { (client.text(metrics_url, TIMEOUT).await, began.elapsed()) };
-    let (peers, machines, (page, read_at)) =
-        tokio::join!(client.nodes(api, TIMEOUT), client.get(&machines_url, TIMEOUT), page);
+async fn report(client: &Client, pid: u32, began: Instant) -> Option<NodeReport> {
+    let page = async { (client.metrics().await, began.elapsed()) };
+    let (peers, machines, (page, read_at)) = tokio::join!(client.nodes(), client.seen_machines(), page);
     let metrics = NodeMetrics::read(&page.ok()?);
     Some(NodeReport { pid, peers: peers.ok()?, machines: machines.ok()?, metrics, read_at })
 }

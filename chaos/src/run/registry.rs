@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Deserialize;
+use skein_api_client::{CallError, Client};
+use skein_api_types::apps::CreateApp;
+use skein_api_types::secrets::SetSecret;
 use skein_model::AppName;
 use skein_model::invariants::{Verdict, acknowledged_write_is_kept};
-use skein_testbed::{CallError, NodeClient};
 use tokio::time::Instant;
 
 /// The shortest time between the moments at which two writes are due.
@@ -20,15 +21,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// [`CallError`] if the API refuses it or does not answer.
-pub(super) async fn make_app(client: &NodeClient, api: &str, app: &AppName) -> Result<(), CallError> {
-    let body = serde_json::json!({ "name": app, "org_slug": "personal" });
-    client.post::<serde_json::Value>(&format!("{api}/v1/apps"), &body, TIMEOUT).await.map(drop)
+pub(super) async fn make_app(client: &Client, app: &AppName) -> Result<(), CallError> {
+    let request = CreateApp {
+        name: Some(app.to_string()),
+        org_slug: Some("personal".to_owned()),
+        ..CreateApp::default()
+    };
+    client.with_timeout(TIMEOUT).create_app(&request).ignore_body().await
 }
 
 /// Sets secrets of the app until the run is `duration` old. Returns the names of those that the API acknowledged.
 pub(super) async fn write(
-    client: NodeClient,
-    api: String,
+    client: Client,
     app: AppName,
     began: Instant,
     duration: Duration,
@@ -41,9 +45,8 @@ pub(super) async fn write(
             break;
         }
         let name = format!("WRITE_{number}");
-        let url = format!("{api}/v1/apps/{app}/secrets/{name}");
-        let body = serde_json::json!({ "value": "x" });
-        if client.post::<serde_json::Value>(&url, &body, TIMEOUT).await.is_ok() {
+        let request = SetSecret { value: Some("x".to_owned()) };
+        if client.with_timeout(TIMEOUT).set_secret(&app, &name, &request).await.is_ok() {
             acknowledged.insert(name);
         }
     }
@@ -55,21 +58,12 @@ pub(super) async fn write(
 /// # Errors
 /// [`CallError`] if the API does not answer.
 pub(super) async fn check(
-    client: &NodeClient,
-    api: &str,
+    client: &Client,
     app: &AppName,
     acknowledged: &BTreeSet<String>,
 ) -> Result<Vec<Verdict>, CallError> {
-    #[derive(Deserialize)]
-    struct Secrets {
-        secrets: Vec<Secret>,
-    }
-    #[derive(Deserialize)]
-    struct Secret {
-        name: String,
-    }
-    let Secrets { secrets } = client.get(&format!("{api}/v1/apps/{app}/secrets"), TIMEOUT).await?;
-    let is_there = |name: &String| secrets.iter().any(|secret| secret.name == *name);
+    let secrets = client.with_timeout(TIMEOUT).secrets(app).await?.secrets;
+    let is_there = |name: &String| secrets.iter().any(|secret| secret.name.as_str() == name);
     let verdicts = acknowledged.iter().map(|name| {
         acknowledged_write_is_kept(format_args!("the secret {name} of the app {app}"), is_there(name))
     });

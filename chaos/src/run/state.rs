@@ -12,7 +12,7 @@ use skein_testbed::{NodeSpec, TestbedError};
 
 use super::counts::MetricRises;
 use super::lost_nodes::LostNodes;
-use super::traffic::{Explained, FailureRef, Finished, TrafficLog};
+use super::traffic::{Explained, FailureRef, Finished, TrafficLog, millis};
 use crate::confirm;
 use crate::fault::Fault;
 use crate::observation::{Observation, changes, started_machines};
@@ -425,9 +425,4 @@ fn running_machines(observation: &Observation) -> BTreeMap<NodeName, usize> {
         Some((name.clone(), own.filter(|machine| machine.state == MachineState::Started).count()))
     });
     counts.collect()
-}
-
-/// The whole milliseconds of a time.
-pub(super) fn millis(time: Duration) -> u64 {
-    time.as_millis() as u64
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_api_client::Client;
 use skein_api_types::SeenMachineJson;
 use skein_model::AppName;
-use skein_testbed::NodeClient;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -45,15 +45,10 @@ impl std::fmt::Display for Step {
 ///
 /// # Errors
 /// What the first command that did not do what the step expects has printed, or why it could not be run.
-pub(super) async fn run_all(
-    runner: Runner,
-    client: NodeClient,
-    api: String,
-    step: Step,
-) -> Result<(), String> {
+pub(super) async fn run_all(runner: Runner, client: Client, step: Step) -> Result<(), String> {
     let mut running = JoinSet::new();
     for number in 1..=step.times {
-        running.spawn(run(runner.clone(), client.clone(), api.clone(), step.command.clone(), number));
+        running.spawn(run(runner.clone(), client.clone(), step.command.clone(), number));
     }
     while let Some(ended) = running.join_next().await {
         judge(ended.unwrap_or_else(|error| Err(error.to_string())), step.fails_with.as_deref())?;
@@ -70,20 +65,13 @@ fn judge(result: Result<(), String>, fails_with: Option<&str>) -> Result<(), Str
     }
 }
 
-async fn run(
-    runner: Runner,
-    client: NodeClient,
-    api: String,
-    command: Command,
-    number: u32,
-) -> Result<(), String> {
+async fn run(runner: Runner, client: Client, command: Command, number: u32) -> Result<(), String> {
     let words = match &command {
         Command::Other(words) => words.iter().map(|word| word.replace("{n}", &number.to_string())).collect(),
         Command::Deploy { app } => vec!["deploy".into(), app.to_string()],
         Command::Machines { verb, app, region } => {
-            let url = format!("{api}/skein/v1/machines");
-            let machines: Vec<SeenMachineJson> =
-                client.get(&url, CALL_TIMEOUT).await.map_err(|error| error.to_string())?;
+            let machines =
+                client.with_timeout(CALL_TIMEOUT).seen_machines().await.map_err(|error| error.to_string())?;
             let is_selected = |machine: &&SeenMachineJson| {
                 machine.app.as_ref() == Some(app) && region.is_none_or(|region| region == machine.region)
             };
@@ -137,8 +125,8 @@ mod tests {
             fails_with: None,
             within: None,
         };
-        let client = NodeClient::new(String::new()).unwrap();
-        run_all(runner, client, String::new(), step).await.unwrap();
+        let client = Client::internal("", "");
+        run_all(runner, client, step).await.unwrap();
         let mut numbers: Vec<String> = numbers.try_iter().collect();
         numbers.sort_unstable();
         assert_eq!(numbers, ["a1", "a2", "a3"]);

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use skein_api_types::{AuthorityJson, EndpointJson, EndpointRequest, StatusJson};
+use skein_api_client::Client;
+use skein_api_types::{AuthorityJson, EndpointRequest};
 use skein_model::machine::MachineJson;
 use skein_model::{AppName, MachineId, NetworkId, RegionCode, sixpn};
-use skein_testbed::{CallError, NodeClient};
 
 use super::RunError;
 use super::client::{Endpoint, tls};
@@ -41,20 +41,16 @@ impl Targets {
 }
 
 /// Asks the cluster about the apps.
-pub(super) async fn find(client: &NodeClient, api: &str, loads: &[Load]) -> Result<Targets, RunError> {
-    let status: StatusJson = client.get(&format!("{api}/skein/v1/status"), TIMEOUT).await?;
+pub(super) async fn find(client: &Client, loads: &[Load]) -> Result<Targets, RunError> {
+    let client = &client.with_timeout(TIMEOUT);
+    let status = client.status().await?;
     let mut targets = Targets::default();
     let calls = || loads.iter().filter_map(|load| load.calls.as_ref());
     let apps: BTreeSet<&AppName> =
         loads.iter().map(|load| &load.app).chain(calls().map(|called| &called.app)).collect();
     for app in apps {
-        let machines: Vec<MachineJson> = match client
-            .get(&format!("{api}/v1/apps/{app}/machines"), TIMEOUT)
-            .await
-        {
-            Err(CallError::Refused { status: 404, .. }) => return Err(RunError::NoApp { app: app.clone() }),
-            other => other?,
-        };
+        let machines = client.machines(app).optional().await?;
+        let machines = machines.ok_or_else(|| RunError::NoApp { app: app.clone() })?.machines;
         if let Some((network, _, _)) = machines.iter().filter_map(private_address).find_map(sixpn::parts) {
             targets.networks.insert(app.clone(), network);
         }
@@ -78,7 +74,7 @@ pub(super) async fn find(client: &NodeClient, api: &str, loads: &[Load]) -> Resu
             targets.hard_limits.insert(machine.id, hard);
         }
         targets.machines.insert(app.clone(), services.iter().map(|(machine, _)| machine.id).collect());
-        let tls = if is_secure { Some(cluster_tls(client, api).await?) } else { None };
+        let tls = if is_secure { Some(cluster_tls(client).await?) } else { None };
         let regions = loads.iter().filter(|load| load.app == *app).flat_map(|load| &load.from);
         for region in regions.copied().collect::<BTreeSet<RegionCode>>() {
             let request = EndpointRequest {
@@ -89,8 +85,7 @@ pub(super) async fn find(client: &NodeClient, api: &str, loads: &[Load]) -> Resu
                 protocol: None,
                 with_proxy_header: false,
             };
-            let endpoints: Vec<EndpointJson> =
-                client.post(&format!("{api}/skein/v1/endpoints"), &request, TIMEOUT).await?;
+            let endpoints = client.endpoints(&request).await?;
             let first = endpoints.first().ok_or_else(|| RunError::NoService { app: app.clone() })?;
             let host = format!("{app}.{}", status.base_domain);
             let endpoint =
@@ -106,8 +101,8 @@ fn private_address(machine: &MachineJson) -> Option<Ipv6Addr> {
 }
 
 /// A TLS configuration that trusts the cluster's own authority.
-async fn cluster_tls(client: &NodeClient, api: &str) -> Result<rustls::ClientConfig, RunError> {
-    let AuthorityJson { pem } = client.get(&format!("{api}/skein/v1/authority"), TIMEOUT).await?;
+async fn cluster_tls(client: &Client) -> Result<rustls::ClientConfig, RunError> {
+    let AuthorityJson { pem } = client.authority().await?;
     let mut roots = rustls::RootCertStore::empty();
     let unreadable = |error: &dyn std::fmt::Display| {
         RunError::Client(format!("read the certificate of the cluster's authority: {error}"))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_model::random::Seed;
+use skein_testbed::boxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -42,14 +43,13 @@ pub(super) async fn play(
     context: &Context<'_>,
     clients: Vec<Vec<Arc<Client>>>,
     state: &mut RunState,
-    mut display: impl FnMut(RunProgress),
+    display: &mut dyn FnMut(RunProgress),
 ) {
     let began = context.began;
     let (_load_tasks, mut finished) = start_load(context, clients);
     let (observation_sender, mut observations) = mpsc::channel(4);
     let mut observers = JoinSet::new();
-    let (client, api) = (context.client.clone(), context.api().to_owned());
-    observers.spawn(observe::observe(client, api, began, observation_sender));
+    observers.spawn(boxed(observe::observe(context.client.clone(), began, observation_sender)));
 
     let mut timeline = Timeline::new(context);
     let mut seconds = tokio::time::interval_at(began + Duration::from_secs(1), Duration::from_secs(1));
@@ -94,7 +94,7 @@ fn start_load(
         let end = load.end.unwrap_or(context.scenario.duration);
         let schedule = Schedule { began: context.began, rate: load.rate, start: load.start, end };
         let random = Seed::new(context.options.seed).child(&format!("load {index}"));
-        tasks.spawn(load::send_all(clients, schedule, random, sender.clone()));
+        tasks.spawn(boxed(load::send_all(clients, schedule, random, sender.clone())));
     }
     (tasks, finished)
 }
@@ -133,20 +133,20 @@ impl<'a> Timeline<'a> {
     fn begin_next(&mut self, state: &mut RunState) -> Option<TimelineEntry> {
         let (_, planned) = self.plan.pop()?;
         let at = self.context.began.elapsed();
-        let (client, api) = (self.context.client.clone(), self.context.api().to_owned());
+        let client = self.context.client.clone();
         match planned {
             Planned::Fault(timed) => {
                 let (index, entry) = state.on_inject(at, &timed.fault, timed.lasts);
                 self.injected.push(timed);
-                let result = inject::inject(client, api, timed.clone());
-                self.tasks.spawn(async move { Event::Injected(index, result.await) });
+                let result = inject::inject(client, timed.clone());
+                self.tasks.spawn(boxed(async move { Event::Injected(index, result.await) }));
                 Some(entry)
             }
             Planned::Step(step) => {
                 let (index, entry) = state.on_step(at, step);
                 let runner = self.context.options.runner.clone();
-                let result = step::run_all(runner, client, api, step.clone());
-                self.tasks.spawn(async move { Event::StepEnded(index, result.await) });
+                let result = step::run_all(runner, client, step.clone());
+                self.tasks.spawn(boxed(async move { Event::StepEnded(index, result.await) }));
                 Some(entry)
             }
         }
@@ -158,7 +158,7 @@ impl<'a> Timeline<'a> {
         let Context { client, cluster, options, .. } = self.context;
         let apis = explain::record_holders(cluster, failed.request_id.as_deref());
         let explained = explain::explain(client.clone(), apis, failed.request_id.clone(), options.time_text);
-        self.explanations.spawn(async move { Event::Explained(failed, explained.await) });
+        self.explanations.spawn(boxed(async move { Event::Explained(failed, explained.await) }));
     }
 
     /// Applies the result of a task. An injected fault is healed at its time.
@@ -167,11 +167,10 @@ impl<'a> Timeline<'a> {
         match event {
             Event::Injected(index, result) => {
                 if let (Ok(active), Some(timed)) = (&result, self.injected.get(index)) {
-                    let (client, api) = (self.context.client.clone(), self.context.api().to_owned());
+                    let client = self.context.client.clone();
                     let heals_at = self.context.began + timed.at + timed.lasts.unwrap_or_default();
-                    let healed =
-                        inject::heal(client, api, active.id.clone(), active.active.then_some(heals_at));
-                    self.tasks.spawn(async move { Event::Healed(index, healed.await) });
+                    let healed = inject::heal(client, active.id.clone(), active.active.then_some(heals_at));
+                    self.tasks.spawn(boxed(async move { Event::Healed(index, healed.await) }));
                 }
                 state.on_injected(index, at, result.map(|active| active.fault))
             }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use skein_model::{AppName, RegionCode};
 
-use super::state::millis;
 use crate::record::{Failure, FailureKind, Outage, Second, Traffic};
 
 /// The maximum number of requests of one kind of failure that are explained.
@@ -253,4 +252,9 @@ impl SecondLog {
             p99_ms: self.latencies.quantile_ms(0.99),
         }
     }
+}
+
+/// The whole milliseconds of a time.
+pub(super) fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
 }

@@ -17,7 +17,7 @@ mod view;
 
 pub use filter::{InvalidFilter, RequestFilter, StatusFilter};
 pub use links::{LinkReport, PeerState};
-pub use report::{NodeReport, ObservedActivity, Reporter};
+pub use report::{MAX_REPORTED_APPS, MAX_REPORTED_MACHINES, NodeReport, ObservedActivity, Reporter};
 pub use request::{Hop, HopEnd, MAX_HOPS, RequestSummary};
 pub use sums::Sums;
 pub use tables::{Changes, Tables};
@@ -29,7 +29,3 @@ pub use view::{Activity, Scope, View};
 pub const MAX_REPORTED_REQUESTS: usize = 16;
 /// The maximum number of requests in this first report. They may have ended before the view was opened.
 pub const MAX_EARLIER_REQUESTS: usize = 50;
-/// The maximum number of apps in a node's report. The requests of further apps are summed up.
-pub const MAX_REPORTED_APPS: usize = 300;
-/// The maximum number of Machines whose load a node reports; the busiest ones.
-pub const MAX_REPORTED_MACHINES: usize = 300;

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcmeCertificate {
-    /// The host name.
     pub hostname: String,
     /// See [`CustomCertificate::vouch`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -20,7 +19,6 @@ pub struct AcmeCertificate {
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CustomCertificate {
-    /// The host name.
     pub hostname: String,
     /// The certificate chain in PEM format, the host's own certificate first.
     pub fullchain: String,
@@ -191,7 +189,6 @@ pub struct ValidationError {
 /// A certificate that has expired or expires soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiringJson {
-    /// The host name.
     pub hostname: String,
     /// The app of the host name.
     pub app: String,

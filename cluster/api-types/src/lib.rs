@@ -1,16 +1,25 @@
-//! The JSON types of `/skein/v1`, Skein's additions to the Machines API.
+//! The JSON types of the API, which its server and its client share. This file has those of `/skein/v1`, Skein's
+//! additions to the Machines API.
 
 pub mod activity;
 pub mod address_check;
+pub mod apps;
 pub mod certificates;
 pub mod egress;
 pub mod events;
+pub mod ips;
+pub mod machines;
 pub mod private;
+pub mod secrets;
+pub mod trace;
+pub mod volumes;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use skein_model::fault::LinkRule;
 use skein_model::id::{AppName, MachineId, NodeName, NodeNumber, OrgSlug};
 use skein_model::machine::MachineState;
@@ -219,7 +228,6 @@ pub struct EndpointJson {
     pub region: RegionCode,
     /// The public address.
     pub public: IpAddr,
-    /// The public port.
     pub port: u16,
     /// The local address, `ip:port`.
     pub connect: SocketAddr,
@@ -349,6 +357,34 @@ pub struct LinkJson {
     pub peer: NodeName,
     #[serde(flatten)]
     pub rule: LinkRule,
+}
+
+/// Responses of the API at one time.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SnapshotJson {
+    /// The time in milliseconds since 1970.
+    pub taken_ms: u64,
+    /// The responses by path.
+    pub responses: BTreeMap<String, Value>,
+    /// The paths that could not be read, for example because a node did not answer.
+    #[serde(default)]
+    pub missing: BTreeSet<String>,
+}
+
+/// The `Upgrade` header of calls that continue as a plain byte stream.
+pub const STREAM_PROTOCOL: &str = "skein-stream";
+
+/// The header by which the response of `/skein/v1/connect` confirms the parameter `framed`.
+pub const FRAMED_HEADER: &str = "skein-framed";
+
+/// The body of every error response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorJson {
+    /// The message for users: what happened and what to do next.
+    pub error: String,
+    /// A code for programs, which the Machines API calls `status`.
+    #[serde(rename = "status", default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 #[cfg(test)]

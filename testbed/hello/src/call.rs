@@ -14,7 +14,8 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use super::INTERNAL_PORT;
+/// The default port, which is the `internal_port` of the sample app's service.
+pub const INTERNAL_PORT: u16 = 8080;
 
 /// The timeout of a call. Packets to another private network are dropped, so such a call ends only then.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +36,13 @@ pub(super) fn private_address(text: &str) -> Option<Ipv6Addr> {
     text.parse().ok().filter(|address: &Ipv6Addr| address.segments()[0] == PRIVATE_PREFIX)
 }
 
+/// Splits `socks5h://user:password@ip:port`.
+fn parse_proxy(url: &str) -> Option<(&str, &str, SocketAddr)> {
+    let (credentials, server) = url.split_once("://")?.1.rsplit_once('@')?;
+    let (user, password) = credentials.split_once(':')?;
+    Some((user, password, server.parse().ok()?))
+}
+
 impl Caller {
     /// Sends `GET /` to the sample app at `address`, and returns the body of its response.
     pub(super) async fn get(&self, address: Ipv6Addr) -> anyhow::Result<Bytes> {
@@ -46,17 +54,14 @@ impl Caller {
         let Some(proxy) = &self.proxy else {
             return Ok(TcpStream::connect(SocketAddr::from((address, INTERNAL_PORT))).await?);
         };
-        let proxy = reqwest::Url::parse(proxy).context("read SKEIN_PROXY")?;
-        let server = proxy.socket_addrs(|| None).context("read SKEIN_PROXY")?;
-        let (user, password) = (proxy.username().to_owned(), proxy.password().unwrap_or_default().to_owned());
-        let (server, config) = (server.as_slice(), Config::default());
+        let (user, password, server) = parse_proxy(proxy).context("read SKEIN_PROXY")?;
         let stream = Socks5Stream::connect_with_password(
             server,
             address.to_string(),
             INTERNAL_PORT,
-            user,
-            password,
-            config,
+            user.to_owned(),
+            password.to_owned(),
+            Config::default(),
         );
         Ok(stream.await?.get_socket())
     }

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use call::Caller;
+pub use call::INTERNAL_PORT;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -33,8 +34,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use writes::Writes;
 
-/// The default port, which is the `internal_port` of the sample app's service.
-pub const INTERNAL_PORT: u16 = 8080;
 /// The length of the accept queue, the same as at the edge. A Machine that has just started gets all waiting
 /// connections at once, and a client that finds the queue full retries only a second later.
 const BACKLOG: u32 = 4096;

@@ -15,6 +15,9 @@ use serde_json::json;
 
 use crate::trace::{EventJson, SpanJson};
 
+/// The maximum size of a message after decompression, in bytes.
+pub(super) const MAX_MESSAGE: usize = 16 << 20;
+
 /// A span with its trace id.
 pub(super) struct Received {
     pub(super) trace_id: String,

@@ -11,7 +11,8 @@ use tonic::codec::CompressionEncoding;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-use super::{MAX_MESSAGE, Store, convert};
+use super::Store;
+use super::convert::{self, MAX_MESSAGE};
 
 struct Service(Store);
 

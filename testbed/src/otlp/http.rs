@@ -12,7 +12,8 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use prost::Message as _;
 use tokio::net::TcpListener;
 
-use super::{MAX_MESSAGE, Store, convert};
+use super::Store;
+use super::convert::{self, MAX_MESSAGE};
 
 pub(super) async fn serve(listener: TcpListener, store: Store) {
     let router = Router::new()

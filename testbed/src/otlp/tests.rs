@@ -1,9 +1,15 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use axum::http::request::Builder;
+use axum::http::{Request, Response};
+use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::client::legacy;
+use hyper_util::rt::TokioExecutor;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -50,16 +56,22 @@ async fn collector(limits: StoreLimits) -> Collector {
     Collector::start(limits).await.unwrap()
 }
 
-fn post(collector: &Collector) -> reqwest::RequestBuilder {
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
-    client.post(format!("{}/v1/traces", collector.http_url()))
+/// Sends a request on a connection of its own, and reads the whole response.
+async fn exchange(request: Builder, body: impl Into<Bytes>) -> Response<Bytes> {
+    let client = legacy::Client::builder(TokioExecutor::new()).build_http();
+    let response = client.request(request.body(Full::new(body.into())).unwrap()).await.unwrap();
+    let (head, body) = response.into_parts();
+    Response::from_parts(head, body.collect().await.unwrap().to_bytes())
+}
+
+fn post(collector: &Collector, media: &str) -> Builder {
+    Request::post(format!("{}/v1/traces", collector.http_url())).header("content-type", media)
 }
 
 async fn add(collector: &Collector, message: &ExportTraceServiceRequest) -> ExportTraceServiceResponse {
-    let request = post(collector).header("content-type", "application/x-protobuf");
-    let response = request.body(message.encode_to_vec()).send().await.unwrap();
+    let response = exchange(post(collector, "application/x-protobuf"), message.encode_to_vec()).await;
     assert_eq!(response.status(), 200);
-    ExportTraceServiceResponse::decode(response.bytes().await.unwrap()).unwrap()
+    ExportTraceServiceResponse::decode(response.into_body()).unwrap()
 }
 
 #[tokio::test]
@@ -80,14 +92,14 @@ async fn http_accepts_protobuf_json_and_gzip() {
     let collector = collector(StoreLimits::default()).await;
     assert_eq!(add(&collector, &message(1, &[(1, None)])).await.partial_success, None);
 
-    let response = post(&collector).json(&message(2, &[(1, None)])).send().await.unwrap();
+    let json = serde_json::to_vec(&message(2, &[(1, None)])).unwrap();
+    let response = exchange(post(&collector, "application/json"), json).await;
     assert_eq!(response.status(), 200);
 
     let mut zipped = GzEncoder::new(Vec::new(), Compression::default());
     zipped.write_all(&message(3, &[(1, None)]).encode_to_vec()).unwrap();
-    let request = post(&collector).header("content-type", "application/x-protobuf");
-    let request = request.header("content-encoding", "gzip").body(zipped.finish().unwrap());
-    assert_eq!(request.send().await.unwrap().status(), 200);
+    let request = post(&collector, "application/x-protobuf").header("content-encoding", "gzip");
+    assert_eq!(exchange(request, zipped.finish().unwrap()).await.status(), 200);
 
     for trace in 1..=3 {
         assert!(collector.store().get(&HEXLOWER.encode(&[trace; 16])).is_some(), "trace {trace}");
@@ -98,8 +110,7 @@ async fn http_accepts_protobuf_json_and_gzip() {
 async fn invalid_message_is_refused_and_the_collector_continues() {
     let collector = collector(StoreLimits::default()).await;
     let send = async |media: &str, body: &'static [u8]| {
-        let request = post(&collector).header("content-type", media.to_owned()).body(body);
-        request.send().await.unwrap().status().as_u16()
+        exchange(post(&collector, media), body).await.status().as_u16()
     };
     assert_eq!(send("application/x-protobuf", b"\xff\xff\xff").await, 400);
     assert_eq!(send("application/json", b"{").await, 400);

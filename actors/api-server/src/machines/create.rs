@@ -5,8 +5,9 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use skein_api_types::address_check::check_ports_for_shared_address;
+use skein_api_types::machines::CreateMachine;
 use skein_machine::Create;
 use skein_machine::privileged::{Author, Privileged};
 use skein_model::facts::{AddressKind, App};
@@ -27,21 +28,6 @@ use crate::{ApiState, READ_YOUR_WRITES, forward};
 
 /// The environment variable that names the app's primary region.
 const PRIMARY_REGION: &str = "PRIMARY_REGION";
-
-/// The request `CreateMachineRequest` of the Machines API.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct CreateMachine {
-    name: Option<String>,
-    region: Option<String>,
-    config: Option<MachineConfig>,
-    skip_launch: bool,
-    skip_service_registration: bool,
-    lease_ttl: Option<u64>,
-    /// The user that the Machine's processes run as. An extension of Skein, and only for operators.
-    user: Option<String>,
-    lsvd: bool,
-}
 
 /// The new Machine, with the nonce of the lease if the caller requested one.
 #[derive(Debug, Serialize)]

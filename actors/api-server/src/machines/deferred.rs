@@ -11,8 +11,8 @@ use skein_model::facts::{App, Command, Deferred, MAX_DEFERRED_CONFIG, Work};
 use skein_model::{MachineId, NodeNumber, TokenId};
 
 use super::create::check_public_ports;
-use super::owner::last_known_machine;
-use super::verbs::UpdateMachine;
+use super::target::last_known_machine;
+use super::verbs::take_config;
 use crate::ApiState;
 use crate::auth::Caller;
 use crate::body::{Params, json, ok_true, parse};
@@ -58,7 +58,7 @@ impl Deferrable {
         let work = match self {
             Self::Destroy => Work::Destroy,
             Self::Update => {
-                let config = parse::<UpdateMachine>(body)?.take_config()?;
+                let config = take_config(&mut parse(body)?)?;
                 check_public_ports(state, app.id, &config)?;
                 if node_of_volumes(state, app, &config, Some(machine))?.is_some_and(|other| other != node) {
                     return Err(ApiError::unprocessable("a volume of this configuration is on another node"));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use skein_cluster::{clock, entropy};
 use skein_model::MachineId;
 
-use super::owner::TargetMachine;
+use super::target::TargetMachine;
 use crate::ApiState;
 use crate::auth::Caller;
 use crate::body::{JsonBody, Params, json, ok, ok_true};

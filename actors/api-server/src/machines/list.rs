@@ -8,18 +8,19 @@ use axum::extract::{OriginalUri, Path, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use serde::Serialize;
+use skein_api_types::machines::UNKNOWN_NODES;
 use skein_cluster::clock;
 use skein_model::facts::App;
 use skein_model::machine::{ImageRef, MachineJson, MachineState};
 use skein_model::region::RegionCode;
 use skein_model::{MachineId, NodeNumber, VersionId};
 
-use super::owner::from_snapshot;
+use super::target::from_snapshot;
 use crate::auth::Caller;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
 use crate::forward::Forwarded;
-use crate::silence::{OtherNodes, UNKNOWN_NODES};
+use crate::silence::OtherNodes;
 use crate::{ApiState, forward, silence};
 
 /// The filter of a list, from the query parameters.

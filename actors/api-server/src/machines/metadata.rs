@@ -12,8 +12,8 @@ use serde_json::json;
 use skein_model::AppId;
 use skein_model::facts::Facts;
 
-use super::owner::TargetMachine;
 use super::rights::Control;
+use super::target::TargetMachine;
 use crate::ApiState;
 use crate::body::{JsonBody, JsonBodyWithNull, no_content, ok};
 use crate::error::ApiError;

@@ -4,37 +4,15 @@
 //! calls could both find the name free. To prevent that, the registry's leader handles all calls that create a named
 //! Machine, and one at a time for each name.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-
 use axum::http::HeaderMap;
+use skein_model::NodeNumber;
 use skein_model::facts::App;
 use skein_model::machine::MachineJson;
-use skein_model::{AppId, NodeNumber};
 use tokio::sync::OwnedMutexGuard;
 
 use super::list::remote_machines;
 use crate::error::ApiError;
 use crate::{ApiState, silence};
-
-/// Locked while a Machine with the name is created.
-type Lock = Arc<tokio::sync::Mutex<()>>;
-
-/// The names of Machines that this node is creating.
-#[derive(Debug, Default)]
-pub(crate) struct NameLocks(Mutex<BTreeMap<(AppId, String), Lock>>);
-
-impl NameLocks {
-    /// Locks a name until the guard is dropped.
-    async fn lock(&self, app: AppId, name: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-            Arc::clone(locks.entry((app, name.to_owned())).or_default())
-        };
-        lock.lock_owned().await
-    }
-}
 
 /// The node that handles calls which create a named Machine, if it is not this one. Without a reachable leader, each
 /// node handles its own calls, and simultaneous calls through different nodes can then get the same name.
@@ -77,24 +55,4 @@ pub(super) async fn reserve(
     Err(ApiError::unavailable(format!(
         "the name \"{name}\" may belong to {holder}; leave the name out, or try again when the node is back or removed"
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn name_is_locked_until_its_guard_is_dropped() {
-        let (names, app) = (NameLocks::default(), AppId(ulid::Ulid(1)));
-        let first = names.lock(app, "db").await;
-        let second = tokio::time::timeout(Duration::from_secs(60), names.lock(app, "db"));
-        assert!(second.await.is_err(), "the name is taken");
-        let _other_name = names.lock(app, "web").await;
-        let _other_app = names.lock(AppId(ulid::Ulid(2)), "db").await;
-        drop(first);
-        let _again = names.lock(app, "db").await;
-        assert_eq!(names.0.lock().unwrap().len(), 3, "unused locks are removed");
-    }
 }

@@ -2,20 +2,17 @@
 
 use axum::body::to_bytes;
 use axum::extract::{FromRequestParts, RawPathParams, Request, State};
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
 use serde::de::IgnoredAny;
-use skein_cluster::clock;
 use skein_model::facts::App;
-use skein_model::machine::{ImageRef, MachineJson};
-use skein_model::snapshot::{MachineView, NodeView};
-use skein_model::{AppId, MachineId, NodeNumber, sixpn};
+use skein_model::{AppId, MachineId, NodeNumber};
 use tokio::task::JoinSet;
 
 use super::deferred::Deferrable;
+use super::target::{TargetMachine, last_known_machine};
 use crate::auth::Caller;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
@@ -25,29 +22,6 @@ use crate::{ApiState, forward};
 
 /// The greatest size of the body of a call that is forwarded to the Machine's node, in bytes.
 const MAX_BODY: usize = 2 << 20;
-
-/// The Machine that a call is about. It is on this node.
-#[derive(Debug, Clone)]
-pub(crate) struct TargetMachine {
-    pub(crate) id: MachineId,
-    /// The authenticated caller.
-    pub(crate) caller: Caller,
-}
-
-impl TargetMachine {
-    /// The Machine in the API's form.
-    pub(crate) fn machine(&self, state: &ApiState) -> Result<MachineJson, ApiError> {
-        Ok(state.node().machines.get(self.id)?)
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for TargetMachine {
-    type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
-        let owned = parts.extensions.get::<Self>().cloned();
-        owned.ok_or_else(|| ApiError::internal("the call did not pass the search for its Machine"))
-    }
-}
 
 /// Middleware for routes about one Machine. If the Machine is on this node, the handler runs here. Otherwise the call
 /// is forwarded to the Machine's node, and that node's response is returned.
@@ -167,43 +141,6 @@ async fn first_owner(
         }
     }
     Err(failure)
-}
-
-/// The last known state of a Machine whose node does not answer.
-pub(super) fn last_known_machine(state: &ApiState, app: &App, id: MachineId) -> Option<MachineJson> {
-    let snapshot = state.node().reader.load();
-    let view = snapshot.apps.get(&app.id)?;
-    let machine = view.machines.iter().find(|((machine, _), _)| *machine == id)?.1;
-    Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?))
-}
-
-/// Builds a Machine's JSON from the snapshot. The name, the events and the results of checks are missing, because
-/// gossip does not carry them.
-pub(super) fn from_snapshot(app: &App, machine: &MachineView, node: &NodeView) -> MachineJson {
-    let record = &machine.record;
-    let config = machine.config.as_deref().cloned().unwrap_or_default();
-    let version_ms = record.version.0.timestamp_ms();
-    MachineJson {
-        id: record.id,
-        name: String::new(),
-        state: record.state,
-        region: machine.region,
-        instance_id: record.version,
-        private_ip: sixpn::machine(app.network, machine.node, record.number).to_string(),
-        image_ref: ImageRef::parse(&config.image),
-        config,
-        created_at: clock::rfc3339(version_ms),
-        updated_at: clock::rfc3339(record.changed_ms.max(version_ms)),
-        events: Vec::new(),
-        checks: Vec::new(),
-        host_status: "unreachable".to_owned(),
-        cordoned: record.cordoned,
-        node: Some(node.record.name.clone()),
-        start_ms: record.start_ms,
-        resume_ms: 0,
-        user: None,
-        error: None,
-    }
 }
 
 #[cfg(test)]

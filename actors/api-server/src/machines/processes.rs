@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::response::Response;
 use skein_machine::ProcessStat;
 
-use super::owner::TargetMachine;
+use super::target::TargetMachine;
 use crate::ApiState;
 use crate::body::{Params, ok};
 use crate::error::ApiError;

@@ -10,7 +10,7 @@ use skein_machine::{MachineError, signal_number};
 use skein_model::facts::Scope;
 use skein_node::CallingMachine;
 
-use super::owner::TargetMachine;
+use super::target::TargetMachine;
 use crate::ApiState;
 use crate::error::ApiError;
 

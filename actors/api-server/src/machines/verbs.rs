@@ -6,14 +6,15 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use skein_api_types::machines::{SendSignal, StopMachine, UpdateMachine};
 use skein_machine::{MachineError, Update};
 use skein_model::machine::{GoDuration, MachineConfig, MachineState};
 
 use super::create::{author, check_public_ports, lsvd_not_supported};
 use super::leases::check_lease;
-use super::owner::TargetMachine;
 use super::rights::Control;
+use super::target::TargetMachine;
 use crate::ApiState;
 use crate::body::{JsonBody, Params, ok, ok_true};
 use crate::error::ApiError;
@@ -24,40 +25,22 @@ pub(super) async fn show(State(state): State<ApiState>, target: TargetMachine) -
     Ok(ok(&target.machine(&state)?))
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct UpdateMachine {
-    config: Option<MachineConfig>,
-    region: Option<String>,
-    skip_launch: bool,
-    current_version: Option<String>,
-    /// The user that the Machine's processes run as. Only an operator may change it.
-    user: Option<String>,
-    name: Option<String>,
-    lease_ttl: Option<u64>,
-    skip_service_registration: bool,
-    /// Requests a volume that is kept in object storage (Fly.io's LSVD). Not supported: `true` is refused.
-    lsvd: bool,
-}
-
-impl UpdateMachine {
-    /// Checks the request and takes the configuration out of it.
-    ///
-    /// # Errors
-    /// If the configuration is missing or invalid, or the request sets an unsupported field.
-    pub(super) fn take_config(&mut self) -> Result<MachineConfig, ApiError> {
-        if self.lsvd {
-            return Err(lsvd_not_supported());
-        }
-        if self.lease_ttl.is_some_and(|ttl| ttl > 0) {
-            return Err(ApiError::not_supported(
-                "lease_ttl in an update (take the lease first, with a call of its own)",
-            ));
-        }
-        let mut config = self.config.take().ok_or_else(|| ApiError::bad_request("config is needed"))?;
-        check_and_set_defaults(&mut config)?;
-        Ok(config)
+/// Checks the request and takes the configuration out of it.
+///
+/// # Errors
+/// If the configuration is missing or invalid, or the request sets an unsupported field.
+pub(super) fn take_config(body: &mut UpdateMachine) -> Result<MachineConfig, ApiError> {
+    if body.lsvd {
+        return Err(lsvd_not_supported());
     }
+    if body.lease_ttl.is_some_and(|ttl| ttl > 0) {
+        return Err(ApiError::not_supported(
+            "lease_ttl in an update (take the lease first, with a call of its own)",
+        ));
+    }
+    let mut config = body.config.take().ok_or_else(|| ApiError::bad_request("config is needed"))?;
+    check_and_set_defaults(&mut config)?;
+    Ok(config)
 }
 
 pub(super) async fn update(
@@ -67,7 +50,7 @@ pub(super) async fn update(
     JsonBody(mut body): JsonBody<UpdateMachine>,
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
-    let config = body.take_config()?;
+    let config = take_config(&mut body)?;
     let facts = state.facts();
     // Look the Machine up on this node: the gossip snapshot may not contain a newly created Machine yet.
     let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
@@ -155,26 +138,6 @@ pub(super) async fn suspend(
     Ok(ok_true())
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct StopMachine {
-    signal: Option<Signal>,
-    timeout: Option<GoDuration>,
-}
-
-impl StopMachine {
-    /// The requested signal. `None` means the signal in the Machine's configuration.
-    fn signal(&self) -> Option<String> {
-        self.signal.clone().map(Signal::text).filter(|signal| !signal.is_empty())
-    }
-
-    /// How long the process has to exit after the stop signal, before it gets SIGTERM and then SIGKILL. `None` means
-    /// the timeout in the Machine's configuration. Go clients send `0s` for an unset field, so zero becomes `None`.
-    fn timeout(&self) -> Option<Duration> {
-        self.timeout.map(|timeout| timeout.0).filter(|timeout| !timeout.is_zero())
-    }
-}
-
 pub(super) async fn stop(
     State(state): State<ApiState>,
     target: TargetMachine,
@@ -205,28 +168,6 @@ pub(super) async fn restart(
     let timeout = if params.flag("force_stop") { Some(Duration::ZERO) } else { timeout };
     state.node().machines.restart(target.id, signal, timeout).await?;
     Ok(ok_true())
-}
-
-/// A signal by name or number: the `kill` call of fly-go sends the number 9.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(untagged)]
-enum Signal {
-    Number(u8),
-    Name(String),
-}
-
-impl Signal {
-    fn text(self) -> String {
-        match self {
-            Self::Number(number) => number.to_string(),
-            Self::Name(name) => name,
-        }
-    }
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct SendSignal {
-    signal: Signal,
 }
 
 pub(super) async fn signal(
@@ -303,7 +244,7 @@ mod tests {
     fn update_refuses_unsupported_fields() {
         let take_config = |mut body: serde_json::Value| {
             body["config"] = serde_json::json!({"image": "skein/hello"});
-            serde_json::from_value::<UpdateMachine>(body).unwrap().take_config()
+            take_config(&mut serde_json::from_value(body).unwrap())
         };
         assert!(take_config(serde_json::json!({"lsvd": false, "lease_ttl": 0})).is_ok());
         for (name, value) in [("lsvd", serde_json::json!(true)), ("lease_ttl", serde_json::json!(30))] {

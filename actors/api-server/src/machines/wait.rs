@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
-use serde::Serialize;
+use skein_api_types::machines::WaitResponse;
 use skein_machine::WaitFor;
 use skein_model::VersionId;
 use skein_model::machine::MachineState;
 
-use super::owner::TargetMachine;
+use super::target::TargetMachine;
 use super::verbs::parse_duration;
 use crate::ApiState;
 use crate::body::{Params, ok};
@@ -44,14 +44,6 @@ fn parse(params: &Params) -> Result<(WaitFor, Duration), ApiError> {
         return Err(bad(&format_args!("timeout is at most {} seconds", MAX_WAIT.as_secs())));
     }
     Ok((condition, timeout))
-}
-
-#[derive(Debug, Serialize)]
-struct WaitResponse {
-    ok: bool,
-    state: MachineState,
-    version: VersionId,
-    event_id: String,
 }
 
 pub(super) async fn wait(

@@ -5,7 +5,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use reqwest::{Client, Method};
+use axum::http::Request;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::client::legacy;
+use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
 use skein_cluster::clock;
 use skein_cluster::identity::Identity;
@@ -43,7 +47,6 @@ const ALL_CALLERS: [CallerKind; 7] = [
 
 /// A node with the organizations `shop`, which has the apps `kiosk` and `desk`, and `zoo`.
 struct TestNode {
-    client: Client,
     api: String,
     identity: Identity,
     operator_token: String,
@@ -94,7 +97,6 @@ impl TestNode {
             }
         };
         let mut node = Self {
-            client: Client::builder().no_proxy().build().unwrap(),
             api: bound["api"].as_str().unwrap().to_owned(),
             identity: Identity::load(data_dir).unwrap().unwrap(),
             operator_token: std::fs::read_to_string(data_dir.join(OPERATOR_TOKEN)).unwrap(),
@@ -124,13 +126,16 @@ impl TestNode {
     }
 
     async fn send(&self, caller: CallerKind, method: &str, path: &str, body: &Value) -> Answer {
-        let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let mut request = self.client.request(method, format!("{}{path}", self.api)).json(body);
+        let mut request = Request::builder().method(method).uri(format!("{}{path}", self.api));
         if let Some(token) = self.token(caller) {
             request = request.header("authorization", token);
         }
-        let response = request.send().await.unwrap();
-        Answer { status: response.status().as_u16(), text: response.text().await.unwrap() }
+        let request =
+            request.header("content-type", "application/json").body(Full::<Bytes>::from(body.to_string()));
+        let client = legacy::Client::builder(TokioExecutor::new()).build_http();
+        let (head, body) = client.request(request.unwrap()).await.unwrap().into_parts();
+        let text = String::from_utf8_lossy(&body.collect().await.unwrap().to_bytes()).into_owned();
+        Answer { status: head.status.as_u16(), text }
     }
 
     fn token(&self, caller: CallerKind) -> Option<String> {
@@ -371,7 +376,7 @@ async fn responses_match_the_table(node: &mut TestNode) {
     let different: Vec<&String> = actual.iter().filter(|row| !expected.contains(&row.as_str())).collect();
     assert!(
         actual == expected,
-        "src/api/routes/callers.txt differs in {different:#?}\nIf the change is intended, replace the rows with:\n{}",
+        "actors/api-server/src/routes/callers.txt differs in {different:#?}\nIf the change is intended, replace the rows with:\n{}",
         actual.join("\n")
     );
 }

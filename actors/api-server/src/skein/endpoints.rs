@@ -21,7 +21,7 @@ use crate::body::JsonBody;
 use crate::body::complete::ok;
 use crate::error::ApiError;
 use crate::forward::Forwarded;
-use crate::{ApiState, forward};
+use crate::{ApiState, forward, silence};
 
 pub(super) async fn endpoints(
     State(state): State<ApiState>,
@@ -229,7 +229,7 @@ fn nodes(state: &ApiState, request: &EndpointRequest) -> Result<Vec<(NodeNumber,
     if let Some(name) = &request.node {
         let found = snapshot.nodes.values().find(|node| node.record.name == *name);
         let names = || snapshot.nodes.values().map(|node| &node.record.name);
-        let found = found.ok_or_else(|| super::no_node(name.as_str(), names()))?;
+        let found = found.ok_or_else(|| silence::no_node(name.as_str(), names()))?;
         return Ok(with_name(found.record.number).into_iter().collect());
     }
     if let Some(from) = &request.from {

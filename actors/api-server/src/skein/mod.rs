@@ -16,13 +16,9 @@ mod snapshot;
 mod streams;
 mod view;
 
-use axum::http::StatusCode;
-use skein_model::NodeName;
-pub use snapshot::{SecretFilter, SnapshotJson, html as snapshot_html, select};
-pub use streams::{FRAMED_HEADER, STREAM_PROTOCOL};
+pub use snapshot::{SecretFilter, html as snapshot_html, select};
 
-use super::error::ApiError;
-use super::routes::{Access, Route, delete, get, post, put};
+use super::route::{Access, Route, delete, get, post, put};
 
 /// The routes below `/skein/v1`, the dashboard, `/metrics` and `/ready`.
 pub(super) fn routes() -> Vec<Route> {
@@ -79,14 +75,4 @@ pub(super) fn routes() -> Vec<Route> {
         get("/skein/v1/faults", Operator, faults::faults).repairs(),
         put("/skein/v1/faults", Operator, faults::set_faults).repairs(),
     ]
-}
-
-/// 404 for an unknown node. The message lists the known nodes.
-fn no_node<'a>(name: &str, names: impl Iterator<Item = &'a NodeName>) -> ApiError {
-    let names: Vec<&str> = names.map(NodeName::as_str).collect();
-    let name: String = name.chars().take(80).collect();
-    ApiError::new(
-        StatusCode::NOT_FOUND,
-        format!("there is no node {name:?}; the nodes are {}", names.join(", ")),
-    )
 }

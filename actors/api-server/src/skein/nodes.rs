@@ -33,7 +33,7 @@ async fn forward_to_node(state: &ApiState, name: &str, parts: &Parts) -> Result<
 async fn ask_node(state: &ApiState, name: &str, parts: &Parts) -> Result<Option<ApiAnswer>, ApiError> {
     let facts = state.facts();
     let to = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
-    let to = to.ok_or_else(|| super::no_node(name, facts.nodes().map(|node| &node.name)))?;
+    let to = to.ok_or_else(|| silence::no_node(name, facts.nodes().map(|node| &node.name)))?;
     if to == state.node().number {
         return Ok(None);
     }
@@ -94,7 +94,7 @@ pub(super) async fn remove(
 ) -> Result<Response, ApiError> {
     let (facts, this_node) = (state.facts(), state.node());
     let number = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
-    let number = number.ok_or_else(|| super::no_node(&name, facts.nodes().map(|node| &node.name)))?;
+    let number = number.ok_or_else(|| silence::no_node(&name, facts.nodes().map(|node| &node.name)))?;
     if forwarded && number == this_node.number {
         this_node.registry.hand_over().await?;
         return Ok(ok_true());

@@ -7,7 +7,6 @@ mod shape;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
-pub use collect::SnapshotJson;
 pub use secret_filter::SecretFilter;
 pub use shape::select;
 

@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use skein_api_types::{FRAMED_HEADER, STREAM_PROTOCOL};
 use skein_dns::{DnsClient, QueryResult, QueryType};
 use skein_model::MachineId;
 use skein_model::facts::App;
@@ -21,11 +22,6 @@ use crate::auth::Caller;
 use crate::body::Params;
 use crate::error::ApiError;
 use crate::silence::machine_not_in_snapshot;
-
-/// The protocol name for the `Upgrade` header.
-pub const STREAM_PROTOCOL: &str = "skein-stream";
-/// The header by which the response of [`connect`] confirms the parameter `framed`.
-pub const FRAMED_HEADER: &str = "skein-framed";
 
 /// The client's connection, which becomes available once the response has been sent.
 fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {

@@ -4,7 +4,7 @@ use skein_model::facts::App;
 use skein_model::machine::MachineConfig;
 use skein_model::{MachineId, NodeNumber};
 
-use super::attached_machine;
+use super::lookup::attached_machine;
 use crate::ApiState;
 use crate::error::ApiError;
 

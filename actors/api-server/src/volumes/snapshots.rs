@@ -2,56 +2,37 @@
 //!
 //! The snapshots of a volume are on the same node as the volume. Files are not copied between nodes.
 
-use std::future::Future;
+use std::pin::Pin;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
 use bytes::Bytes;
-use serde::Serialize;
+use skein_api_types::volumes::{VOLUME_COPY_TIMEOUT, VolumeSnapshotJson};
 use skein_cluster::clock;
 use skein_machine::{VolumeCopy, VolumeSnapshot};
 use skein_model::facts::{Facts, Volume};
 use skein_model::{NodeNumber, SnapshotId, VolumeId};
 
-use super::find;
+use super::lookup::find;
 use crate::auth::Caller;
 use crate::body::ok;
 use crate::error::ApiError;
 use crate::{ApiState, forward};
 
-/// The timeout for copying a volume.
-pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-
 /// A new snapshot that takes longer is returned with the status `running`.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A snapshot in the API's form, with sizes in bytes.
-#[derive(Debug, Serialize)]
-struct SnapshotJson {
-    id: SnapshotId,
-    created_at: String,
-    /// `running` while the files are copied, then `created`.
-    status: &'static str,
-    size: u64,
-    volume_size: u64,
-    retention_days: u32,
-    /// Clients expect this member. There are no digests.
-    digest: &'static str,
-}
-
-impl From<VolumeSnapshot> for SnapshotJson {
-    fn from(snapshot: VolumeSnapshot) -> Self {
-        Self {
-            id: snapshot.id,
-            created_at: clock::rfc3339(snapshot.created_ms),
-            status: if snapshot.size.is_some() { "created" } else { "running" },
-            size: snapshot.size.unwrap_or_default(),
-            volume_size: u64::from(snapshot.volume_size_gb) << 30,
-            retention_days: snapshot.retention_days,
-            digest: "",
-        }
+fn snapshot_json(snapshot: VolumeSnapshot) -> VolumeSnapshotJson {
+    VolumeSnapshotJson {
+        id: snapshot.id,
+        created_at: clock::rfc3339(snapshot.created_ms),
+        status: if snapshot.size.is_some() { "created" } else { "running" }.to_owned(),
+        size: snapshot.size.unwrap_or_default(),
+        volume_size: u64::from(snapshot.volume_size_gb) << 30,
+        retention_days: snapshot.retention_days,
+        digest: String::new(),
     }
 }
 
@@ -68,7 +49,7 @@ pub(super) async fn list(
             .await;
     }
     let snapshots = state.node().machines.snapshots(&volume.id).await?;
-    Ok(ok(&snapshots.into_iter().map(SnapshotJson::from).collect::<Vec<_>>()))
+    Ok(ok(&snapshots.into_iter().map(snapshot_json).collect::<Vec<_>>()))
 }
 
 pub(super) async fn create(
@@ -85,12 +66,12 @@ pub(super) async fn create(
     let (machines, id) = (state.node().machines.clone(), volume.id.clone());
     let copying = run_to_completion(&state, async move { machines.create_snapshot(&volume).await });
     if let Ok(snapshot) = tokio::time::timeout(CREATE_TIMEOUT, copying).await {
-        return Ok(ok(&SnapshotJson::from(snapshot??)));
+        return Ok(ok(&snapshot_json(snapshot??)));
     }
     // The copy continues in the background. Clients see its completion in the list.
     let newest = state.node().machines.snapshots(&id).await?.pop();
     let newest = newest.ok_or_else(|| ApiError::internal("the snapshot is gone"))?;
-    Ok(ok(&SnapshotJson::from(newest)))
+    Ok(ok(&snapshot_json(newest)))
 }
 
 /// Forwards a call without a body to the node of a volume.
@@ -114,7 +95,7 @@ pub(super) async fn run_to_completion<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     state
         .tasks
-        .spawn(work)
+        .spawn(Box::pin(work) as Pin<Box<dyn Future<Output = T> + Send>>)
         .await
         .map_err(|error| ApiError::internal(format!("the work ended early: {error}")))
 }

@@ -7,7 +7,12 @@ use skein_model::id::{AppId, MachineId, NodeNumber};
 use skein_model::region::RegionCode;
 
 use super::links::{LinkReport, PeerState, by_region};
-use super::{MAX_REPORTED_APPS, MAX_REPORTED_MACHINES, RequestSummary, Sums};
+use super::{RequestSummary, Sums};
+
+/// The maximum number of apps in a node's report. The requests of further apps are summed up.
+pub const MAX_REPORTED_APPS: usize = 300;
+/// The maximum number of Machines whose load a node reports; the busiest ones.
+pub const MAX_REPORTED_MACHINES: usize = 300;
 
 /// After a longer pause between two reports, the next report has no sums, because they would cover too long a time.
 const LONGEST_PAUSE_MS: u64 = 5_000;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skein_api_types::SnapshotJson;
 use skein_api_types::activity::{Scope, View};
 use skein_api_types::events::EventJson;
 use skein_cluster::clock;
@@ -20,7 +20,7 @@ use super::secret_filter::SecretFilter;
 use super::shape::{self, select};
 use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::{ApiState, forward, routes};
+use crate::{ApiState, forward};
 
 /// The queries for the requests in a snapshot: the newest of all, of those that were retried, replayed or refused, and
 /// of those that failed.
@@ -43,18 +43,6 @@ const MAX_CALLS: usize = 16;
 /// How long to wait for the first sums of the traffic, which come once a second.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Responses of the API at one time.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SnapshotJson {
-    /// The time in milliseconds since 1970.
-    pub(crate) taken_ms: u64,
-    /// The responses by path.
-    pub responses: BTreeMap<String, Value>,
-    /// The paths that could not be read, for example because a node did not answer.
-    #[serde(default)]
-    pub missing: BTreeSet<String>,
-}
-
 /// Collects a snapshot, and the filter that removes the secrets that it may contain.
 pub(super) async fn collect(
     state: &ApiState,
@@ -62,7 +50,7 @@ pub(super) async fn collect(
     headers: &HeaderMap,
 ) -> Result<(SnapshotJson, SecretFilter), ApiError> {
     let api = Api {
-        router: routes::router(state).with_state(state.clone()),
+        router: (state.routes)(state).with_state(state.clone()),
         token: headers.get(header::AUTHORIZATION).cloned().ok_or_else(ApiError::unauthenticated)?,
     };
     let event = current_state(state, caller).await?;

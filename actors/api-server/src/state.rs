@@ -1,0 +1,74 @@
+//! The state that all handlers share.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::Router;
+use skein_cluster::registry::Registry as _;
+use skein_model::facts::{Command, Facts, Outcome};
+use skein_node::NodeHandle;
+use tokio_util::task::TaskTracker;
+
+use crate::error::ApiError;
+use crate::lease::Leases;
+use crate::name_locks::NameLocks;
+use crate::org_queue::OrgQueues;
+
+/// How long a call waits until its change has reached this node's own snapshot. After that the response is sent anyway.
+pub(crate) const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
+
+/// The node, and what the API keeps between calls. Clones share it.
+#[derive(Clone)]
+pub(crate) struct ApiState {
+    node: Arc<NodeHandle>,
+    // Locked only for short accesses to a small map, never across an await.
+    leases: Arc<Mutex<Leases>>,
+    pub(crate) name_locks: Arc<NameLocks>,
+    /// The calls that create and remove WireGuard peers.
+    pub(crate) peer_changes: Arc<OrgQueues>,
+    /// Tasks that outlive the call that started them, such as streams to Machines. They end with the node.
+    pub(crate) tasks: TaskTracker,
+    /// Builds the routes, for a handler that calls other routes of this node.
+    pub(crate) routes: fn(&Self) -> Router<Self>,
+}
+
+impl ApiState {
+    pub(crate) fn new(node: NodeHandle, routes: fn(&Self) -> Router<Self>) -> Self {
+        Self {
+            node: Arc::new(node),
+            leases: Arc::default(),
+            name_locks: Arc::default(),
+            peer_changes: Arc::default(),
+            tasks: TaskTracker::new(),
+            routes,
+        }
+    }
+
+    /// The node that serves the API.
+    pub(crate) fn node(&self) -> &NodeHandle {
+        &self.node
+    }
+
+    /// The newest registry state that this node has applied.
+    pub(crate) fn facts(&self) -> Arc<Facts> {
+        self.node.registry.state()
+    }
+
+    /// Accesses the leases of this node's Machines.
+    pub(crate) fn leases<T>(&self, with: impl FnOnce(&mut Leases) -> T) -> T {
+        with(&mut self.leases.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Waits until this node has applied the registry entry with this index. Returns `false` after `timeout`.
+    pub(crate) async fn wait_until_applied(&self, index: u64, timeout: Duration) -> bool {
+        let mut facts = self.node.registry.watch();
+        let applied = facts.wait_for(|(applied, _)| *applied >= index);
+        matches!(tokio::time::timeout(timeout, applied).await, Ok(Ok(_)))
+    }
+
+    /// Proposes a change to the registry.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
+        let (outcome, _) = self.node.registry.propose(command).await?;
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,62 @@
+//! Finds volumes and the Machines that mount them.
+
+use std::sync::Arc;
+
+use skein_api_types::machines::UNREACHABLE;
+use skein_api_types::volumes::VolumeJson;
+use skein_cluster::clock;
+use skein_model::facts::{Facts, Volume};
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::snapshot::Snapshot;
+use skein_model::{AppId, MachineId, VolumeId};
+
+use crate::auth::Caller;
+use crate::error::ApiError;
+
+/// The `fstype` of all volumes.
+pub(super) const FOLDER: &str = "folder";
+
+/// Finds a volume of an app that the caller can access.
+pub(super) fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Result<Arc<Volume>, ApiError> {
+    let app = caller.accessible_app(facts, app)?.id;
+    let found = volume.parse().ok().and_then(|id| facts.volume(&id));
+    found.filter(|volume| volume.app == app).cloned().ok_or_else(|| ApiError::not_found("volume"))
+}
+
+/// The Machine that mounts a volume, as far as gossip has told. Only the node of the volume knows for certain.
+pub(super) fn attached_machine(snapshot: &Snapshot, app: AppId, volume: &VolumeId) -> Option<MachineId> {
+    let machines = snapshot.apps.get(&app)?.machines.values();
+    let uses = |config: &MachineConfig| config.mounts.iter().any(|mount| mount.volume == volume.as_str());
+    let mut using = machines.filter(|machine| {
+        machine.record.state != MachineState::Destroyed
+            && machine.last_config().is_some_and(|config| uses(config))
+    });
+    using.next().map(|machine| machine.record.id)
+}
+
+pub(super) fn state_name(volume: &Volume) -> &'static str {
+    if volume.is_destroyed { "destroyed" } else { "created" }
+}
+
+pub(super) fn volume_json(facts: &Facts, snapshot: &Snapshot, volume: &Volume) -> VolumeJson {
+    let node = facts.node(volume.node);
+    let is_alive = snapshot.nodes.get(&volume.node).is_some_and(|node| node.alive);
+    let machine = attached_machine(snapshot, volume.app, &volume.id);
+    VolumeJson {
+        id: volume.id.clone(),
+        name: volume.name.clone(),
+        state: state_name(volume).to_owned(),
+        region: node.map(|node| node.region),
+        size_gb: volume.size_gb,
+        zone: node.map(|node| node.name.clone()),
+        encrypted: false,
+        fstype: FOLDER.to_owned(),
+        attached_machine_id: machine,
+        attached_alloc_id: machine,
+        auto_backup_enabled: volume.auto_backup,
+        snapshot_retention: volume.snapshot_retention,
+        created_at: clock::rfc3339(volume.created_ms),
+        host_status: if is_alive { "ok" } else { UNREACHABLE }.to_owned(),
+        app_name: facts.app(volume.app).map(|app| app.name.to_string()).unwrap_or_default(),
+    }
+}

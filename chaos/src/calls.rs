@@ -1,0 +1,44 @@
+//! The client's calls for the faults of a testbed.
+
+use serde_json::Value;
+use skein_api_client::{Call, Client, path};
+
+use crate::fault::{ActiveJson, InjectJson};
+
+const FAULTS: &str = "/skein/v1/testbed/faults";
+
+/// The calls of the routes for faults in [`router`](crate::router).
+pub trait FaultCalls {
+    /// Lists the active faults.
+    fn faults(&self) -> Call<Vec<ActiveJson>>;
+    /// Lists when faults were injected and healed, for the dashboard.
+    fn fault_history(&self) -> Call<Value>;
+    /// Injects a fault, and returns when it is in effect.
+    fn inject(&self, request: &InjectJson) -> Call<ActiveJson>;
+    /// Heals a fault, and returns it.
+    fn heal(&self, id: &str) -> Call<ActiveJson>;
+    /// Heals all faults, and returns them.
+    fn heal_all(&self) -> Call<Vec<ActiveJson>>;
+}
+
+impl FaultCalls for Client {
+    fn faults(&self) -> Call<Vec<ActiveJson>> {
+        self.get(FAULTS)
+    }
+
+    fn fault_history(&self) -> Call<Value> {
+        self.get(&format!("{FAULTS}/history"))
+    }
+
+    fn inject(&self, request: &InjectJson) -> Call<ActiveJson> {
+        self.post(FAULTS, request)
+    }
+
+    fn heal(&self, id: &str) -> Call<ActiveJson> {
+        self.delete(&path!("{FAULTS}/{}", id))
+    }
+
+    fn heal_all(&self) -> Call<Vec<ActiveJson>> {
+        self.delete(FAULTS)
+    }
+}

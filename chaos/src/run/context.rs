@@ -1,0 +1,55 @@
+//! What a run gets from its caller, and what it reports while it lasts.
+
+use skein_api_client::Client;
+use skein_api_types::ClusterJson;
+use skein_model::AppName;
+use tokio::time::Instant;
+
+use super::step::Runner;
+use super::target::Targets;
+use crate::record::{Second, TimelineEntry};
+use crate::scenario::Scenario;
+
+/// How a scenario is run.
+#[derive(Clone)]
+pub struct RunOptions {
+    pub scenario: String,
+    /// The seed of the random numbers.
+    pub seed: u64,
+    /// The command that repeats the run.
+    pub repeat: String,
+    /// Runs the commands of the scenario.
+    pub runner: Runner,
+    /// Formats milliseconds since 1970 as a time (RFC 3339).
+    pub time_text: fn(u64) -> String,
+    /// When the run begins, in milliseconds since 1970.
+    pub began_ms: u64,
+    /// The name of an app that the run makes, to write to the registry. The caller destroys it.
+    pub scratch_app: AppName,
+}
+
+/// What happens during a run, for a live display.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RunProgress {
+    /// An entry of the time line.
+    TimelineEntry(TimelineEntry),
+    /// The requests that finished in the last second.
+    Second {
+        /// The second, from 1.
+        at: u64,
+        /// Its requests.
+        traffic: Second,
+    },
+}
+
+/// What all parts of a run use.
+pub(super) struct Context<'a> {
+    /// A client for the testbed's API front.
+    pub(super) client: Client,
+    pub(super) cluster: &'a ClusterJson,
+    pub(super) scenario: &'a Scenario,
+    pub(super) options: RunOptions,
+    pub(super) targets: Targets,
+    /// When the load began.
+    pub(super) began: Instant,
+}

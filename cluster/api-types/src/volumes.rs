@@ -1,0 +1,62 @@
+//! The JSON types of volumes and their snapshots.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skein_model::{MachineId, NodeName, RegionCode, SnapshotId, VolumeId, VolumeName};
+
+/// The timeout for copying a volume.
+pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// A volume. The members that depend on its node are absent after that node was removed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VolumeJson {
+    pub id: VolumeId,
+    pub name: VolumeName,
+    pub state: String,
+    pub region: Option<RegionCode>,
+    pub size_gb: u32,
+    /// The node that has the volume's files.
+    pub zone: Option<NodeName>,
+    pub encrypted: bool,
+    pub fstype: String,
+    pub attached_machine_id: Option<MachineId>,
+    pub attached_alloc_id: Option<MachineId>,
+    pub auto_backup_enabled: bool,
+    pub snapshot_retention: u32,
+    pub created_at: String,
+    #[serde(default)]
+    pub host_status: String,
+    #[serde(default)]
+    pub app_name: String,
+}
+
+/// The request that creates a volume.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CreateVolume {
+    pub name: String,
+    pub region: Option<String>,
+    pub size_gb: Option<u32>,
+    pub snapshot_retention: Option<u32>,
+    pub auto_backup_enabled: Option<bool>,
+    pub fstype: Option<String>,
+    pub snapshot_id: Option<String>,
+    pub source_volume_id: Option<String>,
+    /// The node for the new volume. An extension of Skein: an existing Machine needs its volumes on its own node.
+    pub node: Option<NodeName>,
+}
+
+/// A snapshot in the API's form, with sizes in bytes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VolumeSnapshotJson {
+    pub id: SnapshotId,
+    pub created_at: String,
+    /// `running` while the files are copied, then `created`.
+    pub status: String,
+    pub size: u64,
+    pub volume_size: u64,
+    pub retention_days: u32,
+    /// Clients expect this member. There are no digests.
+    pub digest: String,
+}

@@ -1,0 +1,346 @@
+//! `skein certs`: manages an app's host names and their certificates.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use skein_api_client::Client;
+use skein_api_types::certificates::{
+    AcmeCertificate, CertificateCheck, CertificateDetail, CertificateList, CertificateSummary,
+    CustomCertificate,
+};
+use skein_model::AppName;
+use skein_model::domain::Reason;
+use skein_model::id::quote_wildcard;
+
+use super::app_arg::AppArg;
+use super::ctx::Ctx;
+use super::out::{self, Confirmed, Table};
+use super::text;
+
+/// The subcommands of `skein certs`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum CertsCommand {
+    /// Prints the local authority's certificate as PEM, for example for curl --cacert
+    Ca,
+    /// Adds a host name to an app, and orders a certificate for it
+    #[command(visible_alias = "create")]
+    Add {
+        /// The host name, or a wildcard such as *.example.com
+        hostname: String,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Checks the DNS records of a host name, shows what is missing, and retries the order
+    Check {
+        /// The host name
+        hostname: String,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Prints the DNS records that a host name needs
+    Setup {
+        /// The host name
+        hostname: String,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Lists the host names of an app
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Shows the certificates of a host name, and the addresses that its DNS should name
+    Show {
+        /// The host name
+        hostname: String,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Imports a certificate for a host name, and routes requests for that name to the app
+    Import {
+        /// The host name, or a wildcard such as *.example.com
+        hostname: String,
+        #[command(flatten)]
+        app: AppArg,
+        /// A PEM file with the certificate, followed by its intermediate certificates
+        #[arg(long, value_name = "FILE")]
+        fullchain: PathBuf,
+        /// A PEM file with the key, not encrypted
+        #[arg(long, value_name = "FILE")]
+        private_key: PathBuf,
+    },
+    /// Removes a host name from an app, and its certificates
+    #[command(visible_alias = "delete")]
+    Remove {
+        /// The host name
+        hostname: String,
+        #[command(flatten)]
+        app: AppArg,
+        /// Removes only the imported certificate, and keeps the host name
+        #[arg(long, conflicts_with = "acme")]
+        custom: bool,
+        /// Removes only the ordered certificate, orders no other, and keeps the host name
+        #[arg(long)]
+        acme: bool,
+        #[command(flatten)]
+        confirmed: Confirmed,
+    },
+}
+
+pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> {
+    let client = ctx.client()?;
+    match command {
+        CertsCommand::Ca => {
+            let authority = client.authority().await?;
+            if ctx.json {
+                return out::json(&authority);
+            }
+            out::data(authority.pem.trim_end())
+        }
+        CertsCommand::Add { hostname, app } => {
+            let app = app.name()?;
+            let body = AcmeCertificate { hostname, vouch: true };
+            let detail = client.order_certificate(&app, &body).await?;
+            client.barrier().await?;
+            print_detail(&detail, &app, ctx)
+        }
+        CertsCommand::Check { hostname, app } => {
+            let app = app.name()?;
+            let check = client.check_certificate(&app, &hostname).await?;
+            if ctx.json {
+                return out::json(&check);
+            }
+            if let Some(records) = describe_records(&check) {
+                out::note(&records);
+            }
+            print_detail(&check.detail, &app, ctx)
+        }
+        CertsCommand::Setup { hostname, app } => {
+            let app = app.name()?;
+            let detail = client.certificate(&app, &hostname).await?;
+            if ctx.json { out::json(&detail.dns_requirements) } else { records_table(&detail).print() }
+        }
+        CertsCommand::List { app } => {
+            let app = app.name()?;
+            let names = list(&client, &app).await?;
+            if ctx.json { out::json(&names) } else { table(&names).print() }
+        }
+        CertsCommand::Show { hostname, app } => {
+            let app = app.name()?;
+            let detail = client.certificate(&app, &hostname).await?;
+            print_detail(&detail, &app, ctx)
+        }
+        CertsCommand::Import { hostname, app, fullchain, private_key } => {
+            let app = app.name()?;
+            let (fullchain, private_key) = (read(&fullchain)?, read(&private_key)?);
+            let body = CustomCertificate { hostname, fullchain, private_key, vouch: true };
+            let detail = client.import_certificate(&app, &body).await?;
+            client.barrier().await?;
+            print_warning(&detail);
+            print_detail(&detail, &app, ctx)
+        }
+        CertsCommand::Remove { hostname, app, custom: false, acme: false, confirmed } => {
+            let app = app.name()?;
+            if !confirmed.confirm(&format!("{app} loses the host name {hostname} and its certificates."))? {
+                return Ok(());
+            }
+            client.remove_hostname(&app, &hostname).await?;
+            out::note(&format!("{hostname} is no longer a host name of {app}"));
+            Ok(client.barrier().await?)
+        }
+        CertsCommand::Remove { hostname, app, custom, acme: _, confirmed } => {
+            let app = app.name()?;
+            let (source, kind) = if custom { ("custom", "imported") } else { ("acme", "ordered") };
+            if !confirmed.confirm(&format!("This removes the {kind} certificate of {hostname}."))? {
+                return Ok(());
+            }
+            let detail = client.remove_certificate(&app, &hostname, source).await?;
+            client.barrier().await?;
+            print_warning(&detail);
+            print_detail(&detail, &app, ctx)
+        }
+    }
+}
+
+/// Lists an app's host names. Reads all pages.
+async fn list(client: &Client, app: &AppName) -> anyhow::Result<Vec<CertificateSummary>> {
+    let (mut names, mut cursor) = (Vec::new(), String::new());
+    loop {
+        let CertificateList { certificates, next_cursor, .. } = client.certificates(app, &cursor).await?;
+        names.extend(certificates);
+        if next_cursor.is_empty() {
+            return Ok(names);
+        }
+        cursor = next_cursor;
+    }
+}
+
+fn read(file: &Path) -> anyhow::Result<String> {
+    let bytes = std::fs::read(file).with_context(|| format!("read {}", file.display()))?;
+    decode(&bytes).with_context(|| format!("read {}", file.display()))
+}
+
+/// Decodes the text of a PEM file.
+fn decode(bytes: &[u8]) -> anyhow::Result<String> {
+    // DER and PKCS#12 files begin with an ASN.1 SEQUENCE.
+    if let [0x30, 0x80..=0x84, ..] = bytes {
+        anyhow::bail!(
+            "it is a binary file (DER or PKCS#12), not PEM; convert it, for example with `openssl x509 -inform der`, \
+             `openssl pkey -inform der` or `openssl pkcs12 -nodes`"
+        );
+    }
+    text::decode(bytes)
+}
+
+fn print_warning(detail: &CertificateDetail) {
+    if let Some(warning) = &detail.warning {
+        out::note(&format!("{}: {warning}", detail.hostname));
+    }
+}
+
+fn table(names: &[CertificateSummary]) -> Table {
+    let mut table = Table::new(&["HOST", "STATUS", "CERTIFICATES", "CREATED"]);
+    for name in names {
+        let sources = [(name.has_custom_certificate, "imported"), (name.has_fly_certificate, "ordered")];
+        let sources: Vec<&str> = sources.iter().filter_map(|(has, source)| has.then_some(*source)).collect();
+        let sources = if sources.is_empty() { "none".to_owned() } else { sources.join(", ") };
+        table.row([name.hostname.clone(), name.status.clone(), sources, name.created_at.clone()]);
+    }
+    table
+}
+
+fn print_detail(detail: &CertificateDetail, app: &AppName, ctx: &Ctx) -> anyhow::Result<()> {
+    if ctx.json {
+        return out::json(detail);
+    }
+    let mut table = Table::new(&["HOST", "SOURCE", "STATUS", "KEY", "ISSUER", "EXPIRES"]);
+    for certificate in &detail.certificates {
+        let kind = certificate.issued.first().map(|issued| issued.kind.clone()).unwrap_or_default();
+        table.row([
+            detail.hostname.clone(),
+            certificate.source.clone(),
+            certificate.status.clone(),
+            kind,
+            certificate.issuer.clone(),
+            certificate.expires_at.clone(),
+        ]);
+    }
+    if detail.certificates.is_empty() {
+        let empty = String::new;
+        table.row([detail.hostname.clone(), empty(), detail.status.clone(), empty(), empty(), empty()]);
+    }
+    table.print()?;
+    for error in &detail.validation_errors {
+        out::note(&format!("{}: {}", error.code, error.message));
+        out::note(&format!("  next: {}", error.remediation));
+    }
+    if let Some(until) = &detail.rate_limited_until {
+        out::note(&format!("the certificate authority accepts the next request after {until}"));
+    }
+    if !detail.configured {
+        out::note(&setup_hint(&detail.hostname, app));
+    }
+    Ok(())
+}
+
+/// The command that shows the DNS records of a host name that has no valid certificate yet.
+fn setup_hint(hostname: &str, app: &AppName) -> String {
+    format!("DNS: see `skein certs setup {} -a {app}`", quote_wildcard(hostname))
+}
+
+/// A table of the DNS records that a host name can have, with the purpose of each.
+fn records_table(detail: &CertificateDetail) -> Table {
+    let (dns, host) = (&detail.dns_requirements, &detail.hostname);
+    let mut table = Table::new(&["NAME", "TYPE", "VALUE", "FOR"]);
+    let mut row = |name: &str, kind: &str, value: &str, purpose: &str| {
+        table.row([name.to_owned(), kind.to_owned(), value.to_owned(), purpose.to_owned()]);
+    };
+    for ip in &dns.a {
+        row(host, "A", &ip.to_string(), "traffic");
+    }
+    for ip in &dns.aaaa {
+        row(host, "AAAA", &ip.to_string(), "traffic, ownership");
+    }
+    row(host, "CNAME", &dns.cname, "instead of A and AAAA");
+    let challenge = &dns.acme_challenge;
+    if !challenge.target.is_empty() {
+        row(&challenge.name, "CNAME", &challenge.target, "wildcards, certificates before traffic");
+    }
+    row(
+        &dns.ownership.name,
+        "TXT",
+        &dns.ownership.app_value,
+        "ownership: behind a CDN, imported certificates",
+    );
+    table
+}
+
+/// The DNS records that were found, in one line. `None` if there are none because DNS did not answer, which the
+/// validation errors report.
+fn describe_records(check: &CertificateCheck) -> Option<String> {
+    let records = &check.dns_records;
+    let addresses: Vec<String> = records.resolved_addresses.iter().map(ToString::to_string).collect();
+    let mut parts = vec![("addresses", addresses.join(" "))];
+    parts.push(("CNAME", records.cname.join(" ")));
+    parts.push(("_acme-challenge", records.acme_challenge_cname.clone()));
+    parts.push(("_fly-ownership", records.ownership_txt.clone()));
+    let found_records = parts.into_iter().filter(|(_, value)| !value.is_empty());
+    let found_records: Vec<String> = found_records.map(|(name, value)| format!("{name} {value}")).collect();
+    let unanswered = Reason::DnsUnanswered.code();
+    if !found_records.is_empty() {
+        Some(format!("DNS records: {}", found_records.join("; ")))
+    } else if check.detail.validation_errors.iter().any(|error| error.code == unanswered) {
+        None
+    } else {
+        Some("DNS has no records for this host name".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_api_types::certificates::ValidationError;
+
+    use super::*;
+
+    #[test]
+    fn setup_command_names_the_app_and_quotes_a_wildcard() {
+        let hint = |hostname: &str| setup_hint(hostname, &"hello".parse().unwrap());
+        assert_eq!(hint("www.example.org"), "DNS: see `skein certs setup www.example.org -a hello`");
+        assert_eq!(hint("*.example.org"), "DNS: see `skein certs setup '*.example.org' -a hello`");
+    }
+
+    #[test]
+    fn missing_records_are_reported_only_if_dns_has_answered() {
+        let mut check: CertificateCheck = serde_json::from_value(serde_json::json!({
+            "hostname": "www.example.org", "status": "pending_validation", "configured": false,
+            "acme_requested": true, "certificates": [], "dns_provider": "", "rate_limited_until": null,
+            "dns_requirements": {
+                "a": [], "aaaa": [], "cname": "",
+                "acme_challenge": {"name": "", "target": ""},
+                "ownership": {"name": "", "app_value": "", "org_value": ""},
+            },
+            "validation": {
+                "alpn_configured": false, "dns_configured": false, "http_configured": false,
+                "ownership_txt_configured": false,
+            },
+            "validation_errors": [],
+            "dns_records": {
+                "a": [], "aaaa": [], "cname": [], "resolved_addresses": [], "soa": "",
+                "acme_challenge_cname": "", "ownership_txt": "",
+            },
+        }))
+        .unwrap();
+        assert_eq!(describe_records(&check).as_deref(), Some("DNS has no records for this host name"));
+        check.detail.validation_errors.push(ValidationError {
+            code: "dns_unanswered".to_owned(),
+            message: String::new(),
+            remediation: String::new(),
+            timestamp: String::new(),
+        });
+        assert_eq!(describe_records(&check), None);
+        check.dns_records.cname.push("hello.example.net".to_owned());
+        assert_eq!(describe_records(&check).as_deref(), Some("DNS records: CNAME hello.example.net"));
+    }
+}

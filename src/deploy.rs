@@ -1,0 +1,372 @@
+//! `skein deploy`: creates and updates an app's Machines according to its `fly.toml`.
+
+mod command;
+mod environment;
+mod mounts;
+mod plan;
+mod release;
+mod start;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use fly_toml::AppConfig;
+use serde::Serialize;
+use skein_api_client::{CallError, Client, MachineList, name_app};
+use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
+use skein_api_types::machines::{CreateMachine, UNREACHABLE, UpdateMachine};
+use skein_app_config::machine_config;
+use skein_model::machine::{ImageRef, MachineConfig, MachineJson};
+use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug};
+use tokio::task::JoinSet;
+
+pub(crate) use self::environment::local_environment;
+use self::mounts::Volumes;
+use self::plan::{Action, Process, addresses_to_allocate, changes, check_addresses, check_regions, configs};
+use self::start::wait_until_started;
+pub(crate) use self::start::{wait_until_serving, wait_until_started_or_done};
+use super::ctx::Ctx;
+use super::open::Web;
+use super::{apps, config, egress, ips, machines, out};
+
+/// The arguments of `skein deploy`.
+#[derive(Debug, Args)]
+pub(crate) struct DeployArgs {
+    /// The configuration
+    #[arg(short, long, default_value = "fly.toml")]
+    config: PathBuf,
+    /// The app, instead of the one that the configuration names; created if it does not exist
+    #[arg(short, long)]
+    app: Option<AppName>,
+    /// The organization of the app, if the app does not exist yet
+    #[arg(short, long, default_value = "personal")]
+    org: OrgSlug,
+    /// One Machine per process group in each of these instead of in the primary region
+    #[arg(long, value_delimiter = ',')]
+    regions: Vec<String>,
+    /// Routes requests to a server that already runs at host:port, instead of a process
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "command")]
+    external: Option<String>,
+    /// A private address (Flycast) instead of public ones
+    #[arg(long)]
+    flycast: bool,
+    /// The command that the Machines run, if the configuration has no [processes]
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+/// The regions in which new Machines are created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// One Machine per process group in the primary region.
+    Primary,
+    /// One Machine per process group in each of these regions.
+    Regions(Vec<String>),
+    /// One Machine per process group for each node.
+    EachNode,
+}
+
+/// The settings of a deploy.
+#[derive(Debug, Clone)]
+pub(crate) struct Deploy {
+    /// The path of the `fly.toml`.
+    pub config: PathBuf,
+    /// The app, if it is not the one that the file names.
+    pub app: Option<AppName>,
+    /// The organization of the app if the deploy creates it.
+    pub org: OrgSlug,
+    /// Where new Machines are created.
+    pub placement: Placement,
+    /// The address of a server that already runs, instead of a process.
+    pub external: Option<String>,
+    /// Whether the app gets a private address instead of public ones.
+    pub flycast: bool,
+    /// The command of the Machines; empty if the file or `external` determines it.
+    pub command: Vec<String>,
+    /// Whether the app is the sample app of `skein up`. It does not end by itself, so its Machines count as started as
+    /// soon as their checks pass.
+    pub is_sample: bool,
+}
+
+/// The result of a deploy.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Deployed {
+    pub app: AppName,
+    pub machines: Vec<MachineJson>,
+    /// The app's addresses.
+    pub ips: Vec<IpJson>,
+    /// The Machines that were skipped because their nodes are unreachable.
+    pub skipped: Vec<Skipped>,
+}
+
+/// A Machine that was skipped because its node is unreachable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Skipped {
+    pub machine: MachineId,
+    pub node: Option<NodeName>,
+    /// Whether the node carries out the deploy by itself when it is back. Otherwise another deploy is needed.
+    pub deferred: bool,
+}
+
+pub(crate) async fn run(args: DeployArgs, ctx: &Ctx) -> anyhow::Result<()> {
+    let placement = match args.regions {
+        regions if regions.is_empty() => Placement::Primary,
+        regions => Placement::Regions(regions),
+    };
+    let DeployArgs { config, app, org, external, flycast, command, .. } = args;
+    let client = ctx.client()?;
+    let settings = Deploy { config, app, org, placement, external, flycast, command, is_sample: false };
+    let deployed = deploy(&client, settings).await?;
+    if ctx.json {
+        return out::json(&deployed);
+    }
+    report(&client, &deployed).await
+}
+
+/// Deploys an app. Returns when the Machines have started and every live node knows them.
+///
+/// # Errors
+/// When the file is not valid, the API refuses, or a Machine does not start.
+pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Deployed> {
+    let (file, ignored_keys_note) = config::load_valid_with_notes(&deploy.config)?;
+    let app = match (deploy.app, &file.app) {
+        (Some(app), _) => app,
+        (None, Some(name)) => name.parse()?,
+        (None, None) => bail!("{} names no app; name one with -a", deploy.config.display()),
+    };
+    let process = match (deploy.external, deploy.command) {
+        (Some(address), _) => Process::External(address),
+        (None, command) if command.is_empty() => own_command(&file)?,
+        (None, command) => Process::Command(command),
+    };
+    // Everything that can be checked in advance is checked before the deploy changes anything.
+    let mut configs = configs(&file, &process)?;
+    let environment = local_environment(client).await?;
+    for config in configs.values_mut().filter(|config| !config.init.exec.is_empty()) {
+        config.metadata.extend(environment.clone());
+    }
+    if let Process::Command(command) = &process
+        && configs.values().all(|config| config.init.exec != *command)
+    {
+        let file = deploy.config.display();
+        out::note(&format!("the command given is not used: {file} says what the app runs"));
+    }
+    let MachineList { machines: existing, unknown_nodes } = match machines::listing(client, &app).await {
+        Err(CallError::Refused { status: 404, .. }) => MachineList::default(),
+        listing => listing?,
+    };
+    let (release_machines, existing): (Vec<_>, Vec<_>) =
+        existing.into_iter().partition(release::is_release_machine);
+    // An app that was made private must not get public addresses because its Machines are out of sight.
+    let is_first_deploy = existing.is_empty() && unknown_nodes.is_empty();
+    if let Some(line) = ignored_keys_note {
+        out::note(&line);
+    }
+    let nodes = client.nodes().await?;
+    let accepting_regions =
+        || nodes.iter().filter(|node| node.alive && !node.draining).map(|node| node.region);
+    let is_default_region = deploy.placement == Placement::Primary;
+    let regions: Vec<Option<String>> = match deploy.placement {
+        Placement::Primary => vec![file.primary_region.clone()],
+        Placement::Regions(regions) => regions.into_iter().map(Some).collect(),
+        Placement::EachNode => accepting_regions().map(|region| Some(region.to_string())).collect(),
+    };
+    let actions = changes(&configs, &existing, &regions, is_default_region);
+    check_regions(&actions, &accepting_regions().collect())?;
+    for node in nodes.iter().filter(|node| unknown_nodes.iter().any(|name| name == node.name.as_str())) {
+        plan::check_no_duplicates(&actions, is_default_region, &node.name, node.region)?;
+        out::note(&format!(
+            "warning: this deploy does not reach {}; deploy again when it is back",
+            node.name
+        ));
+    }
+    let addresses = client.ips(&app).optional().await?.unwrap_or_default().ips;
+    let new_addresses = match deploy.flycast {
+        true => plan::private_addresses(configs.values(), &addresses),
+        false if is_first_deploy => addresses_to_allocate(configs.values(), &addresses),
+        false => Vec::new(),
+    };
+    check_addresses(&configs, &addresses, &new_addresses)
+        .map_err(|error| anyhow::anyhow!(name_app(&error.to_string(), app.as_str())))?;
+    if plan::is_udp_without_ipv4(configs.values(), &addresses, &new_addresses) {
+        out::note(&format!(
+            "warning: the UDP services of {app} work over IPv6 only; `skein ips allocate-v4 -a {app}` allocates an IPv4 address"
+        ));
+    }
+    if deploy.flycast && plan::redirects_to_https(configs.values()) {
+        out::note(&format!(
+            "warning: force_https redirects clients of {app}.flycast to https://{app}.flycast, whose certificate only \
+             Machines of this cluster trust; set force_https = false to serve plain HTTP"
+        ));
+    }
+
+    ensure_app(client, &app, &deploy.org).await?;
+    for kind in new_addresses {
+        client.allocate_ip(&app, &AllocateIp { kind: kind.to_owned(), ..AllocateIp::default() }).await?;
+    }
+    release::destroy_leftovers(client, &app, &release_machines).await?;
+    if let Some(config) = configs.values().next() {
+        let region = regions.first().and_then(Option::as_deref);
+        release::run(client, &app, &file, config, region).await?;
+    }
+    let mut volumes = Volumes::new(client, &app, &file).await?;
+    let (mut changed, mut skipped) = (Vec::new(), Vec::new());
+    for mut action in actions {
+        match &mut action {
+            Action::Create { group, region, config } => {
+                config.mounts = volumes.mounts_for_new(&file, group, region.as_deref()).await?;
+            }
+            Action::Update { id, config } => {
+                let machine =
+                    existing.iter().find(|machine| machine.id == *id).context("invariant: it exists")?;
+                config.mounts = volumes.mounts_for_existing(&file, &config.process_group(), machine).await?;
+            }
+            Action::Destroy { .. } => {}
+        }
+        match perform(client, &app, action, &existing).await? {
+            StepOutcome::Starting(machine) => changed.push(*machine),
+            StepOutcome::Skipped(machine) => skipped.push(machine),
+            StepOutcome::Done => {}
+        }
+    }
+    let mut starting = JoinSet::new();
+    for machine in changed {
+        let (client, app) = (client.clone(), app.clone());
+        starting.spawn(async move { wait_until_started(&client, &app, &machine, !deploy.is_sample).await });
+    }
+    while let Some(outcome) = starting.join_next().await {
+        outcome.context("wait for a Machine")??;
+    }
+    client.barrier().await?;
+    egress::warn(client, &app, file.deploy.strategy.as_deref()).await?;
+    let machines = machines::list(client, &app).await?;
+    let ips = client.ips(&app).await?.ips;
+    Ok(Deployed { app, machines, ips, skipped })
+}
+
+/// The command of an app if the command line gives none: that of the `fly.toml`, or else that of another file in the
+/// directory.
+fn own_command(file: &AppConfig) -> anyhow::Result<Process> {
+    let has_command = |group: &&str| {
+        let Some(MachineConfig { init, image, .. }) = machine_config(file, group) else { return true };
+        let has_words = [init.exec, init.entrypoint, init.cmd].iter().any(|words| !words.is_empty());
+        has_words || ImageRef::parse(&image).is_builtin()
+    };
+    if file.groups().iter().all(has_command) {
+        return Ok(Process::Configured);
+    }
+    let dockerfile = file.build.kept.get("dockerfile").and_then(|name| name.as_str());
+    let Some(found) = command::find(Path::new("."), dockerfile) else {
+        bail!(
+            "there is no command to run: give it after --, as in `skein deploy -- node server.js`, or in [processes]; no \
+             Dockerfile, Procfile or package.json here tells one that this computer has"
+        );
+    };
+    out::note(&format!("the app runs `{}`, as {} says", found.words.join(" "), found.file.display()));
+    Ok(Process::Command(found.words))
+}
+
+async fn ensure_app(client: &Client, app: &AppName, org: &OrgSlug) -> anyhow::Result<()> {
+    if client.app(app).ignore_body().optional().await?.is_none() {
+        apps::create(client, app, org, &NetworkName::default_network()).await?;
+        out::note(&format!("app {app} was created in organization {org}"));
+    }
+    Ok(())
+}
+
+/// The result of a step.
+enum StepOutcome {
+    /// The Machine was created or updated, and must now start.
+    Starting(Box<MachineJson>),
+    /// The Machine's node is unreachable.
+    Skipped(Skipped),
+    /// The step is complete.
+    Done,
+}
+
+/// Performs one step. `existing` are the app's Machines from before the deploy.
+async fn perform(
+    client: &Client,
+    app: &AppName,
+    action: Action,
+    existing: &[MachineJson],
+) -> anyhow::Result<StepOutcome> {
+    match action {
+        Action::Create { group, region, config } => {
+            let request = CreateMachine { region, config: Some(*config), ..CreateMachine::default() };
+            let machine = client
+                .create_machine(app, &request)
+                .await
+                .with_context(|| format!("make a Machine of group {group}"))?;
+            out::note(&format!("Machine {} of group {group} was created in {}", machine.id, machine.region));
+            Ok(StepOutcome::Starting(Box::new(machine)))
+        }
+        Action::Update { id, config } => {
+            let request = UpdateMachine { config: Some(*config), ..UpdateMachine::default() };
+            match client.update_machine(app, &id, &request).await {
+                Ok(machine) if machine.host_status == UNREACHABLE => Ok(skip(existing, id, Ok(()))),
+                Ok(machine) => {
+                    out::note(&format!("Machine {id} is updated"));
+                    Ok(StepOutcome::Starting(Box::new(machine)))
+                }
+                Err(error) if is_unreachable(existing, id) => Ok(skip(existing, id, Err(error))),
+                Err(error) => Err(error).with_context(|| format!("update Machine {id}")),
+            }
+        }
+        Action::Destroy { id, group } => match client.destroy_machine(app, &id, true).await {
+            Ok(()) => {
+                out::note(&format!("Machine {id} is destroyed: there is no group {group} any more"));
+                Ok(StepOutcome::Done)
+            }
+            Err(error) if is_unreachable(existing, id) => Ok(skip(existing, id, Err(error))),
+            Err(error) => Err(error).with_context(|| format!("destroy Machine {id}")),
+        },
+    }
+}
+
+fn is_unreachable(existing: &[MachineJson], id: MachineId) -> bool {
+    existing.iter().any(|machine| machine.id == id && machine.host_status == UNREACHABLE)
+}
+
+/// Prints a warning about a skipped Machine. `result` is `Ok` if its node carries out the step when it is back.
+fn skip(existing: &[MachineJson], id: MachineId, result: Result<(), CallError>) -> StepOutcome {
+    let node = existing.iter().find(|machine| machine.id == id).and_then(|machine| machine.node.clone());
+    let node_name = node.as_ref().map_or_else(|| "its node".to_owned(), ToString::to_string);
+    let deferred = result.is_ok();
+    out::note(&match result {
+        Ok(()) => {
+            format!(
+                "warning: Machine {id} is skipped: {node_name} is unreachable, and continues this deploy when it is back"
+            )
+        }
+        Err(error) => format!(
+            "warning: Machine {id} is skipped: {node_name} is unreachable; deploy again when it is back ({error})"
+        ),
+    });
+    StepOutcome::Skipped(Skipped { machine: id, node, deferred })
+}
+
+async fn report(client: &Client, deployed: &Deployed) -> anyhow::Result<()> {
+    let Deployed { app, machines: listed, ips, .. } = deployed;
+    let machines_with_app: Vec<_> = listed.iter().map(|machine| (app.clone(), machine.clone())).collect();
+    machines::table(&machines_with_app).print()?;
+    if ips.is_empty() {
+        out::note(&format!("{app} has no public address; `skein ips allocate-v6 -a {app}` allocates one"));
+        return Ok(());
+    }
+    out::data("")?;
+    ips::table(ips).print()?;
+    for (org, network) in ips::flycast_networks(ips) {
+        out::note(&format!("\n{app}.flycast leads to {app} in the network {network} of {org}"));
+    }
+    if ips.iter().all(|ip| ip.kind == PRIVATE) {
+        return Ok(());
+    }
+    if let Some(web) = Web::of(client, app).await?
+        && let Some(first) = web.endpoints.first()
+    {
+        out::note(&format!("\ntry it: {}", web.url(first)));
+    }
+    Ok(())
+}

@@ -1,0 +1,306 @@
+//! Plans a deploy: pure functions of the file and the current state of the app.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, bail};
+use fly_toml::AppConfig;
+use skein_api_types::address_check;
+use skein_api_types::ips::{self, IpJson};
+use skein_app_config::machine_config;
+use skein_model::facts::AddressKind;
+use skein_model::machine::{CheckStatus, EXTERNAL_KEY, Init, MachineConfig, MachineJson, MachineState};
+use skein_model::region::Regions;
+use skein_model::service::HandlerChain;
+use skein_model::{MachineId, NodeName, ProcessGroup, RegionCode};
+
+/// The metadata entry that marks the Machines that a deploy created. Deploys do not touch other Machines.
+const DEPLOY_MARKER: (&str, &str) = ("fly_platform_version", "v2");
+
+/// The configurations of Machines by process group.
+pub(super) type Configs = BTreeMap<ProcessGroup, MachineConfig>;
+
+/// The process of a Machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Process {
+    /// The process that the file configures.
+    Configured,
+    /// This command, for process groups without a command in the file.
+    Command(Vec<String>),
+    /// No process: a server at this address already runs.
+    External(String),
+}
+
+/// One step of a deploy.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Action {
+    /// Creates a Machine. The API chooses the region when it is `None`.
+    Create { group: ProcessGroup, region: Option<String>, config: Box<MachineConfig> },
+    /// Updates a Machine to a new version.
+    Update { id: MachineId, config: Box<MachineConfig> },
+    /// Destroys a Machine whose process group is no longer in the file.
+    Destroy { id: MachineId, group: ProcessGroup },
+}
+
+/// Builds the configuration of the Machines in each process group.
+///
+/// # Errors
+/// When there is nothing to run, or the API would refuse a configuration.
+pub(super) fn configs(file: &AppConfig, process: &Process) -> anyhow::Result<Configs> {
+    let mut configs = Configs::new();
+    for group in file.groups() {
+        let mut config = machine_config(file, group).context("invariant: a group has a configuration")?;
+        config.metadata.insert(DEPLOY_MARKER.0.to_owned(), DEPLOY_MARKER.1.to_owned());
+        let has_command = !config.init.exec.is_empty() || !config.init.cmd.is_empty();
+        match process {
+            Process::External(address) => {
+                config.metadata.insert(EXTERNAL_KEY.to_owned(), address.clone());
+                config.init = Init::default();
+                config.image = String::new();
+            }
+            Process::Command(command) if !has_command => {
+                config.init.exec.clone_from(command);
+                config.image = String::new();
+            }
+            Process::Configured | Process::Command(_) if has_command && config.init.exec.is_empty() => {
+                // Commands of processes are stored in `init.exec`: without an image, the only entry point is the one in
+                // the file.
+                let init = &mut config.init;
+                init.exec = std::mem::take(&mut init.entrypoint);
+                init.exec.append(&mut init.cmd);
+            }
+            Process::Configured | Process::Command(_) => {}
+        }
+        // The API makes the same check, but only after the app was created.
+        skein_api_server::check_config(&config).with_context(|| format!("process group {group}"))?;
+        configs.insert(group.parse()?, config);
+    }
+    Ok(configs)
+}
+
+/// The kinds of addresses that the first deploy allocates.
+pub(super) fn addresses_to_allocate<'a>(
+    configs: impl Iterator<Item = &'a MachineConfig> + Clone,
+    existing: &[IpJson],
+) -> Vec<&'static str> {
+    let is_missing = |kind: &str| !existing.iter().any(|ip| ip.kind == kind);
+    // The app was made private before its first deploy.
+    if !is_missing(ips::PRIVATE) {
+        return Vec::new();
+    }
+    let ports = || configs.clone().flat_map(|config| &config.services).flat_map(|service| &service.ports);
+    let serves = |number: u16, chain: HandlerChain| {
+        ports().any(|port| {
+            port.range().contains(&number) && HandlerChain::parse(&port.handlers).as_ref() == Ok(&chain)
+        })
+    };
+    let http = serves(80, HandlerChain::Http) || serves(443, HandlerChain::TlsHttp);
+    let mut kinds = Vec::new();
+    if ports().next().is_some() && is_missing("v6") {
+        kinds.push("v6");
+    }
+    if http && is_missing("shared_v4") {
+        kinds.push("shared_v4");
+    }
+    if has_udp_ports(configs) && is_missing("v4") {
+        kinds.push("v4");
+    }
+    kinds
+}
+
+/// Whether the UDP services of a public app work over IPv6 only, because the app has no IPv4 address of its own. A
+/// datagram names no app, so a shared address serves no UDP.
+pub(super) fn is_udp_without_ipv4<'a>(
+    configs: impl Iterator<Item = &'a MachineConfig>,
+    existing: &[IpJson],
+    planned: &[&str],
+) -> bool {
+    let kinds = || existing.iter().map(|ip| ip.kind.as_str()).chain(planned.iter().copied());
+    has_udp_ports(configs) && kinds().any(|kind| kind == "v6") && kinds().all(|kind| kind != "v4")
+}
+
+fn has_udp_ports<'a>(configs: impl Iterator<Item = &'a MachineConfig>) -> bool {
+    configs.flat_map(|config| &config.services).any(|service| service.is_udp() && !service.ports.is_empty())
+}
+
+/// The kinds of addresses that a deploy with `--flycast` allocates.
+/// An app without services gets none.
+pub(super) fn private_addresses<'a>(
+    mut configs: impl Iterator<Item = &'a MachineConfig>,
+    existing: &[IpJson],
+) -> Vec<&'static str> {
+    let has_ports = configs.any(|config| config.services.iter().any(|service| !service.ports.is_empty()));
+    if has_ports && !existing.iter().any(|ip| ip.kind == ips::PRIVATE) {
+        vec![ips::PRIVATE]
+    } else {
+        Vec::new()
+    }
+}
+
+/// Whether any port redirects plain HTTP to HTTPS.
+pub(super) fn redirects_to_https<'a>(configs: impl Iterator<Item = &'a MachineConfig>) -> bool {
+    configs
+        .flat_map(|config| &config.services)
+        .flat_map(|service| &service.ports)
+        .any(|port| port.force_https)
+}
+
+/// Checks that the existing and the planned addresses of the app lead to its ports.
+///
+/// # Errors
+/// When a port can only be a mistake. The message says what to do.
+pub(super) fn check_addresses(
+    configs: &Configs,
+    existing: &[IpJson],
+    planned: &[&str],
+) -> anyhow::Result<()> {
+    let kinds = existing.iter().map(|ip| ip.kind.as_str()).chain(planned.iter().copied());
+    let kind = |name| match name {
+        "v4" => Some(AddressKind::V4),
+        "v6" => Some(AddressKind::V6),
+        "shared_v4" => Some(AddressKind::SharedV4),
+        // An address kind that this release does not know is not checked.
+        _ => None,
+    };
+    let kinds: Vec<AddressKind> = kinds.filter_map(kind).collect();
+    Ok(address_check::check(&kinds, configs.values())?)
+}
+
+/// Refuses to create a Machine that `node` may have already, because the Machines of that node are unknown.
+///
+/// # Errors
+/// Unless the user has named other regions than that of the node for all new Machines.
+pub(super) fn check_no_duplicates(
+    actions: &[Action],
+    is_default_region: bool,
+    node: &NodeName,
+    node_region: RegionCode,
+) -> anyhow::Result<()> {
+    let is_elsewhere =
+        |region: &str| !is_default_region && !region.eq_ignore_ascii_case(node_region.as_str());
+    for action in actions {
+        if let Action::Create { group, region, .. } = action
+            && !region.as_deref().is_some_and(is_elsewhere)
+        {
+            bail!(
+                "{node} does not answer, and may have a Machine of group {group} already; deploy when it is back or \
+                 removed, or name other regions than {node_region} with --regions"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the steps from the `existing` Machines to the planned ones. Every Machine that a deploy created is updated,
+/// in any region. A process group gets a new Machine for each entry of `regions` that has no Machine of the group yet; a
+/// region can be listed several times. If `is_default_region` is set, the user named no regions, and groups that already
+/// have Machines elsewhere get no new ones.
+pub(super) fn changes(
+    configs: &Configs,
+    existing: &[MachineJson],
+    regions: &[Option<String>],
+    is_default_region: bool,
+) -> Vec<Action> {
+    let is_deployed = |machine: &&MachineJson| {
+        machine.config.metadata.get(DEPLOY_MARKER.0).map(String::as_str) == Some(DEPLOY_MARKER.1)
+            && !machine.state.is_final()
+    };
+    let existing: Vec<&MachineJson> = existing.iter().filter(is_deployed).collect();
+    let mut actions = Vec::new();
+    for (group, config) in configs {
+        let of_group = existing.iter().filter(|machine| machine.config.process_group() == *group);
+        let mut machines_by_region: BTreeMap<String, usize> = BTreeMap::new();
+        let mut has_machines = false;
+        for machine in of_group {
+            has_machines = true;
+            *machines_by_region.entry(machine.region.to_string()).or_default() += 1;
+            actions.push(Action::Update { id: machine.id, config: Box::new(config.clone()) });
+        }
+        for region in regions {
+            let count = region.as_ref().and_then(|region| machines_by_region.get_mut(region));
+            match count {
+                Some(count) if *count > 0 => *count -= 1,
+                // No region was requested, so a group that has Machines needs no further one.
+                _ if (is_default_region || region.is_none()) && has_machines => {}
+                _ => actions.push(Action::Create {
+                    group: group.clone(),
+                    region: region.clone(),
+                    config: Box::new(config.clone()),
+                }),
+            }
+        }
+    }
+    let removed = existing.iter().filter(|machine| !configs.contains_key(&machine.config.process_group()));
+    actions.extend(
+        removed.map(|machine| Action::Destroy { id: machine.id, group: machine.config.process_group() }),
+    );
+    actions
+}
+
+/// Checks that each new Machine can be placed. `accepting` are the regions with nodes that accept Machines.
+///
+/// # Errors
+/// When a region does not exist or none of its nodes accepts Machines. The message names the regions that do.
+pub(super) fn check_regions(actions: &[Action], accepting: &BTreeSet<RegionCode>) -> anyhow::Result<()> {
+    let regions = Regions::default();
+    let names = || accepting.iter().map(RegionCode::as_str).collect::<Vec<_>>().join(", ");
+    for action in actions {
+        let Action::Create { region, .. } = action else { continue };
+        let requested = region.as_deref().map(|region| regions.find(region)).transpose()?;
+        match requested.map(|region| region.code) {
+            _ if accepting.is_empty() => {
+                bail!("no node accepts Machines: all are draining or dead; see `skein status`")
+            }
+            Some(region) if !accepting.contains(&region) => bail!(
+                "no node in {region} accepts Machines; there are nodes in {}: name regions with --regions",
+                names()
+            ),
+            Some(_) | None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns a service's check that does not pass yet. Only checks of services affect routing.
+pub(super) fn pending_check(machine: &MachineJson) -> Option<&CheckStatus> {
+    let of_services = machine.checks.iter().filter(|check| check.name.starts_with("servicecheck-"));
+    of_services.into_iter().find(|check| check.status != "passing")
+}
+
+/// Whether the app responded to a check, even with an error. The output then begins with the request and a status.
+pub(super) fn is_answered(check: &CheckStatus) -> bool {
+    let answer = check.output.split_once(": ").map_or("", |(_, answer)| answer);
+    answer.split(' ').next().is_some_and(|status| status.len() == 3 && status.parse::<u16>().is_ok())
+}
+
+/// Whether the process of the Machine has exited with code 0.
+pub(super) fn is_done(machine: &MachineJson) -> bool {
+    machine.state == MachineState::Stopped && exit_event(machine).and_then(exit_code) == Some(0)
+}
+
+/// The last event about the end of the process or a failed start.
+fn exit_event(machine: &MachineJson) -> Option<&serde_json::Value> {
+    let event = machine.events.iter().find(|event| event.kind == "exit" || event.kind == "start_failed")?;
+    let request = event.request.as_ref()?;
+    Some(request.get("exit_event").unwrap_or(request))
+}
+
+fn exit_code(exit: &serde_json::Value) -> Option<i64> {
+    exit.get("exit_code").or_else(|| exit.get("guest_exit_code"))?.as_i64()
+}
+
+/// The reason why a Machine does not run, from its events or else from its state.
+pub(super) fn failure_reason(machine: &MachineJson) -> Option<String> {
+    exit_reason(machine).or_else(|| machine.error.as_ref().map(|error| format!("; {error}")))
+}
+
+fn exit_reason(machine: &MachineJson) -> Option<String> {
+    let exit = exit_event(machine)?;
+    let error = exit.get("error").or_else(|| exit.get("guest_error")).and_then(|error| error.as_str());
+    if let Some(error) = error.filter(|error| !error.is_empty()) {
+        return Some(format!("; {error}"));
+    }
+    Some(format!("; its process exited with code {}", exit_code(exit)?))
+}
+
+#[cfg(test)]
+mod tests;

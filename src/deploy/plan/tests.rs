@@ -1,0 +1,272 @@
+//! Tests of the plans for small configuration files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fly_toml::{AppConfig, Format};
+use skein_api_types::ips::IpJson;
+use skein_app_config::load;
+use skein_model::machine::{ImageRef, MachineJson, MachineState};
+use skein_model::{MachineId, VersionId};
+
+use super::{
+    Action, Process, addresses_to_allocate, changes, check_addresses, check_regions, configs, failure_reason,
+    is_done, is_udp_without_ipv4, pending_check, private_addresses,
+};
+
+const HTTP: &str = "app = \"shop\"\nprimary_region = \"lhr\"\n[http_service]\ninternal_port = 3000\n";
+const GROUPS: &str = "app = \"shop\"\n[processes]\nweb = \"node server.js\"\nworker = \"node work.js\"\n\
+    [http_service]\ninternal_port = 3000\nprocesses = [\"web\"]\n";
+
+fn file(text: &str) -> AppConfig {
+    let loaded = load(text, Format::Toml);
+    assert!(loaded.is_valid(), "{:?}", loaded.diagnostics);
+    loaded.config.unwrap()
+}
+
+fn command() -> Process {
+    Process::Command(vec!["node".into(), "server.js".into()])
+}
+
+fn machine(id: u64, group: &str, region: &str) -> MachineJson {
+    let mut config = skein_model::machine::MachineConfig::default();
+    let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+    config.metadata = BTreeMap::from([pair("fly_process_group", group), pair("fly_platform_version", "v2")]);
+    MachineJson {
+        id: MachineId::from_bits(id),
+        name: "quiet-river-1".into(),
+        state: MachineState::Started,
+        region: region.parse().unwrap(),
+        instance_id: VersionId(ulid::Ulid(1)),
+        private_ip: String::new(),
+        config,
+        image_ref: ImageRef::default(),
+        created_at: String::new(),
+        updated_at: String::new(),
+        events: vec![],
+        checks: vec![],
+        host_status: "ok".into(),
+        cordoned: false,
+        node: None,
+        start_ms: 0,
+        resume_ms: 0,
+        user: None,
+        error: None,
+    }
+}
+
+fn describe(actions: &[Action]) -> Vec<String> {
+    let text = |action: &Action| match action {
+        Action::Create { group, region, .. } => {
+            format!("create {group} {}", region.as_deref().unwrap_or("?"))
+        }
+        Action::Update { id, .. } => format!("update {}", id.bits()),
+        Action::Destroy { id, .. } => format!("destroy {}", id.bits()),
+    };
+    actions.iter().map(text).collect()
+}
+
+fn in_regions(regions: &[&str]) -> Vec<Option<String>> {
+    regions.iter().map(|region| Some((*region).to_owned())).collect()
+}
+
+#[test]
+fn command_applies_to_groups_without_one_and_is_stored_in_init_exec() {
+    let one = configs(&file(HTTP), &command()).unwrap();
+    assert_eq!(one[&"app".parse().unwrap()].init.exec, ["node", "server.js"]);
+    let two = configs(&file(GROUPS), &Process::Command(vec!["other".into()])).unwrap();
+    assert_eq!(two[&"worker".parse().unwrap()].init.exec, ["node", "work.js"]);
+    let external = configs(&file(HTTP), &Process::External("127.0.0.1:3000".into())).unwrap();
+    let external = &external[&"app".parse().unwrap()];
+    assert_eq!(external.metadata["skein_external"], "127.0.0.1:3000");
+    assert!(external.init.exec.is_empty());
+}
+
+#[test]
+fn file_without_a_process_is_refused() {
+    let error = format!("{:#}", configs(&file(HTTP), &Process::Configured).unwrap_err());
+    assert!(error.contains("process group app") && error.contains("after --"), "{error}");
+}
+
+#[test]
+fn first_deploy_allocates_ipv6_and_the_ipv4_address_that_the_ports_need() {
+    let addresses = |text: &str, existing: &[IpJson]| {
+        addresses_to_allocate(configs(&file(text), &command()).unwrap().values(), existing)
+    };
+    assert_eq!(addresses(HTTP, &[]), ["v6", "shared_v4"]);
+    assert_eq!(addresses("app = \"shop\"\n", &[]), [] as [&str; 0]);
+    let tcp = "app = \"shop\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n[[services.ports]]\nport = 5432\nhandlers = [\"http\"]\n";
+    assert_eq!(addresses(tcp, &[]), ["v6"]);
+    let existing = IpJson {
+        ip: "2001:db8::1".parse().unwrap(),
+        region: "global".into(),
+        service_name: String::new(),
+        shared: false,
+        created_at: String::new(),
+        kind: "v6".into(),
+        network: None,
+    };
+    assert_eq!(addresses(HTTP, std::slice::from_ref(&existing)), ["shared_v4"]);
+    let udp = "app = \"shop\"\n[[services]]\ninternal_port = 53\nprotocol = \"udp\"\n[[services.ports]]\nport = 53\n";
+    assert_eq!(addresses(udp, &[]), ["v6", "v4"]);
+    let lacks_ipv4 = |text: &str, planned: &[&str]| {
+        let configs = configs(&file(text), &command()).unwrap();
+        is_udp_without_ipv4(configs.values(), std::slice::from_ref(&existing), planned)
+    };
+    assert!(
+        lacks_ipv4(udp, &["shared_v4"]) && !lacks_ipv4(udp, &["v4"]) && !lacks_ipv4(HTTP, &["shared_v4"])
+    );
+    let private = IpJson { kind: "private_v6".into(), ..existing };
+    assert_eq!(addresses(HTTP, &[private]), [] as [&str; 0], "the app was made private before");
+}
+
+#[test]
+fn private_deploy_allocates_one_private_address_for_apps_with_services() {
+    let addresses = |text: &str| private_addresses(configs(&file(text), &command()).unwrap().values(), &[]);
+    assert_eq!(addresses(HTTP), ["private_v6"]);
+    assert_eq!(addresses("app = \"shop\"\n"), [] as [&str; 0]);
+}
+
+#[test]
+fn first_deploy_creates_one_machine_per_group_and_region() {
+    let configs = configs(&file(GROUPS), &Process::Configured).unwrap();
+    assert_eq!(
+        describe(&changes(&configs, &[], &in_regions(&["iad", "lhr"]), false)),
+        ["create web iad", "create web lhr", "create worker iad", "create worker lhr"]
+    );
+    assert_eq!(describe(&changes(&configs, &[], &[None], false)), ["create web ?", "create worker ?"]);
+}
+
+#[test]
+fn second_deploy_updates_machines_and_creates_missing_ones() {
+    let configs = configs(&file(HTTP), &command()).unwrap();
+    let existing = [machine(1, "app", "iad"), machine(2, "app", "lhr")];
+    assert_eq!(
+        describe(&changes(&configs, &existing, &in_regions(&["lhr"]), false)),
+        ["update 1", "update 2"]
+    );
+    assert_eq!(
+        describe(&changes(&configs, &existing, &in_regions(&["iad", "iad", "nrt"]), false)),
+        ["update 1", "update 2", "create app iad", "create app nrt"]
+    );
+    assert_eq!(describe(&changes(&configs, &existing, &[None], false)), ["update 1", "update 2"]);
+    assert_eq!(
+        describe(&changes(&configs, &existing, &in_regions(&["nrt"]), true)),
+        ["update 1", "update 2"]
+    );
+    assert_eq!(describe(&changes(&configs, &[], &in_regions(&["nrt"]), true)), ["create app nrt"]);
+}
+
+#[test]
+fn machines_of_removed_groups_are_destroyed_but_not_manual_ones() {
+    let configs = configs(&file(HTTP), &command()).unwrap();
+    let mut manual = machine(3, "old", "iad");
+    manual.config.metadata.remove("fly_platform_version");
+    let existing = [machine(1, "app", "lhr"), machine(2, "old", "iad"), manual];
+    assert_eq!(
+        describe(&changes(&configs, &existing, &in_regions(&["lhr"]), false)),
+        ["update 1", "destroy 2"]
+    );
+}
+
+#[test]
+fn deploy_waits_only_for_checks_of_services() {
+    let mut running = machine(1, "app", "lhr");
+    let check = |name: &str, status: &str| skein_model::machine::CheckStatus {
+        name: name.into(),
+        status: status.into(),
+        output: String::new(),
+        updated_at: String::new(),
+    };
+    running.checks = vec![check("alive", "critical"), check("servicecheck-00-http-3000", "passing")];
+    assert!(pending_check(&running).is_none());
+    running.checks.push(check("servicecheck-01-tcp-3000", "warning"));
+    assert_eq!(pending_check(&running).unwrap().name, "servicecheck-01-tcp-3000");
+}
+
+#[test]
+fn error_for_a_failed_machine_gives_the_reason() {
+    let mut stopped = machine(1, "app", "lhr");
+    assert_eq!(failure_reason(&stopped), None);
+    let event = serde_json::json!({
+        "id": "e", "type": "exit", "status": "stopped", "source": "flyd", "timestamp": 1,
+        "request": {"exit_event": {"exit_code": 3, "error": ""}},
+    });
+    stopped.events.push(serde_json::from_value(event).unwrap());
+    assert_eq!(failure_reason(&stopped).unwrap(), "; its process exited with code 3");
+    let mut never_ran = machine(2, "app", "lhr");
+    never_ran.error = Some("the program `poetry` is not there".into());
+    assert_eq!(failure_reason(&never_ran).unwrap(), "; the program `poetry` is not there");
+    stopped.state = MachineState::Stopped;
+    assert!(!is_done(&stopped));
+    stopped.events[0].request = Some(serde_json::json!({"exit_event": {"exit_code": 0, "error": ""}}));
+    assert!(is_done(&stopped));
+    stopped.state = MachineState::Started;
+    assert!(!is_done(&stopped), "it runs again");
+}
+
+#[test]
+fn new_machine_needs_a_region_with_an_accepting_node() {
+    let configs = configs(&file(HTTP), &command()).unwrap();
+    let open = ["iad", "lhr"].map(|region| region.parse().unwrap()).into();
+    let check = |regions: &[&str], existing: &[MachineJson]| {
+        let regions: Vec<_> = regions.iter().map(|region| Some((*region).to_owned())).collect();
+        check_regions(&changes(&configs, existing, &regions, false), &open).map_err(|error| error.to_string())
+    };
+    assert_eq!(check(&["iad", "lhr"], &[]), Ok(()));
+    assert!(check(&["iad", "lrh"], &[]).unwrap_err().contains("near ones are lhr"));
+    assert!(check(&["iad", "nrt"], &[]).unwrap_err().contains("there are nodes in iad, lhr"));
+    assert_eq!(check(&["nrt"], &[machine(1, "app", "nrt")]), Ok(()), "an existing Machine is only updated");
+    let anywhere = changes(&configs, &[], &[None], false);
+    assert!(check_regions(&anywhere, &open).is_ok());
+    assert!(check_regions(&anywhere, &BTreeSet::new()).unwrap_err().to_string().contains("skein status"));
+}
+
+#[test]
+fn configuration_is_validated_before_the_api_is_called() {
+    let external = Process::External("nowhere".into());
+    let error = format!("{:#}", configs(&file(HTTP), &external).unwrap_err());
+    assert!(error.contains("process group app") && error.contains("host:port"), "{error}");
+}
+
+/// The addresses are checked before the deploy changes anything.
+#[test]
+fn port_that_no_address_leads_to_is_an_error() {
+    let services = |handlers: &str| {
+        let text = format!(
+            "app = \"shop\"\n[[services]]\ninternal_port = 1\nprotocol = \"tcp\"\n\
+             [[services.ports]]\nport = 5432\n{handlers}"
+        );
+        configs(&file(&text), &command()).unwrap()
+    };
+    let ip = |kind: &str| IpJson {
+        ip: "203.0.113.1".parse().unwrap(),
+        region: "global".into(),
+        service_name: String::new(),
+        shared: kind == "shared_v4",
+        created_at: String::new(),
+        kind: kind.into(),
+        network: None,
+    };
+    let raw = services("");
+    assert!(check_addresses(&raw, &[], &["v6"]).is_ok());
+    let error = check_addresses(&raw, &[ip("shared_v4")], &["v6"]).unwrap_err().to_string();
+    assert!(error.contains("port 5432 name no app") && error.contains("skein ips release"), "{error}");
+    assert!(check_addresses(&services("handlers = [\"tls\"]\n"), &[ip("shared_v4")], &["v6"]).is_ok());
+    let mixed = services("[[services.ports]]\nport = 80\nhandlers = [\"http\"]\n");
+    assert!(check_addresses(&mixed, &[], &["v6", "shared_v4"]).is_ok());
+    let error = check_addresses(&mixed, &[ip("shared_v4")], &[]).unwrap_err().to_string();
+    assert!(error.contains("port 5432 cannot be reached") && error.contains("allocate-v6"), "{error}");
+    assert!(check_addresses(&mixed, &[ip("shared_v4"), ip("other")], &[]).is_err());
+}
+
+#[test]
+fn machine_is_not_created_if_a_node_with_unknown_machines_may_have_it() {
+    let configs = configs(&file(GROUPS), &Process::Configured).unwrap();
+    let is_allowed = |region: Option<&str>, is_default_region| {
+        let actions = changes(&configs, &[], &[region.map(str::to_owned)], is_default_region);
+        let (node, node_region) = ("lhr-1".parse().unwrap(), "lhr".parse().unwrap());
+        super::check_no_duplicates(&actions, is_default_region, &node, node_region).is_ok()
+    };
+    assert!(!is_allowed(None, true) && !is_allowed(Some("iad"), true) && !is_allowed(Some("lhr"), false));
+    assert!(is_allowed(Some("iad"), false));
+}

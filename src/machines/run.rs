@@ -1,0 +1,158 @@
+//! `skein machines run`: creates a single Machine outside of any deploy.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use clap::Args;
+use skein_api_client::Client;
+use skein_api_types::machines::CreateMachine;
+use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig, Restart, RestartPolicy};
+
+use super::list::table;
+use super::ports::{PortArg, services};
+use crate::app_arg::AppArg;
+use crate::ctx::Ctx;
+use crate::deploy::{local_environment, wait_until_started_or_done};
+use crate::{egress, out};
+
+/// The arguments of `skein machines run`.
+#[derive(Debug, Args)]
+pub(crate) struct RunArgs {
+    #[command(flatten)]
+    app: AppArg,
+    /// The region [default: chosen by Skein]
+    #[arg(short, long)]
+    region: Option<String>,
+    /// A public port: port[:internal port][/tcp[:handler…]]
+    #[arg(short, long = "port", value_name = "PORT")]
+    ports: Vec<PortArg>,
+    /// The Machine's name
+    #[arg(long)]
+    name: Option<String>,
+    /// An environment variable of the process
+    #[arg(short, long = "env", value_name = "NAME=VALUE", value_parser = pair)]
+    env: Vec<(String, String)>,
+    /// A metadata entry of the Machine
+    #[arg(short, long = "metadata", value_name = "NAME=VALUE", value_parser = pair)]
+    metadata: Vec<(String, String)>,
+    /// The user that the process runs as: a name, a uid, or uid:gid
+    #[arg(long, value_name = "USER", conflicts_with = "external")]
+    user: Option<String>,
+    /// When the process is restarted: no, always or on-failure
+    #[arg(long, value_parser = policy)]
+    restart: Option<RestartPolicy>,
+    /// Creates the Machine without starting it
+    #[arg(long)]
+    skip_start: bool,
+    /// Routes requests to a server that already runs at host:port
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "command")]
+    external: Option<String>,
+    /// The image; only the sample app skein/hello is available
+    #[arg(long, conflicts_with_all = ["command", "external"])]
+    image: Option<String>,
+    /// The process
+    #[arg(last = true, required_unless_present_any = ["external", "image"])]
+    command: Vec<String>,
+}
+
+/// Parses `NAME=VALUE`.
+pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err("write NAME=VALUE".to_owned()),
+    }
+}
+
+fn policy(text: &str) -> Result<RestartPolicy, String> {
+    match text {
+        "no" | "never" => Ok(RestartPolicy::No),
+        "always" => Ok(RestartPolicy::Always),
+        "on-failure" => Ok(RestartPolicy::OnFailure),
+        _ => Err("write no, always or on-failure".to_owned()),
+    }
+}
+
+impl RunArgs {
+    fn config(&self) -> MachineConfig {
+        let mut metadata: BTreeMap<_, _> = self.metadata.iter().cloned().collect();
+        if let Some(address) = &self.external {
+            metadata.insert(EXTERNAL_KEY.to_owned(), address.clone());
+        }
+        MachineConfig {
+            image: self.image.clone().unwrap_or_default(),
+            env: self.env.iter().cloned().collect(),
+            init: Init { exec: self.command.clone(), ..Init::default() },
+            metadata,
+            services: services(&self.ports),
+            restart: Restart { policy: self.restart, ..Restart::default() },
+            ..MachineConfig::default()
+        }
+    }
+}
+
+pub(super) async fn run(args: RunArgs, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
+    let mut config = args.config();
+    let app = args.app.name()?;
+    if !config.init.exec.is_empty() {
+        config.metadata.extend(local_environment(client).await?);
+    }
+    let RunArgs { name, region, user, skip_start, .. } = args;
+    let request = CreateMachine {
+        name,
+        region,
+        config: Some(config),
+        skip_launch: skip_start,
+        user,
+        ..CreateMachine::default()
+    };
+    let created = client.create_machine(&app, &request).await?;
+    if !skip_start {
+        let not_running =
+            || format!("Machine {} was created but does not run; see its node's log", created.id);
+        wait_until_started_or_done(client, &app, &created).await.with_context(not_running)?;
+    }
+    client.barrier().await?;
+    egress::warn(client, &app, None).await?;
+    let machine = client.machine(&app, &created.id).await?;
+    if ctx.json { out::json(&machine) } else { table(&[(app, machine)]).print() }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: RunArgs,
+    }
+
+    fn config(line: &[&str]) -> Result<MachineConfig, clap::Error> {
+        Line::try_parse_from([&["run", "-a", "shop"], line].concat()).map(|line| line.args.config())
+    }
+
+    #[test]
+    fn command_is_stored_unchanged_in_init_exec() {
+        let machine = config(&["-p", "80:3000", "-e", "A=b=c", "--", "node", "-e", "x y"]).unwrap();
+        assert_eq!(machine.init.exec, ["node", "-e", "x y"]);
+        assert_eq!(machine.env["A"], "b=c");
+        assert_eq!(machine.services[0].internal_port, 3000);
+    }
+
+    #[test]
+    fn external_server_is_stored_in_the_metadata() {
+        let machine = config(&["--external", "127.0.0.1:3000", "--port", "80"]).unwrap();
+        assert_eq!(machine.metadata["skein_external"], "127.0.0.1:3000");
+        assert!(config(&["--external", "127.0.0.1:3000", "--", "node"]).is_err());
+    }
+
+    #[test]
+    fn run_requires_an_image_or_a_command() {
+        assert!(config(&[]).is_err());
+        assert!(config(&["--image", "skein/hello"]).is_ok());
+        assert!(config(&["--restart", "sometimes", "--", "x"]).is_err());
+        assert!(config(&["-e", "novalue", "--", "x"]).is_err());
+    }
+}

@@ -1,0 +1,75 @@
+//! `skein node recover`: recovers a stopped node after other nodes, or some of its own data, were lost.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use skein_node::{NodeConfig, recover as offline};
+
+use crate::out::{self, Confirmed};
+
+/// The arguments of `skein node recover`.
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    /// The node's configuration, for its `data_dir`
+    #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
+    config: Option<PathBuf>,
+    /// The node's data directory
+    #[arg(long, default_value = "skein-data")]
+    data_dir: PathBuf,
+    /// Gives up the node's Machines instead, whose store was lost or damaged; the registry stays as it is
+    #[arg(long, group = "instead")]
+    machines: bool,
+    /// Goes on with a restored copy of the registry instead, and gives up the later changes that no other node has
+    #[arg(long, group = "instead")]
+    accept_copy: bool,
+    /// Gives up the node's registry instead, which differs from the leader's; the node then gets the leader's
+    #[arg(long, group = "instead")]
+    discard_registry: bool,
+    #[command(flatten)]
+    confirmed: Confirmed,
+}
+
+/// Runs `skein node recover`. It changes the node's files directly, so the node must not run.
+pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
+    let data_dir = match &args.config {
+        Some(file) => NodeConfig::load(file)?.data_dir,
+        None => args.data_dir,
+    };
+    if args.machines {
+        let lost = offline::LostMachines::inspect(&data_dir)?;
+        if args.confirmed.confirm_irreversible(&lost.to_string())? {
+            lost.give_up()?;
+            out::note("start the node now; it has no Machines until an app is deployed to it");
+        }
+        return Ok(());
+    }
+    if args.accept_copy {
+        let copy = offline::RestoredCopy::open(&data_dir).await?;
+        if args.confirmed.confirm_irreversible(&copy.to_string())? {
+            copy.accept().await?;
+            out::note(
+                "start the node now, and revoke again the tokens that were revoked after the copy was made",
+            );
+        }
+        return Ok(());
+    }
+    if args.discard_registry {
+        let registry = offline::DivergedRegistry::open(&data_dir).await?;
+        if args.confirmed.confirm_irreversible(&registry.to_string())? {
+            registry.discard().await?;
+            out::note("start the node now; it is ready once the leader has sent the registry");
+        }
+        return Ok(());
+    }
+    let survivor = offline::Survivor::open(&data_dir).await?;
+    if !args.confirmed.confirm_irreversible(&survivor.to_string())? {
+        return Ok(());
+    }
+    let name = survivor.name().clone();
+    let token = survivor.recover().await?;
+    out::note(&format!(
+        "start {name} now; it leads the registry alone until there are three nodes again. The operator's token is in {}",
+        token.display()
+    ));
+    Ok(())
+}

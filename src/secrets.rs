@@ -1,0 +1,319 @@
+//! `skein secrets`: manages the secrets of an app, which its Machines get as environment variables. The values can't be
+//! read back.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand};
+use skein_api_client::{Client, MachineVerb, Wait};
+use skein_api_types::machines::UNREACHABLE;
+use skein_api_types::secrets::UpdateSecrets;
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::{AppName, SecretName};
+
+use super::app_arg::AppArg;
+use super::ctx::Ctx;
+use super::deploy::wait_until_serving;
+use super::out::{self, Table};
+use super::{machines, text};
+
+/// The limit for input from standard input, in bytes.
+const MAX_INPUT_BYTES: u64 = 4 << 20;
+/// The timeout for a Machine to start again.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The subcommands of `skein secrets`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecretsCommand {
+    /// Sets secrets, restarts the app's running Machines and stops the suspended ones
+    Set {
+        #[command(flatten)]
+        change: Change,
+        /// NAME=VALUE; with NAME=- the value is read from standard input
+        #[arg(required = true, value_name = "NAME=VALUE")]
+        secrets: Vec<String>,
+    },
+    /// Removes secrets, restarts the app's running Machines and stops the suspended ones
+    Unset {
+        #[command(flatten)]
+        change: Change,
+        /// The names of the secrets
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<SecretName>,
+    },
+    /// Lists secrets, without their values
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Sets secrets from standard input, as lines NAME=VALUE
+    Import {
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Applies the secrets that were set with --stage: restarts running Machines and stops suspended ones
+    Deploy {
+        #[command(flatten)]
+        app: AppArg,
+    },
+}
+
+/// The options of the commands that change secrets.
+#[derive(Debug, Args)]
+pub(crate) struct Change {
+    #[command(flatten)]
+    app: AppArg,
+    /// Leaves the Machines as they are; they get the change at their next restart
+    #[arg(long)]
+    stage: bool,
+}
+
+pub(crate) async fn run(command: SecretsCommand, ctx: &Ctx) -> anyhow::Result<()> {
+    let client = ctx.client()?;
+    match command {
+        SecretsCommand::Set { change, secrets } => {
+            let values = secrets.iter().map(|text| pair(text, read_stdin)).collect::<anyhow::Result<_>>()?;
+            apply(&client, change, values).await
+        }
+        SecretsCommand::Import { change } => {
+            let values = parse_env_file(&read_stdin()?)?;
+            if values.is_empty() {
+                bail!("there are no lines NAME=VALUE on standard input");
+            }
+            apply(&client, change, values.into_iter().map(|(name, value)| (name, Some(value))).collect())
+                .await
+        }
+        SecretsCommand::Unset { change, names } => {
+            apply(&client, change, names.into_iter().map(|name| (name.to_string(), None)).collect()).await
+        }
+        SecretsCommand::List { app } => {
+            let secrets = client.secrets(&app.name()?).await?.secrets;
+            if ctx.json {
+                return out::json(&secrets);
+            }
+            let mut table = Table::new(&["NAME", "DIGEST", "CREATED"]);
+            for secret in secrets {
+                table.row([secret.name.to_string(), secret.digest, secret.created_at]);
+            }
+            table.print()
+        }
+        SecretsCommand::Deploy { app } => apply_to_machines(&client, &app.name()?).await,
+    }
+}
+
+async fn apply(
+    client: &Client,
+    change: Change,
+    values: BTreeMap<String, Option<String>>,
+) -> anyhow::Result<()> {
+    let app = change.app.name()?;
+    let names: Vec<String> = values.keys().cloned().collect();
+    client.update_secrets(&app, &UpdateSecrets { values }).await?;
+    // A Machine's node must know the new secrets before it restarts the Machine.
+    client.barrier().await?;
+    out::note(&format!("{}: the secrets of {app} are changed", names.join(", ")));
+    if change.stage {
+        out::note(&format!("Machines get them at their next restart: `skein secrets deploy -a {app}`"));
+        return Ok(());
+    }
+    apply_to_machines(client, &app).await
+}
+
+/// Gives the Machines the current secrets. Running ones are restarted one after another, so that the others keep
+/// serving. Suspended ones are stopped, because their processes would continue with the old secrets.
+async fn apply_to_machines(client: &Client, app: &AppName) -> anyhow::Result<()> {
+    let listing = machines::listing(client, app).await?;
+    let mut unreachable: Vec<_> = listing.unknown_nodes.iter().map(|node| format!("any on {node}")).collect();
+    for machine in listing.machines {
+        let MachineJson { id, region, state, .. } = machine;
+        if !matches!(state, MachineState::Started | MachineState::Suspended) {
+            continue;
+        }
+        if machine.host_status == UNREACHABLE {
+            unreachable.push(format!("{id} ({region})"));
+        } else if state == MachineState::Suspended {
+            let stopped = client.change_machine(app, &id, MachineVerb::Stop).await;
+            stopped.with_context(|| format!("stop the suspended Machine {id}"))?;
+            out::note(&format!("Machine {id} in {region} was suspended, and is stopped now"));
+        } else {
+            restart_machine(client, app, &machine).await.with_context(|| format!("restart Machine {id}"))?;
+            out::note(&format!("Machine {id} in {region} was restarted"));
+        }
+    }
+    if !unreachable.is_empty() {
+        bail!(
+            "these Machines can't be reached, and may keep the old secrets: {}; run `skein secrets deploy -a {app}` when \
+             their nodes are back",
+            unreachable.join(", ")
+        );
+    }
+    Ok(())
+}
+
+async fn restart_machine(client: &Client, app: &AppName, machine: &MachineJson) -> anyhow::Result<()> {
+    client.change_machine(app, &machine.id, MachineVerb::Restart).await?;
+    // Only events after the last known one belong to the new process.
+    let after_event = machine.events.first().map(|event| event.id.as_str());
+    let wait =
+        Wait { states: &[MachineState::Started], version: None, after_event, timeout: RESTART_TIMEOUT };
+    client.wait(app, &machine.id, wait).await?;
+    wait_until_serving(client, app, machine.id).await
+}
+
+/// Reads the text from standard input.
+fn read_stdin() -> anyhow::Result<String> {
+    let mut bytes = Vec::new();
+    std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes).context("read standard input")?;
+    if bytes.len() as u64 > MAX_INPUT_BYTES {
+        bail!("standard input has more than {MAX_INPUT_BYTES} bytes");
+    }
+    text::decode(&bytes).context("standard input is not text in UTF-8 or UTF-16")
+}
+
+/// Parses `NAME=VALUE`. Error messages never contain the value.
+fn pair(
+    text: &str,
+    read: impl FnOnce() -> anyhow::Result<String>,
+) -> anyhow::Result<(String, Option<String>)> {
+    let Some((name, value)) = text.split_once('=') else {
+        bail!("write NAME=VALUE; one of the arguments has no =");
+    };
+    let name: SecretName = name.parse()?;
+    let value =
+        if value == "-" { read()?.trim_end_matches(['\r', '\n']).to_owned() } else { value.to_owned() };
+    Ok((name.to_string(), Some(value)))
+}
+
+/// Parses lines in the format of an `.env` file. Empty lines and comments are skipped, `export` and quotes are removed,
+/// and a quoted value may span several lines.
+fn parse_env_file(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut values = BTreeMap::new();
+    let mut lines = text.lines().enumerate();
+    while let Some((index, line)) = lines.next() {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let invalid_line = || format!("line {} of standard input is not NAME=VALUE", index + 1);
+        let exported = line.strip_prefix("export").filter(|rest| rest.starts_with(char::is_whitespace));
+        let (name, value) = exported.unwrap_or(line).split_once('=').with_context(invalid_line)?;
+        let name: SecretName = name.trim().parse().with_context(invalid_line)?;
+        let value = value.trim();
+        let quote = ["\"\"\"", "\"", "'"].into_iter().find(|quote| value.starts_with(*quote));
+        let value = match quote {
+            Some(quote) => {
+                let next_lines = lines.by_ref().map(|(_, line)| line);
+                parse_quoted(&value[quote.len()..], quote, next_lines).with_context(invalid_line)?
+            }
+            None => value.to_owned(),
+        };
+        values.insert(name.to_string(), value);
+    }
+    Ok(values)
+}
+
+/// Parses a quoted value that begins with `line`, the text after the opening quote. Error messages never contain it.
+fn parse_quoted<'a>(
+    mut line: &'a str,
+    quote: &str,
+    mut next_lines: impl Iterator<Item = &'a str>,
+) -> anyhow::Result<String> {
+    let mut value = String::new();
+    let last_line = loop {
+        if let Some(last_line) = before_closing_quote(line, quote) {
+            break last_line;
+        }
+        // Other quotes, as in `don't`, belong to a value that continues on the next line.
+        let is_end = |after: &str| after.starts_with([' ', '\t', '#', ',', ';']);
+        if value.is_empty() && quotes(line, quote).next().is_some_and(|(_, after)| is_end(after)) {
+            bail!("only a comment may follow the closing quote");
+        }
+        value.push_str(line);
+        value.push('\n');
+        line = next_lines.next().context("a quote does not end")?;
+    };
+    value.push_str(last_line);
+    if quote.len() == 3 && value.starts_with('\n') {
+        value.remove(0);
+    }
+    Ok(value)
+}
+
+/// Returns the text before the closing quote, or `None` if the value continues on the next line. Only spaces and a
+/// comment may follow the closing quote, so a value can contain the same quotes.
+fn before_closing_quote<'a>(line: &'a str, quote: &str) -> Option<&'a str> {
+    let is_comment =
+        |after: &str| after.starts_with(char::is_whitespace) && after.trim_start().starts_with('#');
+    let before_comment = quotes(line, quote).find(|(_, after)| is_comment(after)).map(|(before, _)| before);
+    before_comment.or_else(|| line.trim_end().strip_suffix(quote))
+}
+
+/// Returns the text before and after each quote in a line. In double quotes, a backslash escapes a quote.
+fn quotes<'a>(line: &'a str, quote: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    line.char_indices().filter_map(move |(at, _)| {
+        let (before, rest) = line.split_at(at);
+        let after = rest.strip_prefix(quote)?;
+        let backslashes = before.len() - before.trim_end_matches('\\').len();
+        let is_escaped = quote != "'" && backslashes % 2 == 1;
+        (!is_escaped).then_some((before, after))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_value_is_taken_literally_or_from_standard_input() {
+        let input = || Ok("line 1\nline 2\n".to_owned());
+        let value = |text| pair(text, input).unwrap().1.unwrap();
+        assert_eq!(value("A=b=c d"), "b=c d");
+        assert_eq!(value("A="), "");
+        assert_eq!(value("A=-"), "line 1\nline 2");
+        let error = pair("hunter2", input).unwrap_err().to_string();
+        assert!(!error.contains("hunter2"), "{error}");
+        assert!(pair("1A=x", input).is_err());
+    }
+
+    #[test]
+    fn env_file_may_have_comments_exports_and_quoted_values() {
+        let text = "# a comment\r\n\r\nA=1\r\nexport B = \"two words\"\nC='it # is'\nKEY=\"-----BEGIN\nabc\n-----END\"\n\
+                    LONG=\"\"\"\nx\ny\n\"\"\"\nE=\n";
+        let values = parse_env_file(text).unwrap();
+        let get = |name: &str| values[name].as_str();
+        assert_eq!((get("A"), get("B"), get("C"), get("E")), ("1", "two words", "it # is", ""));
+        assert_eq!(get("KEY"), "-----BEGIN\nabc\n-----END");
+        assert_eq!(get("LONG"), "x\ny\n");
+        for wrong in ["hunter2", "A=\"x\n", "1A=x"] {
+            let error = format!("{:#}", parse_env_file(wrong).unwrap_err());
+            assert!(error.contains("line 1") && !error.contains("hunter2"), "{error}");
+        }
+    }
+
+    #[test]
+    fn quoted_value_ends_at_its_closing_quote() {
+        for (text, expected) in [
+            ("\"x\" # note", "x"),
+            ("'x'\t# the 'old' one", "x"),
+            ("\"\"\"x\"\"\" # note", "x"),
+            ("\"\" # empty", ""),
+            ("\"1\n2\"  ", "1\n2"),
+            ("\"1\r\n2\" # note\r", "1\n2"),
+            ("\"x # y\"", "x # y"),
+            ("\"say \"hi\"\"", "say \"hi\""),
+            (r#""say \"hi\" # all""#, r#"say \"hi\" # all"#),
+            ("'don't\nstop'", "don't\nstop"),
+        ] {
+            let values = parse_env_file(&format!("A={text}\nexport\tB=\"2\"\n")).unwrap();
+            assert_eq!((values["A"].as_str(), values["B"].as_str()), (expected, "2"), "{text}");
+        }
+        for text in ["\"x\" hunter2", "'x'; hunter2", "\"x\"#hunter2"] {
+            let error = format!("{:#}", parse_env_file(&format!("A={text}\nB=\"2\"\n")).unwrap_err());
+            assert!(error.contains("line 1") && error.contains("closing quote"), "{error}");
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! `skein status`: shows the cluster's nodes, or one app.
+
+use clap::Args;
+use skein_api_client::Client;
+use skein_api_types::NodeJson;
+use skein_api_types::certificates::ExpiringJson;
+use skein_model::AppName;
+
+use super::ctx::Ctx;
+use super::out::{self, Table};
+use super::{ips, machines};
+
+/// The arguments of `skein status`.
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// This app's Machines and addresses; without it the cluster's nodes
+    #[arg(short, long)]
+    app: Option<AppName>,
+}
+
+pub(crate) async fn run(args: StatusArgs, ctx: &Ctx) -> anyhow::Result<()> {
+    let client = ctx.client()?;
+    match args.app {
+        Some(app) => print_app(&client, app, ctx).await,
+        None => print_cluster(&client, ctx).await,
+    }
+}
+
+async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
+    let status = client.status().await?;
+    let nodes = client.nodes().await?;
+    if ctx.json {
+        return out::json(&serde_json::json!({ "status": status, "nodes": nodes }));
+    }
+    out::data(&format!(
+        "skein {}, cluster {}, {} isolation, seen from {} in {}\n",
+        status.version, status.cluster, status.isolation, status.node, status.region
+    ))?;
+    nodes_table(&nodes).print()?;
+    for certificate in &status.expiring {
+        let ExpiringJson { hostname, app, expires_at, source } = certificate;
+        let next = source.remedy(hostname, app);
+        out::note(&format!("the certificate of {hostname} (app {app}) ends on {expires_at}; {next}"));
+    }
+    Ok(())
+}
+
+/// A table of nodes.
+pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
+    let mut table = Table::new(&["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API"]);
+    for node in nodes {
+        table.row([
+            node.name.to_string(),
+            node.region.to_string(),
+            state(node).to_owned(),
+            node.machines.to_string(),
+            format!("{:.1} ms", node.rtt_ms),
+            node.trouble
+                .as_ref()
+                .map_or_else(|| node.registry.clone(), |trouble| format!("{}: {trouble}", node.registry)),
+            format!("http://{}", node.api),
+        ]);
+    }
+    table
+}
+
+fn state(node: &NodeJson) -> &'static str {
+    match (node.alive, node.suspect, node.draining) {
+        (false, _, _) => "dead",
+        (true, true, _) => "suspect",
+        (true, false, true) => "draining",
+        (true, false, false) => "alive",
+    }
+}
+
+async fn print_app(client: &Client, app: AppName, ctx: &Ctx) -> anyhow::Result<()> {
+    let app_json = client.app(&app).untyped().await?;
+    let machines_of_app = machines::list(client, &app).await?;
+    let addresses = client.ips(&app).await?.ips;
+    if ctx.json {
+        return out::json(
+            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses }),
+        );
+    }
+    let text = |name: &str| app_json[name].as_str().unwrap_or_default().to_owned();
+    let org = app_json["organization"]["slug"].as_str().unwrap_or_default();
+    let status = text("status");
+    out::data(&format!("{app}: {status}, organization {org}, network {}\n", text("network")))?;
+    let machines_with_app: Vec<_> =
+        machines_of_app.into_iter().map(|machine| (app.clone(), machine)).collect();
+    machines::table(&machines_with_app).print()?;
+    machines::print_errors(&machines_with_app)?;
+    out::data("")?;
+    ips::table(&addresses).print()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_state_is_the_worst_known_one() {
+        let node = |alive, suspect, draining| NodeJson {
+            number: skein_model::NodeNumber(1),
+            name: "iad-1".parse().unwrap(),
+            region: "iad".parse().unwrap(),
+            alive,
+            draining,
+            suspect,
+            registry: "leader".into(),
+            trouble: None,
+            machines: 2,
+            rtt_ms: 0.04,
+            api: "127.0.0.1:9".parse().unwrap(),
+        };
+        assert_eq!(state(&node(false, true, true)), "dead");
+        assert_eq!(state(&node(true, true, true)), "suspect");
+        assert_eq!(state(&node(true, false, true)), "draining");
+        let lines = nodes_table(&[node(true, false, false)]).lines();
+        assert_eq!(lines[0], "NODE   REGION  STATE  MACHINES  RTT     REGISTRY  API");
+        assert_eq!(lines[1], "iad-1  iad     alive  2         0.0 ms  leader    http://127.0.0.1:9");
+    }
+}

@@ -1,0 +1,103 @@
+//! A testbed inside the process of another command. The testbed ends with that process, even if the process is killed.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use skein_api_types::ClusterJson;
+use skein_machine::OWN_PROGRAM;
+use skein_machine::isolation::choose;
+use skein_model::AppName;
+use skein_model::isolation::IsolationChoice;
+use skein_testbed::{
+    AcmeOptions, ClusterName, Front, Home, Latency, LaunchOptions, NodeSpec, Progress, Testbed, TestbedError,
+};
+
+use super::{demo, descriptors};
+use crate::ctx::testbed_client;
+use crate::deploy::Deploy;
+
+/// The maximum number of running testbeds whose names differ only in the added number.
+const MAX_CLUSTERS: u32 = 100;
+/// An address of this computer at which no name server answers. Such a testbed orders no certificates.
+const NO_RESOLVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9);
+
+/// A running testbed.
+pub(crate) struct EmbeddedCluster {
+    testbed: Testbed,
+    _front: Front,
+}
+
+/// What to launch.
+pub(crate) struct EmbeddedOptions {
+    /// The name. If a testbed of this name runs already, a number is added.
+    pub(crate) name: &'static str,
+    pub(crate) nodes: Vec<NodeSpec>,
+    pub(crate) latency: Latency,
+    pub(crate) isolation: IsolationChoice,
+    /// The program that each node runs until its first restart; `None` for this program.
+    pub(crate) upgrade_from: Option<PathBuf>,
+    pub(crate) progress: Progress,
+}
+
+/// Prepares this process for being the parent of nodes.
+pub(crate) fn prepare_process() -> anyhow::Result<()> {
+    descriptors::close_all_on_exec().context("keep the launcher's open files from the nodes")?;
+    skein_cluster::descriptors::raise_limit().context("raise the limit of open files")?;
+    skein_testbed::adopt_orphans().context("become the parent of dead nodes' remaining processes")
+}
+
+impl EmbeddedCluster {
+    /// Launches a testbed without apps. Returns when every node sees all nodes.
+    pub(crate) async fn launch(home: &Home, options: EmbeddedOptions) -> anyhow::Result<Self> {
+        let EmbeddedOptions { name, nodes, latency, isolation, upgrade_from, progress } = options;
+        let chosen = choose(isolation, OWN_PROGRAM.as_ref()).await;
+        let isolation = chosen.map_err(|error| anyhow::anyhow!("{error}; {}", error.remedy()))?.isolation;
+        for number in 1..=MAX_CLUSTERS {
+            let name = if number == 1 { name.to_owned() } else { format!("{name}-{number}") };
+            let name: ClusterName = name.parse()?;
+            if home.cluster(&name).holder().is_some() {
+                continue;
+            }
+            let options = LaunchOptions {
+                name,
+                nodes: nodes.clone(),
+                exe: std::env::current_exe().context("find this program")?,
+                upgrade_from: upgrade_from.clone(),
+                prepare: skein_cluster::descriptors::restore_limits,
+                latency,
+                isolation,
+                trace_sample: None,
+                otlp: Vec::new(),
+                acme: AcmeOptions { resolvers: vec![NO_RESOLVER.into()], ..AcmeOptions::default() },
+                egress_addresses: Vec::new(),
+                log: None,
+            };
+            match Testbed::launch(home, options, progress.clone()).await {
+                // Another command has taken the name in the meantime.
+                Err(TestbedError::Lock(skein_testbed::LockError::Held { .. })) => {}
+                Err(error) => return Err(error.into()),
+                Ok(testbed) => {
+                    let faults = skein_chaos::Faults::new(testbed.clone());
+                    let front = Front::serve(&testbed, skein_chaos::router(faults))?;
+                    return Ok(Self { testbed, _front: front });
+                }
+            }
+        }
+        anyhow::bail!("{MAX_CLUSTERS} clusters named {name} run already; `skein down --name {name}` ends one")
+    }
+
+    /// The addresses and the token of the testbed.
+    pub(crate) fn describe(&self) -> ClusterJson {
+        self.testbed.describe()
+    }
+
+    /// Deploys an app. Returns when every node can route requests to each Machine.
+    pub(crate) async fn deploy(&self, deploy: Deploy) -> anyhow::Result<AppName> {
+        demo::deploy(&self.testbed, &testbed_client(&self.describe())?, deploy).await
+    }
+
+    /// Ends all processes in order, and removes the directory.
+    pub(crate) async fn down(self) -> anyhow::Result<()> {
+        Ok(self.testbed.down().await?)
+    }
+}

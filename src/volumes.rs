@@ -1,0 +1,170 @@
+//! `skein volumes`: manages volumes, which are persistent directories for the files of Machines.
+
+mod snapshots;
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use serde::Serialize;
+use skein_api_types::machines::UNREACHABLE;
+use skein_api_types::volumes::{CreateVolume, VolumeJson};
+use skein_model::{MachineId, SnapshotId, VolumeId, VolumeName};
+
+use super::app_arg::AppArg;
+use super::ctx::Ctx;
+use super::out::{self, Confirmed, Table};
+
+/// The subcommands of `skein volumes`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum VolumesCommand {
+    /// Creates a volume
+    Create {
+        /// The volume's name, such as data
+        name: VolumeName,
+        #[command(flatten)]
+        app: AppArg,
+        /// The region [default: chosen by Skein]
+        #[arg(short, long)]
+        region: Option<String>,
+        /// The size in GB, which is reported but not enforced
+        #[arg(short, long, default_value_t = 1)]
+        size: u32,
+        /// Restores the files of this snapshot, on the snapshot's node
+        #[arg(long, value_name = "ID", conflicts_with = "region")]
+        snapshot_id: Option<SnapshotId>,
+    },
+    /// Creates a volume with the files of another volume, on the same node
+    Fork {
+        /// The id of the volume to copy
+        id: VolumeId,
+        /// The name of the new volume [default: the name of the copied one]
+        #[arg(short, long)]
+        name: Option<VolumeName>,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Copies of volumes: create, list
+    #[command(subcommand)]
+    Snapshots(snapshots::SnapshotsCommand),
+    /// Lists volumes
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Shows a volume
+    Show {
+        /// The id of the volume
+        id: VolumeId,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Destroys volumes with the files on them
+    #[command(visible_alias = "delete")]
+    Destroy {
+        /// The ids of the volumes
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<VolumeId>,
+        #[command(flatten)]
+        app: AppArg,
+        #[command(flatten)]
+        confirmed: Confirmed,
+    },
+}
+
+/// The members of a volume that the commands print.
+#[derive(Debug, Serialize)]
+struct VolumeRow {
+    id: VolumeId,
+    name: VolumeName,
+    state: String,
+    region: String,
+    /// The node that has the volume.
+    zone: String,
+    size_gb: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attached_machine_id: Option<MachineId>,
+    #[serde(skip)]
+    host_status: String,
+    created_at: String,
+}
+
+impl From<VolumeJson> for VolumeRow {
+    fn from(volume: VolumeJson) -> Self {
+        let region = volume.region.map(|region| region.to_string()).unwrap_or_default();
+        let zone = volume.zone.map(|node| node.to_string()).unwrap_or_default();
+        let VolumeJson { id, name, state, size_gb, attached_machine_id, host_status, created_at, .. } =
+            volume;
+        Self { id, name, state, region, zone, size_gb, attached_machine_id, host_status, created_at }
+    }
+}
+
+pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()> {
+    let client = ctx.client()?;
+    match command {
+        VolumesCommand::Create { name, app, region, size, snapshot_id } => {
+            let (name, snapshot_id) = (name.to_string(), snapshot_id.map(|id| id.to_string()));
+            let request =
+                CreateVolume { name, region, size_gb: Some(size), snapshot_id, ..CreateVolume::default() };
+            let volume = VolumeRow::from(client.create_volume(&app.name()?, &request).await?);
+            client.barrier().await?;
+            if ctx.json { out::json(&volume) } else { table(&[volume]).print() }
+        }
+        VolumesCommand::Fork { id, name, app } => {
+            let app = app.name()?;
+            let volume = client.volume(&app, &id).await?;
+            let request = CreateVolume {
+                name: name.unwrap_or(volume.name).to_string(),
+                size_gb: Some(volume.size_gb),
+                source_volume_id: Some(id.to_string()),
+                ..CreateVolume::default()
+            };
+            let fork = VolumeRow::from(client.create_volume(&app, &request).await?);
+            client.barrier().await?;
+            if ctx.json { out::json(&fork) } else { table(&[fork]).print() }
+        }
+        VolumesCommand::Snapshots(command) => snapshots::run(command, &client, ctx.json).await,
+        VolumesCommand::List { app } => {
+            let volumes = client.volumes(&app.name()?).await?;
+            let volumes: Vec<_> = volumes.into_iter().map(VolumeRow::from).collect();
+            if ctx.json { out::json(&volumes) } else { table(&volumes).print() }
+        }
+        VolumesCommand::Show { id, app } => {
+            let volume = VolumeRow::from(client.volume(&app.name()?, &id).await?);
+            if ctx.json { out::json(&volume) } else { table(&[volume]).print() }
+        }
+        VolumesCommand::Destroy { ids, app, confirmed } => {
+            let app = app.name()?;
+            let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
+            if !confirmed
+                .confirm_irreversible(&format!("This destroys {} and all files there.", names.join(", ")))?
+            {
+                return Ok(());
+            }
+            for id in ids {
+                client.destroy_volume(&app, &id).await.with_context(|| format!("destroy {id}"))?;
+                out::note(&format!("{id} is destroyed"));
+            }
+            Ok(client.barrier().await?)
+        }
+    }
+}
+
+fn table(volumes: &[VolumeRow]) -> Table {
+    let mut table = Table::new(&["ID", "NAME", "SIZE", "REGION", "NODE", "MACHINE", "CREATED"]);
+    for volume in volumes {
+        table.row([
+            volume.id.to_string(),
+            volume.name.to_string(),
+            format!("{} GB", volume.size_gb),
+            volume.region.clone(),
+            volume.zone.clone(),
+            match volume.attached_machine_id {
+                Some(machine) => machine.to_string(),
+                None if volume.host_status == UNREACHABLE => "unknown".to_owned(),
+                None => String::new(),
+            },
+            volume.created_at.clone(),
+        ]);
+    }
+    table
+}
