@@ -18,6 +18,7 @@ pub(crate) mod machine_network;
 pub(crate) mod metrics;
 pub(crate) mod proxy_header_error;
 pub(crate) mod starts;
+pub(crate) mod stream_wrapper;
 pub(crate) mod subtask_waker;
 pub(crate) mod tickets;
 pub(crate) mod trace;

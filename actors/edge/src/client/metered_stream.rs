@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::client::connection::Connection;
 use crate::client::refused_head;
 use crate::protocol::head_scanner::{HeadFault, HeadScanner};
+use crate::shared::stream_wrapper::delegate_to_stream;
 
 /// A stream whose bytes are counted for its connection.
 #[derive(Debug)]
@@ -107,21 +108,7 @@ impl<S> MeteredStream<S> {
 }
 
 impl<S: Stream> Stream for MeteredStream<S> {
-    fn set_reset_on_drop(&mut self, resets: bool) {
-        self.stream.set_reset_on_drop(resets);
-    }
-
-    fn unacknowledged(&self) -> Option<usize> {
-        self.stream.unacknowledged()
-    }
-
-    fn enable_keep_alive(&mut self) {
-        self.stream.enable_keep_alive();
-    }
-
-    fn check(&mut self) -> io::Result<()> {
-        self.stream.check()
-    }
+    delegate_to_stream!();
 }
 
 impl<S: AsyncWrite + Unpin> MeteredStream<S> {

@@ -10,6 +10,8 @@ use hyper_util::rt::TokioIo;
 use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::shared::stream_wrapper::delegate_to_stream;
+
 /// A connection after an upgrade.
 #[derive(Debug)]
 pub(crate) struct UpgradedStream<S> {
@@ -28,21 +30,7 @@ impl<S: Stream + 'static> UpgradedStream<S> {
 }
 
 impl<S: Stream> Stream for UpgradedStream<S> {
-    fn set_reset_on_drop(&mut self, resets: bool) {
-        self.stream.set_reset_on_drop(resets);
-    }
-
-    fn unacknowledged(&self) -> Option<usize> {
-        self.stream.unacknowledged()
-    }
-
-    fn enable_keep_alive(&mut self) {
-        self.stream.enable_keep_alive();
-    }
-
-    fn check(&mut self) -> io::Result<()> {
-        self.stream.check()
-    }
+    delegate_to_stream!();
 }
 
 impl<S: Stream> AsyncRead for UpgradedStream<S> {

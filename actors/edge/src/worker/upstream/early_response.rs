@@ -11,6 +11,8 @@ use std::task::{Context, Poll};
 use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::shared::stream_wrapper::delegate_to_stream;
+
 /// A connection to a server whose response can be read after a write has failed.
 #[derive(Debug)]
 pub(crate) struct EarlyResponseStream<S, G = ()> {
@@ -48,21 +50,7 @@ impl<S, G> EarlyResponseStream<S, G> {
 }
 
 impl<S: Stream, G: Send + Unpin> Stream for EarlyResponseStream<S, G> {
-    fn set_reset_on_drop(&mut self, resets: bool) {
-        self.stream.set_reset_on_drop(resets);
-    }
-
-    fn unacknowledged(&self) -> Option<usize> {
-        self.stream.unacknowledged()
-    }
-
-    fn enable_keep_alive(&mut self) {
-        self.stream.enable_keep_alive();
-    }
-
-    fn check(&mut self) -> io::Result<()> {
-        self.stream.check()
-    }
+    delegate_to_stream!();
 }
 
 impl<S: AsyncRead + Unpin, G: Unpin> AsyncRead for EarlyResponseStream<S, G> {
