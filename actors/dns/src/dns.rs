@@ -6,51 +6,17 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::{LowerName, Name};
 use hickory_server::server::Request;
 use skein_cluster::{SnapshotReader, clock};
-use skein_model::NetworkId;
 use skein_model::node_faults::DnsFaults;
-use skein_model::sixpn::PrivateAddress;
 use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::tls::is_local;
 
 use crate::answer::{Answer, Kind, NameServer, QueryContext, Question};
+use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
 use crate::message::{self, InvalidQuery, Reply};
 use crate::waiting::{WaitingQueries, WaitingQuery};
 use crate::{Upstream, answer as dns};
-
-/// The client that sent a query. It determines which names the answer can contain, and each client has its own limit
-/// of waiting queries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum DnsClient {
-    /// A Machine or WireGuard peer, known by the interface or tunnel that the query came from. It sees its own network.
-    Member(PrivateAddress),
-    /// A program on this computer, or a user of `skein dig`, that may see this network.
-    Network(NetworkId),
-    /// Any client, on a public port. Such clients see only the cluster's base domain, and their queries are
-    /// never forwarded to upstream servers.
-    Public,
-}
-
-impl DnsClient {
-    /// The private network whose names the client sees.
-    fn network(self) -> Option<NetworkId> {
-        match self {
-            Self::Member(address) => Some(address.network),
-            Self::Network(network) => Some(network),
-            Self::Public => None,
-        }
-    }
-}
-
-/// The transport of a query, which determines the maximum length of the response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
-    /// UDP datagrams.
-    Udp,
-    /// TCP. Each message is preceded by its length.
-    Tcp,
-}
 
 /// The configuration of the DNS server.
 #[derive(Debug, Clone)]

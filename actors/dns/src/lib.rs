@@ -8,6 +8,7 @@
 pub mod answer;
 
 mod ask;
+mod client;
 mod counters;
 mod dns;
 mod message;
@@ -16,6 +17,7 @@ mod upstream;
 mod waiting;
 
 pub use ask::{QueryResult, QueryType};
-pub use dns::{Dns, DnsClient, DnsConfig, Transport};
+pub use client::{DnsClient, Transport};
+pub use dns::{Dns, DnsConfig};
 pub use socket::{Sockets, serve};
 pub use upstream::{Upstream, UpstreamError};

@@ -15,15 +15,13 @@ use std::time::Duration;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use servers::{Servers, SystemServers};
+pub use servers::UpstreamError;
+use servers::{Servers, SystemServers, TIMEOUT};
 use skein_model::node_faults::DnsFaults;
 use tokio::time::timeout;
 
 use crate::message::Reply;
 
-/// The timeout for a query, including the lookups for the targets of CNAMEs. Most clients repeat their query
-/// after 5 seconds. Answers that arrived before the timeout are then in the cache.
-const TIMEOUT: Duration = Duration::from_millis(4_500);
 /// The maximum number of further lookups for the targets of CNAMEs. A response can contain several CNAMEs, so
 /// a chain may be longer.
 const MAX_TARGET_LOOKUPS: usize = 8;
@@ -52,17 +50,6 @@ impl From<Source> for Upstream {
     fn from(source: Source) -> Self {
         Self { source, delay_ms: Arc::default() }
     }
-}
-
-/// The reason why the upstream servers cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum UpstreamError {
-    /// `/etc/resolv.conf` cannot be used.
-    #[error("this computer's resolver configuration can't be used: {0}; set `dns.upstreams` in node.toml")]
-    System(NetError),
-    /// The resolver cannot be initialized.
-    #[error("create the resolver for upstream DNS servers")]
-    Setup(#[source] NetError),
 }
 
 impl Upstream {

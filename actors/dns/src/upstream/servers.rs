@@ -18,8 +18,9 @@ use skein_cluster::clock;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{TIMEOUT, UpstreamError};
-
+/// The timeout for a query, including the lookups for the targets of CNAMEs. Most clients repeat their query
+/// after 5 seconds. Answers that arrived before the timeout are then in the cache.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(4_500);
 /// The time that a server has for its answer before the next server is asked too.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(250);
 /// The time that a server has for its answer to a query with EDNS, until it has answered one. Some servers
@@ -37,6 +38,17 @@ const MAX_IN_FLIGHT_PER_CONNECTION: usize = 4_096;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// How often [`RESOLV_CONF`] is checked for changes, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 1_000;
+
+/// The reason why the upstream servers cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum UpstreamError {
+    /// `/etc/resolv.conf` cannot be used.
+    #[error("this computer's resolver configuration can't be used: {0}; set `dns.upstreams` in node.toml")]
+    System(NetError),
+    /// The resolver cannot be initialized.
+    #[error("create the resolver for upstream DNS servers")]
+    Setup(#[source] NetError),
+}
 
 /// Upstream servers and their cached answers.
 pub(super) struct Servers {

@@ -9,7 +9,8 @@ use skein_model::id::{NetworkId, NodeNumber};
 use skein_model::sixpn::{GLOBAL_SERVICES, GLOBAL_SERVICES_V6, NAMESERVER, PrivateAddress, server};
 use smoltcp::wire::{Ipv4Packet, Ipv6Packet};
 
-use super::probe::NETWORK;
+/// The network of the nodes themselves. The networks of apps begin with 1.
+pub const NETWORK: NetworkId = NetworkId(0);
 
 /// The sender of a packet, as known from the interface or tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

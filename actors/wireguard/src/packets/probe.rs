@@ -7,14 +7,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use skein_model::id::{NetworkId, NodeNumber};
+use skein_model::id::NodeNumber;
 use skein_model::sixpn::PrivateAddress;
 
+pub use super::packet::NETWORK;
 use super::reply;
 use super::transport::{TransportPacket, read as parse};
 
-/// The network of the nodes themselves. The networks of apps begin with 1.
-pub const NETWORK: NetworkId = NetworkId(0);
 /// The interval between probes.
 pub const INTERVAL: Duration = Duration::from_millis(500);
 /// The time without probes after which packets count as lost, in milliseconds. With a random loss of 5%, this
