@@ -1,7 +1,7 @@
 //! Tests of the answers to questions of Machines, WireGuard peers and public clients.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
