@@ -1,12 +1,12 @@
 //! Answers DNS queries, from the bytes of a query to the bytes of the response.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use arc_swap::ArcSwap;
 use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::{LowerName, Name};
 use hickory_server::server::Request;
 use skein_cluster::{SnapshotReader, clock};
-use skein_model::node_faults::DnsFaults;
 use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::tls::is_local;
@@ -15,6 +15,7 @@ use crate::answer::{Answer, Kind, NameServer, QueryContext, Question};
 use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
 use crate::message::{self, InvalidQuery, Reply};
+use crate::upstream::Forwarder;
 use crate::waiting::{WaitingQueries, WaitingQuery};
 use crate::{Upstream, answer as dns};
 
@@ -37,8 +38,8 @@ impl Default for DnsConfig {
     }
 }
 
-/// The DNS server of a node. Its callers receive the queries and send the responses. It opens sockets only to ask
-/// upstream servers. Cloning is cheap.
+/// Answers the DNS queries of a node. Its callers receive the queries and send the responses. Names outside the
+/// cluster are resolved only while a [`DnsServer`](crate::DnsServer) runs. Cloning is cheap.
 #[derive(Clone)]
 pub struct Dns(Arc<Inner>);
 
@@ -46,6 +47,8 @@ struct Inner {
     config: DnsConfig,
     reader: SnapshotReader,
     proximity: Arc<dyn Proximity + Send + Sync>,
+    /// It can't be upgraded while no DNS actor runs.
+    forwarder: ArcSwap<Weak<Forwarder>>,
     waiting: WaitingQueries,
     counters: Counters,
 }
@@ -72,7 +75,8 @@ impl Dns {
         proximity: Arc<dyn Proximity + Send + Sync>,
     ) -> Self {
         let waiting = WaitingQueries::new(config.max_waiting_per_client);
-        Self(Arc::new(Inner { config, reader, proximity, waiting, counters: Counters::default() }))
+        let (forwarder, counters) = (ArcSwap::default(), Counters::default());
+        Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters }))
     }
 
     /// Returns the response to a query, or `None` if the query must not be answered or the response can't be
@@ -84,11 +88,13 @@ impl Dns {
         }
     }
 
-    /// Replaces the injected faults of the upstream servers.
-    pub fn set_upstream_faults(&self, faults: DnsFaults) {
-        if let Some(upstream) = &self.0.config.upstream {
-            upstream.set_faults(faults);
-        }
+    pub(crate) fn upstream(&self) -> Option<&Upstream> {
+        self.0.config.upstream.as_ref()
+    }
+
+    /// Lets queries use the actor's forwarder for as long as it exists.
+    pub(crate) fn use_forwarder(&self, forwarder: &Arc<Forwarder>) {
+        self.0.forwarder.store(Arc::new(Arc::downgrade(forwarder)));
     }
 
     /// Returns the number of queries by outcome, in the Prometheus text format.
@@ -164,16 +170,18 @@ impl Dns {
         let refuse = |code, outcome| {
             QueryStep::Done(self.finish(&request, &Reply::code(code), transport, client, outcome))
         };
-        let upstream = match (client.network(), &self.0.config.upstream) {
-            (Some(_), Some(upstream)) => upstream.clone(),
-            (None, _) | (_, None) => return refuse(ResponseCode::Refused, Outcome::Refused),
+        if client.network().is_none() || self.0.config.upstream.is_none() {
+            return refuse(ResponseCode::Refused, Outcome::Refused);
+        }
+        let Some(forwarder) = self.0.forwarder.load().upgrade() else {
+            return refuse(ResponseCode::ServFail, Outcome::Failed);
         };
         let Some(waiting) = self.0.waiting.add(client) else {
             return refuse(ResponseCode::ServFail, Outcome::Busy);
         };
         QueryStep::Forward(Box::new(Forward {
             dns: self.clone(),
-            upstream,
+            forwarder,
             request,
             client,
             transport,
@@ -200,7 +208,7 @@ impl Dns {
 /// A query that must be forwarded to upstream servers.
 pub(crate) struct Forward {
     dns: Dns,
-    upstream: Upstream,
+    forwarder: Arc<Forwarder>,
     request: Request,
     client: DnsClient,
     transport: Transport,
@@ -216,7 +224,7 @@ impl Forward {
             self.dns.decide(&name, Kind::Other, 0, self.client) != Answer::NotInZone
         };
         let begun = clock::now();
-        let reply = self.upstream.ask(query.original().name().clone(), query.query_type(), is_own).await;
+        let reply = self.forwarder.ask(query.original().name().clone(), query.query_type(), is_own).await;
         self.dns.0.counters.forwarded.add(clock::now() - begun);
         let failed = reply.code == ResponseCode::ServFail;
         let outcome = if failed { Outcome::Failed } else { Outcome::Forwarded };

@@ -3,10 +3,12 @@
 //!
 //! [`crate::answer`] decides the answers. This crate reads and writes packets and forwards queries to
 //! upstream servers. [`Dns::answer`] takes the bytes of a query and needs no socket: the router of the
-//! private network calls it for Machines and WireGuard peers. [`serve`] answers on a port of this computer.
+//! private network calls it for Machines and WireGuard peers. An actor ([`DnsServer`]) owns the
+//! ports of this computer, the upstream servers and their cache.
 
 pub mod answer;
 
+mod actor;
 mod ask;
 mod client;
 mod counters;
@@ -16,8 +18,9 @@ mod socket;
 mod upstream;
 mod waiting;
 
+pub use actor::DnsServer;
 pub use ask::{QueryResult, QueryType};
 pub use client::{DnsClient, Transport};
 pub use dns::{Dns, DnsConfig};
-pub use socket::{Sockets, serve};
+pub use socket::Sockets;
 pub use upstream::{Upstream, UpstreamError};

@@ -9,7 +9,6 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use crate::dns::QueryStep;
 use crate::{Dns, DnsClient, Transport};
@@ -64,33 +63,16 @@ impl Sockets {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
-
-    /// Duplicates the sockets, so that the server can be restarted on them.
-    ///
-    /// # Errors
-    /// If this process cannot open more files.
-    pub fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { udp: self.udp.try_clone()?, tcp: self.tcp.try_clone()? })
-    }
 }
 
-/// Answers queries on these sockets until cancelled. All queries belong to `client`.
+/// Answers queries on these sockets for ever. All queries belong to `client`.
 ///
 /// # Errors
 /// If the sockets cannot be used.
-pub async fn serve(
-    dns: Dns,
-    sockets: Sockets,
-    client: DnsClient,
-    cancel: CancellationToken,
-) -> io::Result<()> {
-    let udp = UdpSocket::from_std(sockets.udp)?;
-    let tcp = TcpListener::from_std(sockets.tcp)?;
-    tokio::select! {
-        () = cancel.cancelled() => {}
-        () = serve_udp(&dns, Arc::new(udp), client) => {}
-        () = serve_tcp(&dns, &tcp, client) => {}
-    }
+pub(crate) async fn serve(dns: &Dns, sockets: &Sockets, client: DnsClient) -> io::Result<()> {
+    let udp = UdpSocket::from_std(sockets.udp.try_clone()?)?;
+    let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
+    tokio::join!(serve_udp(dns, Arc::new(udp), client), serve_tcp(dns, &tcp, client));
     Ok(())
 }
 

@@ -4,19 +4,20 @@
 //! response ends with a CNAME, this module asks for its target. A chain ends at a name that this cluster is
 //! responsible for: private names never leave the node, and records for them are never accepted from outside.
 
+mod resolv_conf;
 mod servers;
 
-use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-pub use servers::UpstreamError;
-use servers::{Servers, SystemServers, TIMEOUT};
+pub(crate) use resolv_conf::ResolvConf;
+use servers::{Servers, TIMEOUT};
+pub use servers::{Upstream, UpstreamError};
 use skein_model::node_faults::DnsFaults;
 use tokio::time::timeout;
 
@@ -26,47 +27,22 @@ use crate::message::Reply;
 /// a chain may be longer.
 const MAX_TARGET_LOOKUPS: usize = 8;
 
-/// Upstream servers, which resolve public names. Clones share their state.
-#[derive(Clone)]
-pub struct Upstream {
-    source: Source,
+/// Sends queries to the upstream servers, and caches their answers. The DNS actor owns and changes it, and queries
+/// only use it.
+pub(crate) struct Forwarder {
+    servers: ArcSwap<Servers>,
     /// The delay that `skein chaos` adds to the servers' answers, in milliseconds.
-    delay_ms: Arc<AtomicU64>,
+    delay_ms: AtomicU64,
 }
 
-#[derive(Clone)]
-enum Source {
-    Configured(Arc<Servers>),
-    System(Arc<SystemServers>),
-}
-
-impl fmt::Debug for Upstream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Upstream")
-    }
-}
-
-impl From<Source> for Upstream {
-    fn from(source: Source) -> Self {
-        Self { source, delay_ms: Arc::default() }
-    }
-}
-
-impl Upstream {
-    /// Uses these servers.
-    ///
-    /// # Errors
-    /// [`UpstreamError::Setup`].
-    pub fn new(servers: &[SocketAddr]) -> Result<Self, UpstreamError> {
-        Ok(Source::Configured(Arc::new(Servers::from_addresses(servers)?)).into())
+impl Forwarder {
+    pub(crate) fn new(upstream: &Upstream) -> Self {
+        Self { servers: ArcSwap::from_pointee(Servers::new(upstream)), delay_ms: AtomicU64::new(0) }
     }
 
-    /// Uses the servers in this computer's `/etc/resolv.conf`, and follows changes of the file.
-    ///
-    /// # Errors
-    /// [`UpstreamError`].
-    pub fn system() -> Result<Self, UpstreamError> {
-        Ok(Source::System(Arc::new(SystemServers::load()?)).into())
+    /// Replaces the servers, and empties the cache.
+    pub(crate) fn set_upstream(&self, upstream: &Upstream) {
+        self.servers.store(Arc::new(Servers::new(upstream)));
     }
 
     /// Replaces the injected faults of the servers.
@@ -96,10 +72,7 @@ impl Upstream {
         is_own: impl Fn(&Name) -> bool + Send,
     ) -> Reply {
         let delay = Duration::from_millis(self.delay_ms.load(Ordering::Relaxed));
-        let servers = match &self.source {
-            Source::Configured(servers) => Arc::clone(servers),
-            Source::System(system) => system.current(),
-        };
+        let servers = self.servers.load_full();
         let mut answers = Vec::new();
         for _ in 0..=MAX_TARGET_LOOKUPS {
             match servers.lookup(name, kind, delay).await {

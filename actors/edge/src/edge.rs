@@ -1,12 +1,13 @@
 //! [`Edge`] is the handle of a node's edge and worker. It opens listeners, serves requests that other nodes
-//! send, drains, and renders the metrics. Each listener runs as a supervised actor.
+//! send, drains, and renders the metrics. Listeners and connection handlers are actors below its supervisor.
 
 mod activity;
+mod connection_handler;
 mod datagrams;
 mod listener;
+mod ports;
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -25,21 +26,20 @@ use skein_routing::explain::{RequestRecord, RequestRef};
 use skein_routing::replay::cache::invalidation::is_bounded;
 use skein_supervise::SupervisorMessage;
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 
-use crate::client::accept::{AcceptTask, Connections, PublicAddress, accept};
+use crate::client::accept::{AcceptTask, PublicAddress};
 use crate::client::config_wait;
-use crate::edge::listener::{ListenerArguments, ListenerHandle, ListenerTask, StartTask};
+use crate::edge::connection_handler::HandlerHandle;
+use crate::edge::listener::{ListenerHandle, Port};
+use crate::edge::ports::{TcpPort, listen};
 use crate::peer::serve;
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;
 use crate::shared::config::EdgeConfig;
 use crate::udp::UdpServices;
-
-/// The listen backlog: the maximum number of connections that wait in the kernel to be accepted.
-const BACKLOG: i32 = 4096;
 
 /// Why a public address was not mapped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -79,17 +79,41 @@ pub struct Edge(Arc<EdgeParts>);
 struct EdgeParts {
     state: Arc<ProxyState>,
     supervisor: OnceCell<ActorRef<SupervisorMessage>>,
-    /// Maps each public address to the local address of its listener.
-    mapped: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
-    /// As `mapped`, for the listeners whose connections all begin with a PROXY header.
-    mapped_with_header: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
+    /// One for each thread that handles requests.
+    handlers: Vec<HandlerHandle>,
+    listeners: Mutex<Listeners>,
     udp: Arc<UdpServices>,
-    mapped_udp: Mutex<BTreeMap<SocketAddr, (SocketAddr, ListenerHandle)>>,
-    /// Addresses opened by [`Edge::listen`], where a connection's own destination is its public address.
-    /// `None` after shutdown.
-    open: Mutex<Option<BTreeMap<SocketAddr, ListenerHandle>>>,
     /// Set by [`Edge::disable_keep_alive`].
     is_keep_alive_disabled: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Listeners {
+    open: BTreeMap<ListenerKey, ListenerHandle>,
+    is_shutting_down: bool,
+}
+
+/// What a listener is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ListenerKey {
+    /// The connections to this public address.
+    Mapped(SocketAddr),
+    /// The connections to this public address that begin with a PROXY header.
+    WithProxyHeader(SocketAddr),
+    /// The connections to this local address. Their own destination is their public address.
+    Bound(SocketAddr),
+    /// The datagrams to this public address.
+    Udp(SocketAddr),
+}
+
+impl ListenerKey {
+    fn actor_name(self) -> String {
+        match self {
+            Self::Mapped(address) | Self::Bound(address) => format!("listener tcp {address}"),
+            Self::WithProxyHeader(address) => format!("listener tcp {address} with PROXY headers"),
+            Self::Udp(address) => format!("listener udp {address}"),
+        }
+    }
 }
 
 impl Edge {
@@ -105,12 +129,10 @@ impl Edge {
         let state = Arc::new(ProxyState::new(config, reader, local, backhaul, peers, regions));
         Self(Arc::new(EdgeParts {
             udp: Arc::new(UdpServices::new(Arc::clone(&state))),
-            mapped_udp: Mutex::default(),
+            handlers: (0..state.config.cores.len().max(1)).map(HandlerHandle::new).collect(),
             state,
             supervisor: OnceCell::new(),
-            mapped: Mutex::default(),
-            mapped_with_header: Mutex::default(),
-            open: Mutex::new(Some(BTreeMap::new())),
+            listeners: Mutex::default(),
             is_keep_alive_disabled: AtomicBool::new(false),
         }))
     }
@@ -122,9 +144,9 @@ impl Edge {
     /// # Errors
     /// [`MapError`].
     pub async fn map(&self, public: SocketAddr, bind: Option<SocketAddr>) -> Result<SocketAddr, MapError> {
-        let mut mapped = self.0.mapped.lock().await;
-        if let Some(bound) = mapped.get(&public) {
-            return Ok(*bound);
+        let (key, mut listeners) = (ListenerKey::Mapped(public), self.0.listeners.lock().await);
+        if let Some(listener) = listeners.open.get(&key) {
+            return Ok(listener.bound);
         }
         let (v4, v6): (SocketAddr, SocketAddr) =
             ((Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into());
@@ -137,8 +159,8 @@ impl Edge {
         };
         let socket = socket.map_err(bind_error)?;
         let bound = socket.local_addr().map_err(bind_error)?;
-        self.start_tcp_listener(PublicAddress::Fixed(public), public, socket, false).await?;
-        mapped.insert(public, bound);
+        let port = self.tcp_port(PublicAddress::Fixed(public), socket, false);
+        self.start_listener(&mut listeners, key, port, bound).await?;
         if public.port() == 443 {
             self.0.state.https_ports.rcu(|ports| {
                 let mut ports = BTreeMap::clone(ports);
@@ -157,16 +179,16 @@ impl Edge {
     /// # Errors
     /// [`MapError`].
     pub async fn map_with_proxy_header(&self, public: SocketAddr) -> Result<SocketAddr, MapError> {
-        let mut mapped = self.0.mapped_with_header.lock().await;
-        if let Some(bound) = mapped.get(&public) {
-            return Ok(*bound);
+        let (key, mut listeners) = (ListenerKey::WithProxyHeader(public), self.0.listeners.lock().await);
+        if let Some(listener) = listeners.open.get(&key) {
+            return Ok(listener.bound);
         }
         let bind = (Ipv4Addr::LOCALHOST, 0).into();
         let bind_error = |error: io::Error| MapError::Bind { bind, reason: error.to_string() };
         let socket = listen(bind).map_err(bind_error)?;
         let bound = socket.local_addr().map_err(bind_error)?;
-        self.start_tcp_listener(PublicAddress::Fixed(public), public, socket, true).await?;
-        mapped.insert(public, bound);
+        let port = self.tcp_port(PublicAddress::Fixed(public), socket, true);
+        self.start_listener(&mut listeners, key, port, bound).await?;
         tracing::info!(%public, %bound, "listening for connections with a PROXY header");
         Ok(bound)
     }
@@ -178,11 +200,14 @@ impl Edge {
     /// # Errors
     /// [`MapError`].
     pub async fn listen(&self, bind: SocketAddr) -> Result<(), MapError> {
-        let mut open = self.0.open.lock().await;
-        let Some(open) = open.as_mut() else { return Err(MapError::Closing) };
-        if let Entry::Vacant(entry) = open.entry(bind) {
+        let (key, mut listeners) = (ListenerKey::Bound(bind), self.0.listeners.lock().await);
+        if listeners.is_shutting_down {
+            return Err(MapError::Closing);
+        }
+        if !listeners.open.contains_key(&key) {
             let socket = listen(bind).map_err(|error| MapError::Bind { bind, reason: error.to_string() })?;
-            entry.insert(self.start_tcp_listener(PublicAddress::Destination, bind, socket, false).await?);
+            let port = self.tcp_port(PublicAddress::Destination, socket, false);
+            self.start_listener(&mut listeners, key, port, bind).await?;
             tracing::info!(%bind, "a public port accepts connections");
         }
         Ok(())
@@ -191,21 +216,24 @@ impl Edge {
     /// Closes the listeners of [`Edge::listen`] for which `keep` is false, and returns their addresses.
     /// Connections that they have accepted stay open.
     pub async fn retain_listeners(&self, keep: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
-        let mut open = self.0.open.lock().await;
-        let Some(open) = open.as_mut() else { return Vec::new() };
-        let unused: Vec<SocketAddr> = open.keys().copied().filter(|address| !keep(*address)).collect();
-        for address in &unused {
-            if let Some(listener) = open.remove(address) {
-                listener.close().await;
-            }
+        let mut listeners = self.0.listeners.lock().await;
+        let is_unused =
+            |key: &ListenerKey, _: &mut _| matches!(key, ListenerKey::Bound(bind) if !keep(*bind));
+        let unused: Vec<_> = listeners.open.extract_if(.., is_unused).collect();
+        let mut closed = Vec::new();
+        for (_, listener) in unused {
+            closed.push(listener.bound);
+            listener.close().await;
         }
-        unused
+        closed
     }
 
     /// The address on which [`Edge::listen`] has opened this port, if it has.
     pub async fn listening(&self, port: u16) -> Option<SocketAddr> {
-        let open = self.0.open.lock().await;
-        open.iter().flat_map(BTreeMap::keys).find(|address| address.port() == port).copied()
+        let listeners = self.0.listeners.lock().await;
+        let mut open = listeners.open.iter().filter(|_| !listeners.is_shutting_down);
+        let found = open.find(|(key, _)| matches!(key, ListenerKey::Bound(bind) if bind.port() == port));
+        found.map(|(_, listener)| listener.bound)
     }
 
     /// Connects a program inside the cluster to a public address and port, as if `client` had connected from
@@ -231,63 +259,56 @@ impl Edge {
         Ok(stream)
     }
 
-    /// Starts the actor of a TCP listener. `address` is only used in the actor's name.
-    async fn start_tcp_listener(
+    fn tcp_port(
         &self,
         public: PublicAddress,
-        address: SocketAddr,
         socket: std::net::TcpListener,
         has_proxy_header: bool,
-    ) -> Result<ListenerHandle, MapError> {
+    ) -> Arc<dyn Port> {
         let state = &self.0.state;
         let runtimes = match state.config.cores.as_slice() {
             [] => vec![Handle::current()],
             cores => cores.to_vec(),
         };
-        let connection_limit = Arc::new(Semaphore::new(state.config.max_connections));
-        let socket = Arc::new(socket);
-        let tasks = runtimes.into_iter().map(|runtime| {
-            let task = AcceptTask {
-                state: Arc::clone(state),
-                public,
-                has_proxy_header,
-                connections: Connections::new(Arc::clone(state)),
-                connection_limit: Arc::clone(&connection_limit),
-            };
-            let socket = Arc::clone(&socket);
-            let start: StartTask = Arc::new(move || {
-                let (task, socket) = (task.clone(), socket.try_clone());
-                Box::pin(async move {
-                    match socket.and_then(TcpListener::from_std) {
-                        Ok(socket) => accept(task, socket).await,
-                        Err(error) => tracing::error!(%error, "a listening socket could not be used"),
-                    }
-                })
-            });
-            ListenerTask { runtime, start }
+        let max_connections = state.config.max_connections;
+        let connection_limit = Arc::new(Semaphore::new(max_connections));
+        let tasks = self.0.handlers.iter().map(|handler| AcceptTask {
+            state: Arc::clone(state),
+            public,
+            has_proxy_header,
+            handler: handler.connections.subscribe(),
+            connection_limit: Arc::clone(&connection_limit),
         });
-        let name = format!("listener {address}{}", name_suffix(has_proxy_header));
-        self.start_listener(name, tasks.collect()).await
+        let threads = runtimes.into_iter().zip(tasks).collect();
+        Arc::new(TcpPort { socket, threads, connection_limit, max_connections })
     }
 
-    /// Starts the actor that owns the tasks of a listener.
     async fn start_listener(
         &self,
-        name: String,
-        tasks: Vec<ListenerTask>,
-    ) -> Result<ListenerHandle, MapError> {
-        let supervisor = self
-            .0
-            .supervisor
-            .get_or_try_init(|| skein_supervise::spawn(clock::now, None))
-            .await
-            .map_err(|_| MapError::Closing)?;
-        let (arguments, handle) = ListenerArguments::new(self.0.state.listeners.closing.clone(), tasks);
-        skein_supervise::add(supervisor, listener::child(name, arguments)).await.map_err(|error| {
-            tracing::error!(%error, "an actor of the edge did not start");
-            MapError::Closing
-        })?;
-        Ok(handle)
+        listeners: &mut Listeners,
+        key: ListenerKey,
+        port: Arc<dyn Port>,
+        bound: SocketAddr,
+    ) -> Result<(), MapError> {
+        let (supervisor, accepting) = (self.supervisor().await?, self.0.state.accepting.subscribe());
+        let listener = ListenerHandle::start(supervisor, key.actor_name(), (port, bound), accepting).await;
+        listeners.open.insert(key, listener.map_err(not_started)?);
+        Ok(())
+    }
+
+    /// The supervisor of the connection handlers and listeners. The first call starts it and the handlers.
+    ///
+    /// # Errors
+    /// [`MapError::Closing`] if the runtime shuts down.
+    pub async fn supervisor(&self) -> Result<&ActorRef<SupervisorMessage>, MapError> {
+        let start = async || {
+            let supervisor = skein_supervise::spawn(clock::now, None).await.map_err(not_started)?;
+            for handler in &self.0.handlers {
+                skein_supervise::add(&supervisor, handler.child()).await.map_err(not_started)?;
+            }
+            Ok(supervisor)
+        };
+        self.0.supervisor.get_or_try_init(start).await
     }
 
     /// Starts to accept client connections, which wait in the kernel if [`EdgeConfig::hold_clients`] is set.
@@ -329,14 +350,19 @@ impl Edge {
     /// that are opened after it began.
     pub async fn drain(&self, timeout: Duration) -> usize {
         self.0.state.worker.set_draining(true);
-        self.0.state.drain.end_connections(timeout).await
+        let clients: Vec<_> = self.0.handlers.iter().map(|handler| handler.drain(timeout)).collect();
+        let mut closed = self.0.state.drain.end_connections(timeout).await;
+        for draining in clients {
+            closed += draining.await;
+        }
+        closed
     }
 
     /// Accepts requests again after a drain. Connections that are open already still close after their next
     /// response.
     pub fn undrain(&self) {
         if !self.0.is_keep_alive_disabled.load(Ordering::Relaxed) {
-            self.0.state.drain.reopen();
+            self.set_keep_alive(true);
         }
         self.0.state.worker.set_draining(false);
     }
@@ -345,15 +371,20 @@ impl Edge {
     /// Machines of this node still take requests.
     pub fn disable_keep_alive(&self) {
         self.0.is_keep_alive_disabled.store(true, Ordering::Relaxed);
-        self.0.state.drain.end_after_next_response();
+        self.set_keep_alive(false);
     }
 
     /// Keeps new connections open again after [`Self::disable_keep_alive`], unless the node drains.
     pub fn enable_keep_alive(&self) {
         self.0.is_keep_alive_disabled.store(false, Ordering::Relaxed);
         if !self.0.state.worker.is_draining() {
-            self.0.state.drain.reopen();
+            self.set_keep_alive(true);
         }
+    }
+
+    fn set_keep_alive(&self, keeps_alive: bool) {
+        self.0.state.drain.set_keep_alive(keeps_alive);
+        self.0.handlers.iter().for_each(|handler| handler.set_keep_alive(keeps_alive));
     }
 
     /// Whether the listeners accept clients. A node that starts holds them until it knows the cluster.
@@ -363,20 +394,30 @@ impl Edge {
 
     /// Whether [`Self::shutdown`] has begun.
     pub async fn is_shutting_down(&self) -> bool {
-        self.0.open.lock().await.is_none()
+        self.0.listeners.lock().await.is_shutting_down
     }
 
     /// Drains, closes the listeners, and serves the connections that were accepted before that.
     pub async fn shutdown(&self, timeout: Duration) {
-        *self.0.open.lock().await = None;
+        self.0.listeners.lock().await.is_shutting_down = true;
         self.drain(timeout).await;
-        self.0.state.listeners.close(timeout).await;
-        if let Some(supervisor) = self.0.supervisor.get() {
-            skein_supervise::shutdown(supervisor, timeout).await;
+        let Some(supervisor) = self.0.supervisor.get() else { return };
+        let listeners = std::mem::take(&mut self.0.listeners.lock().await.open);
+        let closing: Vec<_> = listeners.into_values().map(ListenerHandle::close).collect();
+        let served = async {
+            for closed in closing {
+                closed.await;
+            }
+            self.0.handlers.iter().for_each(HandlerHandle::finish);
+            for handler in &self.0.handlers {
+                skein_supervise::until_removed(supervisor, handler.name.clone()).await;
+            }
+        };
+        if tokio::time::timeout(timeout, served).await.is_err() {
+            let left = self.0.handlers.iter().map(|handler| handler.connections.borrow().tasks.len());
+            tracing::warn!(left = left.sum::<usize>(), "connections were closed because the edge stops");
         }
-        self.0.mapped.lock().await.clear();
-        self.0.mapped_with_header.lock().await.clear();
-        self.0.mapped_udp.lock().await.clear();
+        skein_supervise::shutdown(supervisor, timeout).await;
     }
 
     /// The routing decisions for a request that came to this edge and has ended. `None` if this edge did not
@@ -417,8 +458,9 @@ impl Edge {
     /// The resources that are in use now.
     pub fn counts(&self) -> EdgeCounts {
         let state = &self.0.state;
+        let clients = self.0.handlers.iter().map(|handler| handler.connections.borrow().drain.open_count());
         EdgeCounts {
-            open: state.drain.open_count(),
+            open: state.drain.open_count() + clients.sum::<usize>(),
             pooled: state.worker.pool().len(),
             replay_budget_left: state.replay_budget.left(),
             compressions: state.compressions.load(Ordering::Relaxed),
@@ -457,21 +499,7 @@ impl Edge {
     }
 }
 
-/// The suffix of a listener's actor name if its connections begin with a PROXY header.
-fn name_suffix(has_proxy_header: bool) -> &'static str {
-    if has_proxy_header { " with PROXY headers" } else { "" }
-}
-
-fn listen(bind: SocketAddr) -> io::Result<std::net::TcpListener> {
-    use socket2::{Domain, Protocol, Socket, Type};
-    let socket = Socket::new(Domain::for_address(bind), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    if bind.ip() == Ipv6Addr::UNSPECIFIED {
-        // Accept IPv4 as well, independent of the system's default (`net.ipv6.bindv6only` on Linux).
-        socket.set_only_v6(false)?;
-    }
-    socket.bind(&bind.into())?;
-    socket.listen(BACKLOG)?;
-    Ok(socket.into())
+fn not_started(error: impl std::fmt::Display) -> MapError {
+    tracing::error!(%error, "an actor of the edge did not start");
+    MapError::Closing
 }

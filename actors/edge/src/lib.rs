@@ -1,12 +1,12 @@
 //! The proxy of a node. The edge accepts client connections and finds a Machine for each request, and the
 //! worker serves the Machines of this node.
 //!
-//! [`Edge`] is the handle. An actor owns each listener. Requests send no messages to actors, and read the shared
-//! state without locks. The modules form layers, and each module imports only from those below it:
+//! [`Edge`] is the handle. Actors own each port and the connections of each thread. Requests send them no messages,
+//! and read the shared state without locks. The modules form layers, and each module imports only from those below it:
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `edge` | the handle, and the actors of listeners |
+//! | `edge` | the handle, and the actors: listeners and connection handlers |
 //! | `client` | client connections: TLS, HTTP, and each request from head to response |
 //! | `peer` | requests and connections that the edges of other nodes send |
 //! | `tcp` | connections whose bytes are relayed unchanged |

@@ -145,6 +145,11 @@ impl UdpServices {
         self.records.find(flow)
     }
 
+    /// The number of flows of a public address and port.
+    pub(crate) fn flow_count(&self, public: SocketAddr) -> usize {
+        self.sockets.load().get(&public).map_or(0, |socket| socket.flow_count())
+    }
+
     /// The metrics as Prometheus text.
     pub(crate) fn metrics(&self) -> String {
         let flows = self.sockets.load().values().map(|socket| socket.flow_count()).sum();

@@ -7,8 +7,9 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use skein_model::MachineId;
+use skein_supervise::Supervised;
 
 use self::live_machine::LiveMachine;
 use crate::life::{Desired, Input, Source};
@@ -27,6 +28,14 @@ mod save;
 
 /// The actor. Its argument is the id of a Machine that is in the table.
 pub(crate) struct MachineActor(pub(crate) Arc<MachineHost>);
+
+impl Supervised for MachineActor {
+    const KIND: &str = "machine";
+
+    fn report(reply: RpcReplyPort<String>) -> Message {
+        Message::Report(reply)
+    }
+}
 
 impl Actor for MachineActor {
     type Msg = Message;
@@ -113,6 +122,10 @@ impl Actor for MachineActor {
                 if let Some(run) = &state.run {
                     run.kill();
                 }
+            }
+            // Fails if the caller has given up.
+            Message::Report(reply) => {
+                drop(reply.send(format!("{}, app {}", state.lifecycle.state(), state.stored.app_name)));
             }
             Message::Process(run, event) => state.on_process_event(&myself, run, event),
             Message::Idle(run) => state.feed_event(&myself, Input::Idle(run)),

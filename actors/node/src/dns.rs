@@ -7,14 +7,12 @@ use anyhow::Context as _;
 use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Peers;
 use skein_cluster::registry::{RaftRegistry, Registry as _};
-use skein_dns::{Dns, DnsClient, DnsConfig, Sockets, Upstream};
+use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Sockets, Upstream};
 use skein_model::NetworkId;
 use skein_model::facts::Facts;
-use skein_supervise::SupervisorMessage;
-use tokio_util::sync::CancellationToken;
+use skein_supervise::TaskGroup;
 
 use super::config::DnsSettings;
-use super::supervised_task;
 
 /// The bound sockets of the DNS server, before it answers queries.
 pub(super) struct BoundSockets {
@@ -39,34 +37,26 @@ impl BoundSockets {
         Ok(self.private.local_addr()?)
     }
 
-    /// Answers queries until the node shuts down.
-    pub(super) async fn serve(
+    /// Passes the sockets to the DNS actor.
+    pub(super) fn serve(
         self,
-        root: &ractor::ActorRef<SupervisorMessage>,
-        dns: &Dns,
-        registry: &RaftRegistry,
+        server: DnsServer,
+        registry: RaftRegistry,
+        tasks: &TaskGroup,
     ) -> anyhow::Result<()> {
         let Self { private, public } = self;
-        let (server, registry) = (dns.clone(), registry.clone());
-        supervised_task::add(root, "dns", move |cancel| {
-            let (dns, sockets, registry) = (server.clone(), private.try_clone(), registry.clone());
-            Box::pin(async move {
-                // Answers depend on the client's network, so the server waits until the default network is known.
-                let Some(network) = cancel.run_until_cancelled(default_network(registry)).await.flatten()
-                else {
-                    return;
-                };
-                serve_sockets(dns, sockets, DnsClient::Network(network), cancel).await;
-            })
-        })
-        .await?;
-        let Some(public) = public else { return Ok(()) };
-        tracing::info!(at = %public.local_addr()?, "public DNS for the base domain is served");
-        let server = dns.clone();
-        supervised_task::add(root, "public dns", move |cancel| {
-            Box::pin(serve_sockets(server.clone(), public.try_clone(), DnsClient::Public, cancel))
-        })
-        .await
+        if let Some(public) = public {
+            tracing::info!(at = %public.local_addr()?, "public DNS for the base domain is served");
+            server.serve(public, DnsClient::Public);
+        }
+        let shutdown = tasks.shutdown_token().clone();
+        tasks.spawn(async move {
+            // Answers depend on the client's network, so this port waits until the default network is known.
+            if let Some(network) = shutdown.run_until_cancelled(default_network(registry)).await.flatten() {
+                server.serve(private, DnsClient::Network(network));
+            }
+        });
+        Ok(())
     }
 }
 
@@ -74,21 +64,6 @@ fn bind(at: SocketAddr, key: &str) -> anyhow::Result<Sockets> {
     Sockets::bind(at).with_context(|| {
         format!("DNS can't listen on {at}; is the port in use, or does it need a privilege? Set `{key}` to another address")
     })
-}
-
-async fn serve_sockets(
-    dns: Dns,
-    sockets: std::io::Result<Sockets>,
-    client: DnsClient,
-    cancel: CancellationToken,
-) {
-    let result = match sockets {
-        Ok(sockets) => skein_dns::serve(dns, sockets, client, cancel).await,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = result {
-        tracing::error!(%error, "the DNS server failed");
-    }
 }
 
 /// Creates the DNS server.

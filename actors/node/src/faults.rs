@@ -7,7 +7,7 @@ use skein_cluster::publish::PublishStatus;
 use skein_cluster::registry::RaftRegistry;
 use skein_cluster::store::Store;
 use skein_cluster::{Gossip, clock};
-use skein_dns::Dns;
+use skein_dns::DnsServer;
 use skein_machine::Machines;
 use skein_model::node_faults::NodeFaults;
 
@@ -19,7 +19,7 @@ pub struct InjectedFaults {
     pub(super) store: Store,
     pub(super) registry: RaftRegistry,
     pub(super) gossip: Gossip,
-    pub(super) dns: Dns,
+    pub(super) dns: DnsServer,
     pub(super) machines: Machines,
     pub(super) certificates: Arc<ClusterCertificates>,
     pub(super) stall: Stall,

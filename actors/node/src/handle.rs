@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::activity::ActivityFeed;
+use super::actor_tree::ActorTree;
 use super::autostop::Autostop;
 use super::config::AppPorts;
 use super::egress::Egress;
@@ -84,6 +85,7 @@ pub struct NodeHandle {
     pub record: watch::Sender<NodeRecord>,
     /// The activity of the cluster, for live views.
     pub activity: ActivityFeed,
+    pub actors: ActorTree,
 }
 
 impl NodeHandle {

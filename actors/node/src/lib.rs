@@ -1,5 +1,6 @@
 //! A node: how it is assembled from its parts, runs and stops.
 
+pub mod actor_tree;
 pub mod config;
 pub mod faults;
 pub mod files;

@@ -1,7 +1,6 @@
 //! The private network of this node's Machines: the packet router, its tunnels, and the tasks that keep the router's
 //! peers and packet filters up to date.
 
-use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +9,13 @@ use anyhow::Context as _;
 use skein_cluster::identity::Identity;
 use skein_cluster::mesh::MeshSocket;
 use skein_cluster::registry::RaftRegistry;
-use skein_cluster::{LinkTable, SnapshotReader};
+use skein_cluster::{LinkTable, SnapshotReader, clock};
 use skein_model::NodeNumber;
 use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::snapshot::Snapshot;
 use skein_supervise::{SupervisorMessage, TaskGroup};
-use skein_wireguard::{Mesh, MeshSecret, PacketRouter, Peer};
+use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
 
 use super::outside_network::OutsideConnector;
@@ -44,7 +43,7 @@ pub(super) struct PrivateNetwork {
 
 impl PrivateNetwork {
     /// Creates the network on `socket`. No packets are carried before [`Self::serve`].
-    pub(super) fn new(
+    pub(super) async fn new(
         socket: UdpSocket,
         identity: &Identity,
         links: LinkTable,
@@ -62,7 +61,8 @@ impl PrivateNetwork {
         let endpoint = WireGuardEndpoint { at, key: secret.public() };
         let own = identity.number();
         let registry = outside.egress.registry.clone();
-        let router = PacketRouter::new(own, Mesh::new(secret, socket), Arc::new(outside));
+        let supervisor = skein_supervise::spawn(clock::now, None).await?;
+        let router = PacketRouter::new(own, Mesh::new(secret, socket), supervisor, Arc::new(outside));
         let filtering = Arc::new(FilteringRouter::new(router.clone(), registry.clone()));
         Ok(Self { router, filtering, endpoint, own, links, registry })
     }
@@ -147,8 +147,10 @@ async fn update_peers(
         let current = tunnel_endpoints(&reader.load(), own);
         if applied.as_ref() != Some(&current) {
             let (nodes, peers) = &current;
-            links.set_mesh_addresses(nodes.iter().map(|(number, end)| (*number, end.at)).collect());
-            router.set_endpoints(nodes.iter().map(|(number, end)| (*number, (*end).into())), peers);
+            links.set_mesh_addresses(nodes.iter().map(|node| (node.number, node.endpoint.at)).collect());
+            if let Err(error) = router.set_endpoints(nodes, peers).await {
+                return tracing::error!(%error, "the actor of a WireGuard peer did not start");
+            }
             applied = Some(current);
         }
         tokio::select! {
@@ -159,12 +161,11 @@ async fn update_peers(
 }
 
 /// The tunnel endpoints of the other nodes, and all WireGuard peers.
-fn tunnel_endpoints(
-    snapshot: &Snapshot,
-    own: NodeNumber,
-) -> (BTreeMap<NodeNumber, WireGuardEndpoint>, Vec<Peer>) {
+fn tunnel_endpoints(snapshot: &Snapshot, own: NodeNumber) -> (Vec<NodePeer>, Vec<Peer>) {
     let others = snapshot.nodes.iter().filter(|(number, _)| **number != own);
-    let nodes = others.filter_map(|(number, node)| Some((*number, node.record.wireguard?)));
+    let nodes = others.filter_map(|(number, node)| {
+        Some(NodePeer { number: *number, name: node.record.name.clone(), endpoint: node.record.wireguard? })
+    });
     let peers = snapshot.registry.peers().map(|peer| {
         let address = PrivateAddress { network: peer.network, node: peer.node, number: peer.number };
         Peer { address, key: peer.key }

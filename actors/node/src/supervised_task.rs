@@ -6,12 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use skein_cluster::supervision::{self, TaskSupervisor};
 use skein_cluster::{BoxFuture, clock};
-use skein_supervise::{AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, SupervisorMessage};
+use skein_supervise::{
+    ActorTasks, AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, Supervised, SupervisorMessage,
+};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -29,69 +30,52 @@ pub(super) async fn next_run<T>(
     }
 }
 
-/// The actor that owns a task.
+/// The actor of a background task. It has no state but the task, so its only message asks for a report.
+#[derive(Clone, Copy)]
 struct TaskActor;
 
-/// Messages to the actor.
-enum TaskMessage {
-    /// The task ended without being cancelled: it has completed or failed.
-    Ended(Result<(), String>),
-}
-
-struct TaskState {
-    token: CancellationToken,
-    // Dropping the set aborts the task with the actor.
-    _tasks: JoinSet<()>,
-}
-
 impl Actor for TaskActor {
-    type Msg = TaskMessage;
-    type State = TaskState;
+    type Msg = RpcReplyPort<String>;
+    type State = (CancellationToken, ActorTasks);
     type Arguments = supervision::RestartableTask;
 
     async fn pre_start(
         &self,
-        myself: ActorRef<TaskMessage>,
+        myself: ActorRef<Self::Msg>,
         work: supervision::RestartableTask,
-    ) -> Result<TaskState, ActorProcessingErr> {
-        let token = CancellationToken::new();
-        let mut tasks = JoinSet::new();
-        let task = work(token.clone());
-        let cancelled = token.clone();
-        tasks.spawn(async move {
-            let mut inner = JoinSet::new();
-            inner.spawn(task);
-            let result = match inner.join_next().await {
-                Some(Err(panic)) => Err(panic.to_string()),
-                Some(Ok(result)) => result,
-                None => Ok(()),
-            };
-            if !cancelled.is_cancelled() && myself.cast(TaskMessage::Ended(result)).is_err() {
-                tracing::debug!("a supervised actor ended before its task");
-            }
-        });
-        Ok(TaskState { token, _tasks: tasks })
+    ) -> Result<Self::State, ActorProcessingErr> {
+        let (cancel, mut tasks) = (CancellationToken::new(), ActorTasks::new(myself.get_cell()));
+        let task = work(cancel.clone());
+        tasks.spawn(Box::pin(async move { task.await.map(|()| myself.stop(None)) }));
+        Ok((cancel, tasks))
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<TaskMessage>,
-        message: TaskMessage,
-        _: &mut TaskState,
+        _: ActorRef<Self::Msg>,
+        reply: Self::Msg,
+        _: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        let TaskMessage::Ended(result) = message;
-        result?;
-        myself.stop(None);
+        // Fails if the caller has given up.
+        drop(reply.send(String::new()));
         Ok(())
     }
 
     async fn post_stop(
         &self,
-        _: ActorRef<TaskMessage>,
-        state: &mut TaskState,
+        _: ActorRef<Self::Msg>,
+        (cancel, _): &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        state.token.cancel();
+        cancel.cancel();
         Ok(())
+    }
+}
+
+impl Supervised for TaskActor {
+    const KIND: &str = "task";
+
+    fn report(reply: RpcReplyPort<String>) -> Self::Msg {
+        reply
     }
 }
 
@@ -115,20 +99,12 @@ pub(super) async fn add(
         })
     });
     let child = Child {
-        name: name.to_owned(),
         restart_policy: RestartPolicy::Permanent,
         restart_limit: RestartLimit::default(),
         on_restart_limit: OnRestartLimit::Escalate,
-        start: start(work),
+        ..Child::of(name.to_owned(), TaskActor, work)
     };
     Ok(skein_supervise::add(root, child).await?)
-}
-
-fn start(work: supervision::RestartableTask) -> skein_supervise::Start {
-    Arc::new(move |parent| {
-        let work = Arc::clone(&work);
-        Box::pin(async move { Ok(Actor::spawn_linked(None, TaskActor, work, parent).await?.0.get_cell()) })
-    })
 }
 
 /// The restart policy for tasks that a faulty peer can make fail. They are restarted without limit, because a peer must
@@ -157,11 +133,9 @@ impl NodeTaskSupervisor {
 impl TaskSupervisor for NodeTaskSupervisor {
     fn supervise(&self, name: String, task: supervision::RestartableTask) {
         let child = Child {
-            name: name.clone(),
-            restart_policy: RestartPolicy::Transient,
             restart_limit: UNLIMITED_RESTARTS,
             on_restart_limit: OnRestartLimit::Escalate,
-            start: start(task),
+            ..Child::of(name.clone(), TaskActor, task)
         };
         let root = self.root.clone();
         self.tasks.spawn(async move {

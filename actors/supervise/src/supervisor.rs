@@ -1,58 +1,20 @@
 //! A supervisor actor that starts, restarts and stops its children.
 //!
-//! A child is defined by a function that starts a new actor linked to the supervisor. The child's
-//! `ActorRef` changes with each restart, so this function must pass the new one to the actors that need it.
+//! A child has failed if it panics, returns an error, is killed, or stops with a reason.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ractor::{
     Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SpawnErr, SupervisionEvent,
 };
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::policy::{ExitReason, RestartDecision, RestartLimit, RestartPolicy, Restarts};
-
-/// Starts a child that is linked to the given supervisor.
-pub type Start =
-    Arc<dyn Fn(ActorCell) -> Pin<Box<dyn Future<Output = Result<ActorCell, SpawnErr>> + Send>> + Send + Sync>;
-
-/// The reaction to a child that has reached its maximum rate of restarts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnRestartLimit {
-    /// The supervisor fails too, so that its own supervisor decides.
-    Escalate,
-    /// The child is removed, and the other children continue.
-    Abandon,
-}
-
-/// The definition of a child.
-#[derive(Clone)]
-pub struct Child {
-    /// The name of the child in logs. It is unique within the supervisor and not registered with ractor.
-    pub name: String,
-    /// The intended lifetime.
-    pub restart_policy: RestartPolicy,
-    /// The maximum rate of restarts.
-    pub restart_limit: RestartLimit,
-    /// The reaction when that rate is exceeded.
-    pub on_restart_limit: OnRestartLimit,
-    /// Starts the child, for the first start and for each restart.
-    pub start: Start,
-}
-
-impl fmt::Debug for Child {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Child")
-            .field("name", &self.name)
-            .field("restart_policy", &self.restart_policy)
-            .finish_non_exhaustive()
-    }
-}
+use crate::child::{Child, OnRestartLimit};
+use crate::policy::{ExitReason, RestartDecision, Restarts};
+use crate::report::{self, ChildReport, ChildStatus, PendingReport};
 
 /// The reason why a child was not added.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -75,6 +37,14 @@ pub enum SupervisorMessage {
     Add(Child, RpcReplyPort<Result<(), AddError>>),
     /// Asks whether no child with this name is left.
     IsRemoved(String, RpcReplyPort<bool>),
+    /// Answered once no child with this name is left.
+    NotifyRemoved(String, RpcReplyPort<()>),
+    /// Asks for all children, the first added first.
+    Report(RpcReplyPort<Vec<PendingReport>>),
+    /// Asks for the completed restarts by kind of actor, including those of removed children.
+    CountRestarts(RpcReplyPort<BTreeMap<&'static str, u64>>),
+    /// Kills the actor of this child, as a defect would. The reply tells whether one was running.
+    Crash(String, RpcReplyPort<bool>),
     /// Ends all restarts. The reply contains the living children, the last added first.
     Close(RpcReplyPort<Vec<ActorCell>>),
     /// The start of a child has completed or failed.
@@ -89,17 +59,45 @@ struct ChildState {
     child: Child,
     order: u64,
     restarts: Restarts,
+    restart_count: u64,
     cell: Option<ActorCell>,
     /// Answered after the first start.
     add_reply: Option<RpcReplyPort<Result<(), AddError>>>,
+    /// Answered when the child is removed.
+    removal_replies: Vec<RpcReplyPort<()>>,
+}
+
+impl ChildState {
+    fn report(&self, status: ChildStatus) -> ChildReport {
+        let Child { name, kind, .. } = &self.child;
+        ChildReport { name: name.clone(), kind, status, restarts: self.restart_count }
+    }
+
+    fn ask_report(&self) -> PendingReport {
+        let answer = self.cell.as_ref().map(|cell| {
+            let (reply, answer) = oneshot::channel();
+            (self.child.ask_report)(cell, reply.into());
+            answer
+        });
+        let status = if self.add_reply.is_some() { ChildStatus::Starting } else { ChildStatus::Restarting };
+        PendingReport(self.report(status), answer)
+    }
+}
+
+/// Sends a reply. That fails only if the caller is gone.
+fn answer<T>(reply: RpcReplyPort<T>, value: T) {
+    let _abandoned = reply.send(value);
 }
 
 /// The supervisor's state.
 pub struct SupervisorState {
     children: BTreeMap<String, ChildState>,
+    /// The children that have failed too often, by name.
+    abandoned: BTreeMap<String, ChildReport>,
+    restarts_by_kind: BTreeMap<&'static str, u64>,
     next_order: u64,
-    /// Children whose end was reported before the supervisor learned that they had started.
-    early_exits: BTreeMap<ActorId, ExitReason>,
+    /// Children whose end was reported before the supervisor learned that they had started, with their errors.
+    early_exits: BTreeMap<ActorId, Option<String>>,
     closing: bool,
     tasks: TaskTracker,
     token: CancellationToken,
@@ -139,6 +137,27 @@ pub async fn is_removed(supervisor: &ActorRef<SupervisorMessage>, name: String) 
     ractor::call!(supervisor, SupervisorMessage::IsRemoved, name).unwrap_or(false)
 }
 
+/// Waits until a child that was told to end is removed, with all that its definition holds. Its name is then free.
+pub async fn until_removed(supervisor: &ActorRef<SupervisorMessage>, name: String) {
+    // A supervisor that has ended has no children.
+    ractor::call!(supervisor, SupervisorMessage::NotifyRemoved, name).unwrap_or_default()
+}
+
+/// Returns the children with their states, or `None` if the supervisor has ended.
+pub async fn report(supervisor: &ActorRef<SupervisorMessage>) -> Option<Vec<ChildReport>> {
+    Some(report::complete(ractor::call!(supervisor, SupervisorMessage::Report).ok()?).await)
+}
+
+/// Returns the completed restarts of each kind of actor that the supervisor has had, or nothing if it has ended.
+pub async fn count_restarts(supervisor: &ActorRef<SupervisorMessage>) -> BTreeMap<&'static str, u64> {
+    ractor::call!(supervisor, SupervisorMessage::CountRestarts).unwrap_or_default()
+}
+
+/// Kills the actor of a child, so that it gets no chance to clean up. Returns whether one was running.
+pub async fn crash(supervisor: &ActorRef<SupervisorMessage>, name: String) -> bool {
+    ractor::call!(supervisor, SupervisorMessage::Crash, name).unwrap_or(false)
+}
+
 /// Stops the children one after another, the last added first, and then the supervisor. A child that does
 /// not stop within `grace_period` is killed.
 pub async fn shutdown(supervisor: &ActorRef<SupervisorMessage>, grace_period: Duration) {
@@ -165,6 +184,8 @@ impl Actor for Supervisor {
     ) -> Result<Self::State, ActorProcessingErr> {
         Ok(SupervisorState {
             children: BTreeMap::new(),
+            abandoned: BTreeMap::new(),
+            restarts_by_kind: BTreeMap::new(),
             next_order: 0,
             early_exits: BTreeMap::new(),
             closing: false,
@@ -191,29 +212,34 @@ impl Actor for Supervisor {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             SupervisorMessage::Add(child, reply) => state.add(&myself, child, reply),
-            SupervisorMessage::IsRemoved(name, reply) => {
-                // Sending fails only if the caller is gone.
-                let _ = reply.send(!state.children.contains_key(&name));
-                Ok(())
+            SupervisorMessage::IsRemoved(name, reply) => answer(reply, !state.children.contains_key(&name)),
+            SupervisorMessage::NotifyRemoved(name, reply) => match state.children.get_mut(&name) {
+                Some(entry) => entry.removal_replies.push(reply),
+                None => answer(reply, ()),
+            },
+            SupervisorMessage::Report(reply) => {
+                let abandoned = state.abandoned.values().map(|report| PendingReport(report.clone(), None));
+                answer(reply, state.in_order().map(ChildState::ask_report).chain(abandoned).collect());
+            }
+            SupervisorMessage::CountRestarts(reply) => answer(reply, state.restarts_by_kind.clone()),
+            SupervisorMessage::Crash(name, reply) => {
+                let cell = state.children.get(&name).and_then(|entry| entry.cell.as_ref());
+                answer(reply, cell.map(ActorCell::kill).is_some());
             }
             SupervisorMessage::Close(reply) => {
                 state.closing = true;
-                let mut entries: Vec<_> = state.children.values().collect();
-                entries.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.order));
-                // Sending fails only if the caller is gone.
-                let _ = reply.send(entries.iter().filter_map(|entry| entry.cell.clone()).collect());
-                Ok(())
+                answer(reply, state.in_order().rev().filter_map(|entry| entry.cell.clone()).collect());
             }
-            SupervisorMessage::Started(name, result) => state.on_started(&myself, name, result),
+            SupervisorMessage::Started(name, result) => state.on_started(&myself, name, result)?,
             SupervisorMessage::Due(name) => {
                 if !state.closing
                     && let Some(entry) = state.children.get(&name)
                 {
                     state.start(&myself, entry);
                 }
-                Ok(())
             }
         }
+        Ok(())
     }
 
     async fn handle_supervisor_evt(
@@ -222,45 +248,58 @@ impl Actor for Supervisor {
         event: SupervisionEvent,
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        match event {
-            SupervisionEvent::ActorTerminated(cell, _, _) => {
-                state.on_ended(&myself, cell.get_id(), ExitReason::Finished)
+        let (cell, error) = match event {
+            SupervisionEvent::ActorTerminated(cell, child_state, reason) => {
+                // Releases the child's sockets and tasks before its end is reported.
+                drop(child_state);
+                (cell, reason)
             }
-            SupervisionEvent::ActorFailed(cell, error) => {
-                tracing::error!(actor = %cell.get_id(), %error, "an actor failed");
-                state.on_ended(&myself, cell.get_id(), ExitReason::Failed)
-            }
-            SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => Ok(()),
-        }
+            SupervisionEvent::ActorFailed(cell, error) => (cell, Some(error.to_string())),
+            SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => return Ok(()),
+        };
+        state.on_ended(&myself, cell.get_id(), error)
     }
 }
 
 impl SupervisorState {
+    /// The children, the first added first.
+    fn in_order(&self) -> impl DoubleEndedIterator<Item = &ChildState> {
+        let mut entries: Vec<_> = self.children.values().collect();
+        entries.sort_unstable_by_key(|entry| entry.order);
+        entries.into_iter()
+    }
+
     fn add(
         &mut self,
         myself: &ActorRef<SupervisorMessage>,
         child: Child,
         reply: RpcReplyPort<Result<(), AddError>>,
-    ) -> Result<(), ActorProcessingErr> {
-        let refusal = if self.closing {
-            Some(AddError::Closing)
-        } else if self.children.contains_key(&child.name) {
-            Some(AddError::NameTaken(child.name.clone()))
-        } else {
-            None
-        };
-        if let Some(refusal) = refusal {
-            // Sending fails only if the caller is gone.
-            let _ = reply.send(Err(refusal));
-            return Ok(());
+    ) {
+        if self.closing {
+            return answer(reply, Err(AddError::Closing));
+        }
+        if self.children.contains_key(&child.name) {
+            return answer(reply, Err(AddError::NameTaken(child.name)));
         }
         self.next_order += 1;
-        let restarts = Restarts::new(child.restart_policy, child.restart_limit);
-        let entry =
-            ChildState { restarts, order: self.next_order, cell: None, add_reply: Some(reply), child };
+        self.abandoned.remove(&child.name);
+        self.restarts_by_kind.entry(child.kind).or_default();
+        let entry = ChildState {
+            restarts: Restarts::new(child.restart_policy, child.restart_limit),
+            restart_count: 0,
+            order: self.next_order,
+            cell: None,
+            add_reply: Some(reply),
+            removal_replies: Vec::new(),
+            child,
+        };
         self.start(myself, &entry);
         self.children.insert(entry.child.name.clone(), entry);
-        Ok(())
+    }
+
+    fn remove(&mut self, name: &str) {
+        let replies = self.children.remove(name).map(|entry| entry.removal_replies);
+        replies.into_iter().flatten().for_each(|reply| answer(reply, ()));
     }
 
     /// Starts a child in a task, because the start waits for the child's `pre_start` and must not block the
@@ -288,19 +327,21 @@ impl SupervisorState {
                 let id = cell.get_id();
                 entry.cell = Some(cell);
                 if let Some(reply) = entry.add_reply.take() {
-                    // Sending fails only if the caller is gone.
-                    let _ = reply.send(Ok(()));
+                    answer(reply, Ok(()));
+                } else {
+                    entry.restart_count += 1;
+                    *self.restarts_by_kind.entry(entry.child.kind).or_default() += 1;
+                    tracing::info!("the actor {name} was restarted");
                 }
                 match self.early_exits.remove(&id) {
-                    Some(reason) => self.on_ended(myself, id, reason),
+                    Some(error) => self.on_ended(myself, id, error),
                     None => Ok(()),
                 }
             }
             Err(error) => match entry.add_reply.take() {
                 Some(reply) => {
-                    self.children.remove(&name);
-                    // Sending fails only if the caller is gone.
-                    let _ = reply.send(Err(AddError::Start(name, error)));
+                    self.remove(&name);
+                    answer(reply, Err(AddError::Start(name, error)));
                     Ok(())
                 }
                 None => {
@@ -315,17 +356,21 @@ impl SupervisorState {
         &mut self,
         myself: &ActorRef<SupervisorMessage>,
         id: ActorId,
-        reason: ExitReason,
+        error: Option<String>,
     ) -> Result<(), ActorProcessingErr> {
         let by_id = |entry: &&mut ChildState| entry.cell.as_ref().is_some_and(|cell| cell.get_id() == id);
         match self.children.values_mut().find(by_id) {
             Some(entry) => {
                 entry.cell = None;
                 let name = entry.child.name.clone();
-                self.restart_or_remove(myself, &name, reason)
+                let Some(error) = error else {
+                    return self.restart_or_remove(myself, &name, ExitReason::Finished);
+                };
+                tracing::error!(actor = name, %error, "an actor failed");
+                self.restart_or_remove(myself, &name, ExitReason::Failed)
             }
             None => {
-                self.early_exits.insert(id, reason);
+                self.early_exits.insert(id, error);
                 Ok(())
             }
         }
@@ -342,9 +387,7 @@ impl SupervisorState {
         }
         let Some(entry) = self.children.get_mut(name) else { return Ok(()) };
         match entry.restarts.on_exit((self.now)(), reason) {
-            RestartDecision::Ignore => {
-                self.children.remove(name);
-            }
+            RestartDecision::Ignore => self.remove(name),
             RestartDecision::Restart { after } => {
                 let (myself, name, token) = (myself.clone(), name.to_owned(), self.token.clone());
                 self.tasks.spawn(async move {
@@ -360,7 +403,8 @@ impl SupervisorState {
             RestartDecision::LimitReached => {
                 tracing::error!(child = name, "an actor failed too often and is not restarted");
                 let on_restart_limit = entry.child.on_restart_limit;
-                self.children.remove(name);
+                self.abandoned.insert(name.to_owned(), entry.report(ChildStatus::Abandoned));
+                self.remove(name);
                 if on_restart_limit == OnRestartLimit::Escalate {
                     return Err(format!("child {name:?} failed too often").into());
                 }

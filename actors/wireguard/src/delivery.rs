@@ -27,7 +27,7 @@ type Interfaces = BTreeMap<PrivateAddress, Weak<Interface>>;
 pub(crate) struct Delivery {
     /// The number of this node.
     pub(crate) here: NodeNumber,
-    pub(crate) mesh: Mesh,
+    pub(crate) mesh: Arc<Mesh>,
     pub(crate) peers: PeerLocations,
     interfaces: ArcSwap<Interfaces>,
     /// The nodes that this node can't reach directly, each with the node that forwards packets to it.
@@ -35,7 +35,7 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    pub(crate) fn new(here: NodeNumber, mesh: Mesh) -> Self {
+    pub(crate) fn new(here: NodeNumber, mesh: Arc<Mesh>) -> Self {
         let (interfaces, relays) = (ArcSwap::default(), ArcSwap::default());
         Self { here, mesh, peers: PeerLocations::default(), interfaces, relays }
     }

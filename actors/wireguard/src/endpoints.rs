@@ -1,10 +1,10 @@
 //! The endpoints of tunnels: this node's key, and the keys and addresses of the remote sides.
 
-use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
 
 use boringtun::x25519::{PublicKey, StaticSecret};
+use imbl::{OrdMap, OrdSet};
 use skein_model::NodeNumber;
 use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::FIRST_PEER;
@@ -78,17 +78,29 @@ impl From<WireGuardEndpoint> for TunnelEndpoint {
     }
 }
 
-/// The remote sides that may have a tunnel to this node.
-#[derive(Debug, Default)]
+/// The remote sides that may have a tunnel to this node. A clone shares its memory, so that one change is cheap
+/// even with thousands of peers.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct KnownEndpoints {
-    pub(crate) endpoints: BTreeMap<TunnelRemote, TunnelEndpoint>,
-    pub(crate) by_key: HashMap<[u8; 32], TunnelRemote>,
+    pub(crate) endpoints: OrdMap<TunnelRemote, TunnelEndpoint>,
+    by_key: OrdSet<([u8; 32], TunnelRemote)>,
 }
 
 impl KnownEndpoints {
-    /// If several endpoints have the same key, it belongs to the first one.
-    pub(crate) fn new(endpoints: BTreeMap<TunnelRemote, TunnelEndpoint>) -> Self {
-        let by_key = endpoints.iter().rev().map(|(remote, endpoint)| (endpoint.key, *remote)).collect();
-        Self { endpoints, by_key }
+    /// Replaces or removes the endpoint of a remote side.
+    pub(crate) fn set(&mut self, remote: TunnelRemote, endpoint: Option<TunnelEndpoint>) {
+        if let Some(previous) = self.endpoints.remove(&remote) {
+            self.by_key.remove(&(previous.key, remote));
+        }
+        if let Some(endpoint) = endpoint {
+            self.endpoints.insert(remote, endpoint);
+            self.by_key.insert((endpoint.key, remote));
+        }
+    }
+
+    /// The remote side with this key. If several have it, it belongs to the first one.
+    pub(crate) fn with_key(&self, key: [u8; 32]) -> Option<TunnelRemote> {
+        let (found, remote) = self.by_key.get_next(&(key, TunnelRemote::Node(NodeNumber(0))))?;
+        (*found == key).then_some(*remote)
     }
 }

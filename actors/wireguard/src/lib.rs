@@ -11,6 +11,7 @@
 //! | `router` | decides about each packet |
 //! | `flows`, `link_probes` | connections that end at this node; whether the tunnels to other nodes work |
 //! | `delivery` | delivers packets to Machines, peers and other nodes |
+//! | `peer_actor` | the actor of each node and computer that may have a tunnel |
 //! | `mesh`, `peers` | the tunnels; where users' computers are |
 //! | `policies`, `flow_table` | network policies; the open connections |
 //! | `service_clients`, `stack` | the clients of UDP services; TCP |
@@ -26,6 +27,7 @@ mod link_probes;
 mod mesh;
 mod outcome;
 mod outside;
+mod peer_actor;
 mod peers;
 mod policies;
 mod router;
@@ -36,6 +38,6 @@ mod stand_in;
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
 pub use mesh::Mesh;
 pub use outside::{OutboundFlow, OutsideNetwork};
-pub use peers::Peer;
+pub use peers::{NodePeer, Peer};
 pub use policies::Filters;
 pub use router::PacketRouter;

@@ -13,20 +13,26 @@ use crate::outcome::Outcome;
 use crate::outside::OutsideNetwork;
 use crate::packets::probe;
 use crate::packets::probe::{TunnelChange, TunnelHealth};
+use crate::peer_actor::PeerActors;
 
 /// Only tunnels that carried a packet within this time are probed, in milliseconds.
 const USED_MS: u64 = 60_000;
 
 pub(crate) struct LinkProbes {
     delivery: Arc<Delivery>,
+    peers: Arc<PeerActors>,
     outside: Arc<dyn OutsideNetwork>,
     /// The state of the link to each node.
     links: Mutex<BTreeMap<NodeNumber, TunnelHealth>>,
 }
 
 impl LinkProbes {
-    pub(crate) fn new(delivery: Arc<Delivery>, outside: Arc<dyn OutsideNetwork>) -> Self {
-        Self { delivery, outside, links: Mutex::default() }
+    pub(crate) fn new(
+        delivery: Arc<Delivery>,
+        peers: Arc<PeerActors>,
+        outside: Arc<dyn OutsideNetwork>,
+    ) -> Self {
+        Self { delivery, peers, outside, links: Mutex::default() }
     }
 
     fn links(&self) -> MutexGuard<'_, BTreeMap<NodeNumber, TunnelHealth>> {
@@ -76,7 +82,7 @@ impl LinkProbes {
                 tracing::warn!(
                     "the private network is one-way {node}->{here}: node {node} receives no packets from {here}"
                 );
-                mesh.reset(TunnelRemote::Node(node));
+                self.peers.renew_tunnel(TunnelRemote::Node(node));
             }
             Some(TunnelChange::Restored) => {
                 tracing::info!("packets pass in both directions between {here} and {node} again")

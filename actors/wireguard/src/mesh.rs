@@ -85,16 +85,28 @@ impl Mesh {
         self.public.to_bytes()
     }
 
-    /// Replaces the endpoints that may have a tunnel. Tunnels to an endpoint that is gone, or has another key
-    /// or address, close at once.
-    pub fn set_endpoints(&self, endpoints: BTreeMap<TunnelRemote, TunnelEndpoint>) {
-        let known = Arc::new(KnownEndpoints::new(endpoints));
-        self.known.store(Arc::clone(&known));
-        self.tunnels.rcu(|tunnels| {
-            let mut tunnels = BTreeMap::clone(tunnels);
-            tunnels.retain(|remote, tunnel| known.endpoints.get(remote) == Some(&tunnel.endpoint));
-            tunnels
+    /// Replaces or removes the endpoint of a remote side. A tunnel to another key or address closes at once.
+    pub(crate) fn set_endpoint(&self, remote: TunnelRemote, endpoint: Option<TunnelEndpoint>) {
+        self.known.rcu(|known| {
+            let mut known = KnownEndpoints::clone(known);
+            known.set(remote, endpoint);
+            known
         });
+        if self.tunnels.load().get(&remote).is_some_and(|tunnel| Some(tunnel.endpoint) != endpoint) {
+            self.reset(remote);
+        }
+    }
+
+    /// The time since the last handshake with a remote side; `None` if there is no session.
+    pub(crate) fn last_handshake(&self, remote: TunnelRemote) -> Option<Duration> {
+        self.tunnels.load().get(&remote)?.lock().state.time_since_last_handshake()
+    }
+
+    /// The addresses from which users' computers last sent a valid datagram.
+    pub(crate) fn computer_addresses(&self) -> Vec<(TunnelRemote, SocketAddr)> {
+        let tunnels = self.tunnels.load();
+        let computers = tunnels.range(TunnelRemote::UserComputer(0)..);
+        computers.filter_map(|(remote, tunnel)| Some((*remote, tunnel.lock().remote_address?))).collect()
     }
 
     /// How many datagrams were refused: their sender is unknown or has to prove its address first, or they
@@ -260,7 +272,7 @@ impl Mesh {
         let index = match packet {
             Packet::HandshakeInit(init) => {
                 let half = parse_handshake_anon(&self.secret.0, &self.public, &init).ok()?;
-                return self.known.load().by_key.get(&half.peer_static_public).copied();
+                return self.known.load().with_key(half.peer_static_public);
             }
             Packet::HandshakeResponse(response) => response.receiver_idx,
             Packet::PacketCookieReply(reply) => reply.receiver_idx,
@@ -335,7 +347,7 @@ impl Tunnel {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::net::UdpSocket;
 
     use skein_cluster::LinkTable;
@@ -345,7 +357,7 @@ mod tests {
 
     use super::*;
 
-    fn mesh(secret: u8) -> (Mesh, WireGuardEndpoint) {
+    pub(crate) fn mesh(secret: u8) -> (Mesh, WireGuardEndpoint) {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let (at, secret) = (socket.local_addr().unwrap(), MeshSecret::new([secret; 32]));
         // An empty table adds no delay or loss.
@@ -365,9 +377,9 @@ mod tests {
     async fn packets_of_unknown_nodes_are_refused() {
         let ((one, end), (two, other), (unknown, _)) = (mesh(1), mesh(2), mesh(3));
         let (first, second) = (TunnelRemote::Node(NodeNumber(1)), TunnelRemote::Node(NodeNumber(2)));
-        one.set_endpoints(BTreeMap::from([(second, other.into())]));
-        two.set_endpoints(BTreeMap::from([(first, end.into())]));
-        unknown.set_endpoints(BTreeMap::from([(first, end.into())]));
+        one.set_endpoint(second, Some(other.into()));
+        two.set_endpoint(first, Some(end.into()));
+        unknown.set_endpoint(first, Some(end.into()));
         // An IPv6 header without anything after it.
         let mut packet = vec![0; 40];
         (packet[0], packet[6]) = (0x60, 59);
@@ -390,9 +402,9 @@ mod tests {
     async fn replies_follow_a_roaming_peer_to_its_last_address() {
         let ((node, end), (home, laptop), (away, _)) = (mesh(1), mesh(2), mesh(2));
         let (first, peer) = (TunnelRemote::Node(NodeNumber(1)), TunnelRemote::UserComputer(FIRST_PEER));
-        node.set_endpoints(BTreeMap::from([(peer, TunnelEndpoint { address: None, key: laptop.key })]));
+        node.set_endpoint(peer, Some(TunnelEndpoint { address: None, key: laptop.key }));
         for computer in [&home, &away] {
-            computer.set_endpoints(BTreeMap::from([(first, end.into())]));
+            computer.set_endpoint(first, Some(end.into()));
         }
         let (sender, mut receivers) = mpsc::channel(8);
         let take = |name: &'static str| {
@@ -420,7 +432,7 @@ mod tests {
     async fn packet_above_the_limit_is_reported_as_too_big() {
         let ((one, _), (_two, other)) = (mesh(1), mesh(2));
         let second = TunnelRemote::Node(NodeNumber(2));
-        one.set_endpoints(BTreeMap::from([(second, other.into())]));
+        one.set_endpoint(second, Some(other.into()));
         assert_eq!(one.send(second, &[0; MAX_PACKET]), Outcome::Sent);
         assert_eq!(one.send(second, &[0; MAX_PACKET + 1]), Outcome::TooBig);
     }
@@ -429,7 +441,7 @@ mod tests {
     async fn reset_replaces_the_tunnel() {
         let ((one, _), (_two, other)) = (mesh(1), mesh(2));
         let second = TunnelRemote::Node(NodeNumber(2));
-        one.set_endpoints(BTreeMap::from([(second, other.into())]));
+        one.set_endpoint(second, Some(other.into()));
         let before = one.tunnel(second).unwrap();
         assert!(Arc::ptr_eq(&before, &one.tunnel(second).unwrap()));
         one.reset(second);
@@ -442,9 +454,9 @@ mod tests {
         let ((one, end), (two, other)) = (mesh(1), mesh(2));
         let (first, second) = (TunnelRemote::Node(NodeNumber(1)), TunnelRemote::Node(NodeNumber(2)));
         let relay_socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        one.set_endpoints(BTreeMap::from([(second, other.into())]));
+        one.set_endpoint(second, Some(other.into()));
         let relayed = TunnelEndpoint { address: Some(relay_socket.local_addr().unwrap()), key: end.key };
-        two.set_endpoints(BTreeMap::from([(first, relayed)]));
+        two.set_endpoint(first, Some(relayed));
         let relay = async {
             let (mut datagram, mut forgeries) = ([0; 2_048], 0);
             loop {

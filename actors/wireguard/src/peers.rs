@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use skein_model::NodeNumber;
+use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
+use skein_model::{NodeName, NodeNumber};
+
+use crate::endpoints::{TunnelEndpoint, TunnelRemote};
 
 /// How often a node announces to the other nodes that a peer is connected to it and not to the peer's
 /// gateway, in milliseconds. The announcement is repeated for new nodes, and because messages can be lost.
@@ -20,6 +23,32 @@ pub struct Peer {
     pub address: PrivateAddress,
     /// Its public key (Curve25519).
     pub key: [u8; 32],
+}
+
+impl Peer {
+    /// The remote side of its tunnel, with the name and the endpoint for its actor.
+    pub(crate) fn entry(&self) -> (TunnelRemote, (String, TunnelEndpoint)) {
+        let endpoint = TunnelEndpoint { key: self.key, address: None };
+        (TunnelRemote::UserComputer(self.address.number), (self.address.address().to_string(), endpoint))
+    }
+}
+
+/// Another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodePeer {
+    pub number: NodeNumber,
+    pub name: NodeName,
+    pub endpoint: WireGuardEndpoint,
+}
+
+impl NodePeer {
+    /// As [`Peer::entry`]. A new node may get the name of a removed one, so the actor's name has the number too.
+    pub(crate) fn entry(&self) -> (TunnelRemote, (String, TunnelEndpoint)) {
+        (
+            TunnelRemote::Node(self.number),
+            (format!("{} (node {})", self.name, self.number.0), self.endpoint.into()),
+        )
+    }
 }
 
 /// The locations of all peers, by the peer's number.

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use ractor::ActorRef;
 use skein_cluster::clock;
 use skein_cluster::interface::{Interface, Packet};
 use skein_cluster::metrics::Families;
@@ -14,10 +15,11 @@ use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
 use skein_model::{NodeNumber, sixpn};
 use skein_splice::Stream;
+use skein_supervise::{AddError, SupervisorMessage};
 use tokio_util::sync::CancellationToken;
 
 use crate::delivery::Delivery;
-use crate::endpoints::{TunnelEndpoint, TunnelRemote};
+use crate::endpoints::TunnelRemote;
 use crate::flow_table::{FlowDelivery, Protocol};
 use crate::flows::Flows;
 use crate::link_probes::LinkProbes;
@@ -29,7 +31,8 @@ use crate::packets::packet::{Origin, PacketAction};
 use crate::packets::reassembly::{Fragment, Reassembler};
 use crate::packets::transport::TransportPacket;
 use crate::packets::{packet, probe, relay, reply, transport};
-use crate::peers::Peer;
+use crate::peer_actor::PeerActors;
+use crate::peers::{NodePeer, Peer};
 use crate::policies::{self, Filters, Policies};
 use crate::service_clients::ServiceClients;
 
@@ -50,6 +53,7 @@ pub struct PacketRouter(Arc<Inner>);
 
 struct Inner {
     delivery: Arc<Delivery>,
+    peer_actors: Arc<PeerActors>,
     probes: LinkProbes,
     flows: Flows,
     outside: Arc<dyn OutsideNetwork>,
@@ -74,12 +78,20 @@ impl PacketRouter {
     ///
     /// # Panics
     /// Outside of a Tokio runtime, which runs connections and DNS queries.
-    pub fn new(here: NodeNumber, mesh: Mesh, outside: Arc<dyn OutsideNetwork>) -> Self {
+    pub fn new(
+        here: NodeNumber,
+        mesh: Mesh,
+        supervisor: ActorRef<SupervisorMessage>,
+        outside: Arc<dyn OutsideNetwork>,
+    ) -> Self {
+        let mesh = Arc::new(mesh);
+        let peer_actors = Arc::new(PeerActors::new(supervisor, Arc::clone(&mesh)));
         let delivery = Arc::new(Delivery::new(here, mesh));
         Self(Arc::new(Inner {
-            probes: LinkProbes::new(Arc::clone(&delivery), Arc::clone(&outside)),
+            probes: LinkProbes::new(Arc::clone(&delivery), Arc::clone(&peer_actors), Arc::clone(&outside)),
             flows: Flows::new(Arc::clone(&delivery), Arc::clone(&outside)),
             delivery,
+            peer_actors,
             outside,
             reassembler: Mutex::default(),
             outcomes: OutcomeCounters::default(),
@@ -110,20 +122,19 @@ impl PacketRouter {
         self.0.delivery.mesh.public()
     }
 
-    /// Replaces the lists of other nodes and of peers. Tunnels to nodes and peers that are no longer listed end at
-    /// once.
-    pub fn set_endpoints(
-        &self,
-        nodes: impl IntoIterator<Item = (NodeNumber, TunnelEndpoint)>,
-        peers: &[Peer],
-    ) {
-        let nodes = nodes.into_iter().map(|(number, endpoint)| (TunnelRemote::Node(number), endpoint));
-        let computers = peers.iter().map(|peer| {
-            let endpoint = TunnelEndpoint { key: peer.key, address: None };
-            (TunnelRemote::UserComputer(peer.address.number), endpoint)
-        });
-        self.0.delivery.mesh.set_endpoints(nodes.chain(computers).collect());
+    /// Replaces the other nodes and the peers, each of which has an actor. Tunnels to the removed ones end at once.
+    ///
+    /// # Errors
+    /// If an actor does not start.
+    pub async fn set_endpoints(&self, nodes: &[NodePeer], peers: &[Peer]) -> Result<(), AddError> {
         self.0.delivery.peers.set(peers);
+        let all = nodes.iter().map(NodePeer::entry).chain(peers.iter().map(Peer::entry));
+        self.0.peer_actors.update(all.collect()).await
+    }
+
+    /// The supervisor of the peers' actors.
+    pub fn supervisor(&self) -> &ActorRef<SupervisorMessage> {
+        self.0.peer_actors.supervisor()
     }
 
     /// Replaces the packet filters of this node's Machines. They also apply to open connections. Open connections to
@@ -208,6 +219,7 @@ impl PacketRouter {
         tokio::select! {
             ended = inner.delivery.mesh.run(receive, cancel) => ended,
             () = inner.probes.run() => Ok(()),
+            () = inner.peer_actors.follow_roaming() => Ok(()),
         }
     }
 

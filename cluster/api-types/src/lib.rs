@@ -2,6 +2,7 @@
 //! additions to the Machines API.
 
 pub mod activity;
+pub mod actors;
 pub mod address_check;
 pub mod apps;
 pub mod certificates;

@@ -1,12 +1,11 @@
 //! Upstream servers with a cache, built from addresses or from `/etc/resolv.conf`.
 
+use std::fmt;
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use hickory_resolver::config::{NameServerConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};
@@ -34,10 +33,6 @@ const CACHE_SIZE: u64 = 4_096;
 /// connection, so this number must be far above the limit for one client. hickory's default of 32 is below
 /// that limit.
 const MAX_IN_FLIGHT_PER_CONNECTION: usize = 4_096;
-/// The resolver configuration of this computer.
-const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// How often [`RESOLV_CONF`] is checked for changes, in milliseconds.
-const CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// The reason why the upstream servers cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -74,8 +69,27 @@ struct Server {
     without_edns_until_ms: AtomicU64,
 }
 
-impl Servers {
-    pub(super) fn from_addresses(servers: &[SocketAddr]) -> Result<Self, UpstreamError> {
+/// The addresses of upstream servers, which resolve public names.
+#[derive(Clone)]
+pub struct Upstream {
+    servers: Vec<NameServerConfig>,
+    context: Arc<PoolContext>,
+    /// Whether the addresses are those of `/etc/resolv.conf`.
+    pub(crate) is_of_system: bool,
+}
+
+impl fmt::Debug for Upstream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Upstream")
+    }
+}
+
+impl Upstream {
+    /// Uses these servers.
+    ///
+    /// # Errors
+    /// [`UpstreamError::Setup`].
+    pub fn new(servers: &[SocketAddr]) -> Result<Self, UpstreamError> {
         let server = |address: &SocketAddr| {
             let mut server = NameServerConfig::udp_and_tcp(address.ip());
             for connection in &mut server.connections {
@@ -83,26 +97,42 @@ impl Servers {
             }
             server
         };
-        Self::from_configs(servers.iter().map(server).collect())
+        Self::from_configs(servers.iter().map(server).collect(), false)
     }
 
-    fn from_resolv_conf() -> Result<Self, UpstreamError> {
+    /// Uses the servers in this computer's `/etc/resolv.conf`. The DNS actor follows changes of the file.
+    ///
+    /// # Errors
+    /// [`UpstreamError`].
+    pub fn system() -> Result<Self, UpstreamError> {
         let (config, _) = hickory_resolver::system_conf::read_system_conf().map_err(UpstreamError::System)?;
-        Self::from_configs(config.name_servers)
+        Self::from_configs(config.name_servers, true)
     }
 
-    fn from_configs(servers: Vec<NameServerConfig>) -> Result<Self, UpstreamError> {
+    fn from_configs(servers: Vec<NameServerConfig>, is_of_system: bool) -> Result<Self, UpstreamError> {
         let mut options = ResolverOpts::default();
         options.timeout = TIMEOUT;
         options.attempts = 1;
         options.edns0 = true;
         options.max_active_requests = MAX_IN_FLIGHT_PER_CONNECTION;
-        let mut request_options = DnsRequestOptions::default();
-        request_options.edns_payload_len = options.edns_payload_len;
-        let cache = ResponseCache::new(CACHE_SIZE, TtlConfig::from_opts(&options));
         let context = Arc::new(PoolContext::new(options, TlsConfig::new().map_err(UpstreamError::Setup)?));
+        Ok(Self { servers, context, is_of_system })
+    }
+
+    /// The addresses, separated by spaces.
+    pub(crate) fn addresses(&self) -> String {
+        self.servers.iter().map(|server| server.ip.to_string()).collect::<Vec<_>>().join(" ")
+    }
+}
+
+impl Servers {
+    /// The servers of `upstream`, with an empty cache.
+    pub(super) fn new(Upstream { servers, context, .. }: &Upstream) -> Self {
+        let mut request_options = DnsRequestOptions::default();
+        request_options.edns_payload_len = context.options.edns_payload_len;
+        let cache = ResponseCache::new(CACHE_SIZE, TtlConfig::from_opts(&context.options));
         let pool = |config: NameServerConfig| {
-            NameServerPool::from_config([config], Arc::clone(&context), TokioRuntimeProvider::default())
+            NameServerPool::from_config([config], Arc::clone(context), TokioRuntimeProvider::default())
         };
         let server = |config: NameServerConfig| {
             Arc::new(Server {
@@ -113,8 +143,8 @@ impl Servers {
                 without_edns_until_ms: AtomicU64::new(0),
             })
         };
-        let servers = servers.into_iter().map(server).collect();
-        Ok(Self { servers, preferred: AtomicUsize::new(0), cache })
+        let servers = servers.iter().cloned().map(server).collect();
+        Self { servers, preferred: AtomicUsize::new(0), cache }
     }
 
     /// Returns the name and the records of the answer, CNAMEs included. `delay` is an injected fault, which
@@ -223,102 +253,4 @@ impl Server {
 /// Whether the server has responded, with any code.
 fn is_from_server(response: &Result<Message, NetError>) -> bool {
     matches!(response, Ok(_) | Err(NetError::Dns(_)))
-}
-
-/// The servers of `/etc/resolv.conf`, which changes when this computer joins another network.
-pub(super) struct SystemServers {
-    current: ArcSwap<Servers>,
-    /// The version of the file that `current` was read from.
-    version: ArcSwap<FileVersion>,
-    checked_ms: AtomicU64,
-    /// Whether the last read failed. Of several failures in a row, only the first is logged.
-    has_failed: AtomicBool,
-}
-
-/// Inode, length and modification time of [`RESOLV_CONF`]. All are 0 while the file does not exist.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct FileVersion(u64, u64, i64, i64);
-
-impl FileVersion {
-    fn now() -> Self {
-        std::fs::metadata(RESOLV_CONF).map_or_else(
-            |_| Self::default(),
-            |metadata| Self(metadata.ino(), metadata.len(), metadata.mtime(), metadata.mtime_nsec()),
-        )
-    }
-}
-
-impl SystemServers {
-    pub(super) fn load() -> Result<Self, UpstreamError> {
-        // The version is read before the content, so that the next check notices a change in between.
-        let version = FileVersion::now();
-        Ok(Self {
-            current: ArcSwap::from_pointee(Servers::from_resolv_conf()?),
-            version: ArcSwap::from_pointee(version),
-            checked_ms: AtomicU64::new(clock::monotonic_ms()),
-            has_failed: AtomicBool::new(false),
-        })
-    }
-
-    /// The servers that the file names now. The previous ones stay in use while the file cannot be read.
-    pub(super) fn current(&self) -> Arc<Servers> {
-        let now_ms = clock::monotonic_ms();
-        let checked_ms = self.checked_ms.load(Ordering::Relaxed);
-        let is_due = now_ms.saturating_sub(checked_ms) >= CHECK_INTERVAL_MS;
-        // Of several concurrent callers, only the one that updates the time checks the file.
-        let claim_check = || {
-            self.checked_ms.compare_exchange(checked_ms, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-        };
-        if is_due && claim_check() {
-            self.reload(FileVersion::now(), Servers::from_resolv_conf);
-        }
-        self.current.load_full()
-    }
-
-    /// Reads the servers if the file has another version than the current ones.
-    fn reload(&self, version: FileVersion, read: impl FnOnce() -> Result<Servers, UpstreamError>) {
-        if **self.version.load() == version {
-            self.has_failed.store(false, Ordering::Relaxed);
-            return;
-        }
-        match read() {
-            Ok(servers) => {
-                tracing::info!("{RESOLV_CONF} has changed; its name servers are now used");
-                self.current.store(Arc::new(servers));
-                // After a failure the old version remains, so that the next check reads the file again.
-                self.version.store(Arc::new(version));
-                self.has_failed.store(false, Ordering::Relaxed);
-            }
-            Err(error) => {
-                if !self.has_failed.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(%error, "{RESOLV_CONF} has changed but cannot be read; the previous name servers are kept");
-                }
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io;
-
-    use super::*;
-
-    #[test]
-    fn changed_file_is_read_again_after_a_failed_read() {
-        let read = || Servers::from_addresses(&[]);
-        let system = SystemServers {
-            current: ArcSwap::from_pointee(read().unwrap()),
-            version: ArcSwap::default(),
-            checked_ms: AtomicU64::new(0),
-            has_failed: AtomicBool::new(false),
-        };
-        let previous = system.current.load_full();
-        let changed = FileVersion(1, 2, 3, 4);
-        system.reload(changed, || Err(UpstreamError::System(io::Error::other("unreadable").into())));
-        assert!(Arc::ptr_eq(&system.current.load_full(), &previous), "the previous servers stay in use");
-        system.reload(changed, read);
-        assert!(!Arc::ptr_eq(&system.current.load_full(), &previous), "the file is read again");
-        system.reload(changed, || panic!("an unchanged file is not read again"));
-    }
 }

@@ -1,24 +1,22 @@
 //! Tests of a port over UDP and TCP.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use hickory_server::proto::op::Message;
 use hickory_server::proto::rr::RecordType;
-use skein_dns::{Sockets, serve};
+use skein_dns::Sockets;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
-use crate::setup::{PRIVATE_CLIENT, query, server};
+use crate::setup::{PRIVATE_CLIENT, query, server, start_actor};
 
 #[tokio::test]
 async fn port_answers_udp_and_tcp_after_invalid_queries() {
     let sockets = Sockets::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let address = sockets.local_addr().unwrap();
-    let cancel = CancellationToken::new();
-    let mut tasks = JoinSet::new();
-    tasks.spawn(serve(server(100, None, 1), sockets, PRIVATE_CLIENT, cancel.clone()));
+    let (actor, supervisor) = start_actor(&server(100, None, 1)).await;
+    actor.serve(sockets, PRIVATE_CLIENT);
     let query = query("hello.internal.", RecordType::AAAA, None);
 
     let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -41,6 +39,6 @@ async fn port_answers_udp_and_tcp_after_invalid_queries() {
     stream.write_all(&[0, 3, 1, 2, 3]).await.unwrap();
     assert_eq!(stream.read(&mut buffer).await.unwrap(), 0);
     assert!(TcpStream::connect(address).await.is_ok());
-    cancel.cancel();
-    tasks.join_next().await.unwrap().unwrap().unwrap();
+    assert_eq!(skein_supervise::count_restarts(&supervisor).await["dns"], 0);
+    skein_supervise::shutdown(&supervisor, Duration::from_secs(60)).await;
 }

@@ -1,16 +1,19 @@
 //! A snapshot of a cluster with one app, and queries for it.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_server::proto::op::{Edns, Message, Query};
 use hickory_server::proto::rr::{Name, RecordType};
-use skein_cluster::published_snapshot;
+use ractor::ActorRef;
+use skein_cluster::{clock, published_snapshot};
 use skein_dns::answer::NameServer;
-use skein_dns::{Dns, DnsClient, DnsConfig, Upstream};
+use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Upstream};
 use skein_model::snapshot::{Changes, Snapshot, fold};
 use skein_model::suspicion::Proximity;
 use skein_model::{AppId, NetworkId, NodeNumber};
+use skein_supervise::SupervisorMessage;
 use skein_testing as testing;
 use ulid::Ulid;
 
@@ -39,6 +42,19 @@ pub(crate) fn server(machines: u32, upstream: Option<Upstream>, max_waiting_per_
     let servers = vec![NameServer { name: "ns1.localhost".into(), addresses: Vec::new() }];
     let (_, reader) = published_snapshot::channel(fold(&Snapshot::default(), changes));
     Dns::new(DnsConfig { upstream, max_waiting_per_client, servers }, reader, Arc::new(NoLatency))
+}
+
+/// Starts the actor of `dns` below a supervisor of its own.
+pub(crate) async fn start_actor(dns: &Dns) -> (DnsServer, ActorRef<SupervisorMessage>) {
+    let supervisor = skein_supervise::spawn(clock::now, None).await.unwrap();
+    (DnsServer::start(&supervisor, dns.clone()).await.unwrap(), supervisor)
+}
+
+/// Returns a server that forwards queries to these addresses.
+pub(crate) async fn forwarding_server(upstream: &[SocketAddr], max_waiting_per_client: usize) -> Dns {
+    let dns = server(1, Some(Upstream::new(upstream).unwrap()), max_waiting_per_client);
+    start_actor(&dns).await;
+    dns
 }
 
 /// Returns the bytes of a query. `max_response` is the maximum length of the response in the EDNS record; without it,

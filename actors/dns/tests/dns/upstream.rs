@@ -8,16 +8,18 @@ use std::time::Duration;
 use hickory_server::proto::op::{Message, MessageType, ResponseCode};
 use hickory_server::proto::rr::rdata::CNAME;
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
-use skein_dns::{Dns, DnsClient, Transport, Upstream};
+use ractor::ActorRef;
+use skein_dns::{Dns, DnsClient, DnsServer, Transport, Upstream};
 use skein_model::node_faults::DnsFaults;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{NetworkId, NodeNumber};
+use skein_supervise::SupervisorMessage;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::setup::{PRIVATE_CLIENT, query, server};
+use crate::setup::{PRIVATE_CLIENT, forwarding_server, query, server, start_actor};
 
 /// Starts an upstream server. `respond` returns the response to a query, or `None` to ignore the query.
 async fn start_server(
@@ -105,7 +107,7 @@ async fn start_upstream() -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
 #[tokio::test]
 async fn public_names_are_forwarded_once_and_private_names_never() {
     let (address, query_count, _tasks) = start_upstream().await;
-    let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+    let dns = forwarding_server(&[address], 8).await;
     let ask = async |name: &str, kind| {
         let answer = dns.answer(&query(name, kind, None), PRIVATE_CLIENT, Transport::Udp).await.unwrap();
         Message::from_vec(&answer).unwrap()
@@ -128,7 +130,7 @@ async fn public_names_are_forwarded_once_and_private_names_never() {
 #[tokio::test]
 async fn cname_is_followed_upstream_but_not_to_a_private_name() {
     let (address, query_count, _tasks) = start_upstream().await;
-    let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+    let dns = forwarding_server(&[address], 8).await;
     let ask = async |name: &str| {
         let answer =
             dns.answer(&query(name, RecordType::AAAA, None), PRIVATE_CLIENT, Transport::Udp).await.unwrap();
@@ -156,37 +158,71 @@ async fn upstream_records_for_private_names_are_left_out() {
         Some(response(query, ResponseCode::NoError, vec![alias, forged]).to_vec().unwrap())
     })
     .await;
-    let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+    let dns = forwarding_server(&[address], 8).await;
     assert_eq!(resolve(&dns, "alias.example.com.").await, "NoError hello.internal.");
 }
 
 #[tokio::test]
 async fn upstream_without_edns_is_asked_without_edns() {
     let (address, query_count, _tasks) = start_upstream().await;
-    let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+    let dns = forwarding_server(&[address], 8).await;
     assert_eq!(code(&dns, PRIVATE_CLIENT, "old.example.com.").await, ResponseCode::NoError);
     assert_eq!(query_count.load(Ordering::SeqCst), 2);
+}
+
+/// Sets the faults, and waits until the actor has them.
+async fn set_faults((actor, supervisor): &(DnsServer, ActorRef<SupervisorMessage>), faults: DnsFaults) {
+    actor.set_upstream_faults(faults);
+    skein_supervise::report(supervisor).await.unwrap();
+}
+
+#[tokio::test]
+async fn crash_of_the_actor_empties_the_cache_and_keeps_the_port() {
+    let (address, query_count, _tasks) = start_upstream().await;
+    let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+    let (actor, supervisor) = start_actor(&dns).await;
+    let sockets = skein_dns::Sockets::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    client.connect(sockets.local_addr().unwrap()).await.unwrap();
+    actor.serve(sockets, PRIVATE_CLIENT);
+    let ask = async || {
+        client.send(&query("cached.example.com.", RecordType::A, None)).await.unwrap();
+        let mut answer = [0; 2_000];
+        let length = timeout(Duration::from_secs(60), client.recv(&mut answer)).await.unwrap().unwrap();
+        (
+            Message::from_vec(&answer[..length]).unwrap().metadata.response_code,
+            query_count.load(Ordering::SeqCst),
+        )
+    };
+    assert_eq!([ask().await, ask().await], [(ResponseCode::NoError, 1); 2]);
+
+    assert!(skein_supervise::crash(&supervisor, "dns".to_owned()).await);
+    assert_eq!(code(&dns, PRIVATE_CLIENT, "hello.internal.").await, ResponseCode::NoError);
+    while skein_supervise::count_restarts(&supervisor).await["dns"] == 0 {}
+
+    assert_eq!(ask().await, (ResponseCode::NoError, 2));
 }
 
 #[tokio::test]
 async fn injected_faults_delay_or_suppress_answers_that_are_not_cached() {
     let (address, query_count, _tasks) = start_upstream().await;
     let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+    let actor = start_actor(&dns).await;
     let code = async |name: &str| {
         let query = query(name, RecordType::A, None);
         let answer = dns.answer(&query, PRIVATE_CLIENT, Transport::Udp).await.unwrap();
         Message::from_vec(&answer).unwrap().metadata.response_code
     };
     assert_eq!(code("cached.example.com.").await, ResponseCode::NoError);
-    dns.set_upstream_faults(DnsFaults { dead: true, delay_ms: 0 });
+    set_faults(&actor, DnsFaults { dead: true, delay_ms: 0 }).await;
     assert_eq!(code("cached.example.com.").await, ResponseCode::NoError);
     assert_eq!(code("new.example.com.").await, ResponseCode::ServFail);
     assert_eq!(query_count.load(Ordering::SeqCst), 1, "a query was sent to a dead server");
-    dns.set_upstream_faults(DnsFaults { dead: false, delay_ms: 50 });
+    set_faults(&actor, DnsFaults { dead: false, delay_ms: 50 }).await;
     let began = tokio::time::Instant::now();
     assert_eq!(code("new.example.com.").await, ResponseCode::NoError);
     assert!(began.elapsed() >= Duration::from_millis(50));
-    dns.set_upstream_faults(DnsFaults::default());
+    set_faults(&actor, DnsFaults::default()).await;
     assert_eq!(code("other.example.com.").await, ResponseCode::NoError);
 }
 
@@ -200,7 +236,8 @@ async fn timeout_of_a_query_includes_the_targets_of_its_aliases() {
     })
     .await;
     let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
-    dns.set_upstream_faults(DnsFaults { dead: false, delay_ms: 2_000 });
+    let actor = start_actor(&dns).await;
+    set_faults(&actor, DnsFaults { dead: false, delay_ms: 2_000 }).await;
     // All lookups for the chain together would take 18 seconds.
     let code = timeout(Duration::from_secs(10), code(&dns, PRIVATE_CLIENT, "a.example.com.")).await;
     assert_eq!(code, Ok(ResponseCode::ServFail));
@@ -225,7 +262,7 @@ async fn truncated_answers_of_two_upstreams_are_repeated_over_tcp() {
         Some(message.to_vec().unwrap())
     };
     let ((one, _one_tasks), (two, _two_tasks)) = (start_server(respond).await, start_server(respond).await);
-    let dns = server(1, Some(Upstream::new(&[one, two]).unwrap()), 8);
+    let dns = forwarding_server(&[one, two], 8).await;
     assert_eq!(resolve(&dns, "long.example.com.").await, "NoError 192.0.2.7");
 }
 
@@ -238,7 +275,7 @@ async fn next_upstream_is_asked_after_one_refuses() {
     let (answering, _, _answering_tasks) = start_upstream().await;
     // A new server for each query, so that none knows which upstream server answers.
     for number in 0..10 {
-        let dns = server(1, Some(Upstream::new(&[refusing, answering]).unwrap()), 8);
+        let dns = forwarding_server(&[refusing, answering], 8).await;
         assert_eq!(resolve(&dns, &format!("host{number}.example.com.")).await, "NoError 192.0.2.7");
     }
 }
@@ -258,7 +295,7 @@ async fn upstream_that_drops_edns_is_asked_without_edns() {
             responds.then(|| vec![high, low, 0x80, 0x01, 0, 0, 0, 0, 0, 0, 0, 0])
         })
         .await;
-        let dns = server(1, Some(Upstream::new(&[address]).unwrap()), 8);
+        let dns = forwarding_server(&[address], 8).await;
         assert_eq!(resolve(&dns, "one.example.com.").await, "NoError 192.0.2.7");
         let count = edns_count.load(Ordering::SeqCst);
         assert_eq!(resolve(&dns, "two.example.com.").await, "NoError 192.0.2.7");
@@ -270,7 +307,7 @@ async fn upstream_that_drops_edns_is_asked_without_edns() {
 /// client wait.
 async fn with_silent_upstream() -> (UdpSocket, Dns) {
     let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let dns = server(1, Some(Upstream::new(&[silent.local_addr().unwrap()]).unwrap()), 1);
+    let dns = forwarding_server(&[silent.local_addr().unwrap()], 1).await;
     (silent, dns)
 }
 

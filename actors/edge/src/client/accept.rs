@@ -3,6 +3,7 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,15 +12,15 @@ use skein_model::service::HandlerChain;
 use skein_model::snapshot::Snapshot;
 use skein_splice::Stream;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::client::{config_wait, http, postgres, proxy_header, tls};
 use crate::proxy::hosts::{self, PortHandlers};
 use crate::proxy::state::ProxyState;
 use crate::shared::batched_writer::BatchedWriter;
 use crate::shared::client_addresses::ClientAddresses;
+use crate::shared::connections::Connections;
 use crate::tcp;
 
 /// The pause after `accept` failed, for example without free file descriptors, so that the loop does not
@@ -32,132 +33,114 @@ async fn peek_first_byte(stream: &TcpStream) -> Option<u8> {
     (stream.peek(&mut byte).await.ok()? == 1).then_some(byte[0])
 }
 
-/// The connections of one listener that are served by one runtime.
-#[derive(Debug)]
-pub(crate) struct Connections {
-    state: Arc<ProxyState>,
-    tasks: TaskTracker,
-    /// Cancelled at the end of a shutdown, after the connections had time to end.
-    force_close: CancellationToken,
+/// Waits for the configuration of a connection's public address, and then serves the connection. Closes it if no
+/// service has the port.
+fn serve_later(state: Arc<ProxyState>, connections: Arc<Connections>, accepted: Accepted) {
+    let (tasks, force_close) = (connections.tasks.clone(), connections.force_close.clone());
+    tasks.spawn(force_close.run_until_cancelled_owned(async move {
+        let public = accepted.addresses.public;
+        let is_pending = |snapshot: &Snapshot| config_wait::is_service_pending(snapshot, public);
+        let snapshot = config_wait::wait_while(&state, is_pending).await;
+        match hosts::port_handlers(&snapshot, public) {
+            Some(handlers) => serve(state, &connections, accepted, handlers),
+            None => state.metrics.count_closed_at_once(),
+        }
+    }));
 }
 
-impl Connections {
-    pub(crate) fn new(state: Arc<ProxyState>) -> Arc<Self> {
-        let (tasks, force_close) =
-            (state.listeners.connections.clone(), state.listeners.force_close.child_token());
-        Arc::new(Self { state, tasks, force_close })
-    }
-
-    /// Waits for the configuration of a connection's public address, and then serves the connection. Closes it if no
-    /// service has the port.
-    fn serve_later(self: &Arc<Self>, accepted: Accepted) {
-        let connections = Arc::clone(self);
-        self.tasks.spawn(self.force_close.clone().run_until_cancelled_owned(async move {
-            let public = accepted.addresses.public;
-            let is_pending = |snapshot: &Snapshot| config_wait::is_service_pending(snapshot, public);
-            let snapshot = config_wait::wait_while(&connections.state, is_pending).await;
-            match hosts::port_handlers(&snapshot, public) {
-                Some(handlers) => connections.serve(accepted, handlers),
-                None => connections.state.metrics.count_closed_at_once(),
+/// Serves a connection in a new task.
+fn serve(state: Arc<ProxyState>, connections: &Arc<Connections>, accepted: Accepted, handlers: PortHandlers) {
+    let Accepted { mut addresses, mut stream, has_proxy_header, permit } = accepted;
+    let (mut chain, detects_tls) = match handlers {
+        PortHandlers::Dedicated(chain) => (chain, chain == HandlerChain::TlsHttp),
+        PortHandlers::Shared { http: true, tls } => (HandlerChain::Http, tls),
+        PortHandlers::Shared { http: false, .. } => (HandlerChain::TlsHttp, true),
+    };
+    let (tasks, connections) = (&connections.tasks, Arc::clone(connections));
+    tasks.spawn(async move {
+        let (_permit, force_close) = (permit, &connections.force_close);
+        if has_proxy_header
+            || proxy_header::is_balancer(&state.config.proxy_protocol_from, addresses.client.ip())
+        {
+            // Boxed: this future is large, and most connections do not need it.
+            let resolving = Box::pin(proxy_header::read_client_address(&state, addresses, &mut stream));
+            let resolved = tokio::select! {
+                biased;
+                () = force_close.cancelled() => None,
+                resolved = resolving => resolved,
+            };
+            let Some(resolved) = resolved else { return };
+            addresses = resolved;
+        }
+        if detects_tls {
+            let expects_tls = chain == HandlerChain::TlsHttp;
+            let timeout =
+                if expects_tls { state.config.tls_handshake_timeout } else { state.config.head_timeout };
+            let first_byte = tokio::select! {
+                biased;
+                () = force_close.cancelled() => return,
+                first_byte = tokio::time::timeout(timeout, peek_first_byte(&stream)) => first_byte,
+            };
+            match first_byte {
+                Ok(Some(tls::HANDSHAKE)) => chain = HandlerChain::TlsHttp,
+                // Answer a plain HTTP request on a TLS port over HTTP: the client could not read a TLS
+                // alert.
+                Ok(Some(b'A'..=b'Z')) => chain = HandlerChain::Http,
+                Ok(Some(_)) => {}
+                // The client disconnected. The TLS handshake reports the error.
+                Ok(None) if expects_tls => {}
+                Err(_) if expects_tls => return tls::report_late_client(&state, addresses),
+                // The client sent nothing.
+                Ok(None) | Err(_) => return,
             }
-        }));
-    }
-
-    /// Serves a connection in a new task.
-    fn serve(&self, accepted: Accepted, handlers: PortHandlers) {
-        let Accepted { mut addresses, mut stream, has_proxy_header, permit } = accepted;
-        let (mut chain, detects_tls) = match handlers {
-            PortHandlers::Dedicated(chain) => (chain, chain == HandlerChain::TlsHttp),
-            PortHandlers::Shared { http: true, tls } => (HandlerChain::Http, tls),
-            PortHandlers::Shared { http: false, .. } => (HandlerChain::TlsHttp, true),
-        };
-        let (state, force_close) = (Arc::clone(&self.state), self.force_close.clone());
-        self.tasks.spawn(async move {
-            let _permit = permit;
-            if has_proxy_header
-                || proxy_header::is_balancer(&state.config.proxy_protocol_from, addresses.client.ip())
-            {
-                // Boxed: this future is large, and most connections do not need it.
-                let resolving = Box::pin(proxy_header::read_client_address(&state, addresses, &mut stream));
-                let resolved = tokio::select! {
+        }
+        match chain {
+            HandlerChain::Http => {
+                // If this fails, small writes are only delayed.
+                let _ignored = stream.set_nodelay(true);
+                http::serve(state, addresses, BatchedWriter::new(stream), None, &connections).await;
+            }
+            HandlerChain::Raw | HandlerChain::ProxyProto => {
+                let app = state.reader.load().registry.app_of_address(addresses.public.ip());
+                let Some(app) = app else { return };
+                let guard = connections.drain.enter();
+                tokio::select! {
                     biased;
-                    () = force_close.cancelled() => None,
-                    resolved = resolving => resolved,
-                };
-                let Some(resolved) = resolved else { return };
-                addresses = resolved;
-            }
-            if detects_tls {
-                let expects_tls = chain == HandlerChain::TlsHttp;
-                let timeout =
-                    if expects_tls { state.config.tls_handshake_timeout } else { state.config.head_timeout };
-                let first_byte = tokio::select! {
-                    biased;
-                    () = force_close.cancelled() => return,
-                    first_byte = tokio::time::timeout(timeout, peek_first_byte(&stream)) => first_byte,
-                };
-                match first_byte {
-                    Ok(Some(tls::HANDSHAKE)) => chain = HandlerChain::TlsHttp,
-                    // Answer a plain HTTP request on a TLS port over HTTP: the client could not read a TLS
-                    // alert.
-                    Ok(Some(b'A'..=b'Z')) => chain = HandlerChain::Http,
-                    Ok(Some(_)) => {}
-                    // The client disconnected. The TLS handshake reports the error.
-                    Ok(None) if expects_tls => {}
-                    Err(_) if expects_tls => return tls::report_late_client(&state, addresses),
-                    // The client sent nothing.
-                    Ok(None) | Err(_) => return,
+                    () = force_close.cancelled() => {}
+                    () = tcp::connection::serve(&state, addresses, app, stream, &guard) => {}
                 }
             }
-            match chain {
-                HandlerChain::Http => {
-                    // If this fails, small writes are only delayed.
-                    let _ignored = stream.set_nodelay(true);
-                    http::serve(state, addresses, BatchedWriter::new(stream), None, &force_close).await;
-                }
-                HandlerChain::Raw | HandlerChain::ProxyProto => {
-                    let app = state.reader.load().registry.app_of_address(addresses.public.ip());
-                    let Some(app) = app else { return };
-                    let guard = state.drain.enter();
-                    tokio::select! {
-                        biased;
-                        () = force_close.cancelled() => {}
-                        () = tcp::connection::serve(&state, addresses, app, stream, &guard) => {}
-                    }
-                }
-                HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
-                    // If this fails, small writes are only delayed.
-                    let _ignored = stream.set_nodelay(true);
-                    // Boxed: this future is large, and connections without TLS do not need it.
-                    Box::pin(serve_tls(state, addresses, BatchedWriter::new(stream), &force_close)).await;
-                }
+            HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
+                // If this fails, small writes are only delayed.
+                let _ignored = stream.set_nodelay(true);
                 // Boxed: this future is large, and connections without TLS do not need it.
-                HandlerChain::PgTls => {
-                    Box::pin(postgres::serve(state, addresses, stream, &force_close)).await
-                }
+                Box::pin(serve_tls(state, addresses, BatchedWriter::new(stream), &connections)).await;
             }
-        });
-    }
+            // Boxed: this future is large, and connections without TLS do not need it.
+            HandlerChain::PgTls => Box::pin(postgres::serve(state, addresses, stream, &connections)).await,
+        }
+    });
 }
 
-/// Serves HTTP or raw bytes inside TLS, until the client disconnects or fails the handshake, or `stopped` is
-/// cancelled.
+/// Serves HTTP or raw bytes inside TLS, until the client disconnects or fails the handshake, or `connections` are
+/// closed.
 async fn serve_tls<S>(
     state: Arc<ProxyState>,
     addresses: ClientAddresses,
     stream: S,
-    stopped: &CancellationToken,
+    connections: &Connections,
 ) where
     S: Stream + 'static,
 {
+    let stopped = &connections.force_close;
     let chains = [HandlerChain::TlsHttp, HandlerChain::Tls, HandlerChain::TlsProxyProto];
     let Some((stream, session)) = tls::accept(&state, addresses, stream, &chains, stopped).await else {
         return;
     };
     if session.chain == HandlerChain::TlsHttp {
-        return http::serve(state, addresses, stream, Some(session), stopped).await;
+        return http::serve(state, addresses, stream, Some(session), connections).await;
     }
-    let guard = state.drain.enter();
+    let guard = connections.drain.enter();
     tokio::select! {
         biased;
         () = stopped.cancelled() => {}
@@ -181,35 +164,23 @@ pub(crate) struct AcceptTask {
     pub(crate) public: PublicAddress,
     /// Whether each connection begins with a PROXY header.
     pub(crate) has_proxy_header: bool,
-    pub(crate) connections: Arc<Connections>,
+    /// The connections of the handler of this thread. They are replaced when the handler is restarted.
+    pub(crate) handler: watch::Receiver<Arc<Connections>>,
     /// Limits the number of open connections of the listener.
     pub(crate) connection_limit: Arc<Semaphore>,
 }
 
-/// Accepts connections until the listeners close.
-pub(crate) async fn accept(task: AcceptTask, socket: TcpListener) {
-    let listeners = &Arc::clone(&task.state).listeners;
-    let _accepting = listeners.accepting.token();
-    let (public, mut accepts_clients) = (task.public, task.state.accepting.subscribe());
-    let mut acceptor = Acceptor { task, last_decision: None };
-    // Connections wait in the kernel until the edge accepts clients.
-    tokio::select! {
-        _ = accepts_clients.wait_for(|accepting| *accepting) => {}
-        () = listeners.closing.cancelled() => {}
-    }
+/// Accepts connections until `closing` is cancelled. While the thread's connection handler is restarted, they wait in
+/// the kernel or go to other threads.
+pub(crate) async fn accept(task: AcceptTask, socket: TcpListener, closing: CancellationToken) {
+    let (public, mut handler) = (task.public, task.handler.clone());
+    let connections = Arc::clone(&handler.borrow_and_update());
+    let mut acceptor = Acceptor { task, connections, last_decision: None };
     loop {
-        let accepted = tokio::select! {
-            accepted = socket.accept() => accepted,
-            () = listeners.closing.cancelled() => break,
-        };
-        match accepted {
-            Ok((stream, client)) => acceptor.handle(stream, client),
-            // Another core may have shut the socket down.
-            Err(_) if listeners.are_closing() => break,
-            Err(error) => {
-                tracing::warn!(?public, %error, "a connection could not be accepted");
-                tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
-            }
+        acceptor.accept(&socket, &closing).await;
+        tokio::select! {
+            () = closing.cancelled() => break,
+            Ok(()) = handler.changed() => acceptor.connections = Arc::clone(&handler.borrow_and_update()),
         }
     }
     if let Err(error) = acceptor.finish(socket) {
@@ -263,11 +234,34 @@ struct Accepted {
 /// Decides for each accepted connection whether it is served, and caches the last decision.
 struct Acceptor {
     task: AcceptTask,
+    connections: Arc<Connections>,
     /// The last decision, with the snapshot version and the public address that it is valid for.
     last_decision: Option<(u64, SocketAddr, Decision)>,
 }
 
 impl Acceptor {
+    /// Accepts connections until the listener closes or the connection handler ends.
+    async fn accept(&mut self, socket: &TcpListener, closing: &CancellationToken) {
+        let mut handler_ended = pin!(self.connections.force_close.clone().cancelled_owned());
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = &mut handler_ended => return,
+                () = closing.cancelled() => return,
+                accepted = socket.accept() => accepted,
+            };
+            match accepted {
+                Ok((stream, client)) => self.handle(stream, client),
+                // Another core may have shut the socket down.
+                Err(_) if closing.is_cancelled() => return,
+                Err(error) => {
+                    tracing::warn!(public = ?self.task.public, %error, "a connection could not be accepted");
+                    tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
+                }
+            }
+        }
+    }
+
     /// Accepts the connections that the kernel has already established, then stops listening.
     fn finish(&mut self, socket: TcpListener) -> std::io::Result<()> {
         let socket = socket.into_std()?;
@@ -285,7 +279,7 @@ impl Acceptor {
     }
 
     fn handle(&mut self, stream: TcpStream, client: SocketAddr) {
-        let AcceptTask { state, public, has_proxy_header, connections, connection_limit, .. } = &self.task;
+        let AcceptTask { state, public, has_proxy_header, connection_limit, .. } = &self.task;
         let snapshot = state.reader.load();
         // With a PROXY header, the client connected to a port of the header's sender, not to a mapped port of
         // this edge.
@@ -329,8 +323,8 @@ impl Acceptor {
             permit,
         };
         match decision {
-            Decision::Serve(handlers) => connections.serve(accepted, handlers),
-            Decision::Wait => connections.serve_later(accepted),
+            Decision::Serve(handlers) => serve(Arc::clone(state), &self.connections, accepted, handlers),
+            Decision::Wait => serve_later(Arc::clone(state), Arc::clone(&self.connections), accepted),
             Decision::Close => {}
         }
     }

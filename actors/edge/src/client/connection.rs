@@ -44,8 +44,8 @@ impl Connection {
         state: Arc<ProxyState>,
         addresses: ClientAddresses,
         session: Option<TlsSession>,
+        guard: DrainGuard,
     ) -> Arc<Self> {
-        let guard = state.drain.enter();
         // A TLS client that sends no request counts as well.
         let app = session.map(|session| ClientConnection::new(&state.metrics.app(session.app)));
         Arc::new(Self {

@@ -21,6 +21,7 @@ use crate::client::tls::{self, TlsSession};
 use crate::proxy::state::ProxyState;
 use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::client_timeouts::{Limits, Phase};
+use crate::shared::connections::Connections;
 use crate::shared::http_version::{self, HttpVersion};
 use crate::shared::http2::{self, Streams};
 use crate::shared::subtask_waker::{First, select_with_rare};
@@ -44,18 +45,19 @@ enum CloseReason {
     Timeout(Phase),
 }
 
-/// Serves HTTP until the client disconnects or exceeds a timeout, the node drains, or `stopped` is cancelled.
+/// Serves HTTP until the client disconnects or exceeds a timeout, the node drains, or `connections` are closed.
 /// If ALPN has not selected the HTTP version, the first bytes determine it.
 pub(crate) async fn serve<S>(
     state: Arc<ProxyState>,
     addresses: ClientAddresses,
     stream: S,
     session: Option<TlsSession>,
-    stopped: &CancellationToken,
+    connections: &Connections,
 ) where
     S: Stream + 'static,
 {
-    let connection = Connection::new(state, addresses, session);
+    let stopped = &connections.force_close;
+    let connection = Connection::new(state, addresses, session, connections.drain.enter());
     connection.apply_app_timeouts();
     let mut stream = MeteredStream::new(stream, Arc::clone(&connection));
     let version = match session.and_then(|session| session.http_version) {

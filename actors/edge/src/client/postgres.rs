@@ -8,13 +8,13 @@ use skein_model::code::ErrorCode;
 use skein_model::service::HandlerChain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio_util::sync::CancellationToken;
 
 use crate::client::tls;
 use crate::protocol::pg_tls::{MAX_DECISION_BYTES, Negotiation, NegotiationStep, tls_required_error};
 use crate::proxy::state::ProxyState;
 use crate::shared::batched_writer::BatchedWriter;
 use crate::shared::client_addresses::ClientAddresses;
+use crate::shared::connections::Connections;
 use crate::tcp::connection;
 
 /// The ALPN protocol that a direct client must offer, so that clients of other protocols cannot be redirected
@@ -43,14 +43,15 @@ enum NoTls {
     Io(#[from] io::Error),
 }
 
-/// Serves PostgreSQL inside TLS, until the client disconnects or fails to start TLS, or `stopped` is
-/// cancelled.
+/// Serves PostgreSQL inside TLS, until the client disconnects or fails to start TLS, or `connections` are
+/// closed.
 pub(crate) async fn serve(
     state: Arc<ProxyState>,
     addresses: ClientAddresses,
     mut stream: TcpStream,
-    stopped: &CancellationToken,
+    connections: &Connections,
 ) {
+    let stopped = &connections.force_close;
     let start = tokio::select! {
         biased;
         () = stopped.cancelled() => return,
@@ -77,7 +78,7 @@ pub(crate) async fn serve(
         tracing::info!(client = %addresses.client, "a direct TLS connection does not ask for PostgreSQL (ALPN)");
         return;
     }
-    let guard = state.drain.enter();
+    let guard = connections.drain.enter();
     tokio::select! {
         biased;
         () = stopped.cancelled() => {}

@@ -11,8 +11,8 @@ use skein_model::udp::ServiceDatagram;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 
-use super::{Edge, MapError};
-use crate::edge::listener::{ListenerTask, StartTask};
+use super::{Edge, ListenerKey, MapError};
+use crate::edge::ports::UdpPort;
 use crate::udp::Responder as _;
 
 /// Binds a UDP socket. `IP_FREEBIND` permits an address that this host does not have yet, or has only through a
@@ -42,9 +42,9 @@ impl Edge {
         public: SocketAddr,
         bind: Option<SocketAddr>,
     ) -> Result<SocketAddr, MapError> {
-        let mut mapped = self.0.mapped_udp.lock().await;
-        if let Some((bound, _)) = mapped.get(&public) {
-            return Ok(*bound);
+        let (key, mut listeners) = (ListenerKey::Udp(public), self.0.listeners.lock().await);
+        if let Some(listener) = listeners.open.get(&key) {
+            return Ok(listener.bound);
         }
         let (v4, v6): (SocketAddr, SocketAddr) =
             ((Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into());
@@ -69,11 +69,8 @@ impl Edge {
             let _entered = runtime.enter();
             self.0.udp.add(public, socket).map_err(bind_error)?;
         }
-        let udp = Arc::clone(&self.0.udp);
-        let start: StartTask = Arc::new(move || Box::pin(Arc::clone(&udp).receive(public)));
-        let listener =
-            self.start_listener(format!("UDP {public}"), vec![ListenerTask { runtime, start }]).await?;
-        mapped.insert(public, (bound, listener));
+        let port = UdpPort { services: Arc::clone(&self.0.udp), public, runtime };
+        self.start_listener(&mut listeners, key, Arc::new(port), bound).await?;
         tracing::info!(%public, %bound, "datagrams are received");
         Ok(bound)
     }
@@ -81,16 +78,18 @@ impl Edge {
     /// Closes the sockets that are bound to their public address and for which `keep` is false, and returns these
     /// addresses. Their flows end.
     pub async fn retain_public_udp(&self, keep: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
-        let mut mapped = self.0.mapped_udp.lock().await;
-        let public = mapped.iter().filter(|(public, (bound, _))| *public == bound).map(|(public, _)| *public);
-        let unused: Vec<SocketAddr> = public.filter(|public| !keep(*public)).collect();
-        for public in &unused {
-            if let Some((_, listener)) = mapped.remove(public) {
-                listener.close().await;
-                self.0.udp.remove(*public);
-            }
+        let mut listeners = self.0.listeners.lock().await;
+        let unused = listeners.open.extract_if(.., |key, listener| {
+            *key == ListenerKey::Udp(listener.bound) && !keep(listener.bound)
+        });
+        let mut closed = Vec::new();
+        for (_, listener) in unused.collect::<Vec<_>>() {
+            let public = listener.bound;
+            listener.close().await;
+            self.0.udp.remove(public);
+            closed.push(public);
         }
-        unused
+        closed
     }
 
     /// The local address that a program of this node uses to reach a public address and port.

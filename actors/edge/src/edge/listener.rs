@@ -1,110 +1,103 @@
-//! The actor that owns the tasks of one listener. If a task ends unexpectedly, the actor fails and its
-//! supervisor restarts it. The socket stays bound during a restart.
+//! The actor that owns a public port, for TCP or UDP.
+//!
+//! Its tasks accept connections or receive datagrams. If one of them or the actor fails, the socket stays bound, so
+//! clients wait in the kernel until the next actor serves the same address. Accepted connections belong to the
+//! connection handlers and continue. The flows of a UDP port are lost, and their next datagrams begin new ones.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use skein_cluster::BoxFuture;
-use skein_supervise::{Child, OnRestartLimit, RestartLimit, RestartPolicy, Start};
+use skein_supervise::{ActorTasks, AddError, Address, Child, Supervised, SupervisorMessage};
 use tokio::runtime::Handle;
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
-
-/// Makes the future of a listener's task, which ends when the edge shuts down.
-pub(crate) type StartTask = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
-
-/// A task that accepts connections or receives datagrams.
-#[derive(Clone)]
-pub(crate) struct ListenerTask {
-    pub(crate) runtime: Handle,
-    pub(crate) start: StartTask,
-}
-
-/// The arguments of a listener, which are reused after a restart.
-#[derive(Clone)]
-pub(crate) struct ListenerArguments {
-    /// Cancelled when the edge shuts down. The tasks then end by themselves.
-    closing: CancellationToken,
-    /// Cancelled to close only this listener.
-    close: CancellationToken,
-    tasks: Vec<ListenerTask>,
-    /// Dropped with the last clone of the arguments, after `tasks` and the socket that they hold.
-    _closed: Arc<DropGuard>,
-}
-
-impl ListenerArguments {
-    /// The arguments of a new listener, and the handle that closes it.
-    pub(crate) fn new(closing: CancellationToken, tasks: Vec<ListenerTask>) -> (Self, ListenerHandle) {
-        let (close, closed) = (CancellationToken::new(), CancellationToken::new());
-        let arguments =
-            Self { closing, close: close.clone(), tasks, _closed: Arc::new(closed.clone().drop_guard()) };
-        (arguments, ListenerHandle { close, closed })
-    }
-}
-
-/// Closes one listener. If the handle is dropped, the listener runs until the edge shuts down.
-#[derive(Debug)]
-pub(crate) struct ListenerHandle {
-    close: CancellationToken,
-    closed: CancellationToken,
-}
-
-impl ListenerHandle {
-    /// Ends the listener, and waits until its supervisor has removed it. Accepted connections stay open.
-    pub(crate) async fn close(&self) {
-        self.close.cancel();
-        self.closed.cancelled().await;
-    }
-}
-
-/// The listener as a child of the edge's supervisor.
-pub(crate) fn child(name: String, arguments: ListenerArguments) -> Child {
-    let start: Start = Arc::new(move |parent| {
-        let arguments = arguments.clone();
-        Box::pin(async move {
-            let (actor, _) = Actor::spawn_linked(None, Listener, arguments, parent).await?;
-            Ok(actor.get_cell())
-        })
-    });
-    Child {
-        name,
-        restart_policy: RestartPolicy::Transient,
-        // Without a limit, because nothing else would serve the address again before the node restarts.
-        restart_limit: RestartLimit { restarts: u32::MAX, ..RestartLimit::default() },
-        on_restart_limit: OnRestartLimit::Abandon,
-        start,
-    }
-}
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 /// The messages of a listener.
 #[derive(Debug)]
-pub(crate) enum ListenerMessage {
-    /// A task ended unexpectedly.
-    Ended,
+enum ListenerMessage {
+    /// The node knows the cluster well enough to serve clients. Until then they wait in the kernel.
+    AcceptClients,
+    /// No service has this port any more, or the edge shuts down. Connections that the kernel has already
+    /// established are still accepted, because their clients would otherwise get a reset.
+    Close,
+    /// Asks for the local address and the number of clients, in words.
+    Report(RpcReplyPort<String>),
 }
 
-/// Owns the tasks of one listener.
-pub(crate) struct Listener;
+/// A bound socket for TCP or UDP.
+pub(crate) trait Port: Send + Sync {
+    /// The tasks that serve the socket until `closing` is cancelled, each with its runtime.
+    fn tasks(&self, closing: &CancellationToken) -> Vec<(Handle, BoxFuture<'static, io::Result<()>>)>;
 
-pub(crate) struct ListenerState {
-    stop: CancellationToken,
-    tasks: TaskTracker,
-    /// Ends the other tasks if the actor fails, which does not call `post_stop`.
-    _guard: DropGuard,
+    /// The number of its clients, in words.
+    fn clients(&self) -> String;
 }
 
-/// Notifies the actor when a task ends, including by a panic.
-struct ExitNotice {
-    actor: ActorRef<ListenerMessage>,
-    stop: CancellationToken,
+/// The handle of one listener. If it is dropped, the listener runs until its supervisor stops it.
+#[derive(Debug, Clone)]
+pub(crate) struct ListenerHandle {
+    name: String,
+    pub(crate) bound: SocketAddr,
+    /// Its order is whether the port is closed.
+    address: Address<ListenerMessage, bool>,
+    supervisor: ActorRef<SupervisorMessage>,
+}
+
+impl ListenerHandle {
+    /// Starts a listener, which serves `port` once `accepting` is true. It is restarted without limit, because
+    /// nothing else would serve the address again before the node restarts.
+    pub(crate) async fn start(
+        supervisor: &ActorRef<SupervisorMessage>,
+        name: String,
+        (port, bound): (Arc<dyn Port>, SocketAddr),
+        accepting: watch::Receiver<bool>,
+    ) -> Result<Self, AddError> {
+        let address = Address::new(false);
+        let arguments = ListenerArguments { port, bound, accepting, address: address.clone() };
+        skein_supervise::add(supervisor, Child::of(name.clone(), Listener, arguments)).await?;
+        Ok(Self { name, bound, address, supervisor: supervisor.clone() })
+    }
+
+    /// Sends [`ListenerMessage::Close`]. The future waits until the port is free.
+    pub(crate) fn close(self) -> impl Future<Output = ()> {
+        self.address.send(|is_closed| {
+            *is_closed = true;
+            ListenerMessage::Close
+        });
+        async move { skein_supervise::until_removed(&self.supervisor, self.name).await }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Listener;
+
+#[derive(Clone)]
+struct ListenerArguments {
+    port: Arc<dyn Port>,
+    bound: SocketAddr,
+    accepting: watch::Receiver<bool>,
+    address: Address<ListenerMessage, bool>,
+}
+
+struct ListenerState {
+    port: Arc<dyn Port>,
+    bound: SocketAddr,
+    is_accepting: bool,
     closing: CancellationToken,
+    tasks: ActorTasks,
 }
 
-impl Drop for ExitNotice {
-    fn drop(&mut self) {
-        if !self.stop.is_cancelled() && !self.closing.is_cancelled() {
-            // An error means that the actor has stopped already.
-            let _gone = self.actor.cast(ListenerMessage::Ended);
+impl ListenerState {
+    fn accept_clients(&mut self) {
+        if std::mem::replace(&mut self.is_accepting, true) {
+            return;
+        }
+        for (runtime, task) in self.port.tasks(&self.closing) {
+            let task = async { task.await.map_err(|error| format!("the socket can't be used: {error}")) };
+            self.tasks.spawn_on(Box::pin(task), &runtime);
         }
     }
 }
@@ -116,38 +109,45 @@ impl Actor for Listener {
 
     async fn pre_start(
         &self,
-        actor: ActorRef<ListenerMessage>,
-        arguments: ListenerArguments,
+        myself: ActorRef<ListenerMessage>,
+        ListenerArguments { port, bound, mut accepting, address }: ListenerArguments,
     ) -> Result<ListenerState, ActorProcessingErr> {
-        let stop = CancellationToken::new();
-        let state = ListenerState { _guard: stop.clone().drop_guard(), stop, tasks: TaskTracker::new() };
-        for ListenerTask { runtime, start } in arguments.tasks {
-            let closing = arguments.closing.clone();
-            let notice = ExitNotice { actor: actor.clone(), stop: state.stop.clone(), closing };
-            let stop = state.stop.clone();
-            let task = async move {
-                let _notice = notice;
-                stop.run_until_cancelled(start()).await;
-            };
-            state.tasks.spawn_on(task, &runtime);
+        if address.register(myself.clone()) {
+            myself.cast(ListenerMessage::Close)?;
         }
-        let (close, stop) = (arguments.close, state.stop.clone());
-        state.tasks.spawn(stop.run_until_cancelled_owned(async move {
-            close.cancelled().await;
-            actor.stop(None);
+        let (closing, mut tasks) = (CancellationToken::new(), ActorTasks::new(myself.get_cell()));
+        let cancelled = closing.clone();
+        tasks.spawn(Box::pin(async move {
+            let waiting = async { accepting.wait_for(|accepting| *accepting).await.is_ok() };
+            if cancelled.run_until_cancelled(waiting).await == Some(true) {
+                // Fails if the actor has ended.
+                drop(myself.cast(ListenerMessage::AcceptClients));
+            }
+            Ok(())
         }));
-        Ok(state)
+        Ok(ListenerState { port, bound, is_accepting: false, closing, tasks })
     }
 
     async fn handle(
         &self,
-        _: ActorRef<ListenerMessage>,
+        myself: ActorRef<ListenerMessage>,
         message: ListenerMessage,
-        _: &mut ListenerState,
+        state: &mut ListenerState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            ListenerMessage::Ended => Err("a task of the listener ended".into()),
+            ListenerMessage::AcceptClients => state.accept_clients(),
+            ListenerMessage::Close => {
+                state.closing.cancel();
+                state.accept_clients();
+                myself.stop(None);
+            }
+            ListenerMessage::Report(reply) => {
+                let clients = if state.is_accepting { state.port.clients() } else { "clients wait".into() };
+                // Fails if the caller has given up.
+                drop(reply.send(format!("on {}, {clients}", state.bound)));
+            }
         }
+        Ok(())
     }
 
     async fn post_stop(
@@ -155,10 +155,19 @@ impl Actor for Listener {
         _: ActorRef<ListenerMessage>,
         state: &mut ListenerState,
     ) -> Result<(), ActorProcessingErr> {
-        state.stop.cancel();
-        state.tasks.close();
-        state.tasks.wait().await;
+        // Without `Close` the tasks are aborted instead: they would shut down the socket that the next actor needs.
+        if state.closing.is_cancelled() {
+            state.tasks.join().await;
+        }
         Ok(())
+    }
+}
+
+impl Supervised for Listener {
+    const KIND: &str = "listener";
+
+    fn report(reply: RpcReplyPort<String>) -> ListenerMessage {
+        ListenerMessage::Report(reply)
     }
 }
 
@@ -167,35 +176,42 @@ mod tests {
     use std::time::Duration;
 
     use skein_cluster::clock;
-    use tokio::sync::watch;
 
     use super::*;
 
+    /// A port with a task that fails at once, and one that runs until it is aborted.
+    struct BrokenPort {
+        starts: watch::Sender<u32>,
+        running: Arc<()>,
+    }
+
+    impl Port for BrokenPort {
+        fn tasks(&self, _: &CancellationToken) -> Vec<(Handle, BoxFuture<'static, io::Result<()>>)> {
+            self.starts.send_modify(|starts| *starts += 1);
+            let running = Arc::clone(&self.running);
+            let working = async move {
+                let _running = running;
+                std::future::pending().await
+            };
+            let failing = async { Err(io::ErrorKind::Other.into()) };
+            vec![(Handle::current(), Box::pin(failing)), (Handle::current(), Box::pin(working))]
+        }
+
+        fn clients(&self) -> String {
+            String::new()
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn listener_that_keeps_failing_is_restarted_without_limit_and_leaves_no_task() {
-        let (starts, mut start_count) = watch::channel(0);
-        let failing: StartTask = Arc::new(move || {
-            starts.send_modify(|starts| *starts += 1);
-            Box::pin(async {})
-        });
-        let running = Arc::new(());
-        let working: StartTask = {
-            let running = Arc::clone(&running);
-            Arc::new(move || {
-                let running = Arc::clone(&running);
-                Box::pin(async move {
-                    std::future::pending::<()>().await;
-                    drop(running);
-                })
-            })
-        };
-        let tasks = [failing, working].map(|start| ListenerTask { runtime: Handle::current(), start });
-        let (arguments, _handle) = ListenerArguments::new(CancellationToken::new(), tasks.into());
+        let ((starts, mut start_count), running) = (watch::channel(0), Arc::new(()));
+        let port = Arc::new(BrokenPort { starts, running: Arc::clone(&running) });
         let supervisor = skein_supervise::spawn(clock::now, None).await.unwrap();
-        skein_supervise::add(&supervisor, child("listener".to_owned(), arguments)).await.unwrap();
+        let (bound, accepting) = (([127, 0, 0, 1], 80).into(), watch::channel(true).1);
+        ListenerHandle::start(&supervisor, "listener".to_owned(), (port, bound), accepting).await.unwrap();
         // More failures than the default limit permits.
         start_count.wait_for(|starts| *starts == 20).await.unwrap();
-        // This function and `working` have one reference each, and so has the task of the last start.
+        // This function and the port have one reference each, and so has the task of the last start.
         assert!(Arc::strong_count(&running) <= 3, "the tasks of earlier starts have ended");
         skein_supervise::shutdown(&supervisor, Duration::from_secs(5)).await;
     }

@@ -26,7 +26,6 @@ use crate::shared::config::EdgeConfig;
 use crate::shared::drain::Drain;
 use crate::shared::estimates::SharedEstimates;
 use crate::shared::handshake_limits::HandshakeLimits;
-use crate::shared::listeners::Listeners;
 use crate::shared::metrics::Metrics;
 use crate::shared::trace::Sampler;
 use crate::worker::admission::Worker;
@@ -56,8 +55,8 @@ pub(crate) struct ProxyState {
     /// The routing decisions for recent requests.
     pub(crate) request_records: RequestRecords,
     pub(crate) server: HeaderValue,
+    /// Counts the requests of other nodes. Each connection handler counts its own clients.
     pub(crate) drain: Drain,
-    pub(crate) listeners: Listeners,
     /// The number of responses that are being compressed.
     pub(crate) compressions: AtomicUsize,
     /// The Machines that must be started for requests; `None` if the edge cannot start any.
@@ -117,7 +116,6 @@ impl ProxyState {
             request_records: RequestRecords::new(config.explained),
             server: HeaderValue::from_static(concat!("Skein/", env!("CARGO_PKG_VERSION"))),
             drain: Drain::default(),
-            listeners: Listeners::default(),
             compressions: AtomicUsize::new(0),
             config,
             reader,

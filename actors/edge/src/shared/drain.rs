@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 /// once, that request would fail with a connection reset.
 const IDLE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Counts the open connections of this node, so that a drain can end them and wait for them.
+/// Counts open connections, so that a drain can end them and wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct Drain(ArcSwap<Epochs>);
 
@@ -88,42 +88,42 @@ impl Drain {
         self.0.load().all().iter().map(|epoch| epoch.open_count()).sum()
     }
 
-    /// Asks the open connections to end, waits at most `timeout`, closes the remaining ones, and returns
+    /// Asks the open connections to end. The future waits at most `timeout`, closes the remaining ones, and returns
     /// their number. Connections that are opened later get one response each, and the drain does not wait for
     /// them.
-    pub(crate) async fn end_connections(&self, timeout: Duration) -> usize {
+    pub(crate) fn end_connections(&self, timeout: Duration) -> impl Future<Output = usize> + use<> {
         let deadline = tokio::time::Instant::now() + timeout;
         let epochs = self.begin(true);
         for epoch in &epochs {
             epoch.last_response.cancel();
             epoch.ending.cancel();
         }
-        let empty = async {
-            for epoch in &epochs {
-                epoch.wait_until_empty().await;
+        async move {
+            let mut empty = pin!(async {
+                for epoch in &epochs {
+                    epoch.wait_until_empty().await;
+                }
+            });
+            if tokio::time::timeout(IDLE_GRACE_PERIOD.min(timeout / 2), empty.as_mut()).await.is_ok() {
+                return 0;
             }
-        };
-        let mut empty = pin!(empty);
-        if tokio::time::timeout(IDLE_GRACE_PERIOD.min(timeout / 2), empty.as_mut()).await.is_ok() {
-            return 0;
+            epochs.iter().for_each(|epoch| epoch.close_idle.cancel());
+            if tokio::time::timeout_at(deadline, empty).await.is_ok() {
+                return 0;
+            }
+            let remaining = epochs.iter().map(|epoch| epoch.open_count()).sum();
+            epochs.iter().for_each(|epoch| epoch.close_all.cancel());
+            remaining
         }
-        epochs.iter().for_each(|epoch| epoch.close_idle.cancel());
-        if tokio::time::timeout_at(deadline, empty).await.is_ok() {
-            return 0;
-        }
-        let remaining = epochs.iter().map(|epoch| epoch.open_count()).sum();
-        epochs.iter().for_each(|epoch| epoch.close_all.cancel());
-        remaining
     }
 
-    /// Makes the next response of each connection its last one, until [`Self::reopen`]. No connection is cut off.
-    pub(crate) fn end_after_next_response(&self) {
-        self.begin(true).iter().for_each(|epoch| epoch.last_response.cancel());
-    }
-
-    /// Ends the drain for connections that are opened from now on.
-    pub(crate) fn reopen(&self) {
-        self.begin(false);
+    /// With `false`, makes the next response of each connection its last one, and cuts none off. With `true`, ends
+    /// that and a drain for connections that are opened from now on.
+    pub(crate) fn set_keep_alive(&self, keeps_alive: bool) {
+        let earlier = self.begin(!keeps_alive);
+        if !keeps_alive {
+            earlier.iter().for_each(|epoch| epoch.last_response.cancel());
+        }
     }
 
     /// Starts the next epoch, and returns the earlier ones. With `is_draining`, connections of the next epoch
@@ -178,7 +178,7 @@ mod tests {
         let mut second_drain = pin!(drain.end_connections(TIMEOUT));
         assert!(poll_once(second_drain.as_mut()).await.is_none());
         assert!(second.epoch().ending.is_cancelled());
-        drain.reopen();
+        drain.set_keep_alive(true);
         let third = drain.enter();
         assert!(!third.is_last_response() && second.is_last_response());
         assert_eq!(drain.open_count(), 3);

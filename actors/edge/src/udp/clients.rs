@@ -21,6 +21,7 @@ use skein_routing::routing::AttemptTarget;
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::sync::{Mutex, mpsc};
+use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
 use crate::shared::estimates::InFlight;
@@ -95,13 +96,17 @@ struct Assignment {
 }
 
 impl UdpServices {
-    /// Receives datagrams for a public address and port until the edge shuts down.
-    pub(crate) async fn receive(self: Arc<Self>, public: SocketAddr) {
-        let Some(socket) = self.sockets.load().get(&public).cloned() else { return };
+    /// Receives datagrams for a public address and port until `closing` is cancelled.
+    ///
+    /// # Errors
+    /// If the socket can't be read.
+    pub(crate) async fn receive(
+        self: Arc<Self>,
+        public: SocketAddr,
+        closing: CancellationToken,
+    ) -> io::Result<()> {
+        let socket = self.sockets.load().get(&public).cloned().ok_or(io::ErrorKind::NotFound)?;
         let mut answered_flows = socket.answered_flows.lock().await;
-        if self.state.accepting.subscribe().wait_for(|accepting| *accepting).await.is_err() {
-            return;
-        }
         let idle_ms = u64::try_from(self.state.config.udp_idle.as_millis()).unwrap_or(u64::MAX);
         let limits = Limits { unanswered: MAX_UNANSWERED, answered: MAX_ANSWERED, idle_ms };
         let (mut flows, mut choices) = (Flows::<Assignment>::new(limits), ChoiceLimiter::default());
@@ -109,11 +114,8 @@ impl UdpServices {
         let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
         loop {
             tokio::select! {
-                () = self.state.listeners.closing.cancelled() => return,
-                ready = socket.socket.readable() => if let Err(error) = ready {
-                    tracing::error!(%public, %error, "a UDP socket can't be read");
-                    return;
-                },
+                () = closing.cancelled() => return Ok(()),
+                ready = socket.socket.readable() => ready?,
                 _ = cleanup.tick() => {}
             }
             let now_ms = self.state.now_ms();

@@ -7,9 +7,7 @@ use ractor::rpc::CallResult;
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use skein_model::MachineId;
 use skein_model::machine::MachineState;
-use skein_supervise::{
-    Child, OnRestartLimit, RestartLimit, RestartPolicy, Start, SupervisorMessage, TaskGroup,
-};
+use skein_supervise::{Child, RestartLimit, Start, SupervisorMessage, TaskGroup};
 use tokio::sync::watch;
 
 use crate::actor::MachineActor;
@@ -34,7 +32,16 @@ impl std::fmt::Debug for Machines {
     }
 }
 
+fn actor_name(id: MachineId) -> String {
+    format!("machine {id}")
+}
+
 impl Machines {
+    /// The supervisor of the Machines' actors.
+    pub fn supervisor(&self) -> &ActorRef<SupervisorMessage> {
+        &self.supervisor
+    }
+
     /// Adds a Machine that is in the store, and starts its actor.
     pub(super) async fn add(&self, stored: StoredMachine) -> Result<(), MachineError> {
         let id = stored.id;
@@ -57,14 +64,9 @@ impl Machines {
                 Ok(cell)
             })
         });
-        let child = Child {
-            name: id.to_string(),
-            // The actor stops by itself once its Machine is destroyed.
-            restart_policy: RestartPolicy::Transient,
-            restart_limit: RestartLimit::default(),
-            on_restart_limit: OnRestartLimit::Abandon,
-            start,
-        };
+        // The actor stops by itself once its Machine is destroyed.
+        let child = Child::new::<MachineActor>(actor_name(id), start);
+        let child = Child { restart_limit: RestartLimit::default(), ..child };
         skein_supervise::add(&self.supervisor, child).await.map_err(|error| {
             self.shared.table.remove(id);
             MachineError::Unavailable(error.to_string())
@@ -99,7 +101,7 @@ impl Machines {
 
     /// The error for a call that the actor of a Machine did not answer, because it had ended.
     async fn unanswered(&self, id: MachineId, entry: &Entry) -> MachineError {
-        let is_removed = skein_supervise::is_removed(&self.supervisor, id.to_string()).await;
+        let is_removed = skein_supervise::is_removed(&self.supervisor, actor_name(id)).await;
         if entry.view.borrow().stored.state.is_final() {
             return MachineError::NotFound(id);
         }
@@ -147,7 +149,7 @@ mod tests {
         let actor = machines.shared.table.entry(id).unwrap().actor.load_full().unwrap();
         // The supervisor removes an actor that was stopped, as it does with one that has failed too often.
         actor.stop_and_wait(None, None).await.unwrap();
-        while !skein_supervise::is_removed(&machines.supervisor, id.to_string()).await {}
+        while !skein_supervise::is_removed(&machines.supervisor, actor_name(id)).await {}
         let error = machines.stop(id, None, None).await.unwrap_err().to_string();
         assert!(error.contains("restart node iad-1"), "{error}");
         machines.shutdown(Duration::from_secs(60)).await;

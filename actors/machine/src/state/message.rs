@@ -30,6 +30,8 @@ pub(crate) enum Message {
     Close(RpcReplyPort<()>),
     /// The time for the shutdown is over: all processes are killed.
     Kill,
+    /// Asks for the state of the Machine in a few words.
+    Report(RpcReplyPort<String>),
     /// Something happened to the process of a run.
     Process(u64, ProcessEvent),
     /// No request is in flight at a run.

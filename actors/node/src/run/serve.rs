@@ -21,6 +21,7 @@ use super::cluster::Cluster;
 use super::prepare::Prepared;
 use super::services::Services;
 use crate::activity::ActivityFeed;
+use crate::actor_tree::ActorTree;
 use crate::catch_up::CatchUp;
 use crate::handle::NodeHandle;
 use crate::inbound::NodeInbound;
@@ -61,6 +62,7 @@ pub(super) async fn serve(
     let Cluster { identity, root, links, backhaul, transport, registry, gossip, .. } = cluster;
     let Services { dns, outside, private, isolation, machines, edge, autostop, socks_secrets, faults } =
         services;
+    let (dns, dns_server) = dns;
     let (number, name) = (identity.number(), identity.name().clone());
     let dns_addr = listeners.dns.local_addr()?;
     let wireguard = private.endpoint;
@@ -86,6 +88,12 @@ pub(super) async fn serve(
 
     let mappings = Mappings::restore(edge.clone(), data_dir).await?;
     let (autostop_config, autostop, demand_receiver) = autostop;
+    let actors = ActorTree::new([
+        ("node", root),
+        ("edge", edge.supervisor().await?),
+        ("wireguard", private.router.supervisor()),
+        ("machines", machines.supervisor()),
+    ]);
     let node = NodeHandle {
         name: name.clone(),
         number,
@@ -113,6 +121,7 @@ pub(super) async fn serve(
         gossip: gossip.clone(),
         record,
         activity: ActivityFeed::default(),
+        actors,
     };
     let router = api(node.clone());
     // The servers are set only here, so `set` cannot fail.
@@ -145,7 +154,7 @@ pub(super) async fn serve(
     )
     .await?;
     supervised_task::add(root, "activity", activity::task(node.clone())).await?;
-    listeners.dns.serve(root, &node.dns, registry).await?;
+    listeners.dns.serve(dns_server, registry.clone(), tasks)?;
     private.serve(root, &reader).await?;
     if let Some(bind) = config.public_bind {
         let (reader, allowed) = (reader.clone(), config.app_ports.clone());

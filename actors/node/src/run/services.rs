@@ -8,7 +8,7 @@ use skein_cluster::certificates::ClusterCertificates;
 use skein_cluster::identity::DataKey;
 use skein_cluster::store::Store;
 use skein_cluster::{SnapshotReader, local};
-use skein_dns::Dns;
+use skein_dns::{Dns, DnsServer};
 use skein_edge::{Edge, EdgeConfig, Sampling, TicketSecret};
 use skein_machine::autostop::{AutostopConfig, DemandReceiver, LocalAutostop};
 use skein_machine::isolation::ChosenIsolation;
@@ -37,7 +37,7 @@ use crate::{autostop, dns, secrets};
 
 /// The services of the node. No client and no other node can reach them yet.
 pub(super) struct Services {
-    pub(super) dns: Dns,
+    pub(super) dns: (Dns, DnsServer),
     pub(super) outside: OutsideConnector,
     pub(super) private: PrivateNetwork,
     pub(super) isolation: Isolation,
@@ -64,6 +64,7 @@ impl Services {
         let (local_publisher, local_reader) = local::channel();
         let isolation = isolation(config.isolation).await?;
         let dns = dns::server(&config.dns, reader.clone(), backhaul.proximity())?;
+        let dns_server = DnsServer::start(&cluster.root, dns.clone()).await?;
         let egress = Egress {
             own: number,
             registry: registry.clone(),
@@ -94,7 +95,7 @@ impl Services {
         let socks_secrets = SocksSecrets::new(identity.data_key());
         let proxy_secrets = socks_secrets.clone();
         let private =
-            PrivateNetwork::new(wireguard, identity, cluster.table.clone(), outside.clone(), tasks)?;
+            PrivateNetwork::new(wireguard, identity, cluster.table.clone(), outside.clone(), tasks).await?;
         let mut init = InitProgram::new(OWN_PROGRAM, data_dir);
         for path in &config.hide_from_machines {
             init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);
@@ -131,7 +132,7 @@ impl Services {
             store,
             registry: registry.clone(),
             gossip: gossip.clone(),
-            dns: dns.clone(),
+            dns: dns_server.clone(),
             machines: machines.clone(),
             certificates: Arc::clone(&certificates),
             stall: Stall::new(cluster.cores.handles()),
@@ -162,6 +163,7 @@ impl Services {
             Arc::clone(regions),
         );
         let autostop = (autostop_config, autostop, demand_receiver);
+        let dns = (dns, dns_server);
         Ok(Self { dns, outside, private, isolation, machines, edge, autostop, socks_secrets, faults })
     }
 }

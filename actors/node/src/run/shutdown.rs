@@ -163,6 +163,7 @@ pub(super) async fn stop(
     }
     // The tasks stop before their data sources: a task whose source is gone would count as failed.
     skein_supervise::shutdown(root, STOP_TIMEOUT).await;
+    skein_supervise::shutdown(node.packet_router.supervisor(), STOP_TIMEOUT).await;
     tasks.drain(STOP_TIMEOUT).await;
     node.gossip.shutdown().await;
     node.registry.shutdown().await;

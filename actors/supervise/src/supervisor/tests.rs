@@ -1,9 +1,10 @@
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
 use super::*;
+use crate::{ActorTasks, Address, RestartLimit, RestartPolicy, Start, Supervised};
 
 #[expect(clippy::disallowed_methods, reason = "a test is a shell: it samples the clock")]
 fn now() -> Instant {
@@ -13,7 +14,7 @@ fn now() -> Instant {
 enum WorkerMessage {
     Panic,
     Fail,
-    Ping(RpcReplyPort<()>),
+    Ping(RpcReplyPort<String>),
 }
 
 struct Worker;
@@ -36,10 +37,18 @@ impl Actor for Worker {
             WorkerMessage::Fail => Err("asked to".into()),
             WorkerMessage::Ping(reply) => {
                 // Sending fails only if the caller is gone.
-                let _ = reply.send(());
+                let _ = reply.send("idle".to_owned());
                 Ok(())
             }
         }
+    }
+}
+
+impl Supervised for Worker {
+    const KIND: &str = "worker";
+
+    fn report(reply: RpcReplyPort<String>) -> WorkerMessage {
+        WorkerMessage::Ping(reply)
     }
 }
 
@@ -62,7 +71,8 @@ fn child(
     });
     let restart_limit =
         RestartLimit { restarts: 2, first_wait: Duration::from_millis(1), ..RestartLimit::default() };
-    (Child { name: name.into(), restart_policy, restart_limit, on_restart_limit, start }, receiver)
+    let child = Child::new::<Worker>(name.into(), start);
+    (Child { restart_policy, restart_limit, on_restart_limit, ..child }, receiver)
 }
 
 async fn next(receiver: &mut watch::Receiver<Option<ActorRef<WorkerMessage>>>) -> ActorRef<WorkerMessage> {
@@ -101,8 +111,10 @@ async fn repeated_failures_remove_the_child_or_end_the_supervisor() {
         match on_restart_limit {
             OnRestartLimit::Abandon => {
                 while !is_removed(&supervisor, "worker".into()).await {}
+                assert_eq!(states(&supervisor).await, [(ChildStatus::Abandoned, 2)]);
                 // The name can be used again.
                 add(&supervisor, worker).await.unwrap();
+                assert_eq!(states(&supervisor).await, [(ChildStatus::Running("idle".into()), 0)]);
                 shutdown(&supervisor, Duration::from_secs(5)).await;
             }
             OnRestartLimit::Escalate => supervisor.wait(Some(Duration::from_secs(10))).await.unwrap(),
@@ -132,11 +144,10 @@ async fn child_that_fails_to_start_is_not_added() {
         Box::pin(async { Err(SpawnErr::StartupFailed("no".into())) })
     });
     let bad = Child {
-        name: "bad".into(),
         restart_policy: RestartPolicy::Permanent,
         restart_limit: RestartLimit::default(),
         on_restart_limit: OnRestartLimit::Escalate,
-        start,
+        ..Child::new::<Worker>("bad".into(), start)
     };
     assert!(matches!(add(&supervisor, bad).await, Err(AddError::Start(name, _)) if name == "bad"));
     assert_eq!(tries.load(Ordering::Relaxed), 1);
@@ -168,11 +179,10 @@ async fn children_are_stopped_in_reverse_order() {
         });
         let restart_limit = RestartLimit::default();
         let child = Child {
-            name: name.into(),
             restart_policy: RestartPolicy::Permanent,
             restart_limit,
             on_restart_limit: OnRestartLimit::Escalate,
-            start,
+            ..Child::new::<Worker>(name.into(), start)
         };
         add(&supervisor, child).await.unwrap();
     }
@@ -180,4 +190,91 @@ async fn children_are_stopped_in_reverse_order() {
     assert_eq!(*stopped.lock().unwrap(), ["c", "b", "a"]);
     let (late, _) = child("late", RestartPolicy::Permanent, OnRestartLimit::Escalate);
     assert_eq!(add(&supervisor, late).await, Err(AddError::Closing));
+}
+
+/// The status and the restarts of each child.
+async fn states(supervisor: &ActorRef<SupervisorMessage>) -> Vec<(ChildStatus, u64)> {
+    report(supervisor).await.unwrap().into_iter().map(|child| (child.status, child.restarts)).collect()
+}
+
+/// Reports the number that it was last given. Its task fails if the number is 13, and it stops at 0. At 99 it
+/// gets stuck.
+#[derive(Clone, Copy)]
+struct Counter;
+
+enum CounterMessage {
+    Set(u32),
+    Report(RpcReplyPort<String>),
+}
+
+impl Actor for Counter {
+    type Msg = CounterMessage;
+    type State = (u32, ActorTasks);
+    type Arguments = Address<CounterMessage, u32>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<CounterMessage>,
+        address: Self::Arguments,
+    ) -> Result<Self::State, ActorProcessingErr> {
+        Ok((address.register(myself.clone()), ActorTasks::new(myself.get_cell())))
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<CounterMessage>,
+        message: CounterMessage,
+        (number, tasks): &mut Self::State,
+    ) -> Result<(), ActorProcessingErr> {
+        match message {
+            CounterMessage::Set(0) => myself.stop(None),
+            CounterMessage::Set(13) => tasks.spawn(Box::pin(async { panic!("as a defect would") })),
+            CounterMessage::Set(99) => std::future::pending().await,
+            CounterMessage::Set(new) => *number = new,
+            CounterMessage::Report(reply) => answer(reply, number.to_string()),
+        }
+        Ok(())
+    }
+}
+
+impl Supervised for Counter {
+    const KIND: &str = "counter";
+
+    fn report(reply: RpcReplyPort<String>) -> CounterMessage {
+        CounterMessage::Report(reply)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_actor_has_the_orders_that_were_sent_while_it_was_down() {
+    let supervisor = spawn(now, None).await.unwrap();
+    let address = Address::new(1);
+    add(&supervisor, Child::of("counter".into(), Counter, address.clone())).await.unwrap();
+    let set = |number| {
+        address.send(|orders| {
+            *orders = number;
+            CounterMessage::Set(number)
+        });
+    };
+    let until_running = async |state: &str, restarts| {
+        while states(&supervisor).await != [(ChildStatus::Running(state.into()), restarts)] {
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+    };
+
+    assert!(crash(&supervisor, "counter".into()).await);
+    set(2);
+    assert_eq!(states(&supervisor).await, [(ChildStatus::Restarting, 0)]);
+    until_running("2", 1).await;
+    set(13);
+    until_running("13", 2).await;
+    set(99);
+    assert_eq!(states(&supervisor).await, [(ChildStatus::Unresponsive, 2)]);
+    assert!(crash(&supervisor, "counter".into()).await);
+    until_running("99", 3).await;
+    set(0);
+    until_removed(&supervisor, "counter".into()).await;
+
+    assert!(!crash(&supervisor, "counter".into()).await);
+    assert_eq!(count_restarts(&supervisor).await, [("counter", 3)].into());
 }

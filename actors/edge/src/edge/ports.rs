@@ -1,0 +1,78 @@
+//! The sockets that listeners own.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use skein_cluster::BoxFuture;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::client::accept::{AcceptTask, accept};
+use crate::edge::listener::Port;
+use crate::udp::UdpServices;
+
+/// The listen backlog: the maximum number of connections that wait in the kernel to be accepted.
+const BACKLOG: i32 = 4096;
+
+/// A TCP port. Each thread that handles requests accepts its connections.
+pub(super) struct TcpPort {
+    pub(super) socket: std::net::TcpListener,
+    pub(super) threads: Vec<(Handle, AcceptTask)>,
+    pub(super) connection_limit: Arc<Semaphore>,
+    pub(super) max_connections: usize,
+}
+
+impl Port for TcpPort {
+    fn tasks(&self, closing: &CancellationToken) -> Vec<(Handle, BoxFuture<'static, io::Result<()>>)> {
+        let tasks = self.threads.iter().map(|(runtime, task)| {
+            let (task, socket, closing) = (task.clone(), self.socket.try_clone(), closing.clone());
+            let task: BoxFuture<'static, _> = Box::pin(async move {
+                accept(task, TcpListener::from_std(socket?)?, closing).await;
+                Ok(())
+            });
+            (runtime.clone(), task)
+        });
+        tasks.collect()
+    }
+
+    fn clients(&self) -> String {
+        format!("connections: {}", self.max_connections - self.connection_limit.available_permits())
+    }
+}
+
+/// A UDP port. Its socket is in the table of `services`, where the senders of responses find it.
+pub(super) struct UdpPort {
+    pub(super) services: Arc<UdpServices>,
+    pub(super) public: SocketAddr,
+    pub(super) runtime: Handle,
+}
+
+impl Port for UdpPort {
+    fn tasks(&self, closing: &CancellationToken) -> Vec<(Handle, BoxFuture<'static, io::Result<()>>)> {
+        vec![(
+            self.runtime.clone(),
+            Box::pin(Arc::clone(&self.services).receive(self.public, closing.clone())),
+        )]
+    }
+
+    fn clients(&self) -> String {
+        format!("flows: {}", self.services.flow_count(self.public))
+    }
+}
+
+pub(super) fn listen(bind: SocketAddr) -> io::Result<std::net::TcpListener> {
+    use socket2::{Domain, Protocol, Socket, Type};
+    let socket = Socket::new(Domain::for_address(bind), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    if bind.ip() == Ipv6Addr::UNSPECIFIED {
+        // Accept IPv4 as well, independent of the system's default (`net.ipv6.bindv6only` on Linux).
+        socket.set_only_v6(false)?;
+    }
+    socket.bind(&bind.into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}

@@ -1,0 +1,88 @@
+//! The supervisors of a node: their reports for `skein node actors`, and the fault `crash-actor`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ractor::ActorRef;
+use skein_api_types::actors::{ActorJson, ActorStatus, SupervisorJson};
+use skein_cluster::metrics::Families;
+use skein_supervise::{ChildReport, ChildStatus, SupervisorMessage};
+
+/// The reason why no actor was crashed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CrashError {
+    #[error("the node has no actor {0:?}; `skein node actors` lists them")]
+    Unknown(String),
+    #[error("the actor {0:?} is not running; `skein node actors` shows its state")]
+    NotRunning(String),
+}
+
+/// The supervisors of a node, with their names.
+#[derive(Debug, Clone)]
+pub struct ActorTree(Arc<[(&'static str, ActorRef<SupervisorMessage>)]>);
+
+impl ActorTree {
+    pub(crate) fn new(supervisors: [(&'static str, &ActorRef<SupervisorMessage>); 4]) -> Self {
+        Self(supervisors.map(|(name, supervisor)| (name, supervisor.clone())).into())
+    }
+
+    /// Asks all actors for their states.
+    pub async fn report(&self) -> Vec<SupervisorJson> {
+        let mut supervisors = Vec::new();
+        for (name, supervisor) in self.0.iter() {
+            let children = skein_supervise::report(supervisor).await;
+            let status = if children.is_some() { ActorStatus::Running } else { ActorStatus::Stopped };
+            let actors = children.into_iter().flatten().map(actor_json).collect();
+            supervisors.push(SupervisorJson { name: (*name).to_owned(), status, actors });
+        }
+        supervisors
+    }
+
+    /// Kills the actor with this name, or else the first one whose name begins with these words. Returns its name.
+    ///
+    /// # Errors
+    /// [`CrashError`].
+    pub async fn crash(&self, words: &str) -> Result<String, CrashError> {
+        let mut actors = Vec::new();
+        for (report, (_, supervisor)) in self.report().await.into_iter().zip(self.0.iter()) {
+            actors.extend(report.actors.into_iter().map(|actor| (actor.name, supervisor)));
+        }
+        let prefix = format!("{words} ");
+        let exact = actors.iter().find(|(name, _)| name == words);
+        let found = exact.or_else(|| actors.iter().find(|(name, _)| name.starts_with(&prefix)));
+        let (name, supervisor) =
+            found.ok_or_else(|| CrashError::Unknown(words.chars().take(80).collect()))?;
+        if !skein_supervise::crash(supervisor, name.clone()).await {
+            return Err(CrashError::NotRunning(name.clone()));
+        }
+        tracing::warn!(actor = name, "an injected fault has killed an actor");
+        Ok(name.clone())
+    }
+
+    /// The restarts of actors, as Prometheus text.
+    pub async fn metrics(&self) -> String {
+        // Each kind of actor has one supervisor.
+        let mut restarts = BTreeMap::new();
+        for (_, supervisor) in self.0.iter() {
+            restarts.append(&mut skein_supervise::count_restarts(supervisor).await);
+        }
+        let mut families = Families::default();
+        families.counters(
+            "skein_actor_restarts",
+            "Actors that their supervisor has restarted, by kind.",
+            restarts.into_iter().map(|(kind, count)| (vec![("kind", kind.to_owned())], count)),
+        );
+        families.text()
+    }
+}
+
+fn actor_json(ChildReport { name, kind, status, restarts }: ChildReport) -> ActorJson {
+    let (status, state) = match status {
+        ChildStatus::Running(state) => (ActorStatus::Running, state),
+        ChildStatus::Starting => (ActorStatus::Starting, String::new()),
+        ChildStatus::Unresponsive => (ActorStatus::Unresponsive, String::new()),
+        ChildStatus::Restarting => (ActorStatus::Restarting, String::new()),
+        ChildStatus::Abandoned => (ActorStatus::Abandoned, String::new()),
+    };
+    ActorJson { name, kind: kind.to_owned(), status, state, restarts }
+}
