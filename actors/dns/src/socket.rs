@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_supervise::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
@@ -96,11 +97,11 @@ async fn serve_udp(dns: &Dns, socket: Arc<UdpSocket>, client: DnsClient) {
             QueryStep::Done(None) => {}
             QueryStep::Forward(forward) => {
                 let socket = Arc::clone(&socket);
-                waiting.spawn(async move {
+                waiting.spawn(boxed(async move {
                     if let Some(answer) = forward.finish().await {
                         send(&socket, &answer, from).await;
                     }
-                });
+                }));
             }
         }
     }
@@ -124,11 +125,11 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, client: DnsClient) {
                     continue;
                 }
                 let dns = dns.clone();
-                open.spawn(async move {
+                open.spawn(boxed(async move {
                     if let Err(error) = dns.serve_connection(stream, client).await {
                         tracing::debug!(%error, %from, "a DNS connection broke");
                     }
-                });
+                }));
             }
             Err(error) => {
                 tracing::debug!(%error, "accepting a DNS connection failed");

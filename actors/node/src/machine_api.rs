@@ -21,6 +21,7 @@ use skein_cluster::identity::DataKey;
 use skein_cluster::registry::RaftRegistry;
 use skein_machine::ApiSocketFolder;
 use skein_model::{AppId, MachineId};
+use skein_supervise::boxed;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
@@ -87,13 +88,13 @@ impl MachineApiSockets {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))?;
         let this = self.clone();
         let mut accepting = JoinSet::new();
-        accepting.spawn(async move {
+        accepting.spawn(boxed(async move {
             let mut connections = JoinSet::new();
             loop {
                 while connections.try_join_next().is_some() {}
                 match listener.accept().await {
                     Ok((stream, _)) if connections.len() < MAX_CONNECTIONS && DescriptorUse::Client.may_keep(&stream) => {
-                        connections.spawn(this.clone().serve(stream, machine, app));
+                        connections.spawn(boxed(this.clone().serve(stream, machine, app)));
                     }
                     Ok(_) => tracing::debug!(%machine, "a connection to the API was closed: there are too many"),
                     Err(error) => {
@@ -102,7 +103,7 @@ impl MachineApiSockets {
                     }
                 }
             }
-        });
+        }));
         Ok(ApiSocketFolder {
             folder,
             variables,

@@ -19,6 +19,7 @@ use skein_dns::{Dns, DnsClient, QueryType};
 use skein_model::MachineId;
 use skein_model::sixpn::PrivateAddress;
 use skein_splice::splice;
+use skein_supervise::boxed;
 use skein_wireguard::PacketRouter;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -83,11 +84,11 @@ impl Socks {
                 }
                 Ok((stream, _)) => {
                     let this = Arc::clone(&this);
-                    connections.spawn(async move {
+                    connections.spawn(boxed(async move {
                         if let Err(error) = this.serve_connection(stream).await {
                             tracing::debug!(%error, "a Machine's SOCKS connection ended");
                         }
-                    });
+                    }));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "accepting a SOCKS connection failed");

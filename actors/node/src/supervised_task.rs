@@ -11,6 +11,7 @@ use skein_cluster::supervision::{self, TaskSupervisor};
 use skein_cluster::{BoxFuture, clock};
 use skein_supervise::{
     ActorTasks, AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, Supervised, SupervisorMessage,
+    boxed,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -86,11 +87,20 @@ pub(super) async fn root() -> anyhow::Result<ActorRef<SupervisorMessage>> {
 }
 
 /// Starts a task under the root supervisor.
-pub(super) async fn add(
+pub(super) fn add(
     root: &ActorRef<SupervisorMessage>,
     name: &'static str,
     work: impl Fn(CancellationToken) -> BoxFuture<'static, ()> + Send + Sync + 'static,
-) -> anyhow::Result<()> {
+) -> BoxFuture<'static, anyhow::Result<()>> {
+    add_shared(root.clone(), name, Arc::new(work))
+}
+
+/// Not generic, so that it is compiled once for all tasks.
+fn add_shared(
+    root: ActorRef<SupervisorMessage>,
+    name: &'static str,
+    work: Arc<dyn Fn(CancellationToken) -> BoxFuture<'static, ()> + Send + Sync>,
+) -> BoxFuture<'static, anyhow::Result<()>> {
     let work: supervision::RestartableTask = Arc::new(move |cancel| {
         let work = work(cancel);
         Box::pin(async move {
@@ -104,7 +114,7 @@ pub(super) async fn add(
         on_restart_limit: OnRestartLimit::Escalate,
         ..Child::of(name.to_owned(), TaskActor, work)
     };
-    Ok(skein_supervise::add(root, child).await?)
+    Box::pin(async move { Ok(skein_supervise::add(&root, child).await?) })
 }
 
 /// The restart policy for tasks that a faulty peer can make fail. They are restarted without limit, because a peer must
@@ -138,7 +148,7 @@ impl TaskSupervisor for NodeTaskSupervisor {
             ..Child::of(name.clone(), TaskActor, task)
         };
         let root = self.root.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(boxed(async move {
             match skein_supervise::add(&root, child).await {
                 Ok(()) => {}
                 // The node is shutting down.
@@ -147,7 +157,7 @@ impl TaskSupervisor for NodeTaskSupervisor {
                 }
                 Err(error) => tracing::error!(name, %error, "a supervised task did not start"),
             }
-        });
+        }));
     }
 }
 

@@ -1,10 +1,17 @@
 //! Ends a group of tasks: requests their end, waits until a deadline, and then forces it.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+/// Boxes a task for a `spawn` off the hot path. Tokio's code for tasks is compiled again for each type of future, and
+/// boxed tasks share one copy.
+pub fn boxed(task: impl Future<Output = ()> + Send + 'static) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    Box::pin(task)
+}
 
 /// A group of tasks that end together.
 ///
@@ -28,6 +35,10 @@ impl TaskGroup {
     /// Runs `task` until it ends or is forced to end. If the group has already been drained, the task ends
     /// at once.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        self.spawn_boxed(boxed(task))
+    }
+
+    fn spawn_boxed(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) -> JoinHandle<()> {
         let forced = self.forced.clone();
         self.tracker.spawn(async move {
             tokio::select! {

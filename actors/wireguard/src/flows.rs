@@ -11,6 +11,7 @@ use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::MAX_PAYLOAD;
 use skein_splice::{Stream, splice};
+use skein_supervise::boxed;
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -103,7 +104,7 @@ impl Flows {
         let Some((entry, packets)) = self.table.open(client, Protocol::Tcp, addresses) else { return false };
         let connecting = self.outside.connect(OutboundFlow { caller: client, addresses });
         let this = self.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let (from, to) = (client.address(), addresses.to);
             let connected = timeout(CONNECT_TIMEOUT, connecting).await;
             let opened =
@@ -125,7 +126,7 @@ impl Flows {
                     this.delivery.answer(client, answer);
                 }
             }
-        });
+        }));
         true
     }
 
@@ -159,7 +160,7 @@ impl Flows {
         });
         let (addresses, (entry, packets)) = opened.ok_or(io::ErrorKind::AddrInUse)?;
         let (stream, driver) = stack::open(addresses, Opening::Connect, packets, self.sender(remote))?;
-        self.runtime.spawn(self.track(entry, driver));
+        self.runtime.spawn(boxed(self.track(entry, driver)));
         timeout(CONNECT_TIMEOUT, stream.accepted()).await.map_err(|_| io::ErrorKind::TimedOut)??;
         Ok(Box::new(stream))
     }
@@ -179,7 +180,7 @@ impl Flows {
         let flow = OutboundFlow { caller: client, addresses };
         let opening = self.outside.open_udp(flow);
         let delivery = Arc::clone(&self.delivery);
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let exchanged = match opening.await {
                 Ok(socket) => relay(&delivery, flow, &socket, payload, datagrams, &entry).await,
                 Err(error) => Err(error),
@@ -193,7 +194,7 @@ impl Flows {
                 }
             };
             delivery.answer(client, answer);
-        });
+        }));
         true
     }
 
@@ -204,12 +205,12 @@ impl Flows {
         let answering = self.outside.resolve(client, query);
         let delivery = Arc::clone(&self.delivery);
         // The answer has a deadline, so the task ends.
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let _entry = entry;
             let answer =
                 answering.await.and_then(|answer| reply::datagram(addresses.to, addresses.from, &answer));
             delivery.answer(client, answer);
-        });
+        }));
         true
     }
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use skein_supervise::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::error::{BodyError, check_end};
@@ -140,7 +141,7 @@ impl Drop for Stream {
         if let Some(incoming) =
             self.incoming.take().filter(|incoming| !self.expects_continue && !incoming.is_end_stream())
         {
-            self.tasks.spawn(discard(incoming));
+            self.tasks.spawn(boxed(discard(incoming)));
         }
     }
 }

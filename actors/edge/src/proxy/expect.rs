@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use http::header::EXPECT;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
+use skein_supervise::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::{BufferedBody, RequestBody};
@@ -38,10 +39,10 @@ pub(crate) fn forward(
     request.headers_mut().insert(EXPECT, CONTINUE);
     on_continue(request, body.continue_callback());
     let allow_continue = body.continue_callback();
-    AbortOnDrop(tasks.spawn(async move {
+    AbortOnDrop(tasks.spawn(boxed(async move {
         tokio::time::sleep(DECISION_TIMEOUT).await;
         allow_continue();
-    }))
+    })))
 }
 
 /// Calls `callback` when the Machine responds with `100 Continue`. Never called for a Machine with

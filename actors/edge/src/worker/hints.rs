@@ -11,6 +11,7 @@ use skein_cluster::{LocalMachine, LocalReader, clock};
 use skein_model::region::Regions;
 use skein_model::wire::{FreeSlot, Query, Target};
 use skein_model::{MachineId, NodeNumber, RegionCode, codec};
+use skein_supervise::boxed;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
@@ -92,7 +93,7 @@ impl Hints {
                         service: u16::try_from(service).unwrap_or(u16::MAX),
                         load: slots.in_flight(),
                     };
-                    self.tasks.spawn(Arc::clone(self).send_hint(edge, free_slot));
+                    self.tasks.spawn(boxed(Arc::clone(self).send_hint(edge, free_slot)));
                 }
             }
             if !has_withdrawn {

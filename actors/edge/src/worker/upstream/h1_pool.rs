@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use skein_cluster::{Destination, clock};
+use skein_supervise::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::worker::upstream::h1_connection::H1Connection;
@@ -109,7 +110,7 @@ impl H1Pool {
             }
         });
         if !self.sweeping.load(Ordering::Relaxed) && !self.sweeping.swap(true, Ordering::AcqRel) {
-            self.tasks.spawn(Arc::clone(self).sweep_while_used());
+            self.tasks.spawn(boxed(Arc::clone(self).sweep_while_used()));
         }
     }
 
