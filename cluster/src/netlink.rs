@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -21,6 +21,16 @@ use skein_model::sixpn::outside::Route;
 
 /// Flags of a request that adds something and is acknowledged.
 const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+
+/// An address of this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostAddress {
+    /// The index of its interface.
+    pub interface: u32,
+    pub ip: IpAddr,
+    /// Whether new connections should use it. An IPv6 address can be temporary, deprecated or not yet verified.
+    pub is_lasting: bool,
+}
 
 /// An rtnetlink socket of the network namespace in which it was opened. Errors of the kernel keep their `errno`.
 #[derive(Debug)]
@@ -106,6 +116,28 @@ impl Netlink {
         source.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
     }
 
+    /// Returns the addresses of all interfaces.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a list has no other messages")]
+    pub fn addresses(&self) -> io::Result<Vec<HostAddress>> {
+        self.send(RouteNetlinkMessage::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
+        let (mut addresses, mut datagram) = (Vec::new(), vec![0; 32 << 10]);
+        loop {
+            let read = socket::recv(self.0.as_raw_fd(), &mut datagram, MsgFlags::empty())?;
+            let mut rest = &datagram[..read];
+            while !rest.is_empty() {
+                let message = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
+                rest = rest.get(message.header.length as usize..).unwrap_or_default();
+                match message.payload {
+                    NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(address)) => {
+                        addresses.extend(host_address(&address));
+                    }
+                    NetlinkPayload::Error(error) => return Err(error.to_io()),
+                    _ => return Ok(addresses),
+                }
+            }
+        }
+    }
+
     fn route(&self, to: IpAddr, flags: RouteFlags) -> io::Result<RouteMessage> {
         let mut route = RouteMessage::default();
         (route.header.address_family, route.header.flags) = (family(to), flags);
@@ -118,17 +150,22 @@ impl Netlink {
         Ok(route)
     }
 
-    fn ask(
-        &self,
-        request: RouteNetlinkMessage,
-        flags: u16,
-    ) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
+    fn send(&self, request: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | flags;
         request.finalize();
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
         socket::sendto(self.0.as_raw_fd(), &bytes, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
+        Ok(())
+    }
+
+    fn ask(
+        &self,
+        request: RouteNetlinkMessage,
+        flags: u16,
+    ) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
+        self.send(request, flags)?;
         let mut answer = [0; 4 << 10];
         let read = socket::recv(self.0.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         let answer = NetlinkMessage::deserialize(&answer[..read]).map_err(io::Error::other)?.payload;
@@ -140,6 +177,21 @@ impl Netlink {
         }
         Ok(answer)
     }
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "an address has many other attributes")]
+fn host_address(message: &AddressMessage) -> Option<HostAddress> {
+    // On a point-to-point link `Address` is the other end, and `Local` is this one.
+    let ip = message.attributes.iter().fold(None, |found, attribute| match attribute {
+        AddressAttribute::Local(ip) => Some(*ip),
+        AddressAttribute::Address(ip) => found.or(Some(*ip)),
+        _ => found,
+    })?;
+    // For IPv6, the bit of `Secondary` means temporary.
+    use AddressHeaderFlags as Flags;
+    let passing = Flags::Secondary | Flags::Dadfailed | Flags::Deprecated | Flags::Tentative;
+    let is_lasting = ip.is_ipv4() || !message.header.flags.intersects(passing);
+    Some(HostAddress { interface: message.header.index, ip, is_lasting })
 }
 
 fn family(ip: IpAddr) -> AddressFamily {
@@ -194,6 +246,18 @@ mod tests {
         let others = ["10.77.9.2", "192.0.2.1", "fd77:9::2", "2001:db8::1"];
         let found = routes(&format!("{ONE_INTERFACE}{setup}"), others).unwrap().map(Result::unwrap);
         assert_eq!(found, [24, 0, 64, 0].map(|prefix_bits| Route::Unicast { prefix_bits }));
+    }
+
+    #[test]
+    fn addresses_are_listed_with_their_interfaces() {
+        let setup = "ip addr add 10.77.9.5/24 dev near label near:1; ip addr add fd77:9::5/64 dev near nodad preferred_lft 0";
+        let list = in_namespace(&format!("{ONE_INTERFACE}{setup}"), |netlink| netlink.addresses().unwrap());
+        let Some(list) = list else { return skipped() };
+        let find = |ip: &str| list.iter().find(|found| found.ip.to_string() == ip).unwrap();
+        let near = find("10.77.9.1").interface;
+        let found = ["10.77.9.5", "fd77:9::1", "fd77:9::5", "::1"].map(find);
+        let found = found.map(|found| (found.interface == near, found.is_lasting));
+        assert_eq!(found, [(true, true), (true, true), (true, false), (false, true)]);
     }
 
     #[test]
