@@ -36,6 +36,7 @@ enum ChaosCommand {
         \x20 age NODE 3650d                    the certificates of nodes appear so much older to it\n\
         \x20 clone NODE                        starts a copy of it, which has to be refused\n\
         \x20 restore NODE                      restarts it with a copy of its registry that is some seconds old\n\
+        \x20 crash-actor NODE ACTOR            kills an actor that `skein node actors` lists; its first words are enough\n\
         \x20 skew NODE +5s                     its wall clock is ahead; with -5s it is behind\n\
         \x20 disk NODE full                    its databases cannot be written\n\
         \x20 disk NODE slow 200ms              each write to its databases takes longer\n\

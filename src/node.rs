@@ -1,5 +1,6 @@
 //! `skein node`: manages the nodes of a cluster, and runs a node.
 
+mod actors;
 mod recover;
 mod remove;
 mod token;
@@ -49,6 +50,11 @@ pub(crate) enum NodeCommand {
     },
     /// Shows the limits of a node's proxy, as its node.toml has them or by default
     Limits {
+        /// The node
+        name: NodeName,
+    },
+    /// Shows the supervisors of a node, and the state and restarts of each of their actors
+    Actors {
         /// The node
         name: NodeName,
     },
@@ -158,6 +164,10 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
             }
             let table = toml::Table::from_iter([("edge".to_owned(), limits.into())]);
             out::data(toml::to_string(&table)?.trim_end())
+        }
+        NodeCommand::Actors { name } => {
+            let tree = client.node_actors(&name).await?;
+            if ctx.json { out::json(&tree) } else { actors::table(&tree).print() }
         }
         NodeCommand::Restart { name } => restart(&client, &name).await,
     }

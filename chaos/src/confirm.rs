@@ -20,6 +20,7 @@ pub(crate) fn confirm(
     match fault {
         Fault::Kill { node } | Fault::Pause { node } => confirm_silence(node, before, now),
         Fault::Clone { node } => confirm_refused_copy(node, before, now),
+        Fault::CrashActor { node, actor } => confirm_restarted_actor(node, actor, before, now),
         Fault::Drain { node } => confirm_drain(node, now),
         Fault::Restart { node } | Fault::Restore { node } => {
             confirm_drain(node, now).or_else(|| confirm_silence(node, before, now))
@@ -186,6 +187,19 @@ fn confirm_refused_copy(node: &str, before: &Observation, now: &Observation) -> 
     (refused(now)? > refused(before)?).then(|| format!("{node} refused a connection of its copy"))
 }
 
+/// The node has restarted an actor of this kind. The name of an actor begins with its kind, unless it is a task.
+fn confirm_restarted_actor(
+    node: &str,
+    actor: &str,
+    before: &Observation,
+    now: &Observation,
+) -> Option<String> {
+    let (old, new) =
+        (&before.report(node)?.metrics.actor_restarts, &now.report(node)?.metrics.actor_restarts);
+    let kind = actor.split(' ').next().filter(|kind| new.contains_key(*kind)).unwrap_or("task");
+    (new.get(kind)? > old.get(kind).unwrap_or(&0)).then(|| format!("{node} restarted a {kind} actor"))
+}
+
 fn confirm_drain(node: &str, now: &Observation) -> Option<String> {
     let viewers = now.viewers(node, |peer| peer.draining);
     let itself = now.peer(node, node).is_some_and(|own| own.draining);
@@ -268,7 +282,12 @@ mod tests {
         };
         let no_change = || observation(2, |_| {}, |_| {});
         type Change = fn(&mut NodeMetrics);
-        let cases: [(&str, Change, &str); 8] = [
+        let cases: [(&str, Change, &str); 9] = [
+            (
+                "crash-actor lhr-1 dns",
+                |now| now.actor_restarts = [("dns".into(), 1)].into(),
+                "restarted a dns actor",
+            ),
             (
                 "overload lhr-1 90%",
                 |now| now.thread_delays = DurationTotal { count: 2, sum_s: 0.3 },

@@ -13,6 +13,7 @@ impl fmt::Display for Fault {
             Self::Restart { node } => write!(f, "restart {node}"),
             Self::Restore { node } => write!(f, "restore {node}"),
             Self::Clone { node } => write!(f, "clone {node}"),
+            Self::CrashActor { node, actor } => write!(f, "crash-actor {node} {actor}"),
             Self::Drain { node } => write!(f, "drain {node}"),
             Self::Link { from, to, one_way, effect } => {
                 match *effect {

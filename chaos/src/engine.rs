@@ -133,13 +133,17 @@ impl Faults {
             fault.set_node(lookup::leader(testbed).await?);
         }
         let mut targets = Vec::new();
-        match &fault {
+        match &mut fault {
             Fault::Kill { node } => testbed.kill(node).await?,
             Fault::Pause { node } => testbed.pause(node).await?,
             Fault::Drain { node } => drain(testbed, node).await?,
             Fault::Restart { node } => drop(testbed.restart(node).await?),
             Fault::Restore { node } => testbed.restore_registry(node).await?,
             Fault::Clone { node } => testbed.start_copy(node).await?,
+            Fault::CrashActor { node, actor } => {
+                check_node(&testbed.nodes(), node)?;
+                *actor = lookup::crash_actor(testbed, node, actor).await?;
+            }
             Fault::Link { .. } => drop(rules([&fault], &specs(&testbed.nodes()))?),
             Fault::Machine { machine, place, effect } => {
                 let found = lookup::machines(testbed, machine, place.as_deref(), *effect).await?;
@@ -257,6 +261,7 @@ impl Faults {
             Fault::Restart { .. }
             | Fault::Restore { .. }
             | Fault::Clone { .. }
+            | Fault::CrashActor { .. }
             | Fault::Link { .. }
             | Fault::Machine { .. }
             | Fault::Inside { .. }
@@ -295,7 +300,11 @@ impl Faults {
             Fault::Inside { effect: NodeFault::Stall, ref node } if self.has_ended(node) => 3,
             Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => 0,
             Fault::Pause { .. } => 1,
-            Fault::Drain { .. } | Fault::Restart { .. } | Fault::Restore { .. } | Fault::Clone { .. } => 2,
+            Fault::Drain { .. }
+            | Fault::Restart { .. }
+            | Fault::Restore { .. }
+            | Fault::Clone { .. }
+            | Fault::CrashActor { .. } => 2,
             Fault::Kill { .. } => 3,
         });
         let (mut healed, mut failed) = (Vec::new(), None);
@@ -376,7 +385,9 @@ fn is_active(active: &Active, nodes: &[NodeView]) -> bool {
     let current = node.filter(|node| node.incarnation == active.incarnation);
     match &active.fault {
         Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => true,
-        Fault::Restart { .. } | Fault::Restore { .. } | Fault::Clone { .. } => false,
+        Fault::Restart { .. } | Fault::Restore { .. } | Fault::Clone { .. } | Fault::CrashActor { .. } => {
+            false
+        }
         Fault::Kill { .. } => {
             current.is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)))
         }

@@ -29,6 +29,12 @@ pub enum Fault {
     /// A second process is started from a copy of a node's data directory, and has to be refused. This fault needs no
     /// healing.
     Clone { node: String },
+    /// An actor of a node is killed, and its supervisor has to restart it. This fault needs no healing.
+    CrashActor {
+        node: String,
+        /// The name of the actor, or its first words.
+        actor: String,
+    },
     /// A node is drained. Healing ends the drain.
     Drain { node: String },
     /// The packets of some links are dropped, delayed, duplicated, reordered or limited to a rate.
@@ -78,6 +84,7 @@ impl Fault {
             | Self::Restart { node }
             | Self::Restore { node }
             | Self::Clone { node }
+            | Self::CrashActor { node, .. }
             | Self::Drain { node }
             | Self::Inside { node, .. } => Some(node),
             Self::Link { .. } | Self::Machine { .. } | Self::Expire { .. } => None,
@@ -92,6 +99,7 @@ impl Fault {
             | Self::Restart { node }
             | Self::Restore { node }
             | Self::Clone { node }
+            | Self::CrashActor { node, .. }
             | Self::Drain { node }
             | Self::Inside { node, .. } => *node = name,
             Self::Link { .. } | Self::Machine { .. } | Self::Expire { .. } => {}
@@ -105,6 +113,7 @@ impl Fault {
             Self::Restart { .. }
                 | Self::Restore { .. }
                 | Self::Clone { .. }
+                | Self::CrashActor { .. }
                 | Self::Machine { effect: MachineFault::Crash, .. }
         )
     }
@@ -118,6 +127,7 @@ impl Fault {
             | Self::Restart { .. }
             | Self::Restore { .. }
             | Self::Clone { .. }
+            | Self::CrashActor { .. }
             | Self::Drain { .. } => false,
         }
     }
@@ -134,6 +144,7 @@ impl Fault {
             | Self::Restart { .. }
             | Self::Restore { .. }
             | Self::Clone { .. }
+            | Self::CrashActor { .. }
             | Self::Drain { .. }
             | Self::Expire { .. } => None,
         }

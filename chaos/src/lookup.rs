@@ -1,10 +1,11 @@
 //! Asks the nodes of a testbed what a fault applies to: the registry's leader, Machines and host names. Also
-//! sends Machines the signal of a crash.
+//! crashes Machines and actors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skein_api_client::{CallError, Client};
+use skein_api_types::actors::CrashActorJson;
 use skein_api_types::machines::{SendSignal, Signal};
 use skein_api_types::{SeenMachineJson, StatusJson};
 use skein_model::machine::{MachineConfig, MachineState};
@@ -118,6 +119,20 @@ pub(crate) async fn crash(
     let node = running_node_named(testbed, &target.node)?;
     let request = SendSignal { signal: Signal::Name("SIGKILL".to_owned()) };
     node.client.signal_machine(app, &target.machine, &request).await.map_err(node.failed())
+}
+
+/// Kills the first actor of a node whose name begins with `words`, and returns its name.
+///
+/// # Errors
+/// [`ChaosError::NoTarget`], or an error of the node.
+pub(crate) async fn crash_actor(testbed: &Testbed, node: &str, words: &str) -> Result<String, ChaosError> {
+    let name = node.parse().map_err(|_| ChaosError::Invalid("this is not the name of a node"))?;
+    let node = running_node_named(testbed, &name)?;
+    match node.client.crash_actor(&CrashActorJson { actor: words.to_owned() }).await {
+        Ok(crashed) => Ok(crashed.actor),
+        Err(error) if error.status() == Some(400) => Err(ChaosError::NoTarget(error.message())),
+        Err(error) => Err(node.failed()(error)),
+    }
 }
 
 /// Checks that clients can connect to an app by the host name `host`.

@@ -42,6 +42,7 @@ pub(crate) fn node_faults<'a>(
             | Fault::Restart { .. }
             | Fault::Restore { .. }
             | Fault::Clone { .. }
+            | Fault::CrashActor { .. }
             | Fault::Drain { .. }
             | Fault::Link { .. } => {}
         }

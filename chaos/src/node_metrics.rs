@@ -31,6 +31,8 @@ pub(crate) struct NodeMetrics {
     pub(crate) thread_delays: DurationTotal,
     /// The time until the node's certificate expires, in seconds.
     pub(crate) certificate_expires_s: f64,
+    /// The restarts of actors, by their kind.
+    pub(crate) actor_restarts: BTreeMap<String, u64>,
     /// All samples, by the name of the metric and the values of its labels.
     pub(crate) series: BTreeMap<(String, Vec<String>), f64>,
 }
@@ -76,6 +78,9 @@ impl NodeMetrics {
             match name {
                 "skein_link_packets" => {
                     metrics.packets.insert((label("peer"), label("result")), value as u64);
+                }
+                "skein_actor_restarts" => {
+                    metrics.actor_restarts.insert(label("kind"), value as u64);
                 }
                 "skein_time_seconds" => metrics.clock_s = value,
                 "skein_registry_sync_seconds_count" => metrics.disk.count = value as u64,

@@ -8,7 +8,7 @@ use crate::place::Place;
 use crate::units::{days, micros, millis, offset_ms, percent, rate};
 
 /// The form of each fault, for the help and for error messages.
-pub const FORMS: [&str; 26] = [
+pub const FORMS: [&str; 27] = [
     "kill NODE",
     "pause NODE",
     "restart NODE",
@@ -19,6 +19,7 @@ pub const FORMS: [&str; 26] = [
     "age NODE 3650d",
     "clone NODE",
     "restore NODE",
+    "crash-actor NODE ACTOR",
     "partition PLACE [PLACE] [--one-way]",
     "latency PLACE PLACE 200ms [--jitter 20ms] [--one-way]",
     "loss PLACE PLACE 10% [--one-way]",
@@ -145,6 +146,9 @@ impl Arguments<'_> {
             ("age", [node, age]) => inside(node, NodeFault::Age { days: days(age)? }),
             ("restore", [node]) => Ok(Fault::Restore { node: (*node).to_owned() }),
             ("clone", [node]) => Ok(Fault::Clone { node: (*node).to_owned() }),
+            ("crash-actor", [node, actor @ ..]) if !actor.is_empty() => {
+                Ok(Fault::CrashActor { node: (*node).to_owned(), actor: actor.join(" ") })
+            }
             ("poison", [node]) => inside(node, NodeFault::Poison),
             ("expire", [host]) => Ok(Fault::Expire { host: host.trim_end_matches('.').to_lowercase() }),
             (_, words) => Err(unexpected_arguments(kind, words)),
@@ -220,6 +224,7 @@ mod tests {
             "freeze lhr-1",
             "age lhr-1 3650d",
             "clone lhr-1",
+            "crash-actor lhr-1 listener tcp",
         ] {
             assert_eq!(parsed(text).to_string(), text);
         }
@@ -254,6 +259,7 @@ mod tests {
             ("crash", "crash MACHINE|APP"),
             ("crash hello iad lhr", "too many"),
             ("crash hello --one-way", "no option --one-way"),
+            ("crash-actor lhr-1", "crash-actor NODE ACTOR"),
             ("slow hello", "slow MACHINE|APP [REGION] 90%"),
             ("slow hello lhr", "write 10%"),
             ("slow hello 100%", "less than 100%"),

@@ -6,6 +6,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod actors;
 mod addresses;
 mod autostart;
 mod bad_input;

@@ -171,7 +171,11 @@ fn process_of(fault: &Fault) -> Option<&str> {
         | Fault::Restore { node }
         | Fault::Clone { node }
         | Fault::Drain { node } => Some(node),
-        Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => None,
+        Fault::Link { .. }
+        | Fault::Machine { .. }
+        | Fault::Inside { .. }
+        | Fault::Expire { .. }
+        | Fault::CrashActor { .. } => None,
     }
 }
 

@@ -96,6 +96,13 @@ const BUILTINS: &[Builtin] = builtins! {
         "57-long-catch-up"
         "58-cut-off-server"
     ;
+    "ACTORS":
+        "59-crashed-listener"
+        "60-crashed-handler"
+        "61-crashed-dns"
+        "62-crashed-peer"
+        "63-crashed-machine-actor"
+    ;
 };
 
 /// The file's name without its number.

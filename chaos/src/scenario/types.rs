@@ -68,6 +68,7 @@ impl Scenario {
                 | Fault::Restart { .. }
                 | Fault::Restore { .. }
                 | Fault::Clone { .. }
+                | Fault::CrashActor { .. }
                 | Fault::Drain { .. }
                 | Fault::Link { .. }
                 | Fault::Inside { .. } => {}

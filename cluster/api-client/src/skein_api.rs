@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use http::Method;
 use hyper::body::Incoming;
+use skein_api_types::actors::{ActorTreeJson, CrashActorJson};
 use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
 use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
 use skein_api_types::trace::TraceJson;
@@ -69,6 +70,11 @@ impl Client {
     /// Returns the limits of a node's proxy, by their keys in `node.toml`.
     pub fn node_limits(&self, node: &NodeName) -> Call<serde_json::Value> {
         self.get(&path!("/skein/v1/nodes/{}/limits", node))
+    }
+
+    /// Returns the supervisors of a node, with their actors.
+    pub fn node_actors(&self, node: &NodeName) -> Call<ActorTreeJson> {
+        self.get(&path!("/skein/v1/nodes/{}/actors", node))
     }
 
     /// Lists the Machines of all apps, as the answering node sees them.
@@ -244,6 +250,11 @@ impl Client {
     /// Replaces the faults inside the answering node.
     pub fn set_node_faults(&self, faults: &NodeFaults) -> Call<()> {
         self.send(Method::PUT, "/skein/v1/faults", &json(faults)).done()
+    }
+
+    /// Kills an actor of the answering node, and returns its full name.
+    pub fn crash_actor(&self, actor: &CrashActorJson) -> Call<CrashActorJson> {
+        self.post("/skein/v1/faults/crash_actor", actor)
     }
 
     /// Returns the addresses and processes of a testbed.

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::response::Response;
+use skein_api_types::actors::CrashActorJson;
 use skein_api_types::{LinkJson, LinksJson};
 use skein_model::node_faults::NodeFaults;
+use skein_node::actor_tree::CrashError;
 
 use crate::ApiState;
 use crate::body::JsonBody;
@@ -69,4 +71,17 @@ pub(super) async fn set_faults(
     }
     state.node().faults.set(faults);
     Ok(ok(&state.node().faults.current()))
+}
+
+/// Kills an actor of this node, and answers with its full name.
+pub(super) async fn crash_actor(
+    State(state): State<ApiState>,
+    JsonBody(CrashActorJson { actor }): JsonBody<CrashActorJson>,
+) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
+    match state.node().actors.crash(&actor).await {
+        Ok(actor) => Ok(ok(&CrashActorJson { actor })),
+        Err(error @ CrashError::Unknown(_)) => Err(ApiError::bad_request(error.to_string())),
+        Err(error @ CrashError::NotRunning(_)) => Err(ApiError::conflict(error.to_string())),
+    }
 }

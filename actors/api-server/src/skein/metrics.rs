@@ -14,6 +14,7 @@ use crate::ApiState;
 /// Returns the node's metrics in the Prometheus text format.
 pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     let node = state.node();
+    let restarts = node.actors.metrics().await;
     let mut families = Families::default();
     add_process(&mut families, node);
     add_cluster_state(&mut families, node);
@@ -24,6 +25,7 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
         node.packet_router.metrics(),
         policies::metrics(node.packet_router.denied(), &state.facts()),
         node.links.metrics(),
+        restarts,
         families.text(),
     ];
     let mut response = metrics.concat().into_response();

@@ -70,9 +70,11 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain).repairs(),
         post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain).repairs(),
         get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
+        get("/skein/v1/nodes/{node}/actors", Operator, nodes::actors).repairs(),
         get("/skein/v1/links", Operator, faults::links).repairs(),
         put("/skein/v1/links", Operator, faults::set_links).repairs(),
         get("/skein/v1/faults", Operator, faults::faults).repairs(),
         put("/skein/v1/faults", Operator, faults::set_faults).repairs(),
+        post("/skein/v1/faults/crash_actor", Operator, faults::crash_actor).repairs(),
     ]
 }

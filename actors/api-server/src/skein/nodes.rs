@@ -1,4 +1,4 @@
-//! Draining and removing nodes, and the limits of their proxies.
+//! Draining and removing nodes, the limits of their proxies, and their actors.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
 use serde::de::IgnoredAny;
+use skein_api_types::actors::ActorTreeJson;
 use skein_cluster::clock;
 use skein_model::facts::Command;
 use skein_model::wire::ApiAnswer;
@@ -170,4 +171,17 @@ pub(super) async fn limits(
         return Ok(answer);
     }
     Ok(ok(&EdgeLimits::of(state.node().edge.config())))
+}
+
+/// The node's supervisors and their actors.
+pub(super) async fn actors(
+    State(state): State<ApiState>,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    if let Some(answer) = forward_to_node(&state, &name, &parts).await? {
+        return Ok(answer);
+    }
+    let node = state.node();
+    Ok(ok(&ActorTreeJson { node: node.name.clone(), supervisors: node.actors.report().await }))
 }

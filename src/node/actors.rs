@@ -1,0 +1,20 @@
+//! `skein node actors`: the tree of a node's supervisors and actors.
+
+use skein_api_types::actors::ActorTreeJson;
+
+use crate::out::Table;
+
+/// One row for each supervisor, with its actors below it.
+pub(super) fn table(tree: &ActorTreeJson) -> Table {
+    let mut table = Table::new(&["ACTOR", "STATUS", "RESTARTS", "STATE"]);
+    for supervisor in &tree.supervisors {
+        let count = format!("actors: {}", supervisor.actors.len());
+        table.row([&format!("supervisor {}", supervisor.name), supervisor.status.as_str(), "", &count]);
+        for (index, actor) in supervisor.actors.iter().enumerate() {
+            let branch = if index + 1 == supervisor.actors.len() { "└─" } else { "├─" };
+            let (name, restarts) = (format!("{branch} {}", actor.name), actor.restarts.to_string());
+            table.row([&name, actor.status.as_str(), &restarts, &actor.state]);
+        }
+    }
+    table
+}
