@@ -45,7 +45,7 @@ pub(super) async fn start(
     })
     .await?;
     let this = node.clone();
-    supervised_task::add(root, "machine records", move |cancel| {
+    supervised_task::add(root, "records of Machines", move |cancel| {
         Box::pin(propagate::machines(this.machines.clone(), this.gossip.clone(), cancel))
     })
     .await?;
