@@ -110,7 +110,7 @@ impl ListenerKey {
     fn actor_name(self) -> String {
         match self {
             Self::Mapped(address) | Self::Bound(address) => format!("listener tcp {address}"),
-            Self::WithProxyHeader(address) => format!("listener tcp {address} with PROXY headers"),
+            Self::WithProxyHeader(address) => format!("listener tcp-proxy {address}"),
             Self::Udp(address) => format!("listener udp {address}"),
         }
     }
