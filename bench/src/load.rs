@@ -26,7 +26,6 @@ pub(crate) struct Load {
     pub(crate) connections: usize,
 }
 
-/// The results of a load.
 #[derive(Debug)]
 pub(crate) struct LoadResult {
     /// The number of correct answers. A wrong answer is an error.

@@ -30,7 +30,6 @@ pub(crate) const REPLAYS: &[Program] =
 pub(crate) const CACHED_REPLAYS: &[Program] = &[skein::CACHED_REPLAY, skein::OTHER_BUILD_CACHED_REPLAY];
 /// Proxies for datagrams.
 pub(crate) const DATAGRAMS: &[Program] = &[skein::DATAGRAMS, nginx::DATAGRAMS];
-/// DNS servers.
 pub(crate) const DNS: &[Program] = &[skein::DNS, unbound::SERVER];
 
 /// The same app as the process of a Machine, with and without namespaces.

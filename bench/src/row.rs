@@ -130,7 +130,6 @@ impl std::fmt::Debug for Row {
     }
 }
 
-/// Returns the row with this name.
 pub(crate) fn find(name: &str) -> Result<&'static Row, String> {
     let names = || ROWS.iter().map(|row| row.name).collect::<Vec<_>>().join(", ");
     ROWS.iter()

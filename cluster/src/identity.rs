@@ -207,12 +207,10 @@ impl Identity {
         Ok(())
     }
 
-    /// Returns the node's number.
     pub fn number(&self) -> NodeNumber {
         self.stored.number
     }
 
-    /// Returns the node's name.
     pub fn name(&self) -> &NodeName {
         &self.stored.name
     }

@@ -67,7 +67,6 @@ impl From<SocketAddr> for Destination {
 }
 
 impl Upstream {
-    /// Returns the destination of an internal port.
     pub fn destination(&self, internal_port: u16) -> Option<Destination> {
         match self {
             Self::Loopback(ports) => ports.get(&internal_port).copied().map(Destination::from),

@@ -52,7 +52,6 @@ pub enum StoreError {
     /// The disk is full. A later write can succeed.
     #[error("the disk of {0} is full; free some disk space, then the node continues without a restart")]
     Full(PathBuf),
-    /// The disk failed.
     #[error("the store failed: {0}")]
     Disk(Box<redb::Error>),
     /// The row's value cannot be decoded: a newer build wrote it, or the disk is damaged.

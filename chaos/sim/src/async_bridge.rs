@@ -14,7 +14,6 @@ use skein_model::NodeNumber;
 pub struct PendingNodes(Arc<Mutex<BTreeSet<NodeNumber>>>);
 
 impl PendingNodes {
-    /// Marks a node.
     pub fn mark(&self, number: NodeNumber) {
         lock(&self.0).insert(number);
     }

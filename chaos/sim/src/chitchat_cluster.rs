@@ -150,7 +150,6 @@ impl ChitchatCluster {
         lock(&self.shared.nodes).get(&number).cloned()
     }
 
-    /// Returns the running nodes.
     pub fn running(&self) -> Vec<NodeNumber> {
         lock(&self.shared.nodes).keys().copied().collect()
     }

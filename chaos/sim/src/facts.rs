@@ -32,7 +32,6 @@ fn key(number: NodeNumber) -> [u8; 32] {
     key
 }
 
-/// Returns the id of an app.
 pub fn app_id(number: u128) -> AppId {
     AppId(ulid(number))
 }

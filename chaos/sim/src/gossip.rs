@@ -94,7 +94,6 @@ pub enum Message {
     Ack(Vec<NodeDelta>),
 }
 
-/// The digest in a message.
 #[derive(Debug, Clone)]
 pub struct DigestMessage(Digest);
 

@@ -111,7 +111,6 @@ impl Gossipers {
         self.gossiper(number).map(Gossiper::members)
     }
 
-    /// Returns the running nodes.
     pub fn running(&self) -> impl Iterator<Item = NodeNumber> {
         self.nodes.keys().copied()
     }

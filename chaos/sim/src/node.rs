@@ -253,7 +253,6 @@ impl NodeHandles {
     }
 }
 
-/// A node.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) number: NodeNumber,

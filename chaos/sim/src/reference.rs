@@ -125,7 +125,6 @@ impl Reference {
         self.reports_full.entry(node).or_default().set(now, is_wrong);
     }
 
-    /// Adds a Machine.
     pub fn add_machine(
         &mut self,
         machine: MachineId,
@@ -155,7 +154,6 @@ impl Reference {
         }
     }
 
-    /// Adds an app.
     pub fn add_app(&mut self, now: Micros, app: AppId) {
         self.apps.entry(app).or_insert(now);
     }
@@ -165,7 +163,6 @@ impl Reference {
         self.broken.set(now, broken);
     }
 
-    /// Returns the app and the hard limit of a Machine.
     pub fn app_and_hard_limit(&self, machine: MachineId) -> Option<(AppId, Option<u32>)> {
         self.machines.get(&machine).map(|tracked| (tracked.app, tracked.hard))
     }

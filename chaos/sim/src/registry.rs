@@ -242,7 +242,6 @@ impl RegistryReplicas {
         is_enough(following, voters).then_some((leader, term))
     }
 
-    /// Handles an event.
     pub fn handle(&mut self, now: Micros, event: Event, network: &mut Network, later: &mut FutureEvents) {
         let number = event.node();
         let Some(incarnation) = self.replicas.get(&number).and_then(|replica| replica.incarnation) else {

@@ -42,7 +42,6 @@ use crate::schedule::Micros;
 /// The public port of every app.
 pub const PORT: u16 = 80;
 
-/// A client's request.
 #[derive(Debug, Clone)]
 pub struct ClientRequest {
     /// Its number, unique in the run.

@@ -73,13 +73,11 @@ impl Plan {
     }
 }
 
-/// Runs a trace.
 pub fn run_trace(seed: u64, setup: Setup, trace: Vec<(usize, (Micros, Input))>) -> RunResult {
     let (log, counts, causes, violation) = World::new(&Seed::new(seed), setup, trace).run();
     RunResult { log, counts, causes, violation }
 }
 
-/// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunResult {
     /// The log, with one line for each event.

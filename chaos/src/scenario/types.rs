@@ -132,7 +132,6 @@ impl AppSpec {
 /// Where the sample app keeps the ids of writes, so that they survive its process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WritesPlace {
-    /// In a volume.
     Volume,
     /// In a folder of this computer, which all Machines can use.
     Folder(String),

@@ -10,13 +10,10 @@ macro_rules! keys {
 }
 
 keys! {
-    /// The app's name.
     APP = "skein.app.name";
-    /// The Machine's id.
     MACHINE = "skein.machine.id";
     /// A region code.
     REGION = "skein.region";
-    /// The node's name.
     NODE = "skein.node.name";
     /// The request's id (`Fly-Request-Id`).
     REQUEST_ID = "skein.request.id";

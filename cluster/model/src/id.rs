@@ -126,11 +126,9 @@ pub fn quote_wildcard(hostname: &str) -> Cow<'_, str> {
     if hostname.starts_with('*') { Cow::Owned(format!("'{hostname}'")) } else { Cow::Borrowed(hostname) }
 }
 
-text_id!(
-    /// An organization's slug.
-    OrgSlug, "organization", "use 1 to 63 lower-case letters, digits and inner dashes",
-    |v| is_label(v, 63)
-);
+text_id!(OrgSlug, "organization", "use 1 to 63 lower-case letters, digits and inner dashes", |v| is_label(
+    v, 63
+));
 text_id!(
     /// The name of a network inside an organization.
     NetworkName, "network name", "use 1 to 63 letters, digits and dashes, beginning with a letter",
@@ -164,11 +162,9 @@ text_id!(
         && !v.starts_with(|c: char| c.is_ascii_digit())
         && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
 );
-text_id!(
-    /// The name of a volume.
-    VolumeName, "volume name", "use 1 to 30 letters, digits and underscores",
-    |v| (1..=30).contains(&v.len()) && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
-);
+text_id!(VolumeName, "volume name", "use 1 to 30 letters, digits and underscores", |v| (1..=30)
+    .contains(&v.len())
+    && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'));
 text_id!(
     /// The id of a volume, for example `vol_01hmx5q9`. It is used as a folder name.
     VolumeId, "volume id", "it begins with vol_, and 8 to 40 lower-case letters and digits follow",
@@ -363,18 +359,12 @@ ulid_id!(
     /// An app's id. The app's name is only used to look up the id.
     AppId, "app id"
 );
-ulid_id!(
-    /// An organization's id.
-    OrgId, "organization id"
-);
+ulid_id!(OrgId, "organization id");
 ulid_id!(
     /// An API token's public id, not the secret.
     TokenId, "token id"
 );
-ulid_id!(
-    /// A network policy's id.
-    PolicyId, "network policy id"
-);
+ulid_id!(PolicyId, "network policy id");
 ulid_id!(
     /// One version of a Machine's configuration (`instance_id` in the API).
     VersionId, "version id"

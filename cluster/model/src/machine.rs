@@ -157,7 +157,6 @@ pub struct Restart {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// Never.
     #[serde(alias = "never")]
     No,
     /// After every exit, regardless of the exit code.
@@ -343,7 +342,6 @@ pub struct MachineJson {
     pub updated_at: String,
     /// Events, newest first.
     pub events: Vec<MachineEvent>,
-    /// Status of all checks.
     pub checks: Vec<CheckStatus>,
     /// `ok`, or `unreachable` when the Machine's node does not respond.
     pub host_status: String,

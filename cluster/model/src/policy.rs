@@ -40,9 +40,7 @@ pub enum Direction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
@@ -89,7 +87,6 @@ impl Selector {
     }
 }
 
-/// A network policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPolicy {
     pub id: PolicyId,
@@ -114,7 +111,6 @@ pub enum InvalidPolicy {
     /// There are no rules.
     #[error("rules is empty; a policy without rules changes nothing")]
     NoRules,
-    /// A port is 0.
     #[error("rules[{rule}]: port 0 does not exist; ports are 1 to 65535")]
     PortZero {
         /// The index of the rule.

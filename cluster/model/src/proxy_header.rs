@@ -110,10 +110,8 @@ pub enum ParsedHeader {
 /// Why a header is rejected. The sender caused the error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidHeader {
-    /// The connection does not begin with a PROXY header.
     #[error("the connection does not begin with a PROXY header")]
     Missing,
-    /// The header is malformed.
     #[error("the PROXY header is malformed")]
     Malformed,
     /// The header exceeds the limit.

@@ -78,15 +78,11 @@ impl fmt::Debug for RegionCode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Continent {
-    /// Africa.
     Africa,
     /// Asia and the Pacific, including Oceania.
     AsiaPacific,
-    /// Europe.
     Europe,
-    /// North America.
     NorthAmerica,
-    /// South America.
     SouthAmerica,
 }
 
@@ -186,7 +182,6 @@ impl Regions {
         self.0.values()
     }
 
-    /// Returns the region with this code.
     pub fn get(&self, code: RegionCode) -> Option<&Region> {
         self.0.get(&code)
     }

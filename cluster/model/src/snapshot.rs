@@ -148,7 +148,6 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the app with this name.
     pub fn app_by_name(&self, name: &str) -> Option<&Arc<AppView>> {
         self.apps.get(&self.registry.app_by_name(name)?.id)
     }

@@ -26,7 +26,6 @@ pub trait Proximity {
     /// The measured round-trip time to a node. It is zero for the own node, and an estimate from the distance
     /// between the regions before the first measurement.
     fn rtt(&self, node: NodeNumber) -> Duration;
-    /// Whether a node is suspect.
     fn suspect(&self, node: NodeNumber) -> bool;
     /// Whether an intermediate node may be able to reach the node. False for a short time after a failure.
     fn has_relay(&self, _node: NodeNumber) -> bool {

@@ -184,7 +184,6 @@ impl Backhaul {
     }
 }
 
-/// Answers a query.
 pub(super) async fn answer(shared: Arc<BackhaulParts>, stream: FrameStream, from: NodeNumber, query: Query) {
     let Some(handlers) = shared.handlers().await else { return };
     let priority = priority(&query);

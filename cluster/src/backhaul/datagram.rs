@@ -9,7 +9,6 @@ pub(super) const HEADER_LENGTH: usize = 1;
 /// The length of the header before half of a message, in bytes.
 pub(super) const HALF_HEADER_LENGTH: usize = HEADER_LENGTH + 4;
 
-/// A datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Datagram {
     /// A gossip message.

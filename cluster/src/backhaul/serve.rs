@@ -26,7 +26,6 @@ use crate::identity::{PeerIdentity, UnreadableCertificate};
 use crate::link::canonical;
 use crate::{clock, join};
 
-/// The timeout of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of the first frame of a stream. It is long because the frame may need many
 /// retransmissions on a bad link.

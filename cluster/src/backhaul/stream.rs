@@ -41,7 +41,6 @@ pub enum StreamError {
     /// The peer reset the stream or stopped reading it, with this error code.
     #[error("the peer reset the stream (code {0})")]
     Reset(u64),
-    /// The peer's stream ended in the middle of a message.
     #[error("the peer's stream ended in the middle of a message")]
     Truncated,
     /// The peer sent bytes that are not a valid frame.

@@ -26,7 +26,6 @@ const MAX_BYTES: usize = 64 << 10;
 
 /// Why a certificate was rejected. The user's input caused it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ImportError {
     #[error("{0} has more than {MAX_BYTES} bytes; is it the right file?")]
     TooLarge(&'static str),

@@ -20,7 +20,6 @@ pub const MAX_MESSAGE: usize = 65_510;
 /// The configuration of gossip. Make it with [`GossipConfig::new`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipConfig {
-    /// This node's number.
     pub number: NodeNumber,
     /// The generation must grow at each start of the node; the wall clock in microseconds does. If
     /// other nodes know a greater generation, gossip restarts with one above it.
@@ -39,7 +38,7 @@ pub struct GossipConfig {
     pub alive_floor: Duration,
     /// How long chitchat keeps the state of a dead generation. Default 10 minutes. Each dead
     /// generation is in every digest for half of this time, and a digest over 65 KB (about 1,000
-    /// generations) ends chitchat's task. [`Members`] keeps the node longer.
+    /// generations) ends chitchat's task. [`Members`](super::Members) keeps the node longer.
     pub dead_grace: Duration,
     /// Up to this number of nodes, a change is pushed to all of them. In larger clusters it is
     /// pushed to some nodes of each region, which relay it. Default 25.

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::GossipConfig;
 use super::counters::Counters;
 
-/// The entry that [`Gossip::set_unreadable`] publishes: a record of a Machine that does not exist. Its
+/// The entry that [`Gossip::set_unreadable`](super::Gossip::set_unreadable) publishes: a record of a Machine that does not exist. Its
 /// text is not base64url.
 pub(super) const UNREADABLE: (MachineId, &str) = (MachineId::from_bits(u64::MAX), "%");
 

@@ -23,7 +23,7 @@ pub struct RegistryConfig {
     /// bound plus a random time from this range without a message from a leader. Both bounds must
     /// exceed `heartbeat`.
     pub election: (Duration, Duration),
-    /// The timeout of [`RaftRegistry::propose`]. A large command gets more time.
+    /// The timeout of [`RaftRegistry::propose`](super::RaftRegistry::propose). A large command gets more time.
     pub write_timeout: Duration,
     /// How long this node's facts are trusted after it was last known to have all changes.
     pub trust_for: Duration,
@@ -101,11 +101,7 @@ pub enum RegistryError {
          `skein node remove NODE` at another node and then let this node join again with an empty data directory; \
          a node that was alone begins a new cluster there"
     )]
-    Missing {
-        path: PathBuf,
-        /// The number of this node.
-        node: NodeNumber,
-    },
+    Missing { path: PathBuf, node: NodeNumber },
     /// The file is an older copy, and no other node exists that could have the missing entries.
     #[error(
         "the registry {path} is an older copy: it ends with entry {stored}, and this node has confirmed entry \
@@ -124,13 +120,12 @@ pub enum RegistryError {
         path: PathBuf,
         /// The number of the node that the file belongs to.
         owner: NodeNumber,
-        /// The number of this node.
         node: NodeNumber,
     },
     /// The configuration is invalid; the message names the values.
     #[error("the registry's configuration: {0}")]
     Config(String),
-    /// openraft did not start, or [`Recovery`] failed.
+    /// openraft did not start, or [`Recovery`](super::Recovery) failed.
     #[error("the registry did not start: {0}")]
     Start(String),
 }

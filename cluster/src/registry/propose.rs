@@ -84,7 +84,6 @@ pub enum BootstrapError {
     /// The first node was given another number than that of this registry.
     #[error("the first node was given number {given}, but this registry is node {node}'s")]
     Number {
-        /// The number that was given.
         given: NodeNumber,
         /// The number of this registry's node.
         node: NodeNumber,

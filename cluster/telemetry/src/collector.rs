@@ -25,7 +25,6 @@ pub(super) enum Transport {
     HttpJson,
 }
 
-/// A collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Collector {
     /// The URL that spans are sent to.

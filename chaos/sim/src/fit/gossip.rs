@@ -27,7 +27,6 @@ pub trait MeasuredCluster {
     async fn until(&mut self, limit: Micros, condition: impl Fn(&Members) -> bool) -> bool;
     /// Changes the record of a Machine on a node.
     fn change(&mut self, node: NodeNumber, number: u32);
-    /// Kills a node.
     async fn kill(&mut self, node: NodeNumber);
     /// Starts a killed node again.
     fn restart(&mut self, node: NodeNumber);

@@ -48,7 +48,6 @@ impl RegistryCluster {
         self.schedule.now()
     }
 
-    /// Returns the network.
     pub fn network(&mut self) -> &mut Network {
         &mut self.network
     }

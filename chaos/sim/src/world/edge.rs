@@ -78,7 +78,6 @@ impl World {
         self.on_request_end(edge, request, open_request.routing);
     }
 
-    /// Counts a confirmed cause.
     fn count(&mut self, what: &'static str, confirmed: &Cause) {
         if let Ok(cause) = confirmed {
             *self.incidents.entry((what, *cause)).or_default() += 1;

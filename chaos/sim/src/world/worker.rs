@@ -130,7 +130,6 @@ impl World {
         }
     }
 
-    /// Updates the load class of a Machine.
     fn update_load_class(&mut self, number: NodeNumber, id: MachineId) {
         let Some(node) = self.nodes.get_mut(&number) else { return };
         let Some(machine) = node.machines.get_mut(&id) else { return };

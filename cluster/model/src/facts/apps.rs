@@ -30,7 +30,6 @@ impl Facts {
         self.networks.values()
     }
 
-    /// The network of that id.
     pub fn network(&self, id: NetworkId) -> Option<&Arc<Network>> {
         self.networks.get(&id)
     }
@@ -45,12 +44,10 @@ impl Facts {
         self.apps.values()
     }
 
-    /// The app of that id.
     pub fn app(&self, id: AppId) -> Option<&Arc<App>> {
         self.apps.get(&id)
     }
 
-    /// The app of that name.
     pub fn app_by_name(&self, name: &str) -> Option<&Arc<App>> {
         self.apps.get(self.apps_by_name.get(name)?)
     }

@@ -44,7 +44,6 @@ impl Facts {
         prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
     }
 
-    /// All certificates.
     pub fn certificates(&self) -> impl Iterator<Item = &Arc<Certificate>> {
         self.certificates.iter()
     }

@@ -37,7 +37,6 @@ pub struct Proposal {
 /// A change of facts. New variants are added at the end and belong to a format level ([`Command::level`]).
 /// Existing variants get no new fields, so that every program can read the log of older ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each field is a field of the changed fact")]
 pub enum Command {
     /// Initializes the cluster. This is the first command in the log.
     Init {
@@ -313,7 +312,6 @@ crate::formats! { Command: "command", }
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each variant holds the created object")]
 pub enum Outcome {
     Done,
     Org(OrgId),
@@ -347,7 +345,6 @@ pub enum Refusal {
     /// The join token does not exist or was revoked, or its secret is wrong.
     #[error("the join token is not valid; create a new one with `skein node token`")]
     JoinTokenInvalid,
-    /// The join token has expired.
     #[error("the join token has expired; create a new one with `skein node token`")]
     JoinTokenExpired,
     /// The join token has no uses left.
@@ -363,7 +360,6 @@ pub enum Refusal {
         "at most {MAX_REPLAY_SOURCES} organizations may replay to one; remove some with `skein orgs replay-sources remove SOURCE -o ORG`"
     )]
     TooManyReplaySources,
-    /// The host name belongs to another app.
     #[error("the host name {0:?} belongs to another app")]
     HostnameTaken(String),
     /// The host name is at or below the base domain and is not the app's own name.

@@ -22,7 +22,6 @@ use crate::policy::NetworkPolicy;
 /// The key under which a fact is stored. New variants are added at the end, because the encoding contains the
 /// index of the variant. Each variant belongs to a format level ([`Command::level`](super::Command::level)).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each variant is the key of the fact of that name")]
 pub enum FactKey {
     Settings,
     Counters,
@@ -64,7 +63,6 @@ pub enum FactKey {
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
 /// format level. Existing variants get no new fields, so that every program can read the data of older ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each variant holds the fact of that name")]
 pub enum Fact {
     Settings(Settings),
     Counters(Counters),

@@ -23,7 +23,6 @@ impl Facts {
         addresses
     }
 
-    /// The Flycast address with that IP address.
     pub fn flycast_at(&self, ip: IpAddr) -> Option<&Arc<FlycastAddress>> {
         let IpAddr::V6(ip) = ip else { return None };
         let private_address = sixpn::PrivateAddress::of(ip).filter(|address| address.is_flycast())?;

@@ -27,7 +27,6 @@ impl Facts {
         self.nodes.values()
     }
 
-    /// The node of that number.
     pub fn node(&self, number: NodeNumber) -> Option<&Arc<Node>> {
         self.nodes.get(&number)
     }

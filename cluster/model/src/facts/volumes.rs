@@ -15,7 +15,6 @@ impl Facts {
         self.volumes.values()
     }
 
-    /// The volumes of an app.
     pub fn volumes_of(&self, app: AppId) -> impl Iterator<Item = &Arc<Volume>> {
         self.volumes.values().filter(move |volume| volume.app == app && !volume.is_destroyed)
     }

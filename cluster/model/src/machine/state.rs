@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize};
 /// A suspending or suspended Machine can also be stopped, restarted, updated or destroyed, like a started one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs, reason = "the names are the documented states and say what they mean")]
 pub enum MachineState {
     Created,
     Creating,

@@ -13,7 +13,6 @@ use crate::sixpn::outside::{self, Refused, Route};
 use crate::sixpn::{self, PrivateAddress};
 use crate::snapshot::{MachineView, Snapshot};
 
-/// The port of DNS.
 const DNS_PORT: u16 = 53;
 
 /// What happens to a connection.

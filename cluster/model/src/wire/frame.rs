@@ -25,9 +25,7 @@ pub const FRAME_HEADER: usize = 5;
 pub enum Frame {
     /// The first frame of a stream.
     Open(Open),
-    /// A request's head.
     RequestHead(RequestHead),
-    /// A response's head.
     ResponseHead(ResponseHead),
     /// Bytes of a body.
     Data(Bytes),
@@ -41,7 +39,7 @@ pub enum Frame {
     Admitted(Admitted),
     /// The worker refused the request.
     Refused(Refused),
-    /// The answer to a [`Query`]: the encoded answer, or an error text.
+    /// The answer to a [`Query`](super::Query): the encoded answer, or an error text.
     Answer(Result<Bytes, String>),
     /// The Machine responded with `100 Continue`. Sent only if the request head has `Expect: 100-continue`:
     /// releases without this frame do not forward that header.

@@ -17,7 +17,6 @@ pub struct Route {
     pub host: Box<str>,
     /// The part of the path that determines which prefixes cover it.
     pub path: Box<[u8]>,
-    /// The session.
     pub session: Option<SessionKey>,
 }
 

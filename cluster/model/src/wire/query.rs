@@ -61,7 +61,7 @@ pub enum Query {
     /// [`Challenge`](crate::facts::Challenge), or empty if there is none.
     Challenge(HostName),
     /// The address at which the asking node listens, according to the registry. The answer is a
-    /// [`SocketAddr`], or empty if the registry does not know the node.
+    /// [`SocketAddr`](std::net::SocketAddr), or empty if the registry does not know the node.
     ListenAddress,
     /// The newest format level that the node's program reads, as a `u32`. Programs of the first release do
     /// not know this query and answer with an error.

@@ -94,7 +94,6 @@ pub enum StopRefusal {
     /// The Machine's configuration does not allow it to be stopped.
     #[error("not all of its services have auto_stop_machines")]
     NotAllowed,
-    /// Requests are in flight.
     #[error("requests are in flight")]
     Busy,
     /// The Machine was started less than an autostop interval ago.

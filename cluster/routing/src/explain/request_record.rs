@@ -26,11 +26,11 @@ pub struct RequestRecord {
     /// The app's organization.
     pub org_id: Option<OrgId>,
     pub method: Cow<'static, str>,
-    /// The path, without the query; at most [`MAX_PATH`] bytes.
+    /// The path, without the query; at most [`MAX_PATH`](super::MAX_PATH) bytes.
     pub path: Box<str>,
     /// The decisions and attempts, in order.
     pub steps: SmallVec<[RecordedStep; 1]>,
-    /// The number of steps that were not stored because of [`MAX_STEPS`].
+    /// The number of steps that were not stored because of [`MAX_STEPS`](super::MAX_STEPS).
     pub steps_left_out: u32,
     pub ended: RequestOutcome,
 }
@@ -53,7 +53,7 @@ pub struct RequestOutcome {
     /// The error code, if the proxy generated the response or ended it early, or if no Machine can serve a UDP
     /// flow.
     pub code: Option<Cow<'static, str>>,
-    /// The text of that error; at most [`MAX_TEXT`] bytes.
+    /// The text of that error; at most [`MAX_TEXT`](super::MAX_TEXT) bytes.
     pub why: Option<Box<str>>,
     /// The last Machine that the request was sent to, or the one that was chosen for a UDP flow.
     pub machine: Option<MachineId>,

@@ -182,7 +182,6 @@ pub enum ReplayError {
     /// The instruction is longer than [`MAX_INSTRUCTION`].
     #[error("the instruction is {0} bytes long; at most {MAX_INSTRUCTION} are read")]
     TooLong(usize),
-    /// The instruction is not ASCII text.
     #[error("the instruction is not ASCII text")]
     NotText,
     /// The body is not a JSON object.

@@ -76,7 +76,6 @@ pub(super) fn path(value: &str) -> Result<PathAndQuery, ReplayError> {
     path.ok_or_else(|| invalid("transform.path", value, takes))
 }
 
-/// The name of a header to delete.
 pub(super) fn header_to_delete(name: &str) -> Result<HeaderName, ReplayError> {
     let field = "transform.delete_headers";
     let name =
@@ -84,7 +83,6 @@ pub(super) fn header_to_delete(name: &str) -> Result<HeaderName, ReplayError> {
     if headers::is_fixed_in_replay(name.as_str()) { Err(reserved(field, &name)) } else { Ok(name) }
 }
 
-/// A header to set.
 pub(super) fn header_to_set(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), ReplayError> {
     let field = "transform.set_headers";
     let name =

@@ -52,7 +52,6 @@ pub enum Cause {
     NotReplayed,
     /// The app's retry budget is exhausted.
     BudgetSpent,
-    /// The queue is full.
     QueueFull,
     /// The request reached its timeout in the queue.
     QueueTimeout,
@@ -60,7 +59,6 @@ pub enum Cause {
     NotStarted,
 }
 
-/// The target of an attempt.
 #[derive(Debug, Clone)]
 pub struct AttemptTarget {
     pub app: AppId,
@@ -95,7 +93,7 @@ pub enum Choice {
 pub enum Wait {
     /// A pause of this length.
     Pause(Duration),
-    /// The request's turn in its queue ([`Routing::place`]), until this time.
+    /// The request's turn in its queue ([`Routing::place`](super::Routing::place)), until this time.
     Turn {
         /// When the wait times out.
         until: Instant,

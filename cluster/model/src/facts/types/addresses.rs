@@ -103,7 +103,6 @@ pub const MAX_EGRESS_PAIRS: usize = 100;
 
 /// An IPv4 and an IPv6 address of the same host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each field is the address of that version")]
 pub struct AddressPair {
     pub v4: Ipv4Addr,
     pub v6: Ipv6Addr,
@@ -154,7 +153,6 @@ pub struct EgressAssignment {
 /// The maximum number of Flycast addresses that an app can have.
 pub const MAX_FLYCAST: usize = 100;
 
-/// A Flycast address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlycastAddress {
     /// The network whose Machines and peers can use the address.

@@ -32,7 +32,6 @@ pub enum KeyKind {
     Xaes256gcm,
 }
 
-/// A secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub app: AppId,
@@ -62,7 +61,6 @@ pub struct OperatorSecrets {
 /// The maximum number of volumes that an app can have.
 pub const MAX_VOLUMES: usize = 1_000;
 
-/// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     pub id: VolumeId,

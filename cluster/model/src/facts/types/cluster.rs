@@ -30,7 +30,6 @@ pub struct Network {
     pub name: NetworkName,
 }
 
-/// An app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct App {
     pub id: AppId,
@@ -107,9 +106,9 @@ pub struct Settings {
     /// The IPv4 address that all apps share.
     pub shared_v4: Ipv4Addr,
     /// The first three octets of the /24 network from which dedicated IPv4 addresses are taken, unless the
-    /// cluster has [`Pools`].
+    /// cluster has [`Pools`](crate::facts::Pools).
     pub v4_pool: [u8; 3],
-    /// The /64 network from which dedicated IPv6 addresses are taken, unless the cluster has [`Pools`].
+    /// The /64 network from which dedicated IPv6 addresses are taken, unless the cluster has [`Pools`](crate::facts::Pools).
     pub v6_pool: Ipv6Addr,
     /// The certificate of the authority for nodes, DER.
     pub authority: Vec<u8>,

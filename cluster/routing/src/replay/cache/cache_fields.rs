@@ -68,7 +68,6 @@ pub struct CacheKey {
     pub session: Option<RequestSession>,
 }
 
-/// The session of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestSession {
     pub key: SessionKey,
@@ -121,7 +120,6 @@ pub enum NotCached {
     /// The instruction has a field that applies to one request only.
     #[error("an instruction with {0} is not cached")]
     Field(&'static str),
-    /// The path is not a valid pattern.
     #[error("the path is not a valid pattern: {0}")]
     Pattern(BadPattern),
     /// "The pattern must also match the current request."

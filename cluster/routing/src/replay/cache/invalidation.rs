@@ -41,7 +41,6 @@ impl Outbox {
         self.apps.is_empty()
     }
 
-    /// Adds a route of an app.
     pub fn add(&mut self, app: AppId, route: Arc<Route>) {
         let known = self.apps.entry(app).or_insert_with(|| Some(Vec::new()));
         match known {

@@ -6,7 +6,8 @@
 //! rules match, the longest matching path takes precedence"), then a rule with a host, then the first rule.
 //! Values are compared byte by byte, without decoding or unquoting.
 //!
-//! The cache stores only a hash of a session ([`SessionKey`]), so it holds no credentials, and edges can
+//! The cache stores only a hash of a session ([`SessionKey`](skein_model::wire::SessionKey)), so it
+//! holds no credentials, and edges can
 //! refer to a session without sending its value. The hash is SHA-256, which prevents a client from choosing a
 //! value that collides with another user's session.
 
