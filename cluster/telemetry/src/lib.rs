@@ -85,15 +85,16 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     Ok(Telemetry(export))
 }
 
-/// Returns the filter with a copy of each directive that begins with one of [`RELEASED_PATHS`], for the crate.
-fn with_current_paths(filter: &str) -> String {
+/// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the crate.
+fn log_filter(filter: &str) -> anyhow::Result<EnvFilter> {
     let copies = filter.split(',').flat_map(|directive| {
         let copy = move |(released, current)| {
             Some(format!(",{current}{}", directive.trim().strip_prefix(released)?))
         };
         RELEASED_PATHS.into_iter().filter_map(copy)
     });
-    filter.to_owned() + &copies.collect::<String>()
+    EnvFilter::try_new(filter.to_owned() + &copies.collect::<String>())
+        .with_context(|| format!("`log` is not a filter: {filter:?}; write for example \"info\""))
 }
 
 /// The layer that writes log lines. It disables spans that no log line would show, because the libraries below create
@@ -102,8 +103,7 @@ fn logs<S>(config: &TelemetryConfig) -> anyhow::Result<impl Layer<S> + use<S>>
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
 {
-    let filter = EnvFilter::try_new(with_current_paths(&config.log))
-        .with_context(|| format!("`log` is not a filter: {:?}; write for example \"info\"", config.log))?;
+    let filter = log_filter(&config.log)?;
     // Exported spans are left out of the log: they would repeat the access log.
     let no_spans = Targets::new()
         .with_default(tracing::Level::TRACE)

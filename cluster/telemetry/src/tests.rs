@@ -37,16 +37,19 @@ fn spans_that_are_neither_logged_nor_exported_are_disabled() {
 #[test]
 fn filter_with_released_paths_selects_the_lines_of_the_crates() {
     let filter = "warn,skein::node=debug,skein::node::health=off,skein::api::auth=info,skein::telemetry,skein::access=info";
-    let subscriber = tracing_subscriber::registry().with(logs(&config(filter)).unwrap());
-    tracing::subscriber::with_default(subscriber, || {
-        assert!(!tracing::debug_span!(target: "skein_node::run", "line").is_disabled());
-        assert!(tracing::trace_span!(target: "skein_node::run", "line").is_disabled());
-        assert!(tracing::error_span!(target: "skein_node::health", "line").is_disabled());
-        assert!(!tracing::info_span!(target: "skein_api_server::auth", "line").is_disabled());
-        assert!(tracing::info_span!(target: "skein_api_server::apps", "line").is_disabled());
-        assert!(!tracing::trace_span!(target: "skein_telemetry::export", "line").is_disabled());
-        assert!(!tracing::info_span!(target: "skein::access", "line").is_disabled());
-    });
+    // A subscriber with this filter would enable the spans of the other tests, too.
+    let targets: Targets = log_filter(filter).unwrap().to_string().parse().unwrap();
+    for (target, level, is_selected) in [
+        ("skein_node::run", tracing::Level::DEBUG, true),
+        ("skein_node::run", tracing::Level::TRACE, false),
+        ("skein_node::health", tracing::Level::ERROR, false),
+        ("skein_api_server::auth", tracing::Level::INFO, true),
+        ("skein_api_server::apps", tracing::Level::INFO, false),
+        ("skein_telemetry::export", tracing::Level::TRACE, true),
+        ("skein::access", tracing::Level::INFO, true),
+    ] {
+        assert_eq!(targets.would_enable(target, &level), is_selected, "{target} at {level}");
+    }
 }
 
 #[test]

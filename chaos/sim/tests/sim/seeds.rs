@@ -20,7 +20,11 @@ fn check_seed(seed: u64) {
 #[test]
 fn fixed_seeds_hold() {
     // The last two seeds once showed faults of the reference model that few other seeds show.
-    (1..=10).chain([5146, 5171]).for_each(check_seed);
+    std::thread::scope(|threads| {
+        for seed in (1..=10).chain([5146, 5171]) {
+            threads.spawn(move || check_seed(seed));
+        }
+    });
 }
 
 /// In this run, a request has to start a stopped Machine instead of waiting for a node that stays drained.
