@@ -82,7 +82,11 @@ impl RaftTransport for TestTransport {
                 let receiver = network.registry_at(from, to);
                 let answer = match &receiver {
                     Some(registry) => registry.handle(from, message).await,
-                    None => std::future::pending().await,
+                    // As on the backhaul, a large message fails with its connection, long before its own timeout.
+                    None => {
+                        tokio::time::sleep(Duration::from_secs(3)).await;
+                        return Err("the connection was lost".to_owned());
+                    }
                 };
                 tokio::time::sleep(one_way).await;
                 // If the link was cut in the meantime, the answer is lost.

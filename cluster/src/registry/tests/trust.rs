@@ -20,7 +20,7 @@ async fn start(nodes: u32, level: u32) -> (Cluster, Vec<u32>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_is_cut_off_is_outdated_until_it_has_caught_up() {
-    for (level, position) in [(NEWEST_LEVEL, 0), (NEWEST_LEVEL, 1), (2, 1)] {
+    let check = async |level, position: usize| {
         let (cluster, nodes) = start(3, level).await;
         let (cut_off, other) = (cluster.node(nodes[position]), cluster.node(nodes[2]));
         cluster.isolate(nodes[position]);
@@ -31,7 +31,8 @@ async fn node_that_is_cut_off_is_outdated_until_it_has_caught_up() {
         cluster.heal();
         until_outdated(&cut_off, Option::is_none).await;
         assert!(cut_off.state().app_by_name("missed").is_some());
-    }
+    };
+    tokio::join!(check(NEWEST_LEVEL, 0), check(NEWEST_LEVEL, 1), check(2, 1));
 }
 
 /// The former leader keeps sending heartbeats, but the majority may have elected another one.
