@@ -218,9 +218,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
                 // A user namespace can only be entered while the process has a single thread.
                 user_namespace::enter();
             }
-            let runtime = skein_node::runtime(&config)?;
-            let node = skein_node::run(config, skein_api_server::router);
-            (runtime, Box::pin(async move { node.await.map(success) }))
+            return skein_node::run_blocking(config, skein_api_server::router).map(success);
         }
         Verb::Node(node::NodeCommand::Recover(args)) => {
             (runtime::single_thread()?, Box::pin(async move { node::recover(args).await.map(success) }))

@@ -54,5 +54,5 @@ pub use config::NodeConfig;
 pub use handle::NodeHandle;
 pub use inbound::FromPeer;
 pub use machine_api::CallingMachine;
-pub use run::{ApiRouter, run, runtime};
+pub use run::{ApiRouter, run, run_blocking};
 pub use token::TokenText;

@@ -20,7 +20,7 @@ use anyhow::Context as _;
 use skein_cluster::{descriptors, published_snapshot};
 use skein_model::snapshot::Snapshot;
 use skein_supervise::TaskGroup;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
 use self::cluster::Cluster;
 use self::prepare::Prepared;
@@ -31,15 +31,18 @@ use self::sockets::Sockets;
 use super::config::NodeConfig;
 use super::{bootstrap, cores, files};
 
-/// Creates the Tokio runtime for [`run`].
+/// Calls [`run`] on a runtime with the configured number of threads.
 ///
 /// # Errors
-/// When the system can't create the runtime.
-pub fn runtime(config: &NodeConfig) -> anyhow::Result<Runtime> {
-    if config.threads.is_some_and(|threads| threads.get() == 1) {
-        return cores::single();
-    }
-    Builder::new_multi_thread().enable_all().build().context("start the runtime")
+/// As [`run`], or when the system can't create the runtime.
+pub fn run_blocking(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
+    let runtime = if config.threads.is_some_and(|threads| threads.get() == 1) {
+        cores::single()?
+    } else {
+        Builder::new_multi_thread().enable_all().build().context("start the runtime")?
+    };
+    // The scheduler's loop is compiled where `block_on` is called, and the profile `release` optimizes this crate.
+    runtime.block_on(Box::pin(run(config, router)))
 }
 
 /// Runs a node until a signal, the end of its standard input (with `exit_with_stdin`), its removal from the cluster,
