@@ -2,6 +2,7 @@
 
 set positional-arguments := true
 
+long := "--test acceptance --test planted --test sim --test soak"
 servers := "server_network:: public_ports:: restored_registry:: revocation::"
 
 [private]
@@ -22,9 +23,9 @@ lint:
 test *args:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast "$@"
 
-# Those tests, then the ones with other people's programs (tests/acceptance) and under load (tests/soak).
+# Those tests, then the ones with other people's programs, long simulations and load.
 test-all:
-    .ci/count-tests sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak'
+    .ci/count-tests sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast {{ long }}'
 
 # Only the tests that start nodes as on servers, each with its own folder or network.
 test-servers:

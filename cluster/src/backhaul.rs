@@ -88,9 +88,6 @@ impl std::fmt::Debug for Backhaul {
 impl Backhaul {
     /// Listens on `config.bind`, for tests. [`Tasks`] on the current Tokio runtime keeps the connections to
     /// peers open. Incoming connections wait until [`Self::serve`] is called.
-    ///
-    /// # Errors
-    /// [`BackhaulError`].
     pub fn bind(
         config: BackhaulConfig,
         identity: Arc<Identity>,
@@ -108,9 +105,6 @@ impl Backhaul {
 
     /// Listens on a bound socket: a joining node must announce its address before it has an
     /// identity. `supervisor` restarts the tasks that keep the connections to peers open.
-    ///
-    /// # Errors
-    /// [`BackhaulError`].
     pub fn with_socket(
         socket: UdpSocket,
         config: BackhaulConfig,

@@ -187,9 +187,6 @@ impl Identity {
     }
 
     /// Writes the identity into `data_dir`, readable only by its owner.
-    ///
-    /// # Errors
-    /// [`IdentityError::Store`].
     pub fn save(&self, data_dir: &Path) -> Result<(), IdentityError> {
         self.key.save(data_dir)?;
         Ok(files::write(data_dir, IDENTITY_FILE, &codec::encode(&self.stored))?)
@@ -221,7 +218,6 @@ impl Identity {
         self.key.hash()
     }
 
-    /// Returns the node's certificate (DER).
     pub fn certificate(&self) -> CertificateDer<'static> {
         CertificateDer::from(self.stored.certificate.clone())
     }

@@ -21,7 +21,6 @@ pub struct SnapshotPublisher {
     version: watch::Sender<u64>,
 }
 
-/// Returns a publisher with the snapshot `initial`, and its reader.
 pub fn channel(initial: Snapshot) -> (SnapshotPublisher, SnapshotReader) {
     let (sender, version) = watch::channel(initial.version);
     let current = Arc::new(ArcSwap::from_pointee(initial));

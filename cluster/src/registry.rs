@@ -116,9 +116,6 @@ impl RaftRegistry {
     /// without any other node. A new node waits until a leader adds it; the first node of a cluster
     /// must call [`bootstrap`](Self::bootstrap). `supervisor` runs the membership task and restarts it
     /// when it fails; once the registry has stopped, it fails at every start.
-    ///
-    /// # Errors
-    /// [`RegistryError`].
     pub fn open(
         config: RegistryConfig,
         transport: Arc<dyn RaftTransport>,

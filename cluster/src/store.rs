@@ -120,9 +120,6 @@ impl Drop for OpenStore {
 impl Store {
     /// Opens or creates the file. This blocks on the disk: call it at the start or outside the
     /// async runtime.
-    ///
-    /// # Errors
-    /// [`StoreError::InUse`], [`StoreError::Open`] or [`StoreError::Damaged`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let disk_space = DiskSpace::new(path);
         let file = open_private(path).map_err(|cause| StoreError::Open { path: path.to_owned(), cause })?;
@@ -198,9 +195,6 @@ impl Store {
     }
 
     /// Removes a row durably and returns whether it existed.
-    ///
-    /// # Errors
-    /// [`StoreError::Full`] or [`StoreError::Disk`].
     pub async fn delete(&self, table: &str, key: &str) -> Result<bool, StoreError> {
         let (table, key) = (table.to_owned(), key.to_owned());
         self.blocking(move |store| store.delete_row(&table, &key)).await

@@ -56,7 +56,6 @@ impl ModuleGraph {
         self.0.values().map(|module| module.lines).sum()
     }
 
-    /// The files that `file` imports from.
     pub(crate) fn imports_of(&self, file: &str) -> BTreeSet<&str> {
         let (path, module) = self.0.iter().find(|(_, module)| module.file == file).unwrap();
         let defined = module.paths.iter().filter_map(|segments| self.defining_file(path, segments));

@@ -268,7 +268,6 @@ pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(File, PathBuf)> {
     Ok((folder, path))
 }
 
-/// Encodes a message as a frame.
 pub fn frame<T: Encoded + Serialize>(message: &T) -> Vec<u8> {
     let body = codec::encode(message);
     let mut bytes = Vec::with_capacity(4 + body.len());

@@ -20,7 +20,6 @@ pub const SIGKILL: i32 = 9;
 /// How a process exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// With this exit code.
     Code(i32),
     /// Terminated by this signal.
     Signal(i32),

@@ -210,7 +210,7 @@ impl Cluster {
     pub(crate) fn up(skein: &Path, cores: Cores, flags: &[&str]) -> anyhow::Result<Self> {
         let skein = skein.canonicalize().with_context(|| {
             format!(
-                "{} does not exist; build it with `just release`, or name another with --skein",
+                "{} does not exist; build it with `cargo build --release`, or name another with --skein",
                 skein.display()
             )
         })?;

@@ -26,7 +26,6 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// Records a new heartbeat.
     pub fn record(&mut self, now: Micros) {
         if let Some(last) = self.last.replace(now)
             && now - last <= MAX_INTERVAL

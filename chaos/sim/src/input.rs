@@ -61,7 +61,6 @@ pub enum Change {
 /// One event. Node numbers start at 0 and wrap around.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Input {
-    /// Creates an app.
     Create {
         /// The alias of the app.
         app: u8,

@@ -15,9 +15,6 @@ use crate::reference::SlotState;
 use crate::schedule::{MS, Micros};
 
 /// A node never replaces another node's facts with older facts.
-///
-/// # Errors
-/// [`Violation`].
 pub fn facts_never_go_back(
     viewer: NodeNumber,
     subject: NodeNumber,
@@ -31,9 +28,6 @@ pub fn facts_never_go_back(
 
 /// A later confirmation of a node's facts never has an earlier time than the previous confirmation. The
 /// facts about a node that runs and can be heard are never older than 5 s.
-///
-/// # Errors
-/// [`Violation`].
 pub fn ages_are_consistent(
     viewer: NodeNumber,
     subject: NodeNumber,
@@ -53,9 +47,6 @@ pub fn ages_are_consistent(
 
 /// After all faults are healed, a majority of the voters follows a leader within `limit`. Both times are in
 /// microseconds.
-///
-/// # Errors
-/// [`Violation`].
 pub fn leader_elected_in_time(since_healing: Micros, limit: Micros) -> Verdict {
     ensure(since_healing <= limit, "a leader within seconds of healing", || {
         format!("no majority follows a leader {} ms after healing", since_healing / MS)
@@ -64,9 +55,6 @@ pub fn leader_elected_in_time(since_healing: Micros, limit: Micros) -> Verdict {
 
 /// While there are no faults, the registry keeps its leader. A node that was partitioned does not cause an
 /// election when it returns.
-///
-/// # Errors
-/// [`Violation`].
 pub fn leader_stays(before: (NodeNumber, u64), after: Option<(NodeNumber, u64)>) -> Verdict {
     ensure(after == Some(before), "a healed cluster keeps its leader", || {
         format!("node {} led in term {:x}, now it is {after:x?}", before.0, before.1)
@@ -74,9 +62,6 @@ pub fn leader_stays(before: (NodeNumber, u64), after: Option<(NodeNumber, u64)>)
 }
 
 /// The snapshot that is folded incrementally equals a snapshot that is folded from all facts at once.
-///
-/// # Errors
-/// [`Violation`].
 pub fn folds_are_equal(viewer: NodeNumber, incremental: &View, from_scratch: &View) -> Verdict {
     ensure(incremental == from_scratch, "the incremental fold equals the fold from nothing", || {
         format!("at node {viewer}: {}", difference(incremental, from_scratch))
@@ -206,9 +191,6 @@ pub struct RoutingDecision {
 
 /// Requests at one edge that can use the same Machines are tried in the order of their arrival. A later
 /// request may pass an earlier one only while the earlier one is itself being tried.
-///
-/// # Errors
-/// [`Violation`].
 pub fn tried_in_arrival_order(edge: NodeNumber, request: u64, ahead: Option<u64>) -> Verdict {
     ensure(ahead.is_none(), "first come, first served at one edge", || {
         format!("request {request} at {edge} was let try before {ahead:?}, which waits for the same")
@@ -216,9 +198,6 @@ pub fn tried_in_arrival_order(edge: NodeNumber, request: u64, ahead: Option<u64>
 }
 
 /// A free slot that is reserved for one edge is not taken by another edge.
-///
-/// # Errors
-/// [`Violation`].
 pub fn reserved_slots_are_kept(machine: MachineId, edge: NodeNumber, taken: SlotState) -> Verdict {
     let SlotState { free, others, .. } = taken;
     ensure(free.is_none_or(|free| free > others), "a free slot goes to the edge whose turn it is", || {
@@ -227,9 +206,6 @@ pub fn reserved_slots_are_kept(machine: MachineId, edge: NodeNumber, taken: Slot
 }
 
 /// A Machine refuses an edge as full only if all free slots are reserved for other edges.
-///
-/// # Errors
-/// [`Violation`].
 pub fn refused_only_when_full(machine: MachineId, edge: NodeNumber, (free, kept): (u32, u32)) -> Verdict {
     ensure(free <= kept, "a worker refuses nothing that it has room for", || {
         format!("{machine} refused {edge} with {free} slots free, {kept} kept for others")
@@ -237,9 +213,6 @@ pub fn refused_only_when_full(machine: MachineId, edge: NodeNumber, (free, kept)
 }
 
 /// While an edge waits for a slot and keeps asking, each other edge is served a bounded number of times.
-///
-/// # Errors
-/// [`Violation`].
 pub fn no_edge_starves(machine: MachineId, taken: SlotState, most: u32) -> Verdict {
     let (served, edge) = taken.starved.unwrap_or((0, NodeNumber(0)));
     ensure(served <= most, "no edge that waits is starved", || {
@@ -248,9 +221,6 @@ pub fn no_edge_starves(machine: MachineId, taken: SlotState, most: u32) -> Verdi
 }
 
 /// Retries for an app at one edge are limited to a fifth of its requests, or to ten if that is more.
-///
-/// # Errors
-/// [`Violation`].
 pub fn retried_within_budget(edge: NodeNumber, app: AppId, (retries, most): (u32, u32)) -> Verdict {
     ensure(retries <= most, "retries stay within their budget", || {
         format!("{edge} made {retries} retries for {app} where {most} are allowed")
@@ -258,9 +228,6 @@ pub fn retried_within_budget(edge: NodeNumber, app: AppId, (retries, most): (u32
 }
 
 /// At any time, one node makes the autostop decisions for an app in a region.
-///
-/// # Errors
-/// [`Violation`].
 pub fn single_decider(
     app: AppId,
     region: RegionCode,
@@ -273,9 +240,6 @@ pub fn single_decider(
 }
 
 /// Autostop leaves `min_machines_running` Machines running.
-///
-/// # Errors
-/// [`Violation`].
 pub fn minimum_keeps_running(machine: MachineId, left: u32, least: u32) -> Verdict {
     ensure(left >= least, "min_machines_running stay up", || {
         format!("{machine} comes to rest, {left} are left of at least {least}")
@@ -283,9 +247,6 @@ pub fn minimum_keeps_running(machine: MachineId, left: u32, least: u32) -> Verdi
 }
 
 /// Autostop does not stop or suspend a Machine that has requests in flight.
-///
-/// # Errors
-/// [`Violation`].
 pub fn only_idle_machines_stop(machine: MachineId, in_flight: u32) -> Verdict {
     ensure(in_flight == 0, "only idle Machines come to rest", || {
         format!("{machine} comes to rest with {in_flight} in flight")
@@ -294,9 +255,6 @@ pub fn only_idle_machines_stop(machine: MachineId, in_flight: u32) -> Verdict {
 
 /// Autostart starts a Machine only if the running Machines cannot take the load. `needed` is the capacity
 /// of the running Machines and the load.
-///
-/// # Errors
-/// [`Violation`].
 pub fn started_for_load(machine: MachineId, needed: Option<(u32, u32)>) -> Verdict {
     let holds = needed.is_none_or(|(room, load)| room < load);
     ensure(holds, "a start has a load that needs it", || {
@@ -305,17 +263,11 @@ pub fn started_for_load(machine: MachineId, needed: Option<(u32, u32)>) -> Verdi
 }
 
 /// Each attempt of a request is relayed at most once.
-///
-/// # Errors
-/// [`Violation`].
 pub fn relayed_once(request: u64, times: u32) -> Verdict {
     ensure(times <= 1, "a request is relayed at most once", || format!("request {request}: {times} times"))
 }
 
 /// A request is relayed through another node only while the edge's direct link to the worker is in trouble.
-///
-/// # Errors
-/// [`Violation`].
 pub fn relayed_around_trouble(edge: NodeNumber, to: NodeNumber, troubled: bool) -> Verdict {
     ensure(troubled, "a request is not relayed while its link is whole", || {
         format!("{edge} went around its link to {to}, which was whole")
@@ -323,9 +275,6 @@ pub fn relayed_around_trouble(edge: NodeNumber, to: NodeNumber, troubled: bool) 
 }
 
 /// The first request in a queue gets a free slot in time.
-///
-/// # Errors
-/// [`Violation`].
 pub fn served_when_free(edge: NodeNumber, request: u64, left: Result<(), String>) -> Verdict {
     left.map_err(|why| Violation {
         invariant: "no slot stays free while a request waits for it",
@@ -334,9 +283,6 @@ pub fn served_when_free(edge: NodeNumber, request: u64, left: Result<(), String>
 }
 
 /// A routing decision follows the rules of load balancing, given what the edge knew.
-///
-/// # Errors
-/// [`Violation`].
 pub fn decision_follows_rules(decision: &RoutingDecision, regions: &Regions) -> Verdict {
     const NAME: &str = "a decision follows the rules of balancing";
     let can_serve = |known: &&KnownMachine| {

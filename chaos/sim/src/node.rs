@@ -123,7 +123,6 @@ pub(crate) fn config(soft: u32, hard: u32, auto: Auto) -> MachineConfig {
 pub(crate) struct ServedRequest {
     /// The edge, the request's number at that edge, and the number of the attempt.
     pub(crate) from: (NodeNumber, u64, u32),
-    /// The Machine that serves the request.
     pub(crate) machine: MachineId,
     /// The concurrency slot that the request holds.
     pub(crate) permit: Permit,
@@ -358,7 +357,6 @@ impl Node {
         }
     }
 
-    /// Whether the node is draining.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
     }

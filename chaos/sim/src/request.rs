@@ -76,7 +76,6 @@ pub enum Next {
     Attempt(Box<AttemptTarget>),
     /// Wait in the queue.
     Wait,
-    /// The request has ended.
     End(End),
 }
 
@@ -98,7 +97,6 @@ pub enum Action {
     Decided(Box<RoutingDecision>),
     /// The request joined the end of the queue.
     Joined(AppId, Constraint, MachineFilter),
-    /// The request began to wait.
     BeganWait {
         /// Whether it is the first of its queue and therefore polls.
         first: bool,

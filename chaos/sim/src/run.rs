@@ -67,7 +67,6 @@ impl Plan {
         }
     }
 
-    /// Runs the plan.
     pub fn run(&self) -> RunResult {
         run_trace(self.seed, self.setup(), self.trace())
     }

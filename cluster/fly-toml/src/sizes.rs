@@ -54,7 +54,6 @@ pub(crate) fn presets() -> impl Iterator<Item = Preset> {
     })
 }
 
-/// The preset of this name.
 pub(crate) fn preset(name: &str) -> Option<Preset> {
     presets().find(|preset| preset.name == name)
 }

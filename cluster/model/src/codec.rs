@@ -101,9 +101,6 @@ impl<T: DeserializeOwned> Format<T> {
 }
 
 /// Decodes a value of type `T` from the bytes after a version byte. No bytes may remain.
-///
-/// # Errors
-/// [`CodecError::Malformed`] or [`CodecError::TrailingBytes`].
 pub fn decode_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let config = bincode::config::standard().with_limit::<MAX_LENGTH>();
     let (value, read) = bincode::serde::decode_from_slice(bytes, config)

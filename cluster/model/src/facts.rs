@@ -24,7 +24,6 @@ mod policies;
 mod pools;
 mod replay_settings;
 mod secrets;
-mod sorted_map;
 mod storage;
 mod tables;
 mod tenancy;

@@ -32,9 +32,6 @@ pub fn ensure(holds: bool, invariant: &'static str, seen: impl FnOnce() -> Strin
 }
 
 /// No request is delivered to a Machine of another app.
-///
-/// # Errors
-/// [`Violation`].
 pub fn delivered_to_its_app<App: PartialEq + fmt::Display>(
     request: impl fmt::Display,
     app: App,
@@ -47,9 +44,6 @@ pub fn delivered_to_its_app<App: PartialEq + fmt::Display>(
 }
 
 /// A Machine never has more requests in flight than its hard limit.
-///
-/// # Errors
-/// [`Violation`].
 pub fn within_hard_limit(machine: MachineId, in_flight: u32, hard: Option<u32>) -> Verdict {
     let hard = hard.unwrap_or(u32::MAX);
     ensure(in_flight <= hard, "never over hard_limit", || {
@@ -58,9 +52,6 @@ pub fn within_hard_limit(machine: MachineId, in_flight: u32, hard: Option<u32>) 
 }
 
 /// A request that is not idempotent is executed by the app at most once. A replay is a new request.
-///
-/// # Errors
-/// [`Violation`].
 pub fn executed_at_most_once(request: impl fmt::Display, idempotent: bool, times: u32) -> Verdict {
     ensure(idempotent || times <= 1, "a POST is executed at most once", || {
         format!("request {request} was executed {times} times")
@@ -68,9 +59,6 @@ pub fn executed_at_most_once(request: impl fmt::Display, idempotent: bool, times
 }
 
 /// A write that was acknowledged is still there after all faults are healed.
-///
-/// # Errors
-/// [`Violation`].
 pub fn acknowledged_write_is_kept(write: impl fmt::Display, is_there: bool) -> Verdict {
     ensure(is_there, "an acknowledged write is never lost", || {
         format!("{write} was acknowledged, and is missing after healing")
@@ -78,9 +66,6 @@ pub fn acknowledged_write_is_kept(write: impl fmt::Display, is_there: bool) -> V
 }
 
 /// Each error of the proxy has a code, and the edge can explain the request.
-///
-/// # Errors
-/// [`Violation`].
 pub fn error_is_explained(
     request: impl fmt::Display,
     code: Option<&str>,
@@ -109,9 +94,6 @@ pub struct Resources {
 
 /// After the load has ended, a node has at most `allowed` more processes, file descriptors and memory than
 /// before.
-///
-/// # Errors
-/// [`Violation`].
 pub fn nothing_leaks(
     node: impl fmt::Display,
     before: Resources,

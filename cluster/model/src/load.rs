@@ -99,7 +99,6 @@ const TAKEN: u64 = (1 << 32) + 1;
 pub struct Permit(Arc<Slots>);
 
 impl Slots {
-    /// Number of requests in flight.
     pub fn in_flight(&self) -> u32 {
         self.counts.load(Ordering::Relaxed) as u32
     }

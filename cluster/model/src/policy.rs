@@ -234,7 +234,6 @@ pub struct PacketFilter {
 /// The ports that remain open in a closed direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClosedDirection {
-    /// The rule that closes the direction.
     pub closed_by: RuleRef,
     /// Disjoint ranges in ascending order, for TCP and UDP.
     open: [Vec<(u16, u16)>; 2],

@@ -42,9 +42,6 @@ pub struct UnknownVersion(String);
 
 impl Version {
     /// The version in a port's options. Default: version 1.
-    ///
-    /// # Errors
-    /// [`UnknownVersion`].
     pub fn read(options: Option<&ProxyProtoOptions>) -> Result<Self, UnknownVersion> {
         match options.and_then(|options| options.version.as_deref()).unwrap_or_default() {
             "" | "v1" => Ok(Self::V1),

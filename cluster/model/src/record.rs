@@ -40,7 +40,6 @@ pub struct MachineRecord {
 crate::formats! { MachineRecord: "Machine record", }
 
 impl MachineRecord {
-    /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }

@@ -144,7 +144,6 @@ pub struct Regions(BTreeMap<RegionCode, Region>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("there is no region {code:?}; near ones are {}; `skein regions` lists all", near.join(", "))]
 pub struct UnknownRegion {
-    /// The requested code.
     pub code: String,
     /// Up to three region codes: the nearest regions if the text names a place without a region. Otherwise
     /// regions whose name contains the text, and then the codes with the most similar spelling.

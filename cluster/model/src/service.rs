@@ -15,7 +15,6 @@ pub enum PublicPort {
 }
 
 impl PublicPort {
-    /// The number of the port.
     pub fn number(self) -> u16 {
         match self {
             Self::Tcp(number) | Self::Udp(number) => number,

@@ -135,7 +135,6 @@ impl AppView {
 pub struct Snapshot {
     /// Number of folds so far.
     pub version: u64,
-    /// Facts from the registry.
     pub registry: Arc<Facts>,
     /// Index of the last registry entry that the facts include.
     pub applied: u64,

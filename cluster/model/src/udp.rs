@@ -30,7 +30,6 @@ const ADDRESS: usize = 18;
 pub enum Direction {
     /// From the client to the Machine.
     ToMachine,
-    /// From the Machine to the client.
     ToClient,
 }
 
@@ -59,7 +58,6 @@ pub struct ServiceDatagram {
 }
 
 impl ServiceDatagram {
-    /// Encodes the datagram.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(HEADER + self.payload.len());
         bytes.put_u8(match self.direction {

@@ -67,13 +67,10 @@ pub struct Candidate<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PassedOver {
-    /// The Machine's state is not `started`.
     NotStarted(MachineState),
     /// The Machine's health checks fail.
     Unhealthy,
-    /// The Machine is cordoned.
     Cordoned,
-    /// The Machine's node is draining.
     Draining,
     /// This node has not received the Machine's configuration yet.
     Unconfigured,

@@ -91,7 +91,6 @@ pub struct Estimate {
 pub enum AttemptEnd {
     /// The Machine answered. [`Estimate::record_response`] was called before.
     Answered,
-    /// The attempt failed.
     Failed,
     /// The client disconnected before there was an answer.
     Abandoned,

@@ -121,7 +121,6 @@ impl Outlier {
         self.ejected_until_ms.fetch_max(now_ms + ejection.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Whether the Machine is ejected.
     pub fn is_ejected(&self, state_ms: u64, now_ms: u64) -> bool {
         if self.state_ms.load(Ordering::Relaxed) != state_ms {
             return false;

@@ -30,9 +30,6 @@ impl Backhaul {
     /// Sends a query to a peer and waits for the answer, at most `timeout` in total. If the peer is
     /// silent, the query is sent through other nodes, in addition to the direct path or instead of it, as
     /// [`Query::relay_policy`] allows.
-    ///
-    /// # Errors
-    /// [`AskError`].
     pub fn ask(
         &self,
         to: NodeNumber,

@@ -15,7 +15,6 @@ const MAX_WAITING: usize = 64;
 pub(super) struct Half {
     /// The number of the datagram, which is the same in both halves.
     pub(super) number: u32,
-    /// Whether this is the second half.
     pub(super) is_second: bool,
     pub(super) content: Bytes,
 }

@@ -162,9 +162,6 @@ impl FrameSender {
     ///
     /// This method is not cancel safe: if the future is dropped during the write, the stream is
     /// reset, because a part of the frame may have been sent.
-    ///
-    /// # Errors
-    /// [`StreamError`].
     pub async fn send(&mut self, frame: Frame) -> Result<(), StreamError> {
         self.send_all([frame]).await
     }

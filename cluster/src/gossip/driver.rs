@@ -40,7 +40,6 @@ pub(super) struct RestartState {
     pub(super) waiting: Option<MessageQueue>,
     /// The members known so far.
     pub(super) view: GossipView,
-    /// Requests for this node's version.
     pub(super) version_requests: mpsc::Receiver<VersionReply>,
     /// Requests that are answered after the next read of chitchat's state.
     pub(super) pending_replies: Vec<VersionReply>,

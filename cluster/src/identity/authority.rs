@@ -279,18 +279,12 @@ fn number_of(name: &str) -> Option<NodeNumber> {
 
 impl PeerIdentity {
     /// Reads a certificate whose chain and signature TLS has already verified.
-    ///
-    /// # Errors
-    /// [`UnreadableCertificate`].
     pub fn of_verified(certificate: &[u8]) -> Result<Self, UnreadableCertificate> {
         let (number, key_hash) = parse(certificate)?;
         Ok(Self { number: number.ok_or(UnreadableCertificate::NoNumber)?, key_hash })
     }
 
     /// Verifies that `authority` (DER) signed the certificate, and reads it.
-    ///
-    /// # Errors
-    /// [`UnreadableCertificate`].
     pub fn verify(certificate: &[u8], authority: &[u8]) -> Result<Self, UnreadableCertificate> {
         let identity = Self::of_verified(certificate)?;
         let (_, leaf) =

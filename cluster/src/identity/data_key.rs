@@ -28,12 +28,10 @@ impl std::fmt::Debug for DataKey {
 }
 
 impl DataKey {
-    /// Generates a new key.
     pub fn generate() -> Self {
         Self(entropy::secret())
     }
 
-    /// Creates a key from its bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }

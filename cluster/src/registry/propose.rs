@@ -98,9 +98,6 @@ fn time_to_send(proposal: &Proposal) -> Duration {
 impl RaftRegistry {
     /// Starts a cluster with this node as the only voter and carries out `commands`, among them `Init`
     /// and `AddFirstNode`. The call can be repeated after a crash; existing facts are kept.
-    ///
-    /// # Errors
-    /// [`BootstrapError`].
     pub fn bootstrap(&self, commands: Vec<Command>) -> BoxFuture<'_, Result<(), BootstrapError>> {
         Box::pin(async move {
             let node = self.0.config.node;

@@ -58,7 +58,6 @@ fn peers(nodes: &[(u32, Option<u64>)]) -> Arc<dyn StartupPeers> {
     ))
 }
 
-/// A registry with this number of nodes.
 fn registry(nodes: u8) -> (u64, Arc<Facts>) {
     let token = create_join_token();
     let nodes = (1..=nodes).map(|key| testing::add_node([9; 32], "iad", [key; 32]));

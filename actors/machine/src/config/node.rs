@@ -183,7 +183,6 @@ pub enum StartError {
     /// The program could not be opened, or a thread not be started.
     #[error("the program for machine-init could not be prepared")]
     Program(#[from] std::io::Error),
-    /// The store could not be read.
     #[error("the store of Machines could not be read")]
     Store(#[from] StoreError),
     /// The supervisor could not be started, because the runtime is shutting down.

@@ -15,7 +15,6 @@ use crate::protocol::Program;
 /// The program or server of a Machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Plan {
-    /// A process of this node.
     Process {
         program: Program,
         /// Its arguments.

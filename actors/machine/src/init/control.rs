@@ -55,7 +55,6 @@ impl Control {
         self.output.extend_from_slice(&protocol::frame(message));
     }
 
-    /// Queues a message with descriptors.
     pub(super) fn queue_with_descriptors(&mut self, message: &FromInit, descriptors: Vec<OwnedFd>) {
         // The kernel can't send an empty list.
         if !descriptors.is_empty() {

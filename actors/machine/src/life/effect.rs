@@ -43,7 +43,6 @@ pub struct StateChange {
     /// The type of the event: `launch`, `start`, `stop`, `exit`, `restart`, `suspend`, `update`, `destroy` or
     /// `unreachable`.
     pub kind: &'static str,
-    /// The new state.
     pub state: MachineState,
     /// The origin of the change.
     pub source: Source,

@@ -39,11 +39,9 @@ pub struct StopOptions {
 pub enum Input {
     /// Start the Machine: on an API call or autostart, after its creation, or after a restart of its node.
     Start(Source),
-    /// Stop the Machine.
     Stop(Source, StopOptions),
     /// Stop the Machine and start it again.
     Restart(StopOptions),
-    /// Suspend the Machine.
     Suspend(Source),
     /// Take over the process of a suspended Machine after a restart of the node, if the process still exists.
     Reclaim,
@@ -56,7 +54,6 @@ pub enum Input {
         /// Whether to start the Machine after the update.
         launch: bool,
     },
-    /// Destroy the Machine.
     Destroy {
         /// Whether to kill a running process. If false, the command is refused for a running Machine.
         force: bool,

@@ -44,35 +44,23 @@ impl Machines {
 
     /// Starts a Machine, or resumes a suspended one, and returns the state before. It has no effect on a
     /// Machine that runs.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn start_machine(&self, id: MachineId) -> Result<MachineState, MachineError> {
         check_capacity()?;
         self.call(id, Call::Start(Source::User)).await
     }
 
     /// Does the same as [`Self::start_machine`] for autostart.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub(crate) async fn autostart(&self, id: MachineId) -> Result<(), MachineError> {
         check_capacity()?;
         self.call(id, Call::Start(Source::Proxy)).await.map(drop)
     }
 
     /// Does the same as [`Self::stop`] for autostop.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub(crate) async fn autostop(&self, id: MachineId) -> Result<(), MachineError> {
         self.call(id, Call::Stop(Source::Proxy, StopOptions::default())).await.map(drop)
     }
 
     /// Does the same as [`Self::suspend`] for autostop.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub(crate) async fn autosuspend(&self, id: MachineId) -> Result<(), MachineError> {
         self.call(id, Call::Suspend(Source::Proxy)).await.map(drop)
     }
@@ -80,9 +68,6 @@ impl Machines {
     /// Begins to stop a Machine, and returns the state before. The Machine leaves routing, and requests in
     /// flight have `timeout` to end. Then its process gets the signal, after another `timeout` SIGTERM, and
     /// at last SIGKILL. Without `signal` or `timeout` those of the configuration apply.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn stop(
         &self,
         id: MachineId,
@@ -93,9 +78,6 @@ impl Machines {
     }
 
     /// Begins to stop a Machine, which then starts again. A timeout of zero kills its process at once.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn restart(
         &self,
         id: MachineId,
@@ -108,9 +90,6 @@ impl Machines {
 
     /// Begins to suspend a Machine, and returns the state before. Its processes keep their memory, and go on
     /// with the next start. Requests in flight get time to end first, as for a stop.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn suspend(&self, id: MachineId) -> Result<MachineState, MachineError> {
         self.call(id, Call::Suspend(Source::User)).await
     }
@@ -131,25 +110,16 @@ impl Machines {
     }
 
     /// Destroys a Machine. One that runs is only destroyed, and its process killed, with `force`.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn destroy(&self, id: MachineId, force: bool) -> Result<(), MachineError> {
         self.call(id, Call::Destroy { force }).await.map(drop)
     }
 
     /// Takes a Machine out of routing.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn cordon(&self, id: MachineId) -> Result<(), MachineError> {
         self.call(id, Call::Cordon(true)).await.map(drop)
     }
 
     /// Puts a Machine back into routing.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn uncordon(&self, id: MachineId) -> Result<(), MachineError> {
         self.call(id, Call::Cordon(false)).await.map(drop)
     }
@@ -169,9 +139,6 @@ impl Machines {
     }
 
     /// Sends the first process of a Machine a signal, which is a name or a number.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn signal(&self, id: MachineId, signal: String) -> Result<(), MachineError> {
         let number = signal_number(&signal).map_err(MachineError::Argument)?;
         self.call(id, Call::Signal(number)).await.map(drop)

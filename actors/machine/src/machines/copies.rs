@@ -27,7 +27,6 @@ pub struct VolumeCopy {
 }
 
 impl VolumeCopy {
-    /// The new volume.
     pub fn id(&self) -> &VolumeId {
         &self.id
     }

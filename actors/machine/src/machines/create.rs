@@ -17,9 +17,6 @@ use crate::state::stored::{StoredMachine, TABLE, canonical};
 impl Machines {
     /// Creates a Machine and, unless `skip_launch` is set, starts it. The Machine is stored when this
     /// returns. Its state is `created` or `starting` then: wait for `started`.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn create(&self, create: Create) -> Result<MachineJson, MachineError> {
         let privileged = Privileged::default().updated_by(create.author, &create.config, create.user)?;
         plan::validate(&create.config, &privileged)?;

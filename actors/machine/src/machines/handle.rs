@@ -37,7 +37,6 @@ fn actor_name(id: MachineId) -> String {
 }
 
 impl Machines {
-    /// The supervisor of the Machines' actors.
     pub fn supervisor(&self) -> &ActorRef<SupervisorMessage> {
         &self.supervisor
     }

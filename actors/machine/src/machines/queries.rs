@@ -57,9 +57,6 @@ impl Machines {
     }
 
     /// A Machine as the API shows it. A destroyed one is kept for a while.
-    ///
-    /// # Errors
-    /// [`MachineError::NotFound`].
     pub fn get(&self, id: MachineId) -> Result<MachineJson, MachineError> {
         let view = self.view(id).ok_or(MachineError::NotFound(id))?;
         Ok(self.json(&view))
@@ -102,7 +99,6 @@ impl Machines {
         views.find(|view| view.stored.hash == hash).map(|view| view.stored.config_json.clone())
     }
 
-    /// The region of the node.
     pub(crate) fn region(&self) -> RegionCode {
         self.shared.config.region
     }
@@ -138,9 +134,6 @@ impl Machines {
     }
 
     /// The processes that run in a Machine.
-    ///
-    /// # Errors
-    /// [`MachineError::NotFound`].
     pub async fn processes(&self, id: MachineId) -> Result<Vec<ProcessStat>, MachineError> {
         self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?;
         let now_ms = clock::unix_ms();

@@ -38,7 +38,6 @@ pub struct VolumeSnapshot {
     pub app: AppId,
     /// The volume. It may be destroyed.
     pub volume: VolumeId,
-    /// The requested size of the volume, in GB.
     pub volume_size_gb: u32,
     /// The snapshot is removed after this number of days.
     pub retention_days: u32,

@@ -31,9 +31,6 @@ pub struct UnusedVolume {
 
 impl Machines {
     /// Locks a volume in order to destroy it.
-    ///
-    /// # Errors
-    /// [`MachineError::VolumeInUse`].
     pub async fn lock_unused_volume(&self, id: &VolumeId) -> Result<UnusedVolume, MachineError> {
         let check_unused = || match machine_with_volume(&self.shared, id.as_str(), None) {
             None => Ok(()),

@@ -14,7 +14,6 @@ pub struct WaitFor {
     pub states: Vec<MachineState>,
     /// The Machine is in any state that it does not leave by itself.
     pub settled: bool,
-    /// The Machine has this version.
     pub version: Option<VersionId>,
     /// The Machine has had events after the one with this id. A state of `states` that it entered since then also
     /// counts if the Machine has left it again. Ids of events have the format of version ids.

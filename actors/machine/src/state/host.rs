@@ -81,7 +81,6 @@ impl MachineHost {
         VersionId::generate(clock::unix_ms(), &mut Entropy::default())
     }
 
-    /// A new id for a Machine.
     pub(crate) fn new_id(&self) -> MachineId {
         let (entries, mut rng) = (self.table.entries(), Entropy::default());
         std::iter::repeat_with(|| MachineId::from_bits(rng.next_u64()))

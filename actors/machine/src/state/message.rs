@@ -24,7 +24,6 @@ pub(crate) enum Message {
     CommandRunner(RpcReplyPort<Result<CommandRunner, MachineError>>),
     /// Pauses all processes.
     Pause(PauseReply),
-    /// Ends the pause with that number.
     EndPause(u64),
     /// The node shuts down. It is answered once no process is left.
     Close(RpcReplyPort<()>),

@@ -68,7 +68,6 @@ impl Node {
         Self::start(dir, settings).await
     }
 
-    /// Starts a node in `dir` with these settings.
     pub(crate) async fn start(dir: TempDir, settings: MachinesConfig) -> Self {
         let (publisher, locals) = local::channel();
         Self { machines: Machines::start(settings, publisher).await.unwrap(), locals, dir }

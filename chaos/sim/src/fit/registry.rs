@@ -145,7 +145,6 @@ impl RaftTransport for Transport {
 struct RealCluster {
     shared: Arc<RegistryNetwork>,
     dir: tempfile::TempDir,
-    /// The number of the last app that was created.
     last_app: u128,
 }
 

@@ -31,12 +31,10 @@ impl NodeState {
         self.version
     }
 
-    /// Returns the node's own record.
     pub fn node(&self) -> Option<&NodeRecord> {
         self.node.as_ref().map(|(_, record)| record)
     }
 
-    /// Returns the records of the node's Machines.
     pub fn machines(&self) -> &OrdMap<MachineId, Arc<MachineRecord>> {
         &self.machines
     }

@@ -25,7 +25,6 @@ pub struct RegistryCluster {
     network: Network,
     registries: RegistryReplicas,
     handles: BTreeMap<NodeNumber, RegistryHandle>,
-    /// The number of the last app that was created.
     last_app: u128,
 }
 
@@ -57,7 +56,6 @@ impl RegistryCluster {
         &self.registries
     }
 
-    /// Starts a node's registry.
     pub fn start(&mut self, number: NodeNumber) {
         let mut later = FutureEvents::new();
         let handle = self.registries.start(self.schedule.now(), number, &mut self.network, &mut later);
@@ -65,7 +63,6 @@ impl RegistryCluster {
         self.put(later);
     }
 
-    /// Kills a node's registry.
     pub fn kill(&mut self, number: NodeNumber) {
         self.registries.kill(number);
         self.handles.remove(&number);
@@ -108,7 +105,6 @@ impl RegistryCluster {
         }
     }
 
-    /// Whether a node's registry has an app with this name.
     pub fn has_app(&self, number: NodeNumber, name: &str) -> bool {
         let facts = self.registries.state(number);
         facts.is_some_and(|(_, state)| state.app_by_name(name).is_some())

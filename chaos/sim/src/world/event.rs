@@ -150,7 +150,6 @@ pub(super) enum Event {
     Silent(NodeNumber, u64, u64, u32),
     /// An edge sends a demand report. The flag is set for the first report.
     SendDemand(NodeNumber, u64, DemandKey, bool),
-    /// A node checks for idle Machines.
     CheckIdle(NodeNumber, u64),
     /// The timeout for an owner's answer to a stop request.
     StopTimeout(NodeNumber, u64, u64, u32),
@@ -172,7 +171,6 @@ pub(super) enum Event {
 }
 
 impl Packet {
-    /// Returns the request and the attempt that the packet answers.
     pub(super) fn answered_attempt(&self) -> Option<(u64, u32)> {
         match self {
             Self::Admitted { request, attempt, .. }

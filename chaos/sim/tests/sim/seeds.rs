@@ -3,6 +3,7 @@
 use std::process::{Command, Output};
 
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 use skein_cluster::entropy::Entropy;
 use skein_model::Random;
 use skein_sim::run::{Plan, shrink};
@@ -63,7 +64,10 @@ fn log_does_not_depend_on_the_computer_or_the_time() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("proptest-regressions"))),
+        ..ProptestConfig::with_cases(24)
+    })]
     #[test]
     fn trace_from_any_bytes_breaks_no_invariant(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         skein_sim::fuzz(&bytes);

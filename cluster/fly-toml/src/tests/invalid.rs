@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use super::*;
 
-/// Returns the first error of a text, and the number of errors.
 fn first_error(text: impl AsRef<[u8]>, format: Format) -> (String, usize) {
     let loaded = load(text, format);
     assert!(loaded.config.is_none());

@@ -34,12 +34,13 @@ impl Facts {
             changed.clear();
             next = self.clone();
         }
-        let position = next.outcome_order.entries().last().map_or(0, |(last, _)| last + 1);
+        let position = next.outcome_order.get_max().map_or(0, |(last, _)| last + 1);
         next.outcomes.insert(proposal.request, Arc::new((position, outcome.clone())));
         next.outcome_order.insert(position, proposal.request);
         changed.insert(FactKey::Answered(proposal.request));
-        if next.outcome_order.entries().len() > MAX_OUTCOMES {
-            let (position, oldest) = next.outcome_order.entries()[0];
+        if next.outcome_order.len() > MAX_OUTCOMES
+            && let Some(&(position, oldest)) = next.outcome_order.get_min()
+        {
             next.outcome_order.remove(&position);
             next.outcomes.remove(&oldest);
             changed.insert(FactKey::Answered(oldest));

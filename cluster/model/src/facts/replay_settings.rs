@@ -35,9 +35,6 @@ impl Facts {
     }
 
     /// Checks whether a Machine of `source` may replay a request to `target`.
-    ///
-    /// # Errors
-    /// [`ReplayDenied`].
     pub fn may_replay(&self, source: &App, target: &App) -> Result<(), ReplayDenied> {
         let settings = self.replay_settings.get(&target.org);
         if source.org != target.org {

@@ -47,7 +47,7 @@ impl Facts {
                 Fact::OperatorSecrets(self.operator_secrets.get(app)?.as_ref().clone())
             }
             FactKey::FormerTenant(org) => {
-                self.former_tenants.contains_key(org).then_some(Fact::FormerTenant(*org))?
+                self.former_tenants.contains(org).then_some(Fact::FormerTenant(*org))?
             }
             FactKey::Secret(app, name) => {
                 Fact::Secret(self.secrets.get(&(*app, name.clone()))?.as_ref().clone())
@@ -87,7 +87,7 @@ impl Facts {
         keys.extend(self.deferred.keys().map(|machine| FactKey::Deferred(*machine)));
         keys.extend(self.secrets.keys().map(|(app, name)| FactKey::Secret(*app, name.clone())));
         keys.extend(self.operator_secrets.keys().map(|app| FactKey::OperatorSecrets(*app)));
-        keys.extend(self.former_tenants.keys().map(|org| FactKey::FormerTenant(*org)));
+        keys.extend(self.former_tenants.iter().map(|org| FactKey::FormerTenant(*org)));
         keys.extend(self.volumes.keys().map(|id| FactKey::Volume(id.clone())));
         keys.extend(self.flycast.keys().map(|(network, number)| FactKey::Flycast(*network, *number)));
         keys.extend([FactKey::LastFlycast, FactKey::PrivateAuthority]);
@@ -155,7 +155,7 @@ impl Facts {
                 Fact::OperatorSecrets(secrets) => {
                     drop(state.operator_secrets.insert(secrets.app, Arc::new(secrets)))
                 }
-                Fact::FormerTenant(org) => drop(state.former_tenants.insert(org, ())),
+                Fact::FormerTenant(org) => drop(state.former_tenants.insert(org)),
                 Fact::Volume(volume) => drop(state.volumes.insert(volume.id.clone(), Arc::new(volume))),
                 Fact::Flycast(address) => {
                     state.flycast.insert((address.network, address.number), Arc::new(address));

@@ -8,7 +8,6 @@ use ulid::Ulid;
 
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
-use super::sorted_map::SortedMap;
 use super::types::addresses::{Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools};
 use super::types::apps::{Deferred, OperatorSecrets, ReplaySettings, Secret, Volume};
 use super::types::cluster::{App, Counters, JoinToken, Network, Node, Org, Settings, Token};
@@ -37,46 +36,46 @@ pub struct Facts {
     /// `None` while the pools of the settings apply.
     pub(super) pools: Option<Arc<Pools>>,
     pub(super) counters: Counters,
-    pub(super) orgs: SortedMap<OrgId, Arc<Org>>,
+    pub(super) orgs: OrdMap<OrgId, Arc<Org>>,
     /// Organizations with the default settings have no entry.
-    pub(super) replay_settings: SortedMap<OrgId, Arc<ReplaySettings>>,
-    pub(super) networks: SortedMap<NetworkId, Arc<Network>>,
+    pub(super) replay_settings: OrdMap<OrgId, Arc<ReplaySettings>>,
+    pub(super) networks: OrdMap<NetworkId, Arc<Network>>,
     pub(super) apps: OrdMap<AppId, Arc<App>>,
     pub(super) apps_by_name: OrdMap<AppName, AppId>,
     pub(super) addresses: OrdMap<(IpAddr, AppId), Arc<Address>>,
-    pub(super) flycast: SortedMap<(NetworkId, u32), Arc<FlycastAddress>>,
+    pub(super) flycast: OrdMap<(NetworkId, u32), Arc<FlycastAddress>>,
     /// The last number given to a Flycast address.
     pub(super) last_flycast: u32,
     pub(super) policies: OrdMap<(AppId, PolicyId), Arc<NetworkPolicy>>,
     /// By IPv4 address.
-    pub(super) egress: SortedMap<Ipv4Addr, Arc<EgressPair>>,
-    pub(super) egress_assignments: SortedMap<MachineId, EgressAssignment>,
+    pub(super) egress: OrdMap<Ipv4Addr, Arc<EgressPair>>,
+    pub(super) egress_assignments: OrdMap<MachineId, EgressAssignment>,
     pub(super) hostnames: OrdMap<HostName, Arc<HostnameEntry>>,
     pub(super) certificates: Certificates,
-    pub(super) challenges: SortedMap<HostName, Arc<Challenge>>,
+    pub(super) challenges: OrdMap<HostName, Arc<Challenge>>,
     pub(super) ownerships: OrdMap<HostName, Arc<Ownership>>,
     pub(super) issuances: OrdMap<HostName, Arc<Issuance>>,
-    pub(super) leases: SortedMap<Duty, Lease>,
+    pub(super) leases: OrdMap<Duty, Lease>,
     /// By the URL of the authority's directory.
-    pub(super) acme_accounts: SortedMap<String, Arc<AcmeAccount>>,
-    pub(super) nodes: SortedMap<NodeNumber, Arc<Node>>,
+    pub(super) acme_accounts: OrdMap<String, Arc<AcmeAccount>>,
+    pub(super) nodes: OrdMap<NodeNumber, Arc<Node>>,
     pub(super) fenced: OrdSet<[u8; 32]>,
-    pub(super) peers: SortedMap<(OrgId, PeerName), Arc<Peer>>,
+    pub(super) peers: OrdMap<(OrgId, PeerName), Arc<Peer>>,
     /// How many WireGuard peers have ever been created. The number of each peer is derived from this.
     pub(super) last_peer: u32,
-    pub(super) deferred: SortedMap<MachineId, Arc<Deferred>>,
+    pub(super) deferred: OrdMap<MachineId, Arc<Deferred>>,
     pub(super) secrets: OrdMap<(AppId, SecretName), Arc<Secret>>,
-    pub(super) operator_secrets: SortedMap<AppId, Arc<OperatorSecrets>>,
+    pub(super) operator_secrets: OrdMap<AppId, Arc<OperatorSecrets>>,
     /// The organizations of which a token that could change apps was revoked.
-    pub(super) former_tenants: SortedMap<OrgId, ()>,
-    pub(super) volumes: SortedMap<VolumeId, Arc<Volume>>,
-    pub(super) tokens: SortedMap<TokenId, Arc<Token>>,
-    pub(super) join_tokens: SortedMap<TokenId, Arc<JoinToken>>,
+    pub(super) former_tenants: OrdSet<OrgId>,
+    pub(super) volumes: OrdMap<VolumeId, Arc<Volume>>,
+    pub(super) tokens: OrdMap<TokenId, Arc<Token>>,
+    pub(super) join_tokens: OrdMap<TokenId, Arc<JoinToken>>,
     /// The outcomes of the last proposals, each with its key in `outcome_order`.
-    pub(super) outcomes: SortedMap<Ulid, Arc<(u64, Result<Outcome, Refusal>)>>,
+    pub(super) outcomes: OrdMap<Ulid, Arc<(u64, Result<Outcome, Refusal>)>>,
     /// The ids of these proposals, the oldest first. This order is stored as facts, because all nodes have to
     /// drop the same outcome, including nodes that were restarted or started from a snapshot.
-    pub(super) outcome_order: SortedMap<u64, Ulid>,
+    pub(super) outcome_order: OrdMap<u64, Ulid>,
 }
 
 impl Facts {

@@ -23,7 +23,7 @@ impl Facts {
     /// Whether an organization has or had a token with which it can change its apps. Everything in any other
     /// organization is the operator's work.
     pub fn is_tenant(&self, org: OrgId) -> bool {
-        self.former_tenants.contains_key(&org) || self.tokens().any(|token| writable_org(token) == Some(org))
+        self.former_tenants.contains(&org) || self.tokens().any(|token| writable_org(token) == Some(org))
     }
 
     /// The environment variables of an app that its organization has set, replaced or removed. A tenant's
@@ -89,7 +89,7 @@ impl Facts {
     /// Keeps the organization of a revoked token a tenant, because the changes of the token remain.
     pub(super) fn remember_tenant(&mut self, revoked: &Token, changed: &mut BTreeSet<FactKey>) {
         if let Some(org) = writable_org(revoked).filter(|_| self.level() >= TENANCY_LEVEL) {
-            self.former_tenants.insert(org, ());
+            self.former_tenants.insert(org);
             changed.insert(FactKey::FormerTenant(org));
         }
     }

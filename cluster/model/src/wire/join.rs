@@ -19,7 +19,6 @@ pub struct JoinRequest {
     pub secret: String,
     /// The requested node name. By default, the name is made from the region and a number.
     pub name: Option<crate::NodeName>,
-    /// The region of the new node.
     pub region: RegionCode,
     /// The certificate signing request, in DER. The private key never leaves the new node.
     pub csr: Vec<u8>,
@@ -42,9 +41,7 @@ pub enum JoinRefusal {
 /// The data that a new node receives when it is admitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReply {
-    /// The number of the new node.
     pub number: NodeNumber,
-    /// The name of the new node.
     pub name: crate::NodeName,
     /// The certificate of the new node, in DER.
     pub certificate: Vec<u8>,

@@ -68,13 +68,11 @@ pub enum RefuseReason {
     Stopped,
     /// The Machine is not on this node.
     Unknown,
-    /// The Machine is cordoned.
     Cordoned,
     /// The Machine's checks fail.
     Unhealthy,
     /// The app has no service on this port at this node.
     NoService,
-    /// The node is draining.
     Draining,
     /// The connection to the Machine failed.
     Connect(ErrorCode),

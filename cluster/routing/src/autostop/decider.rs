@@ -24,7 +24,6 @@ pub fn deciders(app: &AppView, region: RegionCode, snapshot: &Snapshot) -> Vec<N
     ranked(app.app.id, region, hosts)
 }
 
-/// Whether `own` decides for an app in a region.
 pub fn decides(own: NodeNumber, app: &AppView, region: RegionCode, snapshot: &Snapshot) -> bool {
     deciders(app, region, snapshot).first() == Some(&own)
 }

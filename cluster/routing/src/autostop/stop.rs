@@ -102,16 +102,12 @@ pub enum StopRefusal {
     /// The Machine is the only one of its group that runs, and it had requests within the last autostop interval.
     #[error("it is the only one and was used a short time ago")]
     UsedRecently,
-    /// `min_machines_running` would not be met.
     #[error("min_machines_running would not be met")]
     BelowMinimum,
 }
 
 /// The final decision of the Machine's own node. `running` holds the running Machines of the same app, region and
 /// process group, as this node knows them.
-///
-/// # Errors
-/// [`StopRefusal`].
 pub fn check_stop(
     id: MachineId,
     running: &[Running],

@@ -44,7 +44,6 @@ pub enum StartDecision {
     Nothing,
     /// A start is requested, and the request is sent to the picked Machine meanwhile.
     StartAndProceed(StartTarget),
-    /// A start is requested, and the request waits for it.
     Wait(StartTarget),
     /// A Machine will be ready soon: it was started or restarted a moment ago, or its node is probably restarting. The
     /// request waits for it.
@@ -62,7 +61,6 @@ pub struct WaitHistory {
 }
 
 impl WaitHistory {
-    /// Records the decision `wake`.
     pub fn record(&mut self, wake: StartDecision, now_ms: u64) {
         self.waited_for_start |= matches!(wake, StartDecision::Wait(_));
         if matches!(wake, StartDecision::Wait(_) | StartDecision::WaitUntilReady(_)) {

@@ -85,7 +85,6 @@ pub enum NotChosenReason {
     Elsewhere,
     /// Gossip counts the Machine's node as dead.
     Dead,
-    /// The Machine's node is suspect.
     Suspect,
     /// Connections to the Machine fail, or its responses are overdue.
     #[serde(rename = "out")]

@@ -54,7 +54,6 @@ impl RecordedStep {
         }
     }
 
-    /// The number of Machines that the step lists.
     pub(super) fn listed(&self) -> usize {
         self.decision().map_or(0, |decided| decided.machines.len())
     }

@@ -37,7 +37,6 @@ pub enum ReplayRefusal {
 }
 
 impl ReplayRefusal {
-    /// The error code of the refusal.
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::NoMachine(_) => ErrorCode::PR02,

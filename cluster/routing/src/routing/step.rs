@@ -78,7 +78,6 @@ pub struct AttemptTarget {
 pub enum Choice {
     /// Try this Machine.
     Attempt(AttemptTarget),
-    /// The request waits.
     Wait(Wait),
     /// Decide again, because the set of Machines that the request can try has changed.
     Reconsider,

@@ -62,9 +62,6 @@ pub struct Pools {
 
 impl Pools {
     /// Checks that all addresses of the pools can be public, and that the IPv6 pool is large enough.
-    ///
-    /// # Errors
-    /// [`InvalidPools`].
     pub fn check(&self) -> Result<(), InvalidPools> {
         let Self { v4, v6 } = self;
         // Two networks overlap only if one contains the other.
@@ -169,7 +166,6 @@ pub struct FlycastAddress {
 }
 
 impl FlycastAddress {
-    /// The address.
     pub fn ip(&self) -> Ipv6Addr {
         sixpn::flycast(self.network, self.number)
     }

@@ -129,7 +129,6 @@ pub struct ReplaySettings {
 }
 
 impl ReplaySettings {
-    /// The default settings.
     pub fn defaults(org: OrgId) -> Self {
         Self { org, cross_network_replays: false, replay_sources: BTreeSet::new() }
     }

@@ -163,7 +163,6 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Whether the lease holds at `now_ms`.
     pub fn holds_at(&self, now_ms: u64) -> bool {
         (now_ms + 1..=now_ms.saturating_add(LONGEST_LEASE_MS)).contains(&self.until_ms)
     }

@@ -110,7 +110,6 @@ impl CachePlan {
 pub enum CacheScope {
     /// All requests for the host below this path.
     Path(Box<[u8]>),
-    /// The request's session.
     Session,
 }
 

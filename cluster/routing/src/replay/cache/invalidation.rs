@@ -20,7 +20,6 @@ pub const MAX_ALL_ROUTES: usize = 4_096;
 /// The longest host name in a message, in bytes (RFC 1035 section 2.3.4).
 pub const MAX_HOST: usize = 255;
 
-/// The route of a request.
 pub fn route_of(key: &CacheKey) -> Route {
     let session = key.session.as_ref().map(|session| session.key);
     Route { host: key.host.clone(), path: covered_part(&key.path).into(), session }
@@ -31,7 +30,6 @@ pub fn route_of(key: &CacheKey) -> Route {
 pub struct Outbox {
     /// Routes by app. `None` invalidates the whole app.
     apps: BTreeMap<AppId, Option<Vec<Arc<Route>>>>,
-    /// Number of routes in `apps`.
     routes: usize,
 }
 

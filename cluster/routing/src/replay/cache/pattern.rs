@@ -35,9 +35,6 @@ pub enum BadPattern {
 
 impl<'a> Pattern<'a> {
     /// Parses a pattern. Surrounding whitespace is ignored.
-    ///
-    /// # Errors
-    /// [`BadPattern`].
     pub fn parse(text: &'a [u8]) -> Result<Self, BadPattern> {
         let text = text.trim_ascii();
         let (host, path) = text.split_at(text.iter().position(|byte| *byte == b'/').unwrap_or(text.len()));
