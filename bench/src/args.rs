@@ -11,7 +11,7 @@ pub(crate) const LOAD_CORE: usize = 1;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The program to measure
-    #[arg(long, default_value = "target/skein")]
+    #[arg(long, default_value = "target/release/skein")]
     pub(crate) skein: PathBuf,
     /// Measures this build of the program too, as a peer
     #[arg(long, value_name = "PROGRAM")]
