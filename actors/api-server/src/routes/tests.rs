@@ -260,7 +260,7 @@ fn routes_admit_exactly_the_callers_in_the_table() {
     if std::env::var(CHILD_PROCESS).is_ok() {
         return tokio::runtime::Runtime::new().unwrap().block_on(every_route_is_called());
     }
-    let test = "api::routes::tests::routes_admit_exactly_the_callers_in_the_table";
+    let test = "routes::tests::routes_admit_exactly_the_callers_in_the_table";
     let mut command = Command::new(std::env::current_exe().unwrap());
     let child_output =
         command.args(["--exact", test, "--nocapture"]).env(CHILD_PROCESS, "1").output().unwrap();
