@@ -25,7 +25,6 @@ pub(crate) enum ChecksCommand {
     },
 }
 
-/// A check of a Machine.
 #[derive(Debug, Serialize)]
 struct CheckRow<'a> {
     app: &'a AppName,

@@ -81,9 +81,6 @@ pub(crate) fn run(command: ConfigCommand, ctx: &Ctx) -> anyhow::Result<ExitCode>
 }
 
 /// Reads a file and prints its diagnostics to stderr.
-///
-/// # Errors
-/// When the file can't be read.
 fn load(path: &Path) -> anyhow::Result<Loaded> {
     let loaded = read(path)?;
     print_diagnostics(path, &loaded);

@@ -148,7 +148,6 @@ impl Ctx {
     }
 }
 
-/// A client for the API of a testbed.
 pub(crate) fn testbed_client(cluster: &ClusterJson) -> anyhow::Result<Client> {
     Ok(Client::new(Target::new(&cluster.api.url, &cluster.api.token))?)
 }

@@ -67,7 +67,6 @@ pub(crate) enum Placement {
     EachNode,
 }
 
-/// The settings of a deploy.
 #[derive(Debug, Clone)]
 pub(crate) struct Deploy {
     /// The path of the `fly.toml`.
@@ -89,7 +88,6 @@ pub(crate) struct Deploy {
     pub is_sample: bool,
 }
 
-/// The result of a deploy.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Deployed {
     pub app: AppName,
@@ -275,7 +273,6 @@ async fn ensure_app(client: &Client, app: &AppName, org: &OrgSlug) -> anyhow::Re
     Ok(())
 }
 
-/// The result of a step.
 enum StepOutcome {
     /// The Machine was created or updated, and must now start.
     Starting(Box<MachineJson>),

@@ -198,7 +198,6 @@ pub(crate) async fn promote(client: &Client, app: &AppName, pair: &EgressJson) -
     Ok(client.barrier().await?)
 }
 
-/// The pairs as a table.
 pub(crate) fn table(pairs: &[EgressJson]) -> Table {
     let mut table = Table::new(&["EGRESS IPV4", "EGRESS IPV6", "REGION", "MACHINES", "CREATED"]);
     for pair in pairs {

@@ -15,7 +15,6 @@ pub(crate) struct CompletionsArgs {
     shell: Shell,
 }
 
-/// Prints completions.
 pub(crate) fn completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "skein", &mut script);

@@ -158,7 +158,6 @@ pub(crate) fn flycast_networks(ips: &[IpJson]) -> BTreeSet<(&str, &str)> {
     networks.map(|network| (network.org_slug.as_str(), network.name.as_str())).collect()
 }
 
-/// A table of addresses.
 pub(crate) fn table(ips: &[IpJson]) -> Table {
     let mut table = Table::new(&["IP", "TYPE", "REGION", "CREATED"]);
     for ip in ips {

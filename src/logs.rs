@@ -80,9 +80,6 @@ impl LogReader {
     }
 
     /// Returns the lines since the last call, in order of time.
-    ///
-    /// # Errors
-    /// [`CallError`].
     pub(crate) async fn next(&mut self) -> Result<Vec<LogLineJson>, CallError> {
         let lines =
             self.client.logs(&self.app, self.machine, self.region.as_deref(), &self.last_numbers).await?;

@@ -24,7 +24,6 @@ use skein_model::machine::{GoDuration, MachineState};
 use super::ctx::Ctx;
 use super::out::{self, Table};
 
-/// The timeout for a Machine to reach the requested state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The subcommands of `skein machines`.
@@ -200,7 +199,6 @@ async fn print_status(client: &Client, id: &str, app: Option<&AppName>, ctx: &Ct
     events.print()
 }
 
-/// The reason in an event.
 fn reason(request: &serde_json::Value) -> Option<String> {
     let exit = request.get("exit_event").unwrap_or(request);
     let error = exit.get("error").and_then(|error| error.as_str()).filter(|error| !error.is_empty());

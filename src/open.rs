@@ -105,7 +105,6 @@ impl Web {
         endpoint.public_bind.is_some_and(|bind| !self.is_local() || accepts_local(bind))
     }
 
-    /// The URL of the app at a node.
     pub(crate) fn url(&self, endpoint: &EndpointJson) -> String {
         let scheme = if self.is_secure { "https" } else { "http" };
         if self.has_public_port(endpoint) {
@@ -116,7 +115,6 @@ impl Web {
         format!("{scheme}://{host}:{}/", endpoint.connect.port())
     }
 
-    /// A curl command for the app at a node.
     pub(crate) fn curl(&self, endpoint: &EndpointJson, options: &str, ca: Option<&PathBuf>) -> String {
         let ca = ca.filter(|_| self.is_secure).map(|ca| format!("--cacert {} ", ca.display()));
         let needs_host_header = !self.is_local() && !self.has_public_port(endpoint);

@@ -12,9 +12,6 @@ use serde::Serialize;
 use super::printable::{Colours, escape_json, printable, single_line};
 
 /// Writes a line of data, unless output is [`Muted`]. A closed pipe (`| head`) is not an error.
-///
-/// # Errors
-/// When stdout can't be written.
 pub(crate) fn data(line: &str) -> anyhow::Result<()> {
     write_data(&printable(line, Colours::Keep))
 }
@@ -27,17 +24,11 @@ fn write_data(line: &str) -> anyhow::Result<()> {
 }
 
 /// Writes one of several lines of data. Returns `false` once the reader has closed the pipe.
-///
-/// # Errors
-/// When stdout can't be written.
 pub(crate) fn data_of_many(line: &str) -> anyhow::Result<bool> {
     write_of_many(&printable(line, Colours::Keep))
 }
 
 /// Writes one of several values, each as a line of JSON. Returns `false` once the reader has closed the pipe.
-///
-/// # Errors
-/// When stdout can't be written.
 pub(crate) fn json_of_many(value: &impl Serialize) -> anyhow::Result<bool> {
     write_of_many(&escape_json(&serde_json::to_string(value).context("write JSON")?))
 }
@@ -49,18 +40,11 @@ fn write_of_many(line: &str) -> anyhow::Result<bool> {
     }
 }
 
-/// Writes a value as JSON.
-///
-/// # Errors
-/// When stdout can't be written.
 pub(crate) fn json(value: &(impl Serialize + ?Sized)) -> anyhow::Result<()> {
     write_data(&escape_json(&serde_json::to_string_pretty(value).context("write JSON")?))
 }
 
 /// Writes the output of another program unchanged.
-///
-/// # Errors
-/// When stdout can't be written.
 pub(crate) fn relay(stdout: &[u8], stderr: &[u8]) -> anyhow::Result<()> {
     // The error is ignored, because stderr may be closed.
     io::stderr().lock().write_all(stderr).unwrap_or_default();
@@ -216,9 +200,6 @@ impl Table {
     }
 
     /// Writes the table to stdout.
-    ///
-    /// # Errors
-    /// When stdout can't be written.
     pub(crate) fn print(&self) -> anyhow::Result<()> {
         data(&self.lines().join("\n"))
     }

@@ -6,7 +6,6 @@
 pub(super) enum Colours {
     /// They stay, and the text ends with a code that resets them.
     Keep,
-    /// They are removed.
     Remove,
 }
 

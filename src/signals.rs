@@ -9,7 +9,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub(crate) enum End {
     /// `skein down` was called, or the waiting parent process is gone.
     Requested,
-    /// A signal with this number arrived.
     Signal(u8),
     /// The app did not start. The cluster kept running for inspection until it was stopped.
     Failed,

@@ -45,7 +45,6 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A table of nodes.
 pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
     let mut table = Table::new(&["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API"]);
     for node in nodes {

@@ -88,7 +88,6 @@ async fn serve(mut stream: TcpStream) {
     }
 }
 
-/// The kind of answer to a request.
 #[derive(Debug, PartialEq, Eq)]
 enum ResponseKind {
     Answer,

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout};
 
-/// The number of queries in flight.
 const IN_FLIGHT: u16 = 64;
 /// Queries are sent again after this time without an answer, because datagrams can be lost.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
@@ -83,7 +82,6 @@ impl DnsClient {
     }
 }
 
-/// Returns the number of records in a successful answer.
 fn record_count(answer: &[u8]) -> anyhow::Result<u16> {
     let [_, _, flags, code, _, _, high, low, ..] = answer else {
         anyhow::bail!("an answer without a header")

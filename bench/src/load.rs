@@ -138,7 +138,6 @@ fn histogram() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_max(60_000_000, 3)?)
 }
 
-/// One client connection.
 #[derive(Debug)]
 pub(crate) struct Client {
     stream: TcpStream,

@@ -77,7 +77,6 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
 }
 
-/// Returns the parent of a process.
 pub(crate) fn parent(pid: u32) -> anyhow::Result<u32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let parent = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1)?.parse().ok());

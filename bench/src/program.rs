@@ -26,9 +26,7 @@ pub(crate) const TWO_HOPS: &[Program] =
 /// Replayed requests, compared with the two hops and the one hop that they consist of.
 pub(crate) const REPLAYS: &[Program] =
     &[skein::REPLAY, skein::OTHER_BUILD_REPLAY, skein::TWO_HOPS, skein::ONE_HOP];
-/// Replays that the edge has cached.
 pub(crate) const CACHED_REPLAYS: &[Program] = &[skein::CACHED_REPLAY, skein::OTHER_BUILD_CACHED_REPLAY];
-/// Proxies for datagrams.
 pub(crate) const DATAGRAMS: &[Program] = &[skein::DATAGRAMS, nginx::DATAGRAMS];
 pub(crate) const DNS: &[Program] = &[skein::DNS, unbound::SERVER];
 

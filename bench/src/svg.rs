@@ -7,13 +7,10 @@ use crate::report::{Better, Report, format_value};
 
 // All sizes are in units of the SVG picture.
 
-/// The width of the picture.
 const WIDTH: f64 = 860.0;
 /// The width of the column with the names of the programs.
 const LABEL_WIDTH: f64 = 190.0;
-/// The length of the longest bar.
 const MAX_BAR_LENGTH: f64 = 430.0;
-/// The height of a line of text.
 const LINE_HEIGHT: f64 = 24.0;
 
 /// Draws all rows in one picture.

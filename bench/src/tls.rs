@@ -26,7 +26,6 @@ use crate::app::{BULK, BULK_BYTES, head_end};
 /// The host name of the app and of its certificate.
 pub(crate) const HOST: &str = "bench.localhost";
 
-/// A number of concurrent clients.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clients {
     pub(crate) address: SocketAddr,
@@ -145,7 +144,6 @@ fn config(resumes: bool) -> anyhow::Result<Arc<ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-/// Accepts every certificate.
 #[derive(Debug)]
 struct AcceptAnyCertificate;
 

@@ -15,7 +15,6 @@ pub trait FaultCalls {
     fn fault_history(&self) -> Call<Value>;
     /// Injects a fault, and returns when it is in effect.
     fn inject(&self, request: &InjectJson) -> Call<ActiveJson>;
-    /// Heals a fault, and returns it.
     fn heal(&self, id: &str) -> Call<ActiveJson>;
     /// Heals all faults, and returns them.
     fn heal_all(&self) -> Call<Vec<ActiveJson>>;

@@ -21,7 +21,6 @@ pub enum ChaosError {
     /// The nodes do not agree on a leader of the registry.
     #[error("the registry has no leader now; try again in a few seconds, or name a node")]
     NoLeader,
-    /// No node runs.
     #[error("no node runs; start one with `skein node restart NODE`")]
     NoNode,
     /// The testbed could not find, change or ask a node.

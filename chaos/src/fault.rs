@@ -46,7 +46,6 @@ pub enum Fault {
         /// Whether packets in the other direction are unaffected.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         one_way: bool,
-        /// The effect on the packets.
         #[serde(flatten)]
         effect: LinkFault,
     },
@@ -57,14 +56,12 @@ pub enum Fault {
         /// A region or node, to select only the app's Machines there.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         place: Option<String>,
-        /// The effect on the Machines.
         #[serde(flatten)]
         effect: MachineFault,
     },
     /// A part of a node misbehaves. This lasts through restarts of the node.
     Inside {
         node: String,
-        /// The effect on the node.
         #[serde(flatten)]
         effect: NodeFault,
     },
@@ -164,7 +161,6 @@ pub enum MachineFault {
         /// The share, above 0 and below 1.
         share: f64,
     },
-    /// All health checks fail.
     FailChecks,
 }
 
@@ -187,9 +183,7 @@ pub enum NodeFault {
         /// How many milliseconds the clock is ahead; negative if it is behind.
         ahead_ms: i64,
     },
-    /// The disk with the node's databases is full.
     DiskFull,
-    /// The disk with the node's databases is slow.
     DiskSlow {
         /// How much longer each write takes until it is durable, in milliseconds.
         delay_ms: u64,

@@ -31,7 +31,6 @@ pub(crate) struct FaultEventJson {
 }
 
 impl History {
-    /// Adds an event.
     pub(crate) fn add(&mut self, at: Instant, text: String, healed: bool) {
         if self.0.len() == MAX_EVENTS {
             self.0.pop_front();

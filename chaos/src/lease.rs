@@ -32,7 +32,6 @@ const RUNS: &str = "/skein/v1/testbed/runs";
 const LIFETIME: Duration = Duration::from_secs(5);
 /// The time between two renewals, and the timeout of each.
 const RENEWAL: Duration = Duration::from_secs(1);
-/// The timeout of a short call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for the end of a lease, which may restart several nodes.
 const END_TIMEOUT: Duration = Duration::from_secs(180);
@@ -238,7 +237,6 @@ impl Runs {
     }
 }
 
-/// A client for the testbed's API front.
 fn front(testbed: &Testbed) -> Client {
     testbed.client(testbed.api_url(), CALL_TIMEOUT)
 }

@@ -16,15 +16,11 @@ use crate::error::ChaosError;
 use crate::fault::MachineFault;
 use crate::node_faults::AffectedMachine;
 
-/// The timeout of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The domain of `APP.flycast` names, by which Machines reach an app privately.
 const FLYCAST: &str = "flycast";
 
 /// Returns the registry's leader, as most running nodes see it.
-///
-/// # Errors
-/// [`ChaosError::NoLeader`].
 pub(crate) async fn leader(testbed: &Testbed) -> Result<String, ChaosError> {
     let nodes = testbed.nodes();
     let running = |name: &NodeName| nodes.iter().any(|node| node.spec.name == *name && node.api().is_some());
@@ -175,7 +171,6 @@ fn no_target<'a>(
     })
 }
 
-/// A node that runs.
 struct RunningNode {
     name: NodeName,
     client: Client,

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-/// A sample of a metric.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Sample<'t> {
     pub(crate) name: &'t str,

@@ -5,11 +5,9 @@ use skein_model::{MachineId, NodeName};
 
 use crate::fault::{Fault, MachineFault, NodeFault};
 
-/// A Machine that a fault affects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AffectedMachine {
     pub(crate) machine: MachineId,
-    /// The node that runs the Machine.
     pub(crate) node: NodeName,
 }
 

@@ -11,7 +11,6 @@ use crate::metrics::{Sample, samples};
 pub(crate) struct NodeMetrics {
     /// Packets to other nodes that a link rule affected, by peer and effect, such as `dropped`.
     pub(crate) packets: BTreeMap<(String, String), u64>,
-    /// The traffic of each of the node's Machines.
     pub(crate) machines: BTreeMap<MachineId, MachineTraffic>,
     /// The node's wall clock, in seconds since 1970.
     pub(crate) clock_s: f64,
@@ -25,7 +24,6 @@ pub(crate) struct NodeMetrics {
     pub(crate) failed_handshakes: BTreeMap<String, u64>,
     /// The entries in gossip that the node could not read.
     pub(crate) unreadable_gossip: u64,
-    /// The backhaul connections that the node has refused.
     pub(crate) refused_connections: u64,
     /// How long work has waited for the threads that handle requests.
     pub(crate) thread_delays: DurationTotal,
@@ -69,7 +67,6 @@ impl DurationTotal {
 }
 
 impl NodeMetrics {
-    /// Reads a node's metrics page.
     pub(crate) fn read(page: &str) -> Self {
         let mut metrics = Self::default();
         for Sample { name, labels, value } in samples(page) {

@@ -19,7 +19,6 @@ pub(crate) struct Observation {
     pub(crate) nodes: BTreeMap<NodeName, Option<NodeReport>>,
 }
 
-/// The report of one node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct NodeReport {
     /// The id of the node's process, which changes with each restart.

@@ -46,11 +46,7 @@ pub enum ParseFaultError {
     Kind(String),
     /// The remaining words do not match the form of the fault.
     #[error("{problem}; usage: {form}")]
-    Form {
-        problem: String,
-        /// The correct form.
-        form: &'static str,
-    },
+    Form { problem: String, form: &'static str },
 }
 
 fn forms() -> String {

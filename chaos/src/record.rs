@@ -13,9 +13,7 @@ use crate::verdict::Verdicts;
 pub struct RunRecord {
     pub scenario: String,
     pub title: String,
-    /// The seed of the random numbers.
     pub seed: u64,
-    /// The command that repeats the run.
     pub repeat: String,
     /// When the load began (RFC 3339).
     pub began: String,
@@ -26,13 +24,11 @@ pub struct RunRecord {
     pub expect: Expect,
     /// What happened, in order.
     pub timeline: Vec<TimelineEntry>,
-    /// The injected faults.
     pub faults: Vec<FaultRecord>,
     /// The commands that were run.
     pub steps: Vec<StepRecord>,
     /// The requests.
     pub traffic: Traffic,
-    /// The Machines that were started.
     pub starts: Vec<StartRecord>,
     /// The nodes' views after each healing.
     pub agreements: Vec<Agreement>,
@@ -108,7 +104,6 @@ pub struct StepRecord {
     pub text: String,
     /// When it began.
     pub at_ms: u64,
-    /// When it ended.
     pub ended_ms: Option<u64>,
     /// Why it failed, or why it did not fail as expected.
     pub error: Option<String>,
@@ -197,7 +192,6 @@ pub struct Traffic {
 pub struct Second {
     /// The requests.
     pub sent: u64,
-    /// Those that failed.
     pub failed: u64,
     /// The median of the successful answers, in milliseconds.
     pub p50_ms: f64,

@@ -21,7 +21,6 @@ pub const MAX_HOPS: u8 = 1;
 /// An accepted request.
 #[derive(Debug)]
 pub struct Admission {
-    /// The Machine that handles the request.
     pub machine: Arc<LocalMachine>,
     /// The index of the service in the Machine's configuration.
     pub service: usize,

@@ -79,7 +79,6 @@ pub struct LaggingNode {
 /// The error when some nodes are still behind at the deadline.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct BarrierError {
-    /// The nodes that are behind, by number.
     pub behind: Vec<LaggingNode>,
 }
 

@@ -28,7 +28,6 @@ use crate::BoxFuture;
 use crate::entropy::Entropy;
 use crate::published_snapshot::SnapshotReader;
 
-/// The maximum number of requests in flight.
 pub const MAX_IN_FLIGHT: usize = 16;
 /// The maximum length of a configuration, in bytes of JSON.
 pub const MAX_CONFIG: usize = 1 << 20;

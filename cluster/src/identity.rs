@@ -222,7 +222,6 @@ impl Identity {
         CertificateDer::from(self.stored.certificate.clone())
     }
 
-    /// Returns the authority's certificate (DER).
     pub fn authority_certificate(&self) -> &[u8] {
         &self.stored.authority_certificate
     }

@@ -70,7 +70,6 @@ pub trait Router: fmt::Debug + Send + Sync {
 /// The network interface of a Machine, open while the Machine's process runs.
 #[derive(Debug)]
 pub struct Interface {
-    /// The Machine that uses the interface.
     pub machine: MachineId,
     /// The network to which all packets of the interface belong.
     pub network: NetworkId,

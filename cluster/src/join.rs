@@ -35,7 +35,6 @@ const REQUEST_LIMIT: usize = 16 << 10;
 const REPLY_LIMIT: usize = 256 << 10;
 /// The timeout for one member's answer. The member needs a write to the registry.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout of the handshake with a member.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The member's timeout for receiving the request, and again for delivering the answer.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,7 +101,6 @@ struct Retries {
     longest: Duration,
     /// The time limit for all retries, measured from the start of the first round.
     within: Duration,
-    /// The timeout for one member's answer.
     answer_timeout: Duration,
 }
 

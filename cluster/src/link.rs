@@ -30,7 +30,6 @@ struct LinkShapes {
     by_address: ArcSwap<BTreeMap<SocketAddr, ShapedLink>>,
 }
 
-/// A link with a rule.
 #[derive(Debug, Clone)]
 struct ShapedLink {
     rule: LinkRule,
@@ -84,7 +83,6 @@ impl LinkTable {
         self.change(|layers| layers.faults = faults);
     }
 
-    /// Returns the injected faults.
     pub fn faults(&self) -> BTreeMap<NodeNumber, LinkRule> {
         self.with_layers(|layers| layers.faults.clone())
     }

@@ -49,7 +49,6 @@ pub struct OwnAddresses {
 pub struct Destination {
     /// [`NamespaceSockets::id`], or 0 for the network of the host.
     pub network: u64,
-    /// The address in that network.
     pub address: SocketAddr,
 }
 
@@ -102,7 +101,6 @@ impl Upstream {
 #[derive(Debug, Clone)]
 pub struct LocalMachine {
     pub id: MachineId,
-    /// The app that the Machine belongs to.
     pub app: AppId,
     pub config: Arc<MachineConfig>,
     pub state: MachineState,
@@ -156,7 +154,6 @@ pub fn channel() -> (LocalPublisher, LocalReader) {
 }
 
 impl LocalPublisher {
-    /// Replaces the published Machines.
     pub fn publish(&self, machines: Machines) {
         self.0.machines.store(Arc::new(machines));
         self.0.changed.notify_waiters();

@@ -25,7 +25,6 @@ pub struct Durations {
 }
 
 impl Durations {
-    /// Adds a duration to the histogram.
     pub fn add(&self, duration: Duration) {
         let seconds = duration.as_secs_f64();
         let bucket = BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or(BUCKETS.len());

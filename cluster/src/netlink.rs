@@ -25,7 +25,6 @@ const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
 /// An address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostAddress {
-    /// The index of its interface.
     pub interface: u32,
     pub ip: IpAddr,
     /// Whether new connections should use it. An IPv6 address can be temporary, deprecated or not yet verified.
@@ -116,7 +115,6 @@ impl Netlink {
         source.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
     }
 
-    /// Returns the addresses of all interfaces.
     #[expect(clippy::wildcard_enum_match_arm, reason = "a list has no other messages")]
     pub fn addresses(&self) -> io::Result<Vec<HostAddress>> {
         self.send(RouteNetlinkMessage::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;

@@ -31,7 +31,6 @@ pub fn channel(initial: Snapshot) -> (SnapshotPublisher, SnapshotReader) {
 }
 
 impl SnapshotPublisher {
-    /// Replaces the published snapshot.
     pub fn publish(&self, next: Snapshot) {
         let version = next.version;
         self.current.store(Arc::new(next));

@@ -89,13 +89,11 @@ pub trait Registry: Send + Sync + 'static {
 pub struct RegistryStatus {
     /// The leader that this node knows; it may be dead.
     pub leader: Option<NodeNumber>,
-    /// The voters, by number.
     pub voters: Vec<NodeNumber>,
     /// The learners (nodes that follow without a vote), by number.
     pub learners: Vec<NodeNumber>,
     /// A change of the voters is in progress: a write needs both the old and the new majority.
     pub changing: bool,
-    /// The current Raft term.
     pub term: u64,
     /// The index of the last entry applied on this node; 0 for none.
     pub applied: u64,

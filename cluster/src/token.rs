@@ -23,7 +23,6 @@ pub struct JoinTokenText {
     pub seeds: Vec<SocketAddr>,
     /// The SHA-256 of the authority's certificate. No other authority is trusted.
     pub authority_sha256: [u8; 32],
-    /// The token's id in the registry.
     pub id: TokenId,
     pub secret: [u8; 32],
 }

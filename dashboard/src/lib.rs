@@ -13,7 +13,6 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 pub use snapshot::snapshot;
 
-/// The path of the page.
 pub const PATH: &str = "/dashboard/";
 
 /// Headers of every file. The page loads only its own files and calls only the API that served it, no other page can
@@ -36,7 +35,6 @@ macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("../page/", $name)))),*] };
 }
 
-/// All files of the page.
 const FILES: &[(&str, &str)] = files! {
     "index.html"
     "style.css"
@@ -86,7 +84,6 @@ pub async fn index() -> Response {
     response("index.html")
 }
 
-/// A file of the page.
 pub async fn file(Path(name): Path<String>) -> Response {
     response(&name)
 }

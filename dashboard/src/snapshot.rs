@@ -102,7 +102,6 @@ fn declared_name(declaration: &str) -> &str {
     words.find(|word| !word.is_empty() && !keywords.contains(word)).unwrap_or_default()
 }
 
-/// The variable with the exports of a module.
 fn variable(module: &str) -> String {
     format!("${}", module.trim_end_matches(".js"))
 }

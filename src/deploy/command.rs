@@ -10,7 +10,6 @@ use fly_toml::split_words;
 pub(super) struct AppCommand {
     /// The program and its arguments.
     pub(super) words: Vec<String>,
-    /// The file that contains the command.
     pub(super) file: PathBuf,
 }
 

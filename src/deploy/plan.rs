@@ -19,10 +19,8 @@ const DEPLOY_MARKER: (&str, &str) = ("fly_platform_version", "v2");
 /// The configurations of Machines by process group.
 pub(super) type Configs = BTreeMap<ProcessGroup, MachineConfig>;
 
-/// The process of a Machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Process {
-    /// The process that the file configures.
     Configured,
     /// This command, for process groups without a command in the file.
     Command(Vec<String>),

@@ -16,9 +16,7 @@ use super::plan;
 use crate::logs::LogReader;
 use crate::out;
 
-/// The process group of the release command's Machine.
 const RELEASE_GROUP: &str = "fly_app_release_command";
-/// The default timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest single `wait` call, in seconds.
 const MAX_WAIT_SECONDS: u64 = 30;

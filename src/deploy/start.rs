@@ -13,7 +13,6 @@ use super::plan;
 use crate::out;
 use crate::printable::single_line;
 
-/// The timeout for a Machine to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a Machine must have run to count as started.
 const SETTLE_TIME: Duration = Duration::from_secs(1);

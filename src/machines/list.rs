@@ -23,7 +23,6 @@ pub(super) fn no_machine(id: &str) -> String {
     format!("there is no Machine {id}; `skein machines list` shows them")
 }
 
-/// Lists the Machines of an app.
 pub(crate) async fn list(client: &Client, app: &AppName) -> Result<Vec<MachineJson>, CallError> {
     Ok(listing(client, app).await?.machines)
 }
@@ -69,7 +68,6 @@ pub(crate) fn print_errors(machines: &[(AppName, MachineJson)]) -> anyhow::Resul
     problems.into_iter().try_for_each(|(id, error)| out::data(&format!("\nMachine {id}: {error}")))
 }
 
-/// A table of Machines.
 pub(crate) fn table(machines: &[(AppName, MachineJson)]) -> Table {
     let mut table = Table::new(&["ID", "APP", "GROUP", "REGION", "NODE", "STATE", "CHECKS", "IMAGE"]);
     for (app, machine) in machines {

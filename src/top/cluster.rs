@@ -8,17 +8,14 @@ use skein_api_types::events::{
 };
 use skein_model::{AppName, MachineId, NodeNumber, RegionCode};
 
-/// The number of requests that are kept.
 const MAX_REQUESTS: usize = 500;
 /// The number of traffic messages, about one a second, over which rates are averaged.
 const AVERAGED_MESSAGES: usize = 5;
 
-/// An event of the stream.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Event {
     /// All rows.
     State(EventJson),
-    /// The rows that changed.
     Changes(EventJson),
 }
 
@@ -111,7 +108,6 @@ impl Cluster {
         rates
     }
 
-    /// The number of requests in flight at a Machine.
     pub(super) fn in_flight(&self, machine: MachineId) -> u32 {
         self.traffic.back().and_then(|traffic| traffic.in_flight.get(&machine)).copied().unwrap_or_default()
     }

@@ -14,7 +14,6 @@ use crate::printable::single_line;
 /// What the details are about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Subject {
-    /// The log of an app, or of one of its Machines.
     Log(AppName, Option<MachineId>),
     /// The routing decisions for a request.
     Request(RequestId),
@@ -37,12 +36,10 @@ impl Subject {
     }
 }
 
-/// The details.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Details {
     /// Lines that stay at the top.
     pub(super) head: Vec<String>,
-    /// Lines that can be scrolled.
     pub(super) lines: Vec<String>,
     /// Whether new lines are added at the end. The page then opens at its end.
     pub(super) grows: bool,

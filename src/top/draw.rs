@@ -29,9 +29,7 @@ pub(super) fn draw(top: &mut Top, frame: &mut Frame<'_>, has_colours: bool) {
 
 /// The size of the terminal, and whether it shows colours.
 struct Screen {
-    /// The width in cells.
     cells: usize,
-    /// The height in lines.
     height: usize,
     has_colours: bool,
 }

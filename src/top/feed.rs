@@ -30,14 +30,12 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// Opens the stream.
     pub(super) async fn open(client: &Client) -> anyhow::Result<Self> {
         let body = tokio::time::timeout(OPEN_TIMEOUT, client.events()).await;
         let late = || format!("the cluster does not answer within {} s", OPEN_TIMEOUT.as_secs());
         Ok(Self { body: body.with_context(late)??, parser: Parser::default() })
     }
 
-    /// Returns the next event.
     pub(super) async fn next(&mut self) -> anyhow::Result<Event> {
         loop {
             if let Some(event) = self.parser.next() {

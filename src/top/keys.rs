@@ -23,7 +23,6 @@ pub(super) enum Outcome {
 }
 
 impl Top {
-    /// Handles a key.
     pub(super) fn on_key(&mut self, key: KeyEvent) -> Outcome {
         self.message = None;
         let is_ctrl = key.modifiers.contains(KeyModifiers::CONTROL);

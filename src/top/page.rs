@@ -11,7 +11,6 @@ use crate::printable::single_line;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Motion {
     Lines(isize),
-    /// By the height of the page.
     Pages(isize),
     First,
     Last,
@@ -42,7 +41,6 @@ pub(super) struct TablePage {
     sort: Option<(usize, bool)>,
     /// The rows at the last refresh.
     pub(super) rows: Vec<Row>,
-    /// The number of the selected row.
     pub(super) selected: usize,
     /// The row that stays selected when the order changes. Without it, the first row is selected, whichever it is.
     followed: Option<RowKey>,
@@ -161,7 +159,6 @@ pub(super) struct TextPage {
 }
 
 impl TextPage {
-    /// A page whose text is loaded.
     pub(super) fn loading(subject: Subject) -> Self {
         let title = subject.title();
         Self { subject: Some(subject), is_loaded: false, ..Self::new(title, Vec::new()) }

@@ -25,9 +25,7 @@ pub(super) enum TableKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Scope {
     All,
-    /// The Machines on a node.
     Node(NodeNumber),
-    /// The Machines of an app.
     App(AppName),
 }
 
@@ -138,7 +136,6 @@ impl TableKind {
     }
 }
 
-/// The Machines of a node or of an app.
 #[derive(Debug, Default)]
 struct MachineSums {
     all: u32,
@@ -164,7 +161,6 @@ impl MachineSums {
         self.unhealthy += u32::from(!machine.healthy);
     }
 
-    /// The number of started Machines, and of all.
     fn started(&self) -> Cell {
         Cell::number(self.started, format!("{}/{}", self.started, self.all))
     }

@@ -2,7 +2,6 @@
 //!
 //! Source: <https://html.spec.whatwg.org/multipage/server-sent-events.html#event-stream-interpretation>.
 
-/// An event.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RawEvent {
     pub(super) name: String,

@@ -55,7 +55,6 @@ pub(super) enum Prompt {
     Command(String),
     /// After `/`.
     Filter(String),
-    /// The user has to confirm a change.
     Confirm(Change),
 }
 
@@ -81,7 +80,6 @@ impl Top {
         self.is_ready
     }
 
-    /// The page on top.
     pub(super) fn page(&mut self) -> &mut Page {
         self.pages.last_mut().expect("invariant: the first page stays open")
     }
@@ -199,7 +197,6 @@ impl Top {
         }
     }
 
-    /// The selected row of a table.
     fn selected(&mut self) -> Option<RowKey> {
         match self.page() {
             Page::Table(table) => table.selected_row().map(|row| row.key.clone()),

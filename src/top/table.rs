@@ -9,11 +9,9 @@ use super::text::width;
 /// The number of empty cells between two columns.
 pub(super) const GAP: usize = 2;
 
-/// A column.
 #[derive(Debug)]
 pub(super) struct Column {
     pub(super) heading: &'static str,
-    /// The key that sorts by this column.
     pub(super) key: char,
     /// Whether the column has numbers. They are aligned to the right, and the greatest is sorted to the top.
     pub(super) is_number: bool,
@@ -41,14 +39,12 @@ pub(super) enum RowKey {
     Request(RequestId),
 }
 
-/// A row of a table.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Row {
     pub(super) key: RowKey,
     pub(super) cells: Vec<Cell>,
 }
 
-/// A cell of a table.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Cell {
     pub(super) text: String,

@@ -42,7 +42,6 @@ impl Tasks {
         });
     }
 
-    /// Makes a change.
     pub(super) fn change(&mut self, change: Change) {
         let (client, updates) = (self.ctx.client(), self.updates.clone());
         self.running.spawn(boxed(async move {

@@ -15,9 +15,7 @@ use crate::deploy::{self, Deploy, Deployed, Placement};
 
 /// The timeout for every node to know a route to the app's Machines.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout of a request to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval between requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Writes the sample app's configuration. Returns its path.
@@ -54,7 +52,6 @@ pub(super) fn sample_app_toml(first: &NodeSpec) -> String {
     )
 }
 
-/// A deploy with one Machine per node.
 pub(super) fn on_each_node(config: PathBuf) -> anyhow::Result<Deploy> {
     Ok(Deploy {
         config,

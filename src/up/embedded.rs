@@ -39,7 +39,6 @@ pub(crate) struct EmbeddedOptions {
     pub(crate) progress: Progress,
 }
 
-/// Prepares this process for being the parent of nodes.
 pub(crate) fn prepare_process() -> anyhow::Result<()> {
     descriptors::close_all_on_exec().context("keep the launcher's open files from the nodes")?;
     skein_cluster::descriptors::raise_limit().context("raise the limit of open files")?;

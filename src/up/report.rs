@@ -20,9 +20,7 @@ use crate::out::{self, Table, note};
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Message {
-    /// A line of progress.
     Line(String),
-    /// The cluster is ready, with this app.
     Ready(Box<ClusterJson>, Option<AppName>),
     /// The cluster could not be started, with the reason.
     Failed(String),
@@ -33,10 +31,13 @@ pub(super) enum Message {
 /// The receiver of progress messages.
 #[derive(Debug, Clone)]
 pub(super) enum Reporter {
-    /// The user's terminal.
-    Terminal { json: bool },
+    Terminal {
+        json: bool,
+    },
     /// The waiting parent process, through standard output.
-    Parent { parent_state: Arc<ParentState> },
+    Parent {
+        parent_state: Arc<ParentState>,
+    },
 }
 
 /// Whether a parent process still waits for this daemon.

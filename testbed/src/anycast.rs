@@ -29,7 +29,6 @@ use crate::testbed::Testbed;
 const REPORT_LIFETIME: Duration = Duration::from_millis(250);
 /// The number of nodes whose reports about the others are combined.
 const REPORTERS: usize = 3;
-/// The timeout for a call of a node's API.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for connecting to an edge on this computer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -82,7 +81,6 @@ impl Anycast {
         }))
     }
 
-    /// Returns the region with this name.
     pub(crate) fn region(&self, name: &str) -> Option<RegionCode> {
         self.0.regions.find(name).ok().map(|region| region.code)
     }

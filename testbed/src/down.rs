@@ -22,7 +22,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state in which the testbed was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DownResult {
-    /// The testbed was running.
     Running,
     /// No daemon was running. The files and processes left by a killed daemon were removed.
     Leftovers,

@@ -46,7 +46,6 @@ pub enum TestbedError {
     Timeout {
         /// The condition that was not reached, such as `node iad-1 does not see all nodes`.
         what: String,
-        /// The time that was waited.
         waited: Duration,
         /// The last observed state.
         status: String,

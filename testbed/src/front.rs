@@ -54,9 +54,6 @@ struct FrontParts {
 impl Front {
     /// Serves `testbed` at [`Testbed::api_url`]. `extra_routes` contains additional routes below
     /// `/skein/v1/testbed`, which require the same token.
-    ///
-    /// # Errors
-    /// [`TestbedError::AlreadyServed`].
     pub fn serve(testbed: &Testbed, extra_routes: Router) -> Result<Self, TestbedError> {
         let listener = testbed.take_listener().ok_or(TestbedError::AlreadyServed)?;
         let router = router(testbed.clone(), extra_routes);

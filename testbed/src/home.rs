@@ -22,7 +22,6 @@ pub struct ClusterName(String);
 pub struct InvalidName(String);
 
 impl ClusterName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -96,7 +95,6 @@ pub enum LockError {
 pub struct Lock(#[expect(dead_code, reason = "releases the lock when it is dropped")] Flock<File>);
 
 impl ClusterDir {
-    /// The testbed's name.
     pub fn name(&self) -> &ClusterName {
         &self.name
     }
@@ -139,9 +137,6 @@ impl ClusterDir {
     }
 
     /// Creates the directory. Only its owner can read it.
-    ///
-    /// # Errors
-    /// [`LockError::Io`].
     pub fn create(&self) -> Result<(), LockError> {
         let result = DirBuilder::new().recursive(true).mode(0o700).create(&self.path);
         result.map_err(|source| LockError::Io { path: self.path.clone(), source })
@@ -210,9 +205,6 @@ impl ClusterDir {
     }
 
     /// Replaces the testbed's description atomically.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
     pub(crate) fn write_description(&self, cluster: &ClusterJson, _held: &Lock) -> io::Result<()> {
         replace(&self.cluster_json(), &serde_json::to_vec_pretty(cluster)?)
     }

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use crate::node::ProcessState;
 use crate::task::boxed;
 
-/// All processes of a testbed.
 #[derive(Debug)]
 pub(crate) struct Processes {
     table: Arc<Mutex<Table>>,

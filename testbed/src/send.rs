@@ -25,7 +25,6 @@ const MAX_BODY: usize = 1 << 20;
 /// The number of bytes at the beginning of the body that are returned.
 const MAX_SHOWN: usize = 2_000;
 
-/// A request to send.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct SendJson {
     pub(crate) app: AppName,

@@ -8,7 +8,6 @@ use skein_model::{NodeName, RegionCode};
 /// The maximum number of nodes in a testbed.
 pub const MAX_NODES: usize = 200;
 
-/// The default regions.
 const DEFAULT_REGIONS: &str = "iad,lhr,nrt";
 
 /// The order in which regions are used when only a number of nodes is given. The first ones are far apart.
@@ -28,7 +27,6 @@ pub struct NodeSpec {
 /// The reason why the arguments of `skein up` do not describe a valid set of nodes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// The region is unknown.
     #[error(transparent)]
     Region(#[from] UnknownRegion),
     /// The text is neither `region` nor `region:count`.
@@ -40,9 +38,6 @@ pub enum SpecError {
 }
 
 /// Returns the nodes for a list of regions such as `iad:2,lhr,nrt`, in the order of the list.
-///
-/// # Errors
-/// [`SpecError`].
 pub fn by_regions(text: &str, regions: &Regions) -> Result<Vec<NodeSpec>, SpecError> {
     let mut codes = Vec::new();
     for item in text.split(',').map(str::trim) {
@@ -64,9 +59,6 @@ pub fn by_regions(text: &str, regions: &Regions) -> Result<Vec<NodeSpec>, SpecEr
 }
 
 /// Returns one node in each default region. If `primary` is given, it replaces the nearest default region.
-///
-/// # Errors
-/// [`SpecError`].
 pub fn default_nodes(primary: Option<RegionCode>, regions: &Regions) -> Result<Vec<NodeSpec>, SpecError> {
     let default_regions = by_regions(DEFAULT_REGIONS, regions)?.into_iter().map(|node| node.region);
     let Some(primary) = primary.filter(|primary| regions.get(*primary).is_some()) else {
@@ -78,9 +70,6 @@ pub fn default_nodes(primary: Option<RegionCode>, regions: &Regions) -> Result<V
 }
 
 /// Returns `count` nodes, distributed over the regions.
-///
-/// # Errors
-/// [`SpecError::Count`].
 pub fn by_count(count: usize, regions: &Regions) -> Result<Vec<NodeSpec>, SpecError> {
     if !(1..=MAX_NODES).contains(&count) {
         return Err(SpecError::Count(count));

@@ -19,7 +19,6 @@ use crate::spec::NodeSpec;
 /// The time that a node has from its start until its API listens.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval for polling a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Receives one line for each step of the launch.

@@ -22,7 +22,6 @@ use crate::task::boxed;
 
 /// The timeout for a short call of a node's API.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for draining a node.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between SIGTERM and SIGKILL.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -127,7 +126,6 @@ impl Testbed {
         &self.0.dir
     }
 
-    /// Returns the operator's token.
     pub fn token(&self) -> &str {
         &self.0.token
     }
@@ -142,7 +140,6 @@ impl Testbed {
         &self.0.api_url
     }
 
-    /// Returns the collected traces.
     pub fn traces(&self) -> &Store {
         self.0.collector.store()
     }

@@ -58,6 +58,7 @@ impl Browser {
     /// # Errors
     /// The program that is not installed.
     pub(crate) fn start() -> Result<Self, String> {
+        crate::support::run_beside_others();
         let chromium = program("chromium").ok_or("chromium is not installed")?;
         let chromedriver = program("chromedriver").ok_or("chromedriver is not installed")?;
         let started = (0..DRIVER_ATTEMPTS).find_map(|_| start_driver(&chromedriver));
@@ -106,7 +107,6 @@ impl Browser {
         std::fs::write(path, bytes).unwrap();
     }
 
-    /// Opens an address.
     #[track_caller]
     pub(crate) fn open(&self, url: &str) {
         self.call("POST", "/url", json!({ "url": url })).unwrap();
@@ -128,7 +128,6 @@ impl Browser {
         });
     }
 
-    /// Types a text into an element.
     #[track_caller]
     pub(crate) fn type_into(&self, selector: &str, text: &str) {
         let element = self.find(selector).unwrap();

@@ -127,8 +127,12 @@ fn go_service_runs_the_command_of_its_dockerfile() {
         Ok(python) => python.with_file_name("go"),
         Err(reason) => return skipped("Go", &reason),
     };
+    // Go compiles its standard library too, which is quicker without optimization.
     let mut build = Command::new(go);
-    build.args(["build", "-o", "run-app", "."]).current_dir(&folder).env("GOTOOLCHAIN", "local");
+    build
+        .args(["build", "-gcflags=all=-N -l", "-o", "run-app", "."])
+        .current_dir(&folder)
+        .env("GOTOOLCHAIN", "local");
     build
         .env("GOCACHE", environment.path().join("cache"))
         .env("GOPATH", environment.path().join("gopath"))

@@ -16,6 +16,7 @@ const NOBODY: u32 = 65_534;
 
 #[test]
 fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
+    crate::support::run_alone();
     let (Some(initdb), Some(server)) =
         (postgres::server_program("initdb"), postgres::server_program("postgres"))
     else {

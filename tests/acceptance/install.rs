@@ -8,7 +8,6 @@ use std::time::Duration;
 use crate::support::cluster::allow_all_users;
 use crate::support::process::{program, run};
 
-/// The timeout of an installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Copies a Node.js project of this repository to `to` and installs the packages in its lock file.

@@ -31,6 +31,7 @@ struct WrkResults {
 
 #[test]
 fn requests_fail_for_at_most_one_second_after_a_node_is_killed() {
+    crate::support::run_alone();
     let Some(wrk) = program("wrk") else { return skipped("wrk", "wrk is not installed") };
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "0"]);
     let edges = ["iad-1", "nrt-1"].map(|node| cluster.dedicated_endpoint("hello", node));

@@ -12,8 +12,14 @@ use crate::support::{TIMEOUT, skipped};
 const METRIC_USERS: [&str; 2] = ["docs/grafana/skein.json", "docs/prometheus/alerts.yml"];
 
 /// The folders with the source of the program's metrics.
-const SOURCES: [&str; 5] =
-    ["src", "cluster/src", "actors/dns/src", "actors/edge/src", "actors/wireguard/src"];
+const SOURCES: [&str; 6] = [
+    "actors/api-server/src",
+    "actors/node/src",
+    "cluster/src",
+    "actors/dns/src",
+    "actors/edge/src",
+    "actors/wireguard/src",
+];
 
 /// Returns the names of Skein's metrics in a file.
 fn metrics_in(file: &Path) -> BTreeSet<String> {

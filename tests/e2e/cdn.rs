@@ -31,7 +31,6 @@ fn head(path: &str, host: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n{headers}")
 }
 
-/// Returns the request headers that the sample app received.
 fn received_headers(answer: &str) -> Value {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200 "), "{answer}");

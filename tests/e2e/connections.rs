@@ -78,7 +78,6 @@ fn client_args(how: &str, host: &str, port: u16, cases: &[(&str, &str, &str)]) -
 enum Client<'a> {
     /// On the cluster's computer.
     Host,
-    /// In the Machine with this id.
     Machine(&'a str),
 }
 
@@ -190,6 +189,7 @@ fn proxy_paths(cluster: &Cluster) -> (Vec<ChildGuard>, Vec<Path<'static>>) {
 
 #[test]
 fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
+    crate::support::run_with_load();
     if !crate::support::has_programs(&["python3"]) {
         return;
     }
@@ -217,6 +217,7 @@ fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
 
 #[test]
 fn connections_of_machines_with_a_network_are_like_direct_ones() {
+    crate::support::run_with_load();
     if !runs_as_root("connections of Machines") {
         return;
     }

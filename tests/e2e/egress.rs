@@ -90,6 +90,7 @@ fn events(cluster: &Cluster, machine: &str) -> Vec<String> {
 
 #[test]
 fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_change() {
+    crate::support::run_with_load();
     if !runs_as_root("static egress addresses") {
         return;
     }

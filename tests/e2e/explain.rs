@@ -19,7 +19,6 @@ fn steps(explanation: &Value) -> Vec<&str> {
     steps.iter().map(|step| step["step"].as_str().unwrap()).collect()
 }
 
-/// Requests the explanation from the API of one node.
 fn request_explanation(cluster: &Cluster, node: &str, id: &str, token: Option<&str>) -> Reply {
     let to = json_string(&cluster.node(node)["api"]).trim_start_matches("http://").parse().unwrap();
     let request = Request::get(to, &format!("/skein/v1/explain/{id}"));

@@ -39,7 +39,6 @@ fn unprivileged_user_gets_network_namespaces() {
     assert!(status.contains("\nUid:\t65534\t65534\t65534\t65534"), "{status}");
 }
 
-/// Returns the network namespace of a process.
 fn network_namespace(pid: u32) -> String {
     let link = fs::read_link(format!("/proc/{pid}/ns/net"));
     link.unwrap_or_else(|error| panic!("process {pid}: {error}")).display().to_string()

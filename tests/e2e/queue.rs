@@ -65,7 +65,6 @@ impl LimitedApp {
         });
     }
 
-    /// Waits until this number of requests is queued.
     fn wait_for_queue_length(&self, length: usize) {
         self.wait_for_metric("skein_edge_queue_waiting{", length);
     }

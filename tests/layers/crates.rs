@@ -65,6 +65,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
     (
         "rustls",
         &[
+            "skein",
             "skein-api-client",
             "skein-bench",
             "skein-certs",
@@ -138,7 +139,6 @@ const LICENCES: &[&str] = &[
 ];
 
 pub(crate) struct Graph {
-    /// Packages by id.
     packages: BTreeMap<String, Value>,
     /// For each package, the ids of its dependencies on this platform, without dev-dependencies.
     uses: BTreeMap<String, BTreeSet<String>>,

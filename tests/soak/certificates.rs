@@ -90,7 +90,6 @@ fn handshake(
     Ok(full.then(|| stream.conn.peer_certificates().unwrap()[0].clone()))
 }
 
-/// The results of all clients.
 #[derive(Default)]
 struct HandshakeResults {
     done: AtomicUsize,

@@ -152,6 +152,7 @@ return import("/dashboard/store.js").then(async ({ apply, store }) => {
 
 #[test]
 fn page_of_a_large_busy_cluster_keeps_a_bounded_part() {
+    crate::support::run_alone();
     let browser = match Browser::start() {
         Ok(browser) => browser,
         Err(reason) => return skipped("the dashboard of a large cluster", &reason),

@@ -92,14 +92,12 @@ fn replays_to_a_dead_region_stay_within_the_retry_budget() {
     }
 }
 
-/// The results of the replayed requests.
 #[derive(Debug, Default)]
 struct ReplayResults {
     /// The number of answers by status and `skein-error`.
     answers: BTreeMap<String, usize>,
     /// Response times in milliseconds, sorted.
     response_times_ms: Vec<f64>,
-    /// The maximum number of requests in flight.
     max_in_flight: usize,
 }
 

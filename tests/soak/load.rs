@@ -18,7 +18,6 @@ use crate::websocket::{CloseReason, WebSocket};
 
 /// The maximum number of requests in flight. Further requests are delayed.
 const MAX_IN_FLIGHT: usize = 400;
-/// The timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of rarely used connections of each edge. They are idle for seconds, so a drain can close them
 /// between two requests.
@@ -74,7 +73,6 @@ impl RequestKind {
     }
 }
 
-/// The results of a load.
 #[derive(Debug, Default)]
 pub(crate) struct LoadResults {
     pub(crate) answered: u64,
@@ -115,7 +113,6 @@ impl LoadResults {
 struct Edge {
     address: SocketAddr,
     announced: AtomicBool,
-    /// Connections that are being opened.
     opening: AtomicUsize,
     busy: Mutex<VecDeque<Connection>>,
     mostly_idle: Mutex<VecDeque<Connection>>,
@@ -143,7 +140,6 @@ struct LoadGenerator {
     began: Instant,
 }
 
-/// A running load.
 pub(crate) struct Load {
     generator: Arc<LoadGenerator>,
     stop: CancellationToken,

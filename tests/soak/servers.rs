@@ -18,7 +18,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::support::{Cluster, TIMEOUT, eventually};
 
-/// The request counters of a server.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounter {
     now: AtomicUsize,

@@ -36,7 +36,7 @@ pub(crate) struct TestEnvironment {
 impl TestEnvironment {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        super::load::run_beside_others();
+        super::run_beside_others();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let folder = tempfile::Builder::new().prefix("skein-test-").tempdir().expect("a temporary folder");
         allow_all_users(folder.path());
@@ -171,7 +171,6 @@ macro_rules! as_root_and_as_nobody {
     };
 }
 
-/// A running cluster.
 pub(crate) struct Cluster {
     pub(crate) environment: TestEnvironment,
     /// The output of `skein up --detach --json`.
@@ -191,7 +190,7 @@ impl Cluster {
     pub(crate) fn shared(args: &'static [&'static str]) -> Arc<Self> {
         type Slot = Arc<Mutex<Weak<Cluster>>>;
         static CLUSTERS: Mutex<BTreeMap<&[&str], Slot>> = Mutex::new(BTreeMap::new());
-        super::load::run_beside_others();
+        super::run_beside_others();
         let slot = Arc::clone(CLUSTERS.lock().unwrap().entry(args).or_default());
         // After a failed start, the next test tries again and reports its own error.
         let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
@@ -318,7 +317,6 @@ impl Cluster {
         list.as_array().unwrap_or_else(|| panic!("{list}")).clone()
     }
 
-    /// Returns the ids of an app's Machines in a region.
     #[track_caller]
     pub(crate) fn machines_in(&self, app: &str, region: &str) -> Vec<String> {
         let machines = self.machines(app);
@@ -353,7 +351,6 @@ impl Cluster {
         values.iter().sum()
     }
 
-    /// Returns the data directory of a node.
     #[track_caller]
     pub(crate) fn data_dir(&self, node: &str) -> PathBuf {
         json_string(&self.node(node)["data_dir"]).into()

@@ -76,7 +76,6 @@ impl Request {
         self.header("authorization", &format!("Bearer {token}"))
     }
 
-    /// Sets the body.
     pub(crate) fn body(self, body: impl Into<Vec<u8>>) -> Self {
         Self { body: body.into(), ..self }
     }

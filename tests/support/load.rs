@@ -1,54 +1,58 @@
-//! Keeps the clusters of other tests away from a test that needs the whole computer.
+//! Limits how many tests have clusters at once, so that tests with load do not disturb the others.
 //!
-//! A test counts as running from its first [`TestEnvironment`](super::cluster::TestEnvironment) until its thread ends.
+//! A test has its share of the computer from its first cluster or browser until its thread ends.
 
 use std::cell::OnceCell;
 use std::sync::{Condvar, Mutex};
 
-/// The number of tests that run.
-static RUNNING: Mutex<usize> = Mutex::new(0);
+/// The number of shares of the computer.
+const ALL: u32 = 12;
+/// The shares of a test that keeps a core busy.
+const LOAD: u32 = 4;
+
+static FREE: Mutex<u32> = Mutex::new(ALL);
 static TEST_ENDED: Condvar = Condvar::new();
-/// A test that runs alone, or waits for that, holds this lock. Other tests take it for a moment before they begin.
+/// A test holds this lock while it waits, so that smaller tests do not pass it.
 static ENTRANCE: Mutex<()> = Mutex::new(());
 
 thread_local! {
-    static TURN: OnceCell<Turn> = const { OnceCell::new() };
+    static TAKEN: OnceCell<Shares> = const { OnceCell::new() };
 }
 
-/// A running test.
-struct Turn {
-    _entrance: Option<std::sync::MutexGuard<'static, ()>>,
-}
+struct Shares(u32);
 
-impl Turn {
-    fn take(is_alone: bool) -> Self {
-        // A test that has failed while it ran alone does not concern the next one.
-        let entrance = ENTRANCE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let running = RUNNING.lock().unwrap();
-        *TEST_ENDED.wait_while(running, |running| is_alone && *running > 0).unwrap() += 1;
-        Self { _entrance: is_alone.then_some(entrance) }
-    }
-}
-
-impl Drop for Turn {
+impl Drop for Shares {
     fn drop(&mut self) {
-        *RUNNING.lock().unwrap() -= 1;
+        *FREE.lock().unwrap() += self.0;
         TEST_ENDED.notify_all();
     }
 }
 
-/// Waits until no other test has a cluster, and lets none start one until this test ends. It must be the first call of
-/// the test.
-pub(crate) fn run_alone() {
-    TURN.with(|turn| {
-        assert!(turn.get().is_none(), "the test has begun to run beside others");
-        turn.get_or_init(|| Turn::take(true));
-    });
+/// Waits for the shares, unless the test has some already. Returns how many it has.
+fn take(count: u32) -> u32 {
+    let wait = || {
+        let _entrance = ENTRANCE.lock().unwrap();
+        *TEST_ENDED.wait_while(FREE.lock().unwrap(), |free| *free < count).unwrap() -= count;
+        Shares(count)
+    };
+    TAKEN.with(|taken| taken.get_or_init(wait).0)
 }
 
-/// Waits while another test runs alone.
-pub(super) fn run_beside_others() {
-    TURN.with(|turn| {
-        turn.get_or_init(|| Turn::take(false));
+/// Waits until no other test runs, and lets none begin until this one ends.
+pub(crate) fn run_alone() {
+    assert_eq!(take(ALL), ALL, "the test has already begun");
+}
+
+/// Lets fewer tests run beside this one.
+pub(crate) fn run_with_load() {
+    assert_eq!(take(LOAD), LOAD, "the test has already begun");
+}
+
+/// Waits for the shares that the tests of this program usually need.
+pub(crate) fn run_beside_others() {
+    take(match env!("CARGO_CRATE_NAME") {
+        "soak" => LOAD,
+        "acceptance" => 2,
+        _ => 1,
     });
 }

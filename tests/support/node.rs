@@ -11,7 +11,6 @@ use super::cluster::{TestEnvironment, json_string};
 use super::process::{ChildGuard, run, signal};
 use super::{Request, TIMEOUT, eventually};
 
-/// Writes a node's configuration and returns its path.
 fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
     let (config, data) = (folder.join("node.toml"), folder.join("data"));
     let grace = if extra_config.contains("adopt_grace_ms") { "" } else { "adopt_grace_ms = 0" };
@@ -35,7 +34,6 @@ pub(crate) fn refused(environment: &TestEnvironment, folder: &Path, extra_config
 pub(crate) struct Node {
     process: ChildGuard,
     pub(crate) api: SocketAddr,
-    /// The operator's token.
     pub(crate) operator: String,
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::now;
 
-/// The result of a finished command.
 #[derive(Debug)]
 pub(crate) struct CommandResult {
     pub(crate) status: ExitStatus,
@@ -120,7 +119,6 @@ pub(crate) fn alive(pid: u32) -> bool {
     stat(pid).is_some_and(|(state, _)| state != 'Z' && state != 'X')
 }
 
-/// Returns the parent of a process.
 pub(crate) fn parent(pid: u32) -> Option<u32> {
     stat(pid).map(|(_, parent)| parent)
 }

@@ -36,7 +36,6 @@ pub(super) enum Access {
     Everyone,
     /// Tokens for the whole cluster.
     Operator,
-    /// All tokens.
     Token,
     /// All tokens, and programs in Machines, which have no token. The route must not reveal or change
     /// other apps.

@@ -21,7 +21,6 @@ use super::route::{Access, Route, delete, get, post};
 /// How long the destruction of an app waits until the app's Machines are gone.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The routes for apps.
 pub(super) fn routes() -> Vec<Route> {
     use Access::{Machine, Token};
     vec![
@@ -130,7 +129,6 @@ async fn destroy(
     Ok(json(StatusCode::ACCEPTED, &serde_json::json!({ "ok": true })))
 }
 
-/// Whether a live node has a Machine of the app.
 fn exists_on_live_node(snapshot: &Snapshot, app: AppId) -> bool {
     let mut alive = snapshot.nodes.values().filter(|node| node.alive);
     alive.any(|node| node.machines.values().any(|machine| machine.record.app == app))

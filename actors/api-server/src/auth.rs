@@ -13,7 +13,6 @@ use skein_node::{TokenText, machine_token};
 use super::ApiState;
 use super::error::ApiError;
 
-/// The authenticated caller of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Caller {
     /// The organization or cluster that the token is valid for.

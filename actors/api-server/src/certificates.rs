@@ -26,7 +26,6 @@ const DEFAULT_PAGE_SIZE: usize = 25;
 /// The maximum number of host names per page.
 const MAX_PAGE_SIZE: usize = 500;
 
-/// The routes for certificates.
 pub(super) fn routes() -> Vec<Route> {
     use Access::{Machine, Token};
     vec![

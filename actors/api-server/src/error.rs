@@ -22,7 +22,6 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
-    /// An error with this status.
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into(), code: None }
     }

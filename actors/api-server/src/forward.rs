@@ -27,7 +27,6 @@ const FORWARDED: HeaderName = HeaderName::from_static("skein-forwarded");
 const DECIDES: HeaderName = HeaderName::from_static("skein-decides");
 /// The last registry entry that the sender had applied. The receiver must have applied it before it handles the call.
 const APPLIED: HeaderName = HeaderName::from_static("skein-applied");
-/// The nonce of a Machine's lease.
 pub(crate) const LEASE_NONCE: HeaderName = HeaderName::from_static("fly-machine-lease-nonce");
 /// The longest wait for this node's registry to reach the sender's entry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -22,7 +22,6 @@ use super::route::{Access, Route, delete, get, post};
 /// The region of an address that is not bound to one.
 const GLOBAL: &str = "global";
 
-/// The routes for addresses.
 pub(super) fn routes() -> Vec<Route> {
     use Access::{Machine, Token};
     vec![
@@ -32,7 +31,6 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-/// The type of an address in requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AddressType {
     Public(AddressKind),
@@ -54,7 +52,6 @@ impl AddressType {
     }
 }
 
-/// The address that a request asks for.
 #[derive(Debug, PartialEq, Eq)]
 enum RequestedAddress {
     Public(AddressKind),

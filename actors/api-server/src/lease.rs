@@ -92,7 +92,6 @@ impl Leases {
         Ok(lease.clone())
     }
 
-    /// Releases a lease.
     pub(crate) fn release(
         &mut self,
         machine: MachineId,

@@ -9,7 +9,6 @@ use tokio::sync::OwnedMutexGuard;
 /// Locked while a Machine with the name is created.
 type Lock = Arc<tokio::sync::Mutex<()>>;
 
-/// The names of Machines that this node is creating.
 #[derive(Debug, Default)]
 pub(crate) struct NameLocks(Mutex<BTreeMap<(AppId, String), Lock>>);
 

@@ -14,7 +14,6 @@ pub(crate) enum PlacementError {
     /// The caller named a region that does not exist.
     #[error(transparent)]
     Unknown(#[from] UnknownRegion),
-    /// No node in the region accepts Machines.
     #[error("no node in {region} accepts Machines; there are nodes in {}", names(.others))]
     Empty {
         region: RegionCode,
@@ -43,7 +42,6 @@ impl From<PlacementError> for ApiError {
     }
 }
 
-/// The regions with a node that accepts Machines.
 pub(crate) fn open_regions(snapshot: &Snapshot) -> BTreeSet<RegionCode> {
     accepting_nodes(snapshot).map(|(_, region, _)| region).collect()
 }

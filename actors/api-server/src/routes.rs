@@ -8,7 +8,6 @@ use super::{
     ApiState, apps, certificates, ips, machines, platform, policies, secret_keys, secrets, skein, volumes,
 };
 
-/// All routes of a node.
 pub(super) fn all() -> Vec<Route> {
     [
         apps::routes(),

@@ -23,7 +23,6 @@ use super::error::ApiError;
 use super::route::{Access, OlderClient, Route, delete, get, post};
 use super::{ApiState, READ_YOUR_WRITES};
 
-/// The routes for secrets.
 pub(super) fn routes() -> Vec<Route> {
     use Access::Token;
     let mut routes = vec![

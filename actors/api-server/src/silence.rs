@@ -66,7 +66,6 @@ pub(super) fn unknown_machine(state: &ApiState, silent: &[NodeNumber]) -> ApiErr
     ))
 }
 
-/// The error for a Machine that is missing from the snapshot.
 pub(super) fn machine_not_in_snapshot(state: &ApiState) -> ApiError {
     let OtherNodes { dead, unheard, .. } = OtherNodes::of(state);
     unknown_machine(state, &[dead, unheard].concat())

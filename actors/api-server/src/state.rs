@@ -44,7 +44,6 @@ impl ApiState {
         }
     }
 
-    /// The node that serves the API.
     pub(crate) fn node(&self) -> &NodeHandle {
         &self.node
     }
@@ -54,7 +53,6 @@ impl ApiState {
         self.node.registry.state()
     }
 
-    /// Accesses the leases of this node's Machines.
     pub(crate) fn leases<T>(&self, with: impl FnOnce(&mut Leases) -> T) -> T {
         with(&mut self.leases.lock().unwrap_or_else(PoisonError::into_inner))
     }

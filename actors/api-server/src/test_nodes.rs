@@ -30,7 +30,6 @@ pub(super) fn node(number: u32, region: &str) -> NodeFacts {
     }
 }
 
-/// A snapshot of a cluster with these nodes.
 pub(super) fn snapshot(nodes: impl Iterator<Item = NodeFacts>) -> Snapshot {
     fold(&Snapshot::default(), Changes { nodes: nodes.collect(), ..Changes::default() })
 }

@@ -31,7 +31,6 @@ const MAX_SIZE_GB: u32 = 500;
 /// The default retention of snapshots, as on the platform.
 const DEFAULT_RETENTION_DAYS: u32 = 5;
 
-/// The routes for volumes.
 pub(super) fn routes() -> Vec<Route> {
     use Access::{Machine, Token};
     vec![

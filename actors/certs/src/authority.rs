@@ -27,7 +27,6 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .backoff(1.5)
     .timeout(Duration::from_secs(120));
 
-/// The failure of an order.
 #[derive(Debug)]
 pub(crate) struct OrderFailure {
     /// The description of the problem for users.
@@ -87,7 +86,6 @@ impl Authority {
         Ok((Self { account, http }, credentials))
     }
 
-    /// Opens the account with these credentials.
     pub(crate) async fn open(config: &AcmeConfig, credentials: &[u8]) -> Result<Self, OrderFailure> {
         let http = http_client(config)?;
         let credentials: AccountCredentials =

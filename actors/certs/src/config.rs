@@ -26,7 +26,6 @@ pub struct AcmeConfig {
 pub struct ExternalAccount {
     /// The id of the key.
     pub kid: String,
-    /// The HMAC key.
     pub key: Vec<u8>,
 }
 

@@ -138,7 +138,6 @@ fn text(record: &Record) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the name without its final dot.
 fn without_final_dot(name: &str) -> String {
     name.trim_end_matches('.').to_owned()
 }

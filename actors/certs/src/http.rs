@@ -21,7 +21,6 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 use skein_cluster::clock;
 
-/// The timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response in bytes. A certificate chain has about 5 KB.
 const MAX_BODY: usize = 1 << 20;

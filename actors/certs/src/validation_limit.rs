@@ -31,7 +31,6 @@ impl ValidationLimit {
         Some(failed[oldest] + WINDOW_MS)
     }
 
-    /// Records a failed validation.
     pub(crate) fn record_failure(&mut self, host: &HostName, now_ms: u64) {
         self.0.entry(host.clone()).or_default().push(now_ms);
     }

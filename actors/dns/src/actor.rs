@@ -17,7 +17,6 @@ use crate::dns::Dns;
 use crate::socket::{self, Sockets};
 use crate::upstream::{Forwarder, ResolvConf, Upstream};
 
-/// The messages of the DNS actor.
 #[derive(Debug)]
 enum DnsMessage {
     /// Begins to answer on a port.
@@ -50,9 +49,6 @@ pub struct DnsServer(Address<DnsMessage, Orders>);
 
 impl DnsServer {
     /// Starts the actor, without ports. If it keeps failing, `supervisor` fails too.
-    ///
-    /// # Errors
-    /// [`AddError`].
     pub async fn start(supervisor: &ActorRef<SupervisorMessage>, dns: Dns) -> Result<Self, AddError> {
         let server = Self(Address::new(Orders::default()));
         let child = Child {

@@ -30,7 +30,6 @@ impl DnsClient {
 /// The transport of a query, which determines the maximum length of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// UDP datagrams.
     Udp,
     /// TCP. Each message is preceded by its length.
     Tcp,

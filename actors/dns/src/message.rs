@@ -196,7 +196,6 @@ pub(crate) fn write(
     Ok(encode(metadata, &reply.answers[..fitted.min(reply.answers.len())], &[])?.1)
 }
 
-/// Whether this server supports the EDNS version of the request.
 pub(crate) fn supports_edns_version(request: &Request) -> bool {
     request.version() == 0
 }

@@ -52,7 +52,6 @@ pub enum MapError {
         /// The error message of the operating system.
         reason: String,
     },
-    /// The edge is shutting down.
     #[error("the edge is shutting down")]
     Closing,
 }
@@ -140,9 +139,6 @@ impl Edge {
     /// Opens a listener for a public address and port, and returns its local address. The listener uses
     /// `bind` or, without it, a free port of loopback: on `::1` for an IPv6 address if the host has it, else
     /// on 127.0.0.1. A second call with the same public address returns the same listener.
-    ///
-    /// # Errors
-    /// [`MapError`].
     pub async fn map(&self, public: SocketAddr, bind: Option<SocketAddr>) -> Result<SocketAddr, MapError> {
         let (key, mut listeners) = (ListenerKey::Mapped(public), self.0.listeners.lock().await);
         if let Some(listener) = listeners.open.get(&key) {
@@ -175,9 +171,6 @@ impl Edge {
     /// Opens a listener on a free port of 127.0.0.1 for connections to a public address and port that begin
     /// with a PROXY header, and returns its local address. The header names the client. A second call with
     /// the same public address returns the same listener.
-    ///
-    /// # Errors
-    /// [`MapError`].
     pub async fn map_with_proxy_header(&self, public: SocketAddr) -> Result<SocketAddr, MapError> {
         let (key, mut listeners) = (ListenerKey::WithProxyHeader(public), self.0.listeners.lock().await);
         if let Some(listener) = listeners.open.get(&key) {
@@ -196,9 +189,6 @@ impl Edge {
     /// Opens a listener on `bind`, which may be the unspecified address. The destination of each connection
     /// is its public address; a destination outside the cluster's address pools is treated as the shared
     /// address.
-    ///
-    /// # Errors
-    /// [`MapError`].
     pub async fn listen(&self, bind: SocketAddr) -> Result<(), MapError> {
         let (key, mut listeners) = (ListenerKey::Bound(bind), self.0.listeners.lock().await);
         if listeners.is_shutting_down {
@@ -474,7 +464,6 @@ impl Edge {
         }
     }
 
-    /// The number of requests of this edge that are in flight at a Machine.
     pub fn in_flight(&self, machine: MachineId) -> u32 {
         self.0.state.estimates.load().get(machine).map_or(0, |estimate| estimate.own_requests())
     }

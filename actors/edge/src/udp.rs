@@ -71,9 +71,6 @@ impl UdpServices {
     }
 
     /// Adds the socket of a public address and port. [`Self::receive`] has to be called for it.
-    ///
-    /// # Errors
-    /// An error of the operating system.
     pub(crate) fn add(&self, public: SocketAddr, socket: std::net::UdpSocket) -> io::Result<()> {
         let socket = Arc::new(PublicSocket::new(socket)?);
         self.sockets.rcu(|sockets| {
@@ -102,7 +99,6 @@ impl UdpServices {
         }
     }
 
-    /// Sends a client's datagram to a Machine.
     fn send_to_machine(self: &Arc<Self>, node: NodeNumber, datagram: ServiceDatagram) {
         if node == self.state.config.node {
             self.deliver(node, datagram);

@@ -9,7 +9,6 @@ use tokio::sync::watch;
 
 type Faults = Arc<BTreeMap<MachineId, MachineFaults>>;
 
-/// The faults of all Machines.
 #[derive(Debug, Default)]
 pub(crate) struct FaultTable(watch::Sender<Faults>);
 
@@ -19,13 +18,11 @@ impl FaultTable {
         self.0.send_replace(Arc::new(faults));
     }
 
-    /// Watches the faults of one Machine.
     pub(crate) fn watch(&self, machine: MachineId) -> FaultWatch {
         FaultWatch { machine, current: MachineFaults::default(), all: self.0.subscribe() }
     }
 }
 
-/// Watches the faults of one Machine.
 #[derive(Debug, Clone)]
 pub(crate) struct FaultWatch {
     machine: MachineId,

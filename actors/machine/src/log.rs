@@ -34,7 +34,6 @@ pub struct LogLine {
     pub line: String,
 }
 
-/// The log of one Machine.
 #[derive(Debug)]
 pub(crate) struct MachineLog {
     app: AppName,

@@ -91,9 +91,7 @@ pub struct NamespaceSettings {
 /// The steps that create the namespaces of a Machine, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NamespaceStep {
-    /// Creating the namespaces.
     Namespaces,
-    /// Keeping the user in the user namespace.
     User,
     /// Starting the first process in the namespaces.
     Process,
@@ -107,7 +105,6 @@ pub enum NamespaceStep {
     Files,
     /// Setting the host name.
     Hostname,
-    /// Creating the network interface.
     Interface,
     /// Setting the addresses and routes of the interface.
     Addresses,
@@ -116,7 +113,6 @@ pub enum NamespaceStep {
 /// Why namespaces could not be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceError {
-    /// The step that failed.
     pub step: NamespaceStep,
     /// The error number of the kernel.
     pub errno: i32,
@@ -131,7 +127,6 @@ pub enum ToInit {
     Adopt([u8; 32]),
     /// Sends the first process a signal.
     Signal(i32),
-    /// Kills all processes.
     Kill,
     /// Stops all processes. The answer is [`FromInit::Suspended`] or [`FromInit::SuspendFailed`].
     Suspend,
@@ -187,7 +182,6 @@ pub enum FromInit {
     /// The namespaces were created. Brings the descriptor of the TUN interface, except after
     /// [`ToInit::Probe`].
     NamespacesReady,
-    /// The namespaces could not be created.
     NamespacesFailed(NamespaceError),
     /// Brings the descriptors of this many TCP sockets, which may be fewer than the node asked for.
     Sockets(u32),
@@ -209,9 +203,7 @@ pub enum FromInit {
 /// How a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProcessEnd {
-    /// It exited with this code.
     Code(i32),
-    /// It was killed by this signal.
     Signal(i32),
 }
 

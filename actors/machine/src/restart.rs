@@ -21,7 +21,6 @@ pub const SIGKILL: i32 = 9;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     Code(i32),
-    /// Terminated by this signal.
     Signal(i32),
     /// Killed by the kernel because memory ran out.
     OutOfMemory,

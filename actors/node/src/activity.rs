@@ -195,7 +195,6 @@ impl Queries {
 /// What the tables are made from. They are made again only when one of these values changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
-    /// The version of the snapshot.
     snapshot: u64,
     leader: Option<NodeNumber>,
     silent: BTreeSet<NodeNumber>,

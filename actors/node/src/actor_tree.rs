@@ -39,9 +39,6 @@ impl ActorTree {
     }
 
     /// Kills the actor with this name, or else the first one whose name begins with these words. Returns its name.
-    ///
-    /// # Errors
-    /// [`CrashError`].
     pub async fn crash(&self, words: &str) -> Result<String, CrashError> {
         let mut actors = Vec::new();
         for (report, (_, supervisor)) in self.report().await.into_iter().zip(self.0.iter()) {

@@ -21,7 +21,6 @@ pub(super) enum CatchUpError {
     /// This node cannot reach a majority, so the leader that it knows may have been replaced.
     #[error(transparent)]
     NoMajority(ProposeError),
-    /// The leader did not answer.
     #[error("the registry's leader, node {leader}, did not report its latest entry: {reason}")]
     NoAnswer {
         leader: NodeNumber,

@@ -143,13 +143,11 @@ pub struct NodeConfig {
         deserialize_with = "networks::<_, IpNet, IpAddr>"
     )]
     pub proxy_protocol_from: Vec<IpNet>,
-    /// The node's DNS servers.
     #[serde(default, skip_serializing_if = "DnsSettings::is_default")]
     pub dns: DnsSettings,
     /// Certificates for custom host names.
     #[serde(default, skip_serializing_if = "Acme::is_default")]
     pub acme: Acme,
-    /// Limits of the edge proxy.
     #[serde(default, skip_serializing_if = "EdgeLimits::is_default")]
     pub edge: EdgeLimits,
 }
@@ -229,7 +227,6 @@ impl Addresses {
         *self == Self::default()
     }
 
-    /// The pools of dedicated addresses for apps.
     pub fn pools(&self) -> Pools {
         Pools { v4: self.v4.iter().map(Ipv4Net::trunc).collect(), v6: self.v6.trunc() }
     }

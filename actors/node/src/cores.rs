@@ -55,7 +55,6 @@ impl Cores {
         Ok(Self { handles, delays, end })
     }
 
-    /// Handles to the runtimes.
     pub(super) fn handles(&self) -> Vec<Handle> {
         self.handles.clone()
     }

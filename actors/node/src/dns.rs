@@ -66,7 +66,6 @@ fn bind(at: SocketAddr, key: &str) -> anyhow::Result<Sockets> {
     })
 }
 
-/// Creates the DNS server.
 pub(super) fn server(
     settings: &DnsSettings,
     reader: SnapshotReader,

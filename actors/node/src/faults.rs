@@ -31,7 +31,6 @@ pub struct InjectedFaults {
 }
 
 impl InjectedFaults {
-    /// Returns the current faults.
     pub fn current(&self) -> NodeFaults {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 
 /// The pause before nodes are asked again, and before a node checks again whether it is the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The timeout for a node's answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Raises the level whenever this node is the leader, until cancelled.

@@ -45,7 +45,6 @@ pub struct NodeHandle {
     pub reader: SnapshotReader,
     /// The replicated registry of organizations, apps and nodes.
     pub registry: RaftRegistry,
-    /// The Machines of this node.
     pub machines: Machines,
     /// Connections to other nodes.
     pub backhaul: Backhaul,
@@ -55,17 +54,14 @@ pub struct NodeHandle {
     pub thread_delays: Arc<Durations>,
     /// Whether the snapshots are up to date, and counters of their updates.
     pub publish_status: Arc<PublishStatus>,
-    /// The edge proxy.
     pub edge: Edge,
     /// The ports that this node opens for apps; `None` without `public_bind`.
     pub app_ports: Option<AppPorts>,
-    /// The DNS server.
     pub dns: Dns,
     /// The router of the Machines' private network.
     pub packet_router: PacketRouter,
     /// The static egress addresses of Machines.
     pub egress: Egress,
-    /// Autostop and autostart of Machines.
     pub autostop: Autostop,
     /// The resolver that checks the DNS records of host names.
     pub resolver: skein_certs::Resolver,
@@ -75,7 +71,6 @@ pub struct NodeHandle {
     pub links: Arc<LinkRules>,
     /// The injected faults of the node itself.
     pub faults: Arc<InjectedFaults>,
-    /// The known regions.
     pub regions: Arc<Regions>,
     /// How the Machines are isolated.
     pub isolation: Isolation,
@@ -136,7 +131,6 @@ impl NodeHandle {
         self.gossip_barrier(timeout).await
     }
 
-    /// Whether this node is drained or draining.
     pub fn is_draining(&self) -> bool {
         self.record.borrow().draining
     }

@@ -19,7 +19,6 @@ use super::{NodeHandle, reserve};
 /// The interval between two checks of the snapshot, and of the registry's copy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The current problems of the node.
 #[derive(Debug, Default)]
 struct Problems {
     /// Why the node can't follow the registry.

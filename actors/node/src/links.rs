@@ -38,7 +38,6 @@ impl LinkRules {
         Self { table, regions, region, latency, inner: Mutex::default() }
     }
 
-    /// Updates the peers from the registry.
     pub fn update_peers(&self, state: &Facts, own: NodeNumber) {
         self.change(|inner| {
             let others = state.nodes().filter(|node| node.number != own);

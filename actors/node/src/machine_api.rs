@@ -30,14 +30,12 @@ use super::outside_network::NodeServers;
 use super::trusted_roots::TrustedRoots;
 use crate::machine_token;
 
-/// The maximum number of connections of one Machine.
 const MAX_CONNECTIONS: usize = 64;
 
 /// The Machine of this node whose program has sent a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallingMachine(pub MachineId);
 
-/// Creates the API sockets of Machines.
 #[derive(Debug, Clone)]
 pub(super) struct MachineApiSockets {
     /// The directory of the sockets, which only the node's own user can enter.
@@ -66,9 +64,6 @@ impl Drop for SocketGuard {
 
 impl MachineApiSockets {
     /// Creates the socket of a Machine that is about to start.
-    ///
-    /// # Errors
-    /// When the socket can't be created.
     pub(super) fn open(&self, machine: MachineId, app: AppId) -> io::Result<ApiSocketFolder> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
         let folder = self.folder.join(machine.to_string());

@@ -30,7 +30,6 @@ use tokio::net::UdpSocket;
 
 use super::egress::{self, Egress};
 
-/// The port of DNS.
 const DNS_PORT: u16 = 53;
 /// The buffer of an in-process connection, in bytes for each direction.
 const STREAM_BUFFER_BYTES: usize = 16 << 10;
@@ -53,7 +52,6 @@ pub(super) struct OutsideConnector {
     pub(super) servers: Arc<OnceLock<NodeServers>>,
 }
 
-/// The servers of this node that Machines can reach.
 #[derive(Debug)]
 pub(super) struct NodeServers {
     pub(super) edge: Edge,

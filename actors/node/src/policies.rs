@@ -44,7 +44,6 @@ impl FilteringRouter {
         Self { router, registry, applied: Mutex::default() }
     }
 
-    /// Whether this node has Machines.
     pub(super) fn has_members(&self) -> bool {
         !self.lock().members.is_empty()
     }

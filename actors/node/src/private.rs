@@ -30,7 +30,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The private network, as the rest of the node uses it.
 pub(super) struct PrivateNetwork {
-    /// The router that receives the packets of Machines.
     pub(super) router: PacketRouter,
     /// The same router, for the actors of Machines.
     pub(super) filtering: Arc<FilteringRouter>,

@@ -114,9 +114,6 @@ impl RestoredCopy {
     }
 
     /// Lets the node go on with the copy.
-    ///
-    /// # Errors
-    /// When a file can't be written.
     pub async fn accept(self) -> anyhow::Result<()> {
         Ok(self.registry.accept_copy().await?)
     }
@@ -155,9 +152,6 @@ impl DivergedRegistry {
     }
 
     /// Empties the registry.
-    ///
-    /// # Errors
-    /// When a file can't be written.
     pub async fn discard(self) -> anyhow::Result<()> {
         Ok(self.registry.discard().await?)
     }
@@ -203,16 +197,12 @@ impl Survivor {
         Ok(Self { data_dir: data_dir.to_owned(), name, registry })
     }
 
-    /// The node's name.
     pub fn name(&self) -> &NodeName {
         &self.name
     }
 
     /// Makes the node the only voter and creates a new operator token, because the file with the old one may be lost
     /// with its server. Returns the path of the new token's file.
-    ///
-    /// # Errors
-    /// When a file can't be written.
     pub async fn recover(self) -> anyhow::Result<PathBuf> {
         let now_ms = clock::unix_ms();
         let text = TokenText::generate(TokenId::generate(now_ms, &mut Entropy::default()));

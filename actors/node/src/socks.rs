@@ -25,7 +25,6 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// The timeout for the SOCKS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Derives and checks the SOCKS secrets of Machines.
@@ -55,7 +54,6 @@ impl SocksSecrets {
     }
 }
 
-/// The SOCKS server.
 #[derive(Debug, Clone)]
 pub(super) struct Socks {
     pub(super) secrets: SocksSecrets,
@@ -132,7 +130,6 @@ impl Socks {
         Ok(())
     }
 
-    /// The private address of a Machine.
     fn private_address(&self, id: MachineId) -> Option<PrivateAddress> {
         let snapshot = self.reader.load();
         let machine = snapshot.machine(id)?;

@@ -110,7 +110,6 @@ pub(super) async fn serve(machines: &Machines, terminal: OpenTerminal, stream: F
     }
 }
 
-/// Starts the command of a terminal in a Machine of this node.
 async fn start(machines: &Machines, terminal: OpenTerminal) -> Result<CommandSession, TerminalRefusal> {
     let OpenTerminal { machine, command, by_operator } = terminal;
     let author = if by_operator { Author::Operator } else { Author::Organization };

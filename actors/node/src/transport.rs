@@ -52,9 +52,7 @@ impl RaftTransport for BackhaulTransport {
 
 /// Fetches the configurations of Machines from the nodes that own them: this node or a peer.
 pub(super) struct ConfigFetcher {
-    /// This node.
     pub(super) own: NodeNumber,
-    /// The Machines of this node.
     pub(super) machines: Machines,
     /// Connections to the peers.
     pub(super) backhaul: Backhaul,

@@ -38,9 +38,6 @@ impl TrustedRoots {
     }
 
     /// Puts the files into a Machine's folder, and returns the environment variables that name them.
-    ///
-    /// # Errors
-    /// When a file can't be written.
     pub(super) fn link(&self, facts: &Facts, machine: &Path) -> io::Result<BTreeMap<String, String>> {
         let authorities = [facts.app_authority(), facts.private_authority()];
         let own: String = authorities.into_iter().flatten().map(|authority| root_pem(authority)).collect();

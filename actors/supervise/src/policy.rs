@@ -12,7 +12,6 @@ pub struct RestartLimit {
     pub within: Duration,
     /// The wait before the first restart in a window. It doubles with each further restart.
     pub first_wait: Duration,
-    /// The maximum wait.
     pub max_wait: Duration,
 }
 

@@ -124,9 +124,6 @@ pub async fn spawn(
 }
 
 /// Adds a child and waits for its first start.
-///
-/// # Errors
-/// [`AddError`].
 pub async fn add(supervisor: &ActorRef<SupervisorMessage>, child: Child) -> Result<(), AddError> {
     ractor::call!(supervisor, SupervisorMessage::Add, child).unwrap_or(Err(AddError::Closing))
 }

@@ -25,7 +25,6 @@ type Interfaces = BTreeMap<PrivateAddress, Weak<Interface>>;
 /// Delivers packets to this node's Machines through their interfaces, and to peers and other nodes through
 /// tunnels.
 pub(crate) struct Delivery {
-    /// The number of this node.
     pub(crate) here: NodeNumber,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) peers: PeerLocations,

@@ -46,7 +46,6 @@ pub enum TunnelRemote {
 const USER_COMPUTER_BIT: u32 = 1 << 23;
 
 impl TunnelRemote {
-    /// The index of the tunnel in datagrams.
     pub(crate) fn index(self) -> u32 {
         match self {
             Self::Node(node) => node.0,

@@ -61,7 +61,6 @@ struct Flow {
 pub(crate) enum FlowDelivery {
     /// The packet was queued for the task of the flow.
     Queued,
-    /// The queue of the flow is full.
     Full,
     /// There is no such flow.
     Unknown,
@@ -161,7 +160,6 @@ impl Client {
         removed
     }
 
-    /// The addresses of all flows.
     #[expect(clippy::disallowed_methods, reason = "the order does not matter")]
     fn flows(&self) -> impl Iterator<Item = (Protocol, FlowAddresses)> {
         let tcp_flows =

@@ -76,7 +76,6 @@ impl Flows {
         self.connections.is_closed()
     }
 
-    /// Whether a client has a TCP connection with these addresses.
     pub(crate) fn has_connection(&self, client: PrivateAddress, addresses: FlowAddresses) -> bool {
         self.table.contains(client, Protocol::Tcp, addresses)
     }

@@ -33,7 +33,6 @@ const COOKIE_REPLY: u8 = 3;
 /// How often the timers of tunnels are checked. Their shortest time is a second.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A tunnel that is in use.
 struct Tunnel {
     endpoint: TunnelEndpoint,
     /// Whether it was used since `used_ms` was last updated.
@@ -59,7 +58,6 @@ pub struct Mesh {
     socket: MeshSocket,
     /// The remote sides that may have a tunnel.
     known: ArcSwap<KnownEndpoints>,
-    /// The tunnels that are in use.
     tunnels: ArcSwap<BTreeMap<TunnelRemote, Arc<Tunnel>>>,
     /// How many datagrams were refused.
     refused: AtomicU64,

@@ -23,7 +23,6 @@ const NAMES: [&str; 15] = [
     "denied",
 ];
 
-/// The outcome of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// A Machine of this node got it.
@@ -71,7 +70,6 @@ impl From<Dropped> for Outcome {
     }
 }
 
-/// Counts outcomes.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeCounters([AtomicU64; NAMES.len()]);
 

@@ -19,7 +19,6 @@ use crate::mesh::Mesh;
 /// datagram can therefore not fill a mailbox.
 const ROAM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The messages of a peer.
 #[derive(Debug)]
 enum PeerMessage {
     /// The peer has another address: a node has announced it, or a computer's datagrams come from it.

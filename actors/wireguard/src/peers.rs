@@ -19,7 +19,6 @@ const ANNOUNCE_INTERVAL_MS: u64 = 10_000;
 /// A user's computer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// Its address in the private network.
     pub address: PrivateAddress,
     /// Its public key (Curve25519).
     pub key: [u8; 32],
@@ -51,7 +50,6 @@ impl NodePeer {
     }
 }
 
-/// The locations of all peers, by the peer's number.
 #[derive(Debug, Default)]
 pub(crate) struct PeerLocations(ArcSwap<BTreeMap<u32, Arc<Location>>>);
 
@@ -83,7 +81,6 @@ impl PeerLocations {
         self.0.store(Arc::new(peers.collect()));
     }
 
-    /// The address of the peer with that number.
     pub(crate) fn address(&self, number: u32) -> Option<PrivateAddress> {
         self.0.load().get(&number).map(|known| known.address)
     }

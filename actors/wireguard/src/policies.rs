@@ -34,7 +34,6 @@ struct Connection {
     remote_port: u16,
 }
 
-/// The policies of this node's Machines.
 #[derive(Debug)]
 pub(crate) struct Policies {
     filters: ArcSwap<Filters>,

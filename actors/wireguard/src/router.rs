@@ -36,7 +36,6 @@ use crate::peers::{NodePeer, Peer};
 use crate::policies::{self, Filters, Policies};
 use crate::service_clients::ServiceClients;
 
-/// The port of DNS.
 const DNS_PORT: u16 = 53;
 
 /// The location of an address in a private network.
@@ -132,7 +131,6 @@ impl PacketRouter {
         self.0.peer_actors.update(all.collect()).await
     }
 
-    /// The supervisor of the peers' actors.
     pub fn supervisor(&self) -> &ActorRef<SupervisorMessage> {
         self.0.peer_actors.supervisor()
     }
@@ -290,7 +288,6 @@ impl PacketRouter {
         }
     }
 
-    /// Routes a packet of a Machine.
     pub fn route(&self, from: &Interface, packet: Packet<'_>) {
         if let Some(machine) = PrivateAddress::of(from.address) {
             self.0.outcomes.add(self.0.route_client_packet(machine, packet.bytes));

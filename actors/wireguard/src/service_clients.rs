@@ -26,11 +26,9 @@ const IPV4_ONLY_MS: u64 = 60_000;
 /// The number of IPv4 stand-ins for clients with the same port.
 const STAND_INS: u8 = 254;
 
-/// The clients of all Machines of this node.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceClients(Mutex<HashMap<(PrivateAddress, u16), PortClients>>);
 
-/// The clients of one port of a Machine.
 #[derive(Debug)]
 struct PortClients {
     /// By the address under which the Machine sees the client.

@@ -13,12 +13,10 @@ use skein_model::record::MachineRecord;
 use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
 use ulid::Ulid;
 
-/// The id of the app.
 pub(crate) const APP: AppId = AppId(Ulid(7));
 const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
 const CONFIG: ConfigHash = ConfigHash([1; 16]);
 
-/// The state of the cluster as a node knows it.
 pub(crate) struct ClusterState {
     pub(crate) snapshot: Snapshot,
     /// The gossip state of the first node, which has the Machine 0.

@@ -62,13 +62,11 @@ impl Verdict {
     }
 }
 
-/// Returns whether the build has this benchmark.
 fn has_benchmark(program: &Path, name: &str) -> anyhow::Result<bool> {
     let output = Command::new(program).args(["run", name, "1"]).output();
     Ok(output.with_context(|| format!("run {}", program.display()))?.status.success())
 }
 
-/// Returns the number of instructions of one repetition.
 fn instructions_per_run(program: &Path, benchmark: Benchmark, planted: bool) -> anyhow::Result<f64> {
     let (few, many) = (benchmark.repetitions(), benchmark.repetitions() * 3);
     let less = count(program, &benchmark.name(), few, planted)?;
@@ -86,7 +84,6 @@ fn count(program: &Path, benchmark: &str, times: u64, planted: bool) -> anyhow::
     parse_total(&stderr).with_context(|| format!("valgrind counted nothing:\n{stderr}"))
 }
 
-/// Returns the total from callgrind's output.
 fn parse_total(output: &str) -> Option<u64> {
     output.lines().find_map(|line| line.split_once("Collected :")?.1.trim().parse().ok())
 }

@@ -18,7 +18,6 @@ pub(crate) const TWO_HOPS: Program = Program { name: "nginx", start: start_two }
 /// tickets are enabled by default.
 pub(crate) const TLS: Program = Program { name: "nginx", start: start_with_tls };
 
-/// nginx as a proxy for datagrams.
 pub(crate) const DATAGRAMS: Program = Program { name: "nginx", start: start_for_datagrams };
 
 /// The module with which Debian's nginx forwards datagrams.

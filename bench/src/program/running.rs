@@ -15,14 +15,12 @@ use crate::{Args, process};
 /// The timeout until a program answers for the first time.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A program that can be measured.
 pub(crate) struct Program {
     pub(crate) name: &'static str,
     /// Starts the program in front of the app at the given address.
     pub(super) start: fn(&Args, SocketAddr) -> anyhow::Result<StartResult>,
 }
 
-/// The result of starting a program.
 pub(crate) enum StartResult {
     Running(Running),
     /// The program is not installed. The text says how to install it.

@@ -16,7 +16,6 @@ use super::{Program, Running, StartResult};
 use crate::app::REPLAY_REGION;
 use crate::{Args, LOAD_CORE, PROXY_CORE, process};
 
-/// One node with the app behind it.
 pub(crate) const ONE_HOP: Program =
     Program { name: "skein", start: |args, app| start_measured(args, app, &ONE_NODE) };
 /// One node whose clients use TLS.
@@ -57,10 +56,8 @@ pub(crate) const MACHINE_WITHOUT_NAMESPACES: Program =
 const FLY_TOML: &str = "app = \"bench\"\n[http_service]\ninternal_port = 8080\nauto_start_machines = false\n\
                         [http_service.concurrency]\ntype = \"requests\"\nsoft_limit = 1000\n";
 
-/// One node with an app that returns datagrams.
 pub(crate) const DATAGRAMS: Program = Program { name: "skein", start: start_datagrams };
 
-/// The configuration of the app that returns datagrams.
 const DATAGRAMS_TOML: &str = "app = \"bench\"\n[[services]]\nprotocol = \"udp\"\ninternal_port = 7\n\
                               [[services.ports]]\nport = 7\n";
 

@@ -9,7 +9,6 @@ use crate::report::{Better, Report, format_value};
 
 /// The interval between two measurements.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of measurements.
 const MAX_MEASUREMENTS: usize = 30;
 /// The memory is stable after this number of consecutive changes of at most 1 %.
 const STABLE_MEASUREMENTS: usize = 3;

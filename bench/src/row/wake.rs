@@ -24,7 +24,6 @@ const HOST: &str = "wake.localhost";
 /// The pause between the stop and the request. An edge reports its demand for Machines at most every 100 ms. After
 /// this pause it reports the request at once.
 const PAUSE: Duration = Duration::from_millis(300);
-/// The timeout of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Machine is stopped, so the request starts a process.

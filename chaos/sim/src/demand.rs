@@ -76,7 +76,6 @@ impl Demands {
 }
 
 impl StartWait {
-    /// Whether the request waits for this start.
     pub fn is_for(&self, key: DemandKey) -> bool {
         self.key == key
     }

@@ -38,7 +38,6 @@ pub struct Figure {
     pub false_suspicions: f64,
 }
 
-/// Measures one case.
 pub fn measure_case(nodes: u32, loss: f64, seed: &Seed) -> anyhow::Result<Figure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     let mut cluster = GossipCluster::new(nodes, Params::default(), seed);

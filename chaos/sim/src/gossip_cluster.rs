@@ -118,7 +118,6 @@ impl GossipCluster {
         &self.gossipers
     }
 
-    /// Returns the members that a node knows.
     pub fn members(&self, number: NodeNumber) -> Option<&Members> {
         self.gossipers.members(number)
     }
@@ -166,7 +165,6 @@ impl GossipCluster {
         self.process_registry_writes_and_gossip_changes();
     }
 
-    /// Runs the cluster for the given time.
     pub fn run(&mut self, time: Micros) {
         let end = self.now() + time;
         while self.step(end).is_some() {}

@@ -17,7 +17,6 @@ use crate::schedule::Micros;
 /// An event of one node. Events with an incarnation are ignored if the node has restarted since.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The node's periodic tick.
     Tick(NodeNumber, u64),
     /// The node evaluates its gossip state.
     Evaluate(NodeNumber, u64),
@@ -32,7 +31,6 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns the node that handles the event.
     pub fn node(&self) -> NodeNumber {
         match self {
             Self::Tick(node, _) | Self::Evaluate(node, _) => *node,

@@ -11,9 +11,7 @@ use skein_model::random::Seed;
 
 use crate::schedule::{MS, Micros};
 
-/// The number of aliases for apps.
 pub const APPS: u8 = 4;
-/// The number of aliases for Machines.
 pub const MACHINES: u8 = 250;
 /// The number of Machine aliases that random traces use.
 const ALIASES: usize = 24;
@@ -21,7 +19,6 @@ const ALIASES: usize = 24;
 /// The response of an app.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
-    /// A plain response.
     Plain,
     /// `fly-replay: region=`, with the region of the node with this number.
     Region(u8),
@@ -62,29 +59,22 @@ pub enum Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Input {
     Create {
-        /// The alias of the app.
         app: u8,
         /// The node that receives the API call.
         node: u8,
     },
     /// Creates a Machine.
     Deploy {
-        /// The alias of the Machine.
         machine: u8,
-        /// The alias of its app.
         app: u8,
-        /// The node that runs it.
         node: u8,
-        /// Its soft limit.
         soft: u8,
         /// The difference between its hard limit and its soft limit.
         room: u8,
         /// Its autostart and autostop settings.
         auto: Auto,
     },
-    /// Changes a Machine.
     Machine {
-        /// The alias of the Machine.
         machine: u8,
         change: Change,
     },
@@ -92,7 +82,6 @@ pub enum Input {
     Request {
         /// The node whose edge receives them.
         edge: u8,
-        /// The alias of the app.
         app: u8,
         /// Whether the method is POST. Otherwise it is GET.
         post: bool,
@@ -108,7 +97,6 @@ pub enum Input {
         /// The node whose edge receives the first request.
         edge: u8,
         edges: u8,
-        /// The alias of the app.
         app: u8,
         /// The number of requests.
         count: u8,
@@ -123,10 +111,13 @@ pub enum Input {
         /// Whether the node is draining from now on.
         on: bool,
     },
-    /// Kills a node's process.
-    Kill { node: u8 },
+    Kill {
+        node: u8,
+    },
     /// Starts a dead node.
-    Restart { node: u8 },
+    Restart {
+        node: u8,
+    },
     /// Pauses or resumes a node's process.
     Pause {
         node: u8,
@@ -164,7 +155,6 @@ pub enum Input {
     Heal,
     /// Makes a worker report a fixed load for all its Machines, or the true load again.
     FalseLoad {
-        /// The worker's node.
         node: u8,
         /// The load to report, or `None` for the true load.
         load: Option<u8>,

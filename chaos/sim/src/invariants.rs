@@ -79,7 +79,6 @@ pub struct KnownMachine {
     /// Whether the request must not go to this Machine: an earlier attempt was refused or failed there, or
     /// the app asked for another Machine.
     pub excluded: bool,
-    /// Whether the Machine's node counts as alive.
     pub alive: bool,
     pub suspect: bool,
     /// Whether the edge has ejected the Machine, because it accepts no connections or does not respond.
@@ -92,7 +91,6 @@ pub struct KnownMachine {
     pub rtt: Duration,
     /// The load that the edge estimates.
     pub load: u32,
-    /// The soft limit.
     pub soft: u32,
     /// The hard limit. `None` means that there is no limit.
     pub hard: Option<u32>,

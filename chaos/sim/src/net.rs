@@ -39,11 +39,9 @@ pub enum Class {
 /// Traffic totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traffic {
-    /// Messages sent.
     pub messages: u64,
     /// Bytes sent.
     pub bytes: u64,
-    /// Messages lost.
     pub lost: u64,
 }
 

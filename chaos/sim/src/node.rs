@@ -55,7 +55,6 @@ pub(crate) struct Machine {
     pub(crate) healthy: bool,
     /// Whether it is cordoned and gets no new requests.
     pub(crate) cordoned: bool,
-    /// Its concurrency slots.
     pub(crate) slots: Arc<Slots>,
     /// Whether a slot was released while an edge was waiting, and no edge has been notified yet.
     pub(crate) freed: Arc<AtomicBool>,
@@ -118,7 +117,6 @@ pub(crate) fn config(soft: u32, hard: u32, auto: Auto) -> MachineConfig {
     MachineConfig { image: "skein/hello".to_owned(), services: vec![service], ..MachineConfig::default() }
 }
 
-/// A request that a Machine serves.
 #[derive(Debug)]
 pub(crate) struct ServedRequest {
     /// The edge, the request's number at that edge, and the number of the attempt.
@@ -133,10 +131,8 @@ pub(crate) struct ServedRequest {
     pub(crate) not_before: Micros,
 }
 
-/// A request that this node relays for an edge.
 #[derive(Debug)]
 pub(crate) struct RelayedRequest {
-    /// The edge that sent the request.
     pub(crate) edge: NodeNumber,
     /// The node that receives the request.
     pub(crate) to: NodeNumber,
@@ -152,13 +148,11 @@ pub(crate) struct RelayedRequest {
 /// An attempt to deliver a request of this node's edge.
 #[derive(Debug)]
 pub(crate) struct Attempt {
-    /// The number of the attempt within the request.
     pub(crate) number: u32,
     /// The node that runs the Machine.
     pub(crate) target: NodeNumber,
     /// The next hop: the target node, or the node that relays the request.
     pub(crate) node: NodeNumber,
-    /// Whether the worker has admitted the request.
     pub(crate) admitted: bool,
     /// Whether the request was sent. Otherwise it waits for a connection.
     pub(crate) sent: bool,
@@ -169,13 +163,10 @@ pub(crate) struct Attempt {
 /// A request that this node's edge has accepted and that has not ended.
 #[derive(Debug)]
 pub(crate) struct OpenRequest {
-    /// Its routing state.
     pub(crate) routing: RoutedRequest,
-    /// The attempt in progress.
     pub(crate) attempt: Option<Attempt>,
     /// The message that opens the request at the worker.
     pub(crate) open: Option<Preamble>,
-    /// The start time of the attempt.
     pub(crate) attempt_start: Micros,
 }
 
@@ -258,7 +249,6 @@ pub(crate) struct Node {
     pub(crate) region: RegionCode,
     /// The number of its current incarnation, or `None` while the node is dead.
     pub(crate) incarnation: Option<u64>,
-    /// Whether the node's process is paused.
     pub(crate) paused: bool,
     /// The time when the process last started or resumed.
     pub(crate) resumed: Micros,
@@ -305,7 +295,6 @@ pub(crate) struct Node {
     pub(crate) estimates: Rc<RefCell<Estimates>>,
     /// The retry budget of each app at this edge.
     pub(crate) budgets: Rc<RefCell<BTreeMap<AppId, RetryBudget>>>,
-    /// The requests that its Machines serve, by number.
     pub(crate) served_requests: BTreeMap<u64, ServedRequest>,
     /// The requests that it relays for edges, by request and attempt.
     pub(crate) relayed: BTreeMap<(u64, u32), RelayedRequest>,

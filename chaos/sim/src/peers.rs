@@ -32,7 +32,6 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Sets the time.
     pub fn set(&self, now: Micros) {
         self.now.store(now, Ordering::Relaxed);
     }
@@ -74,7 +73,6 @@ impl Peer {
         self.clock.instant(self.clock.now())
     }
 
-    /// Records that a packet from the peer arrived.
     pub fn record_packet(&self) {
         self.detector.record_message(self.now());
         self.connected.store(true, Ordering::Relaxed);
@@ -110,7 +108,6 @@ impl Peer {
         self.detector.relay_started(self.now());
     }
 
-    /// Records whether that request reached the peer.
     pub fn record_relay_end(&self, reached: bool) {
         self.detector.relay_ended(self.now(), reached);
     }

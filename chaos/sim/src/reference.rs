@@ -97,7 +97,6 @@ pub struct Reference {
     started: Vec<(MachineId, Micros)>,
     /// The number of times that each attempt was relayed, by request and attempt.
     relayed: BTreeMap<(u64, u32), u32>,
-    /// The queues of all edges.
     pub queues: queue::Queues,
     reservations: BTreeMap<MachineId, reservations::Reservations>,
     /// The requests and retries of each edge, for the retry budgets.
@@ -110,7 +109,6 @@ impl Reference {
         Self { bounds, ..Self::default() }
     }
 
-    /// Sets the state of a node.
     pub fn set_node(&mut self, now: Micros, node: NodeNumber, status: NodeStatus) {
         self.nodes.entry(node).or_default().set(now, status);
     }
@@ -147,7 +145,6 @@ impl Reference {
         }
     }
 
-    /// Sets the state of a Machine.
     pub fn set_machine(&mut self, now: Micros, machine: MachineId, status: Status) {
         if let Some(tracked) = self.machines.get_mut(&machine) {
             tracked.status.set(now, status);
@@ -177,7 +174,6 @@ impl Reference {
         tracked.in_flight
     }
 
-    /// Records that a Machine has finished a request.
     pub fn record_request_end(&mut self, now: Micros, machine: MachineId) {
         if let Some(tracked) = self.machines.get_mut(&machine) {
             tracked.in_flight = tracked.in_flight.saturating_sub(1);

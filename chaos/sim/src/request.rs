@@ -46,7 +46,6 @@ pub const PORT: u16 = 80;
 pub struct ClientRequest {
     /// Its number, unique in the run.
     pub id: u64,
-    /// The app that the client addresses.
     pub app: AppId,
     /// Whether the method is POST. Otherwise it is GET.
     pub post: bool,
@@ -74,7 +73,6 @@ pub enum End {
 pub enum Next {
     /// Send it to a Machine.
     Attempt(Box<AttemptTarget>),
-    /// Wait in the queue.
     Wait,
     End(End),
 }
@@ -120,13 +118,11 @@ pub enum Action {
 pub struct Failed {
     /// The Machine that the attempt addressed.
     pub machine: MachineId,
-    /// The node that runs the Machine.
     pub node: NodeNumber,
     /// The node that relayed the attempt, if any.
     pub via: Option<NodeNumber>,
     /// The start time of the attempt.
     pub at: Micros,
-    /// The kind of failure.
     pub failure: Failure,
 }
 
@@ -337,7 +333,6 @@ impl RoutedRequest {
         self.routing.as_ref()?.place()
     }
 
-    /// Whether it waits for a Machine to start.
     pub fn awaits_start(&self) -> bool {
         self.routing.as_ref().is_some_and(|routing| routing.awaited_start().is_some())
     }
@@ -518,7 +513,6 @@ impl EdgeRecorder {
 }
 
 impl Edge {
-    /// Returns the edge's load estimate for a Machine.
     pub(crate) fn estimate(&self, machine: MachineId) -> Arc<Estimate> {
         Arc::clone(self.estimates.borrow_mut().get_or_create(machine))
     }

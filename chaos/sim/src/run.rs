@@ -53,7 +53,6 @@ impl Plan {
         command
     }
 
-    /// Returns the full trace of the seed.
     pub fn full_trace(&self) -> Trace {
         generate(&Seed::new(self.seed), self.seed, self.nodes, self.steps)
     }

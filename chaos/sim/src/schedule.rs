@@ -12,7 +12,6 @@ pub type Micros = u64;
 
 /// One millisecond.
 pub const MS: Micros = 1_000;
-/// One second.
 pub const SECOND: Micros = 1_000_000;
 
 /// Converts a duration to microseconds, up to the largest value that the clock can hold.

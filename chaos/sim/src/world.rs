@@ -107,18 +107,14 @@ impl Setup {
 /// The totals of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Requests received.
     pub requests: u64,
     pub answered: u64,
     /// Requests that failed. The reference model verifies the cause of each failure.
     pub failed: u64,
     /// Requests whose edge was killed.
     pub orphaned: u64,
-    /// Machines started by autostart.
     pub started: u64,
-    /// Machines stopped by autostop.
     pub stopped: u64,
-    /// Requests that waited for capacity.
     pub waited: u64,
     /// Routing decisions checked.
     pub decisions: u64,
@@ -142,7 +138,6 @@ pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 /// The registry leader that a majority of the voters follows after all faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FollowedLeader {
-    /// The leader's node and its Raft term.
     node_and_term: (NodeNumber, u64),
     /// The time since which a majority of the voters has followed the leader.
     since: Micros,

@@ -8,7 +8,6 @@ use crate::verdict::{Finding, Outcome, failure_lines, seconds};
 
 const STYLE: &str = include_str!("style.css");
 
-/// Returns the runs as an HTML page.
 pub fn html(runs: &[RunRecord]) -> String {
     let title = match runs {
         [run] => run.title.clone(),

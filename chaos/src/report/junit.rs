@@ -5,7 +5,6 @@ use maud::{Markup, PreEscaped, html};
 use crate::record::RunRecord;
 use crate::verdict::Finding;
 
-/// Returns the runs as JUnit XML.
 pub fn junit(runs: &[RunRecord]) -> String {
     let all = || runs.iter().flat_map(findings);
     let document = html! {

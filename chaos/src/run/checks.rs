@@ -16,7 +16,6 @@ use super::{Context, RunError, registry, writes};
 use crate::record::Writes;
 use crate::scenario::{Load, Scenario};
 
-/// The timeout of a call.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Compares the writes that each app executed with those that it acknowledged. Returns the sum of all apps, or `None`

@@ -76,9 +76,7 @@ struct RequestTemplate {
 
 /// Why a request has no complete answer.
 enum Broken {
-    /// The connection broke.
     Connection(String),
-    /// The answer is too large.
     TooLarge,
 }
 

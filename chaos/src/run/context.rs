@@ -14,9 +14,7 @@ use crate::scenario::Scenario;
 #[derive(Clone)]
 pub struct RunOptions {
     pub scenario: String,
-    /// The seed of the random numbers.
     pub seed: u64,
-    /// The command that repeats the run.
     pub repeat: String,
     /// Runs the commands of the scenario.
     pub runner: Runner,

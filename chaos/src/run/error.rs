@@ -9,7 +9,6 @@ use skein_model::{AppName, NodeName, RegionCode};
 /// The reasons why a scenario can't be run on a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The cluster has no app of this name.
     #[error("the cluster has no app {app}, to which the scenario sends requests")]
     NoApp { app: AppName },
     /// The app serves no HTTP on port 80.
@@ -17,10 +16,8 @@ pub enum RunError {
         "app {app} has no Machine that serves HTTP on port 80, so the scenario can't send requests to it"
     )]
     NoService { app: AppName },
-    /// The app that a load calls has no Machine in the region.
     #[error("app {app} has no Machine in {region}, which a load of the scenario calls")]
     NoCalledMachine { app: AppName, region: RegionCode },
-    /// The log of a node could not be read.
     #[error("read {}: {cause}", path.display())]
     Log { path: PathBuf, cause: io::Error },
     /// A call of the API failed.
@@ -29,7 +26,6 @@ pub enum RunError {
     /// The memory and the open files of a node could not be read.
     #[error("read the resources of {node} below /proc: {cause}")]
     Resources { node: NodeName, cause: io::Error },
-    /// A client could not be set up.
     #[error("set up the clients of the load: {0}")]
     Client(String),
 }

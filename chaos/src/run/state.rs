@@ -32,7 +32,6 @@ pub(super) struct RunState {
     most_lost_nodes: Option<u32>,
     lost_nodes: LostNodes,
     hard_limits: BTreeMap<MachineId, Option<u32>>,
-    /// The apps that get requests.
     apps: Vec<AppName>,
     /// The answers of their Machines in each second, by region.
     answers: BTreeMap<String, Vec<u64>>,

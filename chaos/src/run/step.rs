@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::scenario::{Command, Step};
 
-/// The timeout for the list of Machines.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a command of `skein`, given as words, until it ends or is cancelled. It may block the thread. `deploy APP`

@@ -15,9 +15,7 @@ use super::RunError;
 use super::client::{Endpoint, tls};
 use crate::scenario::{CalledMachine, Load};
 
-/// The timeout of a call.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The image of the sample app.
 const SAMPLE_IMAGE: &str = "skein/hello";
 
 /// What a run needs to know about the apps of its loads.

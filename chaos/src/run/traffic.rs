@@ -59,7 +59,6 @@ pub(super) struct FailureRef {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Explained {
     pub(super) lines: Vec<String>,
-    /// The code in the record.
     pub(super) code: Option<String>,
     /// Whether the edge that had the record may be gone.
     pub(super) edge_is_lost: bool,

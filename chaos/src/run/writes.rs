@@ -17,7 +17,6 @@ use crate::scenario::Load;
 const PATH: &str = "/writes";
 /// How long a Machine is asked again after all faults are healed.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout of one question.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two questions to a Machine.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -31,9 +31,6 @@ pub struct MissingRegions {
 }
 
 /// Checks that a cluster with `nodes` has the nodes that the scenario needs. More nodes are allowed.
-///
-/// # Errors
-/// [`MissingRegions`].
 pub fn fits(scenario: &Scenario, nodes: &[NodeSpec]) -> Result<(), MissingRegions> {
     let is_there = |needed: &NodeSpec| nodes.iter().any(|node| node.name == needed.name);
     if scenario.cluster.nodes.iter().all(is_there) {

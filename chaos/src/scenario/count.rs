@@ -38,7 +38,6 @@ impl fmt::Display for Counted {
     }
 }
 
-/// Reads an `[[expect.count]]`.
 pub(super) fn read(fields: &mut Table<'_, '_>) -> Option<ExpectedCount> {
     let metric = fields.optional("metric", value::sentence);
     let log = fields.optional("log", value::sentence);

@@ -105,7 +105,6 @@ const BUILTINS: &[Builtin] = builtins! {
     ;
 };
 
-/// The file's name without its number.
 const fn short_name(file: &'static str) -> &'static str {
     let (_, name) = file.split_at(3);
     name

@@ -10,7 +10,6 @@ const MACHINE_VERBS: [&str; 7] = ["start", "stop", "suspend", "restart", "cordon
 /// How often a command can be run at the same time.
 const MOST_TIMES: u32 = 500;
 
-/// Reads a `[[step]]`.
 pub(super) fn read(fields: &mut Table<'_, '_>) -> Option<Step> {
     let at = fields.required("at", "when it is run, for example \"5s\"", value::duration);
     let command =

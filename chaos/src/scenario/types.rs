@@ -21,7 +21,6 @@ pub struct Scenario {
     pub title: String,
     /// A longer description.
     pub text: Option<String>,
-    /// The cluster that the scenario needs.
     pub cluster: ClusterSpec,
     /// The apps to deploy. Empty means the sample app, with a Machine for each node.
     pub apps: Vec<AppSpec>,
@@ -148,7 +147,6 @@ pub struct Load {
     pub method: String,
     /// The path, with its query.
     pub path: String,
-    /// Additional headers.
     pub headers: BTreeMap<String, String>,
     pub body: String,
     /// A text that the body of a successful answer has to contain. Empty if any body is accepted.

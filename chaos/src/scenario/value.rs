@@ -114,7 +114,6 @@ pub(super) fn region(value: &Node) -> Result<RegionCode, String> {
     Regions::default().find(&name).map(|region| region.code).map_err(|error| error.to_string())
 }
 
-/// A table of texts.
 pub(super) fn texts(value: &Node) -> Result<BTreeMap<String, String>, String> {
     let Value::Table(table) = &value.value else {
         return Err(format!("is {}, and a table is needed, such as {{ name = \"value\" }}", kind(value)));

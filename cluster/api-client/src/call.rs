@@ -46,7 +46,6 @@ pub struct Call<T> {
 }
 
 impl<T> Call<T> {
-    /// The path and the query.
     pub fn path(&self) -> &str {
         &self.exchange.call.path
     }

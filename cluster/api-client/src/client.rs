@@ -39,7 +39,6 @@ pub type ByteStream = TokioIo<Upgraded>;
 pub struct Target {
     /// The base URL, such as `http://host:port`, without a trailing slash.
     pub url: String,
-    /// The API token.
     pub token: String,
 }
 
@@ -114,17 +113,14 @@ impl Client {
         self.send(Method::GET, path, b"").json()
     }
 
-    /// Sends a POST request.
     pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Call<T> {
         self.send(Method::POST, path, &json(body)).json()
     }
 
-    /// Sends a PUT request.
     pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Call<T> {
         self.send(Method::PUT, path, &json(body)).json()
     }
 
-    /// Sends a DELETE request.
     pub fn delete<T: DeserializeOwned>(&self, path: &str) -> Call<T> {
         self.send(Method::DELETE, path, b"").json()
     }

@@ -119,7 +119,6 @@ pub enum TransportError {
     /// The connection broke.
     #[error(transparent)]
     Broken(#[from] hyper::Error),
-    /// The URL is invalid.
     #[error(transparent)]
     Url(#[from] http::Error),
     /// The request timed out.

@@ -77,7 +77,6 @@ pub struct Wait<'a> {
 }
 
 impl Client {
-    /// Lists the apps of an organization.
     pub fn apps(&self, org: &OrgSlug) -> Call<AppList> {
         self.get(&path!("/v1/apps?org_slug={}", org))
     }
@@ -87,7 +86,6 @@ impl Client {
         self.post("/v1/apps", request)
     }
 
-    /// Returns an app.
     pub fn app(&self, app: &AppName) -> Call<AppJson> {
         self.get(&path!("/v1/apps/{}", app))
     }
@@ -157,7 +155,6 @@ impl Client {
         self.get(&path!("/v1/apps/{}/certificates?limit=500&cursor={}", app, cursor))
     }
 
-    /// Returns a host name with its certificates.
     pub fn certificate(&self, app: &AppName, host: &str) -> Call<CertificateDetail> {
         self.get(&path!("/v1/apps/{}/certificates/{}", app, host))
     }
@@ -182,12 +179,10 @@ impl Client {
         self.delete(&path!("/v1/apps/{}/certificates/{}/{}", app, host, source))
     }
 
-    /// Removes a host name with all its certificates.
     pub fn remove_hostname(&self, app: &AppName, host: &str) -> Call<()> {
         self.send(Method::DELETE, &path!("/v1/apps/{}/certificates/{}", app, host), b"").done()
     }
 
-    /// Lists the secrets of an app.
     pub fn secrets(&self, app: &AppName) -> Call<SecretList> {
         self.get(&path!("/v1/apps/{}/secrets", app))
     }
@@ -197,7 +192,6 @@ impl Client {
         self.send(Method::POST, &path!("/v1/apps/{}/secrets", app), &json(request)).done()
     }
 
-    /// Sets one secret.
     pub fn set_secret(&self, app: &AppName, name: &str, request: &SetSecret) -> Call<()> {
         self.send(Method::POST, &path!("/v1/apps/{}/secrets/{}", app, name), &json(request)).done()
     }
@@ -212,32 +206,26 @@ impl Client {
         self.post(&path!("/v1/apps/{}/network_policies", app), policy)
     }
 
-    /// Removes a network policy.
     pub fn remove_policy(&self, app: &AppName, id: PolicyId) -> Call<()> {
         self.send(Method::DELETE, &path!("/v1/apps/{}/network_policies/{}", app, id), b"").done()
     }
 
-    /// Lists the volumes of an app.
     pub fn volumes(&self, app: &AppName) -> Call<Vec<VolumeJson>> {
         self.get(&path!("/v1/apps/{}/volumes", app))
     }
 
-    /// Returns a volume.
     pub fn volume(&self, app: &AppName, id: &VolumeId) -> Call<VolumeJson> {
         self.get(&path!("/v1/apps/{}/volumes/{}", app, id))
     }
 
-    /// Destroys a volume with its files.
     pub fn destroy_volume(&self, app: &AppName, id: &VolumeId) -> Call<()> {
         self.send(Method::DELETE, &path!("/v1/apps/{}/volumes/{}", app, id), b"").done()
     }
 
-    /// Lists the snapshots of a volume.
     pub fn volume_snapshots(&self, app: &AppName, id: &VolumeId) -> Call<Vec<VolumeSnapshotJson>> {
         self.get(&path!("/v1/apps/{}/volumes/{}/snapshots", app, id))
     }
 
-    /// Takes a snapshot of a volume.
     pub fn create_volume_snapshot(&self, app: &AppName, id: &VolumeId) -> Call<VolumeSnapshotJson> {
         self.send(Method::POST, &path!("/v1/apps/{}/volumes/{}/snapshots", app, id), EMPTY).json()
     }
@@ -249,7 +237,6 @@ impl Client {
         self.with_extra_time(extra).post(&path!("/v1/apps/{}/volumes", app), request)
     }
 
-    /// Lists the Machines of an app.
     pub fn machines(&self, app: &AppName) -> Call<MachineList> {
         self.send(Method::GET, &path!("/v1/apps/{}/machines", app), b"").read(|response| {
             let names =

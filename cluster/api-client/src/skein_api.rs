@@ -27,12 +27,10 @@ use crate::error::CallError;
 use crate::path;
 
 impl Client {
-    /// Returns the status of the node that answers.
     pub fn status(&self) -> Call<StatusJson> {
         self.get("/skein/v1/status")
     }
 
-    /// Returns the certificate authority for apps.
     pub fn authority(&self) -> Call<AuthorityJson> {
         self.get("/skein/v1/authority")
     }
@@ -153,7 +151,6 @@ impl Client {
         self.get("/skein/v1/orgs")
     }
 
-    /// Creates an organization.
     pub fn create_org(&self, request: &CreateOrg) -> Call<OrgJson> {
         self.post("/skein/v1/orgs", request)
     }
@@ -237,7 +234,6 @@ impl Client {
         self.post("/skein/v1/join_tokens", request)
     }
 
-    /// Revokes a join token.
     pub fn revoke_join_token(&self, id: TokenId) -> Call<()> {
         self.send(Method::DELETE, &path!("/skein/v1/join_tokens/{}", id), b"").done()
     }
@@ -301,18 +297,12 @@ impl Client {
     }
 
     /// Opens the stream of server-sent events about the cluster's activity.
-    ///
-    /// # Errors
-    /// [`CallError`].
     pub async fn events(&self) -> Result<Incoming, CallError> {
         self.open("/skein/v1/events").await
     }
 
     /// Connects to a port on an app's private network. Also returns whether the stream is framed, which nodes of
     /// earlier releases can't do.
-    ///
-    /// # Errors
-    /// [`CallError`].
     pub async fn connect(
         &self,
         app: &AppName,
@@ -325,9 +315,6 @@ impl Client {
     }
 
     /// Runs a command with a terminal in a Machine; a shell if `command` is empty.
-    ///
-    /// # Errors
-    /// [`CallError`].
     pub async fn terminal(&self, machine: MachineId, command: &[String]) -> Result<ByteStream, CallError> {
         let query: Vec<String> = command.iter().map(|word| path!("command={}", word)).collect();
         let path = path!("/skein/v1/machines/{}/terminal?", machine) + &query.join("&");

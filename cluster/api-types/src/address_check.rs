@@ -56,9 +56,6 @@ pub enum AddressMismatch {
 
 /// Checks that a Flycast address works for at least one port of an app with these configurations: the proxy
 /// serves only TCP there. An app without ports passes.
-///
-/// # Errors
-/// [`AddressMismatch::Flycast`].
 pub fn check_ports_for_flycast_address<'a>(
     configs: impl IntoIterator<Item = &'a MachineConfig>,
 ) -> Result<(), AddressMismatch> {
@@ -95,9 +92,6 @@ fn classify_ports<'a>(configs: impl IntoIterator<Item = &'a MachineConfig>) -> (
 
 /// Checks that a shared address works for at least one port of an app with these configurations. An app without
 /// ports passes, since its ports may be configured later.
-///
-/// # Errors
-/// [`AddressMismatch::Shared`].
 pub fn check_ports_for_shared_address<'a>(
     configs: impl IntoIterator<Item = &'a MachineConfig>,
 ) -> Result<(), AddressMismatch> {
@@ -109,9 +103,6 @@ pub fn check_ports_for_shared_address<'a>(
 
 /// Checks that every port of an app can be reached at an address of these kinds, and that a shared address among
 /// them works for at least one port. An app without addresses passes.
-///
-/// # Errors
-/// [`AddressMismatch`].
 pub fn check<'a>(
     kinds: &[AddressKind],
     configs: impl IntoIterator<Item = &'a MachineConfig> + Clone,

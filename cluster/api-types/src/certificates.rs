@@ -84,7 +84,6 @@ pub struct CertificateDetail {
     pub rate_limited_until: Option<String>,
     pub validation: Validation,
     pub validation_errors: Vec<ValidationError>,
-    /// A warning for the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

@@ -23,7 +23,6 @@ pub struct EventJson {
     pub at_ms: u64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub regions: Rows<RegionCode, RegionRow>,
-    /// The nodes by number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: Rows<NodeNumber, NodeRow>,
     /// The apps that the caller can see.

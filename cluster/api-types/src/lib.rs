@@ -67,15 +67,12 @@ pub struct RunningNodeJson {
     pub region: RegionCode,
     /// The id of the node's process.
     pub pid: u32,
-    /// The address of the node's API.
     pub api: String,
-    /// The address of the node's metrics.
     pub metrics: String,
     /// The address of the node's DNS server; `null` in the files of older versions.
     pub dns: Option<String>,
     /// The address of the node's WireGuard gateway; `null` in the files of older versions.
     pub wireguard: Option<String>,
-    /// The node's data directory.
     pub data_dir: PathBuf,
 }
 
@@ -108,7 +105,6 @@ pub struct NodeJson {
     /// problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// The number of Machines on the node.
     pub machines: usize,
     /// The round trip from the answering node, in milliseconds.
     pub rtt_ms: f64,
@@ -135,13 +131,10 @@ pub struct StatusJson {
     /// The isolation of Machines: `netns` or `portable`.
     pub isolation: String,
     pub version: String,
-    /// The version of the node's snapshot.
     pub snapshot: u64,
     /// The index of the last registry entry that the node applied.
     pub applied: u64,
-    /// The leader of the registry.
     pub leader: Option<NodeNumber>,
-    /// The voters of the registry.
     pub voters: Vec<NodeNumber>,
     /// Whether the request was made with the operator's token.
     #[serde(default)]
@@ -278,7 +271,6 @@ pub struct CreateOrg {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CrossNetworkReplays {
-    /// Whether such replays are allowed.
     pub allow_all_cross_network_replays: bool,
 }
 
@@ -365,7 +357,6 @@ pub struct LinkJson {
 pub struct SnapshotJson {
     /// The time in milliseconds since 1970.
     pub taken_ms: u64,
-    /// The responses by path.
     pub responses: BTreeMap<String, Value>,
     /// The paths that could not be read, for example because a node did not answer.
     #[serde(default)]

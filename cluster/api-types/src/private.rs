@@ -12,7 +12,6 @@ pub struct NetworkJson {
     pub name: NetworkName,
     /// The network's address prefix, for example `fdaa:0:1::/48`.
     pub prefix: String,
-    /// The apps on the network, by name.
     pub apps: Vec<AppName>,
     /// The number of WireGuard peers on the network.
     pub peers: usize,

@@ -42,7 +42,6 @@ pub struct SpanJson {
     /// The message of the error status, or `null` if there was no error.
     pub error: Option<String>,
     pub attributes: BTreeMap<String, Value>,
-    /// The events during the span.
     #[serde(default)]
     pub events: Vec<EventJson>,
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skein_model::{MachineId, NodeName, RegionCode, SnapshotId, VolumeId, VolumeName};
 
-/// The timeout for copying a volume.
 pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// A volume. The members that depend on its node are absent after that node was removed.

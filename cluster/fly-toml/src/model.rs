@@ -63,7 +63,6 @@ pub struct AppConfig {
 /// `[build]`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Build {
-    /// The image that Machines run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
     /// All other keys as JSON, for example `dockerfile`.

@@ -10,11 +10,9 @@ use crate::model::TlsOptions;
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub enum Setting<'a> {
-    /// The name of the app.
     App(&'a str),
     /// `primary_region`.
     Region(&'a str),
-    /// The name of a process group.
     ProcessGroup(&'a str),
     /// `image` of `[build]`.
     Image(&'a str),
@@ -43,7 +41,6 @@ pub enum Setting<'a> {
     KeptIn {
         /// The section, under the name that [`Self::Kept`] has for it.
         section: &'static str,
-        /// The key in the table.
         key: &'static str,
     },
     /// A key of an older version of `fly.toml` that is kept in this section.

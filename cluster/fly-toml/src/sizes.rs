@@ -42,7 +42,6 @@ const TABLE: [(&str, &str, u32, Option<&str>); 18] = [
     ("a10",             PERFORMANCE, 8,  Some("a10")),
 ];
 
-/// All presets.
 pub(crate) fn presets() -> impl Iterator<Item = Preset> {
     TABLE.iter().map(|&(name, cpu_kind, cpus, gpu_kind)| {
         let per_cpu = match (cpu_kind, gpu_kind) {

@@ -164,7 +164,6 @@ impl<'a> Item<'a> {
         value
     }
 
-    /// A list of strings.
     pub(crate) fn strings(&self, what: &str, report: &mut Report<'_>) -> Option<Vec<String>> {
         // Every item is read before the first `None` ends the list, so that each mistake is reported.
         let items: Vec<_> =

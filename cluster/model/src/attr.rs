@@ -12,7 +12,6 @@ macro_rules! keys {
 keys! {
     APP = "skein.app.name";
     MACHINE = "skein.machine.id";
-    /// A region code.
     REGION = "skein.region";
     NODE = "skein.node.name";
     /// The request's id (`Fly-Request-Id`).

@@ -18,7 +18,6 @@ pub const MAX_LENGTH: usize = 16 << 20;
 /// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The input is empty.
     #[error("empty message")]
     Empty,
     /// The bytes have a version that this program cannot read.
@@ -113,7 +112,6 @@ pub fn decode_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
 
 /// A type whose values are stored or sent on their own, not only as part of another value.
 pub trait Encoded: Sized + 'static {
-    /// The format of the type.
     const FORMAT: Format<Self>;
 }
 

@@ -205,7 +205,6 @@ impl SnapshotId {
         Self(format!("vs_{}{node}", folder_name(unix_ms, rng)).into())
     }
 
-    /// The node that stores the snapshot.
     pub fn node(&self) -> NodeNumber {
         // Parsing has checked that the id ends with a number.
         NodeNumber(
@@ -215,7 +214,6 @@ impl SnapshotId {
 }
 
 impl NetworkName {
-    /// The network of an app that names none.
     pub fn default_network() -> Self {
         Self("default".into())
     }

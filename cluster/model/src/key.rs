@@ -58,9 +58,7 @@ pub struct NodeRecord {
     pub number: NodeNumber,
     pub name: NodeName,
     pub region: RegionCode,
-    /// The address of the node's backhaul.
     pub backhaul: SocketAddr,
-    /// The address of the node's API.
     pub api: SocketAddr,
     /// Whether the node is draining: it admits no new requests and finishes those in flight.
     pub draining: bool,

@@ -37,11 +37,9 @@ impl Limits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoadClass {
-    /// Below the soft limit.
     BelowSoft,
     /// At or above the soft limit, and below the hard limit.
     SoftToHard,
-    /// At the hard limit.
     AtHard,
 }
 

@@ -127,7 +127,6 @@ pub struct Guest {
     /// `shared` or `performance`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_kind: Option<String>,
-    /// Number of CPU cores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus: Option<u32>,
     /// Memory in MiB.
@@ -202,7 +201,6 @@ pub struct Service {
     /// number applies to every region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_machines_running: Option<u32>,
-    /// Concurrency limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub concurrency: Option<Concurrency>,
     /// Service checks. They affect routing.
@@ -244,7 +242,6 @@ pub struct Check {
     /// `http` or `https`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
-    /// Request headers of the probe.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "null_default")]
     pub headers: Vec<CheckHeader>,
     /// The expected name in the certificate of an HTTPS server.
@@ -370,9 +367,7 @@ pub struct MachineJson {
 /// `ImageRef` in the API reference.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ImageRef {
-    /// Registry host.
     pub registry: String,
-    /// Repository path.
     pub repository: String,
     pub tag: String,
     /// Digest, or an empty string if unknown.

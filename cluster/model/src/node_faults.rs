@@ -19,11 +19,9 @@ const MAX_DELAY_MS: u64 = 3600 * 1000;
 pub struct NodeFaults {
     /// How many milliseconds the node's wall clock is ahead; negative if it is behind.
     pub clock_ahead_ms: i64,
-    /// The disk with the node's databases.
     pub disk: DiskFaults,
     /// The upstream DNS servers, which the node asks for public names.
     pub dns: DnsFaults,
-    /// The faults of Machines on this node.
     pub machines: BTreeMap<MachineId, MachineFaults>,
     /// The host names for which the node's edge presents an expired certificate, in lower case.
     pub expired_certificates: BTreeSet<String>,
@@ -51,7 +49,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DiskFaults {
-    /// Whether the disk counts as full.
     pub full: bool,
     /// How much longer each write takes until it is durable, in milliseconds.
     pub delay_ms: u64,
@@ -73,7 +70,6 @@ pub struct DnsFaults {
 pub struct MachineFaults {
     /// The share of the time during which the Machine's processes are stopped, from 0 to 1.
     pub stopped: f64,
-    /// Whether all health checks of the Machine fail.
     pub checks_fail: bool,
 }
 

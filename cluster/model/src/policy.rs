@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{AppId, MachineId, PolicyId};
 
-/// The maximum number of policies of an app.
 pub const MAX_POLICIES: usize = 100;
 /// The maximum number of ranges of ports in a policy, over all its rules.
 pub const MAX_PORT_RANGES: usize = 1_000;
@@ -112,14 +111,10 @@ pub enum InvalidPolicy {
     #[error("rules is empty; a policy without rules changes nothing")]
     NoRules,
     #[error("rules[{rule}]: port 0 does not exist; ports are 1 to 65535")]
-    PortZero {
-        /// The index of the rule.
-        rule: usize,
-    },
+    PortZero { rule: usize },
     /// A range ends before it begins.
     #[error("rules[{rule}]: the range {first}-{last} is empty; its first port is above its last")]
     ReversedRange {
-        /// The index of the rule.
         rule: usize,
         /// The first port.
         first: u16,
@@ -182,7 +177,6 @@ impl NetworkPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RuleRef {
     pub policy: PolicyId,
-    /// The index of the rule.
     pub rule: usize,
 }
 
@@ -191,7 +185,6 @@ pub struct RuleRef {
 pub enum PolicyDecision {
     /// No rule applies to the direction.
     Open,
-    /// This rule allows the port.
     Allowed(RuleRef),
     /// This rule, the first for the direction, closes it, and no rule allows the port.
     Denied(RuleRef),
@@ -271,7 +264,6 @@ impl PacketFilter {
         (!is_open).then_some(closed.closed_by)
     }
 
-    /// The rules that close a direction.
     pub fn closing_rules(&self) -> impl Iterator<Item = (Direction, RuleRef)> {
         let closed = [(Direction::Ingress, &self.ingress), (Direction::Egress, &self.egress)];
         closed.into_iter().filter_map(|(direction, closed)| Some((direction, closed.as_ref()?.closed_by)))

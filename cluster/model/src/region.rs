@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 pub struct RegionCode([u8; 8]);
 
 impl RegionCode {
-    /// The code as text.
     pub fn as_str(&self) -> &str {
         let end = self.0.iter().position(|b| *b == 0).unwrap_or(self.0.len());
         // Valid by construction: only ASCII bytes are ever stored.

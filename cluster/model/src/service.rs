@@ -8,9 +8,7 @@ use crate::machine::{MachineConfig, Port, Service};
 /// A public port of an app. TCP and UDP services may have the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PublicPort {
-    /// A port of a TCP service.
     Tcp(u16),
-    /// A port of a UDP service.
     Udp(u16),
 }
 
@@ -32,11 +30,9 @@ impl From<u16> for PublicPort {
 /// The chain of handlers of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum HandlerChain {
-    /// Raw TCP.
     Raw,
     /// HTTP without TLS.
     Http,
-    /// HTTP over TLS.
     TlsHttp,
     /// The proxy terminates TLS and forwards the decrypted bytes.
     Tls,
@@ -146,7 +142,6 @@ impl HandlerChain {
         }
     }
 
-    /// Whether the Machine receives a PROXY header.
     pub fn sends_proxy_header(self) -> bool {
         matches!(self, Self::ProxyProto | Self::TlsProxyProto)
     }
@@ -158,7 +153,6 @@ impl Service {
         self.protocol.is_empty() || self.protocol.eq_ignore_ascii_case("tcp")
     }
 
-    /// Whether the service uses UDP.
     pub fn is_udp(&self) -> bool {
         self.protocol.eq_ignore_ascii_case("udp")
     }

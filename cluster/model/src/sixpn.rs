@@ -90,7 +90,6 @@ impl PrivateAddress {
         (prefix == PREFIX).then(|| Self { network, node, number: join(m1, m2) })
     }
 
-    /// The address of this location.
     pub fn address(self) -> Ipv6Addr {
         machine(self.network, self.node, self.number)
     }

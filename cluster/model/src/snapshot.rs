@@ -59,9 +59,7 @@ pub struct Changes {
 pub struct NodeView {
     /// The node's description of itself.
     pub record: NodeRecord,
-    /// Gossip generation.
     pub generation: u64,
-    /// Gossip version.
     pub version: u64,
     /// Whether gossip considers the node alive.
     pub alive: bool,
@@ -78,9 +76,7 @@ pub struct NodeView {
 /// A Machine, as this node sees it.
 #[derive(Debug, Clone)]
 pub struct MachineView {
-    /// The Machine's record in gossip.
     pub record: Arc<MachineRecord>,
-    /// The node that runs the Machine.
     pub node: NodeNumber,
     pub region: RegionCode,
     /// The configuration, or `None` until the worker has sent it.
@@ -140,7 +136,6 @@ pub struct Snapshot {
     pub applied: u64,
     /// All nodes in gossip, except nodes that were removed from the registry.
     pub nodes: OrdMap<NodeNumber, Arc<NodeView>>,
-    /// All apps in the registry.
     pub apps: OrdMap<AppId, Arc<AppView>>,
     /// Configurations by hash.
     pub configs: OrdMap<ConfigHash, Arc<MachineConfig>>,

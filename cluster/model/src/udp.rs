@@ -28,7 +28,6 @@ const ADDRESS: usize = 18;
 /// The direction of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
-    /// From the client to the Machine.
     ToMachine,
     ToClient,
 }

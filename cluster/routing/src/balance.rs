@@ -44,7 +44,6 @@ pub struct Candidate<'a> {
     pub machine: &'a Arc<MachineView>,
     /// The index of the service in the Machine's configuration.
     pub service: usize,
-    /// The limits of that service.
     pub limits: Limits,
     /// The estimated number of requests in flight at the Machine.
     pub load: u32,
@@ -197,7 +196,6 @@ fn min_load(class: LoadClass, limits: Limits) -> u32 {
 pub enum PickReason {
     /// The Machine is the only candidate, or the request asked for it.
     Only,
-    /// The Machine is in a region that the request prefers.
     PreferredRegion,
     /// The Machine is the least loaded one in the nearest region with room.
     Nearest,

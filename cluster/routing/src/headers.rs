@@ -28,16 +28,12 @@ names! {
     FLY_CLIENT_IP = "fly-client-ip";
     /// The public port that the client dialled.
     FLY_FORWARDED_PORT = "fly-forwarded-port";
-    /// The edge's region.
     FLY_REGION = "fly-region";
     FLY_REQUEST_ID = "fly-request-id";
-    /// The source of a replayed request.
     FLY_REPLAY_SRC = "fly-replay-src";
-    /// Whether the replay cache was used for a replayed request.
     FLY_REPLAY_CACHE_STATUS = "fly-replay-cache-status";
     /// The replay that failed, and the reason.
     FLY_REPLAY_FAILED = "fly-replay-failed";
-    /// The preferred Machine that is unavailable.
     FLY_PREFERRED_INSTANCE_UNAVAILABLE = "fly-preferred-instance-unavailable";
     /// Regions to try first, sent by the client.
     FLY_PREFER_REGION = "fly-prefer-region";

@@ -61,7 +61,6 @@ pub struct Outlier {
 }
 
 impl Outlier {
-    /// Records that a request was sent to the Machine.
     pub fn record_request(&self, state_ms: u64, now_ms: u64) {
         self.reset_on_new_state(state_ms);
         if self.waiting.fetch_add(1, Ordering::AcqRel) == 0 {

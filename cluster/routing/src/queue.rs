@@ -27,9 +27,7 @@ pub const MAX_REFUSALS_BY_FULL_MACHINES: u32 = 2;
 /// The maximum number of waiting requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// In the queue of one service.
     pub service: usize,
-    /// In all queues.
     pub all: usize,
 }
 
@@ -149,7 +147,6 @@ impl<W: Clone> ServiceQueue<W> {
 }
 
 impl<W> ServiceQueue<W> {
-    /// Removes one request from the count for this filter.
     fn decrement_count(&mut self, filter: &MachineFilter) {
         if let Some(count) = self.counts.get_mut(filter) {
             *count -= 1;
@@ -185,7 +182,6 @@ impl<W: Clone> Queues<W> {
         self.waiting == 0
     }
 
-    /// Number of requests that wait for a service.
     pub fn waiting(&self, service: ServiceKey) -> usize {
         self.services.get(&service).map_or(0, |queue| queue.waiting.len())
     }

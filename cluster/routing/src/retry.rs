@@ -20,7 +20,6 @@ pub enum Failure {
     Unreachable,
     /// The attempt was interrupted.
     Broken {
-        /// The error code of the interruption.
         code: ErrorCode,
         /// Whether any byte of the request may have reached the app.
         reached_app: bool,
@@ -56,7 +55,6 @@ pub struct Attempted {
     pub idempotent: bool,
     /// Whether the part of the body that was sent can be sent again.
     pub replayable: bool,
-    /// Time left for the request.
     pub left: Duration,
 }
 

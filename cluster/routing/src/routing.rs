@@ -127,7 +127,6 @@ impl<S: EdgeResources> Routing<S> {
         self.route.app
     }
 
-    /// The service that the request is currently routed to.
     pub fn service(&self) -> ServiceKey {
         (self.route.app, self.arrival.port.number())
     }

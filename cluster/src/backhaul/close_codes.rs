@@ -8,7 +8,6 @@ pub(super) const SHUTDOWN: VarInt = VarInt::from_u32(0);
 pub(super) const REPLACED: VarInt = VarInt::from_u32(1);
 /// The peer is not a member or not the expected one, or supports no protocol version of this node.
 pub(super) const NOT_A_MEMBER: VarInt = VarInt::from_u32(2);
-/// The node was removed from the cluster.
 pub(super) const REMOVED: VarInt = VarInt::from_u32(3);
 /// The connection of a joining node is no longer needed, or the node broke the join protocol.
 pub(crate) const JOIN_ENDED: VarInt = VarInt::from_u32(4);

@@ -11,14 +11,11 @@ pub(super) const HALF_HEADER_LENGTH: usize = HEADER_LENGTH + 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Datagram {
-    /// A gossip message.
     Gossip(Bytes),
     /// A probe. The peer answers with a [`Datagram::Pong`] of the same number.
     Ping(u64),
     Pong(u64),
-    /// A datagram of a UDP service.
     Udp(Bytes),
-    /// Half of a datagram of a UDP service.
     UdpHalf(Half),
 }
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 /// probably lost.
 const MAX_WAITING: usize = 64;
 
-/// A half of a datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Half {
     /// The number of the datagram, which is the same in both halves.
@@ -19,7 +18,6 @@ pub(super) struct Half {
     pub(super) content: Bytes,
 }
 
-/// Splits a datagram.
 pub(super) fn split(mut message: Bytes, number: u32) -> [Half; 2] {
     let second = message.split_off(message.len().div_ceil(2));
     [(false, message), (true, second)].map(|(is_second, content)| Half { number, is_second, content })

@@ -119,7 +119,6 @@ impl Drop for InFlight {
 pub struct FrameStream {
     /// The node at the other end.
     pub peer: NodeNumber,
-    /// The sending half.
     pub send: FrameSender,
     /// The receiving half.
     pub recv: FrameReceiver,

@@ -150,11 +150,7 @@ pub enum OpenError {
     Unknown(NodeNumber),
     /// The peer could not be dialled.
     #[error("node {node} is not reachable: {reason}")]
-    Unreachable {
-        node: NodeNumber,
-        /// The transport's reason.
-        reason: String,
-    },
+    Unreachable { node: NodeNumber, reason: String },
     /// There was no connection or no free stream in time.
     #[error("no stream to node {0} could be opened in time")]
     Timeout(NodeNumber),

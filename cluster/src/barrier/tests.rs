@@ -16,7 +16,6 @@ fn versions_of(node: u32, version: u64, applied: u64) -> NodeVersions {
     NodeVersions { node: NodeNumber(node), generation: 1, version, applied }
 }
 
-/// A snapshot with these versions.
 fn snapshot(applied: u64, nodes: &[(u32, u64, bool)]) -> Snapshot {
     let facts = |(number, version, alive): &(u32, u64, bool)| NodeFacts {
         trouble: None,

@@ -112,7 +112,6 @@ impl RootCa {
         *self.issuer.key().serialized_der()[36..].first_chunk().expect("invariant: a key of P-256")
     }
 
-    /// Returns the root certificate (DER).
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }

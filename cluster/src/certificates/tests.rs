@@ -35,7 +35,6 @@ pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> Facts {
     state
 }
 
-/// An edge with these facts.
 struct Edge(LocalCertificates, Facts);
 
 impl Edge {

@@ -311,7 +311,6 @@ impl OwnState {
     }
 }
 
-/// Returns the newest generation of a node that chitchat knows.
 fn newest_generation(chitchat: &Chitchat, number: NodeNumber) -> Option<u64> {
     let ids = chitchat.node_states().keys().filter(|id| number_of(id) == Some(number));
     ids.map(|id| id.generation_id).max()

@@ -19,7 +19,6 @@ pub struct ValueTooLong(pub usize);
 pub(super) enum Skipped {
     /// This build cannot read the value's format version.
     Version,
-    /// The value is malformed.
     Malformed,
 }
 

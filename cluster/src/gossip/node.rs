@@ -70,7 +70,6 @@ pub(super) fn node_key() -> String {
     GossipKey::Node.to_string()
 }
 
-/// The key of a Machine's record.
 pub(super) fn machine_key(id: MachineId) -> String {
     GossipKey::Machine(id).to_string()
 }

@@ -36,7 +36,6 @@ pub(super) struct Observation {
     pub(super) changes: Option<NodeChanges>,
 }
 
-/// The changes of one node.
 #[derive(Debug, Default)]
 pub(super) struct NodeChanges {
     pub(super) version: u64,
@@ -74,7 +73,6 @@ struct KnownNode {
     confirmed: Arc<Confirmed>,
 }
 
-/// All nodes that gossip knows.
 #[derive(Debug)]
 pub(super) struct GossipView {
     own: NodeNumber,

@@ -28,13 +28,11 @@ pub enum AuthorityError {
     /// the key.
     #[error("the certificate request is not valid: {0}")]
     Request(String),
-    /// The authority's key in the registry cannot be decrypted with this node's data key.
     #[error("the authority's key cannot be decrypted with this node's data key")]
     Decrypt(#[from] super::OpenError),
     /// The authority's key or certificate in the registry cannot be used.
     #[error("the authority's key or certificate cannot be used: {0}")]
     Unusable(String),
-    /// A key, certificate or certificate request cannot be made.
     #[error("a key or certificate cannot be made: {0}")]
     NotMade(String),
 }
@@ -97,7 +95,6 @@ impl Authority {
         data_key.seal(AUTHORITY_CONTEXT, self.issuer.key().serialized_der())
     }
 
-    /// Returns the authority's certificate (DER).
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
@@ -209,7 +206,6 @@ impl NodeKey {
         sha256(&self.0.subject_public_key_info())
     }
 
-    /// Returns the private key for TLS.
     pub(crate) fn private(&self) -> PrivateKeyDer<'static> {
         PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.0.serialized_der().to_vec()))
     }

@@ -11,7 +11,6 @@ use data_encoding::BASE64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{action} {path}: {reason}")]
 pub struct IdentityFileError {
-    /// The failed action.
     pub action: &'static str,
     pub path: String,
     /// The error from the operating system.

@@ -93,7 +93,6 @@ impl Links {
     }
 }
 
-/// The link to one node.
 #[derive(Clone)]
 pub(super) struct Link {
     links: Links,

@@ -34,7 +34,6 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a failed change is retried, and the longest interval between two checks.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// A single change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MembershipChange {
     AddLearner(Id),

@@ -40,12 +40,7 @@ pub enum ProposeError {
         "only {reached} of the registry's {voters} voters are reached: names and addresses can't be allocated or \
          released; existing apps keep running; if the others are lost for good, see `skein node recover --help`"
     )]
-    NoMajority {
-        /// The number of voters that can be reached.
-        reached: usize,
-        /// The number of all voters.
-        voters: usize,
-    },
+    NoMajority { reached: usize, voters: usize },
     /// The cluster's format level does not allow this command yet, because some node may run a program that
     /// cannot read it.
     #[error(
@@ -83,11 +78,7 @@ pub enum BootstrapError {
     Propose(#[from] ProposeError),
     /// The first node was given another number than that of this registry.
     #[error("the first node was given number {given}, but this registry is node {node}'s")]
-    Number {
-        given: NodeNumber,
-        /// The number of this registry's node.
-        node: NodeNumber,
-    },
+    Number { given: NodeNumber, node: NodeNumber },
 }
 
 /// The time that a proposal gets in addition to the timeouts, because of its size.

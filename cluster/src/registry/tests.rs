@@ -169,7 +169,6 @@ impl Cluster {
         registry.shutdown().await;
     }
 
-    /// Returns the registry of a node that runs.
     fn node(&self, n: u32) -> RaftRegistry {
         self.network.registries.lock().unwrap()[&number(n)].clone()
     }

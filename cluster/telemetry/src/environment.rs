@@ -29,7 +29,6 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    /// Reads the environment of this process.
     pub(super) fn of_process() -> Self {
         #[expect(clippy::disallowed_methods, reason = "OpenTelemetry defines these for all programs")]
         Self::read(|name| std::env::var(name).ok())

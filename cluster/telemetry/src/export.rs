@@ -43,7 +43,6 @@ const BATCH_SPANS: usize = 64;
 /// seconds without an answer, at 50 traces of 8 spans per second. The queue is allocated at once and takes about 360
 /// bytes per span.
 const QUEUE_SPANS: usize = 4_096;
-/// The lowest priority of a thread.
 const LOWEST_PRIORITY: i32 = 19;
 /// The largest accepted response of a collector.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;

@@ -45,7 +45,6 @@ impl<E: SpanExporter> SpanExporter for LoggedExporter<E> {
     }
 }
 
-/// The log of the failures of one collector.
 #[derive(Debug)]
 pub(super) struct FailureLog {
     /// The collector's scheme, host and port.

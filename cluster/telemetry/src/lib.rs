@@ -44,7 +44,6 @@ const RELEASED_PATHS: [(&str, &str); 3] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Text for people.
     #[default]
     Text,
     /// One JSON object per line, for programs.
@@ -56,7 +55,6 @@ pub enum LogFormat {
 pub struct TelemetryConfig {
     /// The log filter, in the syntax of `RUST_LOG`.
     pub log: String,
-    /// The format of log lines.
     pub log_format: LogFormat,
     /// The node's name: `service.instance.id`.
     pub node: String,

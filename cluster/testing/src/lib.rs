@@ -100,7 +100,6 @@ pub fn facts(
     }
 }
 
-/// The settings of a cluster.
 pub fn settings() -> Settings {
     Settings {
         cluster: Ulid(1),

@@ -11,7 +11,6 @@ use crate::out;
 /// A scenario and how it was named.
 #[derive(Debug, Clone)]
 pub(super) struct Found {
-    /// The name for people.
     pub(super) name: String,
     /// The argument that names it again.
     pub(super) argument: String,
@@ -28,7 +27,6 @@ impl Found {
     }
 }
 
-/// Returns the scenarios that an argument names.
 pub(super) fn scenarios(argument: &str) -> anyhow::Result<Vec<Found>> {
     if argument == "all" {
         return builtins().iter().map(built_in).collect();

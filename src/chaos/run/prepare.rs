@@ -133,7 +133,6 @@ fn deploy_words(folder: &Path, app: &str, own: Option<&(PathBuf, Vec<String>)>) 
 }
 
 impl RunContext<'_> {
-    /// Launches the cluster of a scenario.
     pub(super) async fn launch(&self, scenario: &Scenario) -> anyhow::Result<EmbeddedCluster> {
         let isolation = match scenario.cluster.isolation.as_str() {
             "netns" => IsolationChoice::Netns,
@@ -243,7 +242,6 @@ impl RunContext<'_> {
         deploy_to(path, Placement::Regions(regions.collect()))
     }
 
-    /// The command that repeats a run.
     pub(super) fn repeat(&self, found: &Found, seed: u64) -> String {
         let mut words = vec!["skein".to_owned()];
         if let Some(cluster) = self.running {

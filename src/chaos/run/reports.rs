@@ -19,7 +19,6 @@ pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes all reports.
 pub(super) fn write(paths: &[PathBuf], runs: &[RunRecord]) -> anyhow::Result<()> {
     for path in paths {
         let is_xml = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("xml"));

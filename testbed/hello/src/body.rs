@@ -19,7 +19,6 @@ static LOREM: [u8; 65_536] = {
     block
 };
 
-/// A response body.
 pub(super) enum HelloBody {
     /// A complete body in memory.
     Full(Bytes),

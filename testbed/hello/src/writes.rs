@@ -55,7 +55,6 @@ impl Writes {
         Ok(())
     }
 
-    /// All ids.
     pub(super) fn ids(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).ids.clone()
     }

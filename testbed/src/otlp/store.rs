@@ -18,7 +18,6 @@ const COMPLETE_AFTER: Duration = Duration::from_millis(500);
 /// The limits of the store. The oldest traces are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// The maximum number of traces.
     pub traces: usize,
     /// The maximum number of spans of all traces.
     pub spans: usize,
@@ -47,7 +46,6 @@ struct Traces {
     by_request: BTreeMap<String, String>,
     /// The ids of the traces, the oldest first.
     oldest_first: VecDeque<String>,
-    /// The number of spans of all traces.
     spans: usize,
 }
 
@@ -63,7 +61,6 @@ impl Store {
         Self { traces: Arc::new(Mutex::new(Traces::default())), limits, added }
     }
 
-    /// Returns the limits.
     pub fn limits(&self) -> StoreLimits {
         self.limits
     }

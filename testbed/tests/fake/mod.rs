@@ -49,7 +49,6 @@ pub(crate) async fn launch(dir: &Path, program: &Path, regions: &str) -> Result<
     Testbed::launch(&Home::new(dir.join("state")), options(program, regions), Progress::new(|_| {})).await
 }
 
-/// Returns the options for a launch of `program` in these regions.
 pub(crate) fn options(program: &Path, regions: &str) -> LaunchOptions {
     LaunchOptions {
         prepare: |_| {},

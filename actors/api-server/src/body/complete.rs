@@ -6,7 +6,6 @@ use serde::Serialize;
 
 use super::json_response;
 
-/// A JSON response.
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     json_response(status, serde_json::to_vec(value))
 }

@@ -21,7 +21,6 @@ pub(crate) struct TargetMachine {
 }
 
 impl TargetMachine {
-    /// The Machine in the API's form.
     pub(crate) fn machine(&self, state: &ApiState) -> Result<MachineJson, ApiError> {
         Ok(state.node().machines.get(self.id)?)
     }

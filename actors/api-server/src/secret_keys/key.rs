@@ -15,7 +15,6 @@ use crate::error::ApiError;
 /// The maximum length of an HMAC key.
 const MAX_HMAC_KEY_BYTES: usize = 1_024;
 
-/// A decrypted key.
 pub(super) enum Key {
     /// `signature_len` is in bytes.
     Hmac {

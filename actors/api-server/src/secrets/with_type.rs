@@ -27,7 +27,6 @@ fn secret(name: &str) -> serde_json::Value {
     serde_json::json!({ "label": name, "type": "secret", "publickey": [] })
 }
 
-/// The list of an app's secrets.
 pub(super) fn list(facts: &Facts, app: AppId) -> Response {
     ok(&facts.secrets_of(app).map(|known| secret(known.name.as_str())).collect::<Vec<_>>())
 }

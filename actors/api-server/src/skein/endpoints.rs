@@ -84,7 +84,6 @@ fn check_udp_service(snapshot: &Snapshot, app: &App, port: u16) -> Result<(), Ap
     )))
 }
 
-/// The endpoints at all nodes that the request selects.
 async fn endpoints_of_nodes(
     state: &ApiState,
     headers: &HeaderMap,
@@ -203,7 +202,6 @@ async fn local_tcp_endpoints(
     Ok(endpoints)
 }
 
-/// Whether the port redirects clients to HTTPS.
 fn redirects_to_https(app: &AppView, port: u16) -> bool {
     let force_https = |machine: &MachineView| {
         machine.last_config()?.tcp_service(port).map(|(_, _, settings)| settings.force_https)

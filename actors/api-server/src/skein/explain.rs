@@ -214,7 +214,6 @@ impl Edges {
     }
 }
 
-/// Asks one node's edge for its record of the request.
 async fn ask_edge(
     state: &ApiState,
     number: NodeNumber,

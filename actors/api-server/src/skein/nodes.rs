@@ -19,7 +19,6 @@ use crate::error::ApiError;
 use crate::forward::Forwarded;
 use crate::{ApiState, forward, silence};
 
-/// The timeout of a drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the other nodes to learn that a node drains or is removed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -173,7 +172,6 @@ pub(super) async fn limits(
     Ok(ok(&EdgeLimits::of(state.node().edge.config())))
 }
 
-/// The node's supervisors and their actors.
 pub(super) async fn actors(
     State(state): State<ApiState>,
     Path(name): Path<String>,

@@ -20,7 +20,6 @@ use crate::body::complete::ok;
 use crate::body::{Params, ok_true};
 use crate::error::ApiError;
 
-/// The timeout of a barrier.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Response {

@@ -16,7 +16,6 @@ use crate::error::ApiError;
 /// The `fstype` of all volumes.
 pub(super) const FOLDER: &str = "folder";
 
-/// Finds a volume of an app that the caller can access.
 pub(super) fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Result<Arc<Volume>, ApiError> {
     let app = caller.accessible_app(facts, app)?.id;
     let found = volume.parse().ok().and_then(|id| facts.volume(&id));

@@ -128,7 +128,6 @@ impl Source {
         }
     }
 
-    /// The node that has the files.
     pub(super) fn node(&self, facts: &Facts) -> Result<NodeNumber, ApiError> {
         match self {
             Self::Snapshot(id) if facts.node(id.node()).is_some() => Ok(id.node()),

@@ -31,7 +31,6 @@ const ZONES: [&[&[u8]]; 3] = [
 pub struct QueryContext<'a> {
     /// The client's private network.
     pub network: NetworkId,
-    /// This node's snapshot of the cluster.
     pub snapshot: &'a Snapshot,
     /// The round trips to the nodes.
     pub proximity: &'a dyn Proximity,
@@ -78,7 +77,6 @@ pub fn answer_private(question: &Question<'_>, context: &QueryContext<'_>) -> An
     }
 }
 
-/// The records of a name.
 enum NameRecords {
     Addresses(Vec<Ipv6Addr>),
     Text(List),

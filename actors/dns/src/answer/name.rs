@@ -10,7 +10,6 @@ use skein_model::region::RegionCode;
 pub(super) enum AppQuery<'a> {
     /// `<app>`, `global.<app>`: all Machines of the app.
     All,
-    /// `<region>.<app>`.
     Region(RegionCode),
     /// `<process group>.process.<app>`.
     Group(&'a [u8]),
@@ -25,9 +24,12 @@ pub(super) enum AppQuery<'a> {
         value: &'a [&'a [u8]],
     },
     /// `vms.<app>`; with `all`, `all.vms.<app>`, which includes stopped Machines.
-    Machines { all: bool },
-    /// `regions.<app>`; with `all`, `all.regions.<app>`.
-    Regions { all: bool },
+    Machines {
+        all: bool,
+    },
+    Regions {
+        all: bool,
+    },
     /// A name that has no records but has names below it.
     Branch,
 }

@@ -20,7 +20,6 @@ pub enum Kind {
     A,
     /// IPv6 addresses.
     Aaaa,
-    /// TXT records.
     Txt,
     /// The SOA record of the zone.
     Soa,

@@ -63,7 +63,6 @@ struct Server {
     /// For queries without EDNS. A pool sends equal queries only once, even if just one of them has EDNS.
     pool_without_edns: NameServerPool<TokioRuntimeProvider>,
     request_options: DnsRequestOptions,
-    /// Whether the server has answered a query with EDNS.
     has_answered_edns: AtomicBool,
     /// Until this time of [`clock::monotonic_ms`], queries are sent without EDNS.
     without_edns_until_ms: AtomicU64,
@@ -86,9 +85,6 @@ impl fmt::Debug for Upstream {
 
 impl Upstream {
     /// Uses these servers.
-    ///
-    /// # Errors
-    /// [`UpstreamError::Setup`].
     pub fn new(servers: &[SocketAddr]) -> Result<Self, UpstreamError> {
         let server = |address: &SocketAddr| {
             let mut server = NameServerConfig::udp_and_tcp(address.ip());
@@ -101,9 +97,6 @@ impl Upstream {
     }
 
     /// Uses the servers in this computer's `/etc/resolv.conf`. The DNS actor follows changes of the file.
-    ///
-    /// # Errors
-    /// [`UpstreamError`].
     pub fn system() -> Result<Self, UpstreamError> {
         let (config, _) = hickory_resolver::system_conf::read_system_conf().map_err(UpstreamError::System)?;
         Self::from_configs(config.name_servers, true)

@@ -61,7 +61,6 @@ async fn start_server(
     (address, tasks)
 }
 
-/// Returns a response with this code and these records.
 fn response(mut query: Message, code: ResponseCode, answers: Vec<Record>) -> Message {
     query.metadata.message_type = MessageType::Response;
     query.metadata.recursion_available = true;

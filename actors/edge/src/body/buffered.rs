@@ -52,7 +52,6 @@ impl Budget {
 pub(crate) enum NotReplayable {
     /// The body is longer than the limit of one request, or buffering has ended because a Machine responded.
     Limit,
-    /// The node's budget was spent.
     Budget,
     /// The client disconnected, sent a malformed body, or sent no data for too long.
     Client,
@@ -95,7 +94,6 @@ struct BufferedSource<B> {
     waker: Option<Waker>,
     /// The timeout for the next part of the body, while one applies.
     body_timeout: Option<BodyTimeout>,
-    /// Whether the body timed out.
     timed_out: bool,
     /// Whether the last read found no data, so that the body waits for the client.
     waits_for_client: bool,
@@ -363,7 +361,6 @@ impl<B: Body<Data = Bytes> + Unpin> BodyBuffer<B> {
         })
     }
 
-    /// Adds a chunk to the buffer.
     fn buffer_chunk(&self, state: &mut BufferedSource<B>, data: &Bytes) -> Result<(), NotReplayable> {
         if !state.is_buffering || state.buffered_bytes + data.len() > self.limit {
             return Err(NotReplayable::Limit);
@@ -523,7 +520,6 @@ impl Drop for UnsentBody {
     }
 }
 
-/// The body of a request to a Machine.
 #[derive(Debug)]
 pub(crate) struct RequestBody {
     source: Source,

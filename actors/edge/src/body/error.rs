@@ -16,7 +16,6 @@ pub(crate) enum BodyError {
     /// The Machine sent no data for longer than the app's `idle_timeout`.
     #[error("the Machine sent nothing of the body within `idle_timeout`")]
     Idle,
-    /// The body could not be compressed.
     #[error("the body could not be compressed")]
     Encoder,
     /// This reader is not the current one any more, for example because another attempt reads the body.

@@ -16,7 +16,6 @@ use crate::body::error::BodyError;
 
 type Received = (FrameReceiver, Result<Option<Frame>, StreamError>);
 
-/// A body that is received as frames.
 pub(crate) struct FrameBody {
     next: ReusableBoxFuture<'static, Received>,
     done: bool,
@@ -82,9 +81,7 @@ impl Body for FrameBody {
 /// The reason why a body could not be sent as frames.
 #[derive(Debug)]
 pub(crate) enum SendBodyError {
-    /// The body failed.
     Body,
-    /// The stream failed.
     Stream(StreamError),
 }
 

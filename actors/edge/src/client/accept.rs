@@ -157,7 +157,6 @@ pub(crate) enum PublicAddress {
     Destination,
 }
 
-/// The arguments of one accepting task.
 #[derive(Debug, Clone)]
 pub(crate) struct AcceptTask {
     pub(crate) state: Arc<ProxyState>,
@@ -204,7 +203,6 @@ fn accept_established(
 /// The decision about a connection to a public address and port.
 #[derive(Debug, Clone, Copy)]
 enum Decision {
-    /// Serve the connection.
     Serve(PortHandlers),
     /// Wait for a configuration that may define a service here.
     Wait,
@@ -222,7 +220,6 @@ impl Decision {
     }
 }
 
-/// An accepted connection.
 struct Accepted {
     addresses: ClientAddresses,
     stream: TcpStream,

@@ -18,7 +18,6 @@ use crate::proxy::state::ProxyState;
 use crate::shared::metrics::AppCounters;
 use crate::shared::trace::Trace;
 
-/// The target of the access log.
 pub(crate) const TARGET: &str = "skein::access";
 
 /// The data of one request for the access log, the metrics and `skein explain`.

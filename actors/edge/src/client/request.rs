@@ -41,7 +41,6 @@ use crate::proxy::{encode, expect, hosts, replay_cache};
 use crate::shared::trace;
 use crate::shared::trace::Trace;
 
-/// The maximum number of headers that are added to a request.
 const MAX_ADDED_HEADERS: usize = 14;
 
 /// Responds to a client's request. If a tunnel is returned, the connection continues as the tunnel after the

@@ -13,7 +13,6 @@ use tokio_util::sync::DropGuard;
 
 use crate::shared::connections::Connections;
 
-/// The messages of a connection handler.
 #[derive(Debug)]
 pub(crate) enum HandlerMessage {
     /// Asks the open connections to end, and closes those that are left after `timeout`. The reply is their
@@ -34,7 +33,6 @@ struct Orders {
     is_finishing: bool,
 }
 
-/// The handle of one connection handler.
 #[derive(Debug, Clone)]
 pub(crate) struct HandlerHandle {
     pub(crate) name: String,

@@ -34,9 +34,6 @@ impl Edge {
     /// Opens a UDP socket for a public address and port, and returns its local address. The socket uses `bind` or,
     /// without it, a free port of loopback: on `::1` for an IPv6 address if the host has it, else on 127.0.0.1. A second
     /// call with the same public address returns the same socket.
-    ///
-    /// # Errors
-    /// [`MapError`].
     pub async fn map_udp(
         &self,
         public: SocketAddr,

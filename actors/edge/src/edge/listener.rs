@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The messages of a listener.
 #[derive(Debug)]
 enum ListenerMessage {
     /// The node knows the cluster well enough to serve clients. Until then they wait in the kernel.

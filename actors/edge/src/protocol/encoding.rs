@@ -20,9 +20,7 @@ pub const MIN_LENGTH: u64 = 1024;
 pub enum Coding {
     /// Zstandard, with a window of at most 8 MiB (RFC 9659).
     Zstd,
-    /// Brotli.
     Brotli,
-    /// gzip.
     Gzip,
     /// The zlib format (RFC 9110 section 8.4.1.2).
     Deflate,

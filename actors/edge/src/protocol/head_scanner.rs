@@ -60,13 +60,11 @@ enum ScanState {
     Chunk(u64),
     /// At the beginning of a line of trailers.
     Trailer,
-    /// In a line of trailers.
     TrailerRest,
     /// After the carriage return of a line of trailers.
     TrailerEnd,
     /// After the carriage return of the empty line that ends the trailers.
     TrailersEnd,
-    /// The scan has ended.
     Ended,
 }
 
@@ -212,7 +210,6 @@ impl HeadScanner {
         ScanState::RestOfLine
     }
 
-    /// Returns the state after the end of a head.
     fn end_head(&mut self) -> ScanState {
         self.complete = self.complete.wrapping_add(1);
         self.upgrade_requested |= self.names_upgrade;

@@ -22,13 +22,11 @@ pub enum InvalidRequest {
     /// The form of the target is not valid for the method (RFC 9112 section 3.2).
     #[error("the request target must be a path that begins with /, or an http or https URL")]
     Target,
-    /// The target is too long.
     #[error("the request target is longer than {limit} bytes")]
     LongTarget {
         /// The limit in bytes.
         limit: usize,
     },
-    /// The head has too many fields.
     #[error("the request has more than {limit} header fields")]
     TooManyFields {
         /// The maximum number of fields.
@@ -38,9 +36,6 @@ pub enum InvalidRequest {
 
 /// Checks a request's head. `max_target` is in bytes. Do not call this for `CONNECT`, whose target has no
 /// path.
-///
-/// # Errors
-/// [`InvalidRequest`].
 pub fn check_request(
     method: &Method,
     uri: &Uri,

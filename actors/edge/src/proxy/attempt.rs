@@ -70,7 +70,6 @@ pub(crate) fn refused_attempt(refused: &Refused) -> Failed {
 }
 
 impl ProxiedRequest<'_> {
-    /// The request id.
     pub(crate) fn request_id(&self) -> &str {
         // The id is always ASCII.
         self.headers.id().to_str().unwrap_or_default()
@@ -126,7 +125,6 @@ impl ProxiedRequest<'_> {
         routing.rewrite().map_or(&self.target, |rewrite| rewrite.target(&self.target))
     }
 
-    /// Sends the request to a Machine of this node.
     pub(crate) async fn send_local(
         &mut self,
         state: &ProxyState,
@@ -231,7 +229,6 @@ fn note_attempt(span: &Trace, routing: &Routing<ProxyState>) {
     }
 }
 
-/// The span of a request to a Machine of this node.
 pub(crate) fn machine_span(trace: &Trace, method: &str, admitted: &AdmittedRequest) -> Trace {
     let span = trace.machine(method);
     span.set(attr::METHOD, || method.to_owned());
@@ -251,7 +248,6 @@ pub(crate) fn note_status(span: &Trace, head: &response::Parts) {
     }
 }
 
-/// Whether the headers announce a request body.
 pub(crate) fn has_body(headers: &HeaderMap) -> bool {
     headers.contains_key(TRANSFER_ENCODING)
         || headers

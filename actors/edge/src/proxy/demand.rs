@@ -32,13 +32,11 @@ const MAX_DEMANDS: usize = 1_024;
 
 type Key = (AppId, u16, StartTarget);
 
-/// The state of one demand.
 #[derive(Debug, Default)]
 struct DemandState {
     waiting: AtomicU32,
     /// Whether a request has needed the start since the last report.
     is_requested: AtomicBool,
-    /// Whether a task reports this demand.
     is_reporting: AtomicBool,
 }
 
@@ -51,7 +49,6 @@ pub(crate) struct StartGuard {
 }
 
 impl StartGuard {
-    /// Whether the request waits for this start.
     pub(crate) fn is_for(&self, app: AppId, target: StartTarget) -> bool {
         (self.app, self.target) == (app, target)
     }
@@ -63,7 +60,6 @@ impl Drop for StartGuard {
     }
 }
 
-/// All demands of this edge.
 #[derive(Debug, Clone)]
 pub(crate) struct Demands(Arc<DemandTable>);
 
@@ -175,7 +171,6 @@ impl DemandTable {
     }
 }
 
-/// The number of requests that this edge has in flight at an app's Machines in a region.
 fn in_flight(snapshot: &Snapshot, estimates: &Estimates, app: AppId, region: RegionCode) -> u32 {
     let machines = snapshot.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
     let in_region = machines.filter(|machine| machine.region == region);

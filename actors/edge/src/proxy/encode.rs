@@ -191,7 +191,6 @@ impl Encoded {
         if self.unflushed >= MAX_UNFLUSHED { self.flush() } else { Ok(()) }
     }
 
-    /// Flushes the encoder.
     fn flush(&mut self) -> std::io::Result<()> {
         while !self.run_encoder(|encoder, output| encoder.flush(output))? {}
         self.unflushed = 0;

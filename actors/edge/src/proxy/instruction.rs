@@ -16,7 +16,6 @@ use crate::proxy::replay_cache;
 use crate::proxy::response_source::ResponseSource;
 use crate::proxy::state::ProxyState;
 
-/// The timeout for the body of an instruction.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The form of the instruction in a response, if there is one. The header has precedence over the JSON body.
@@ -42,7 +41,6 @@ pub(crate) async fn follow(
     routing.on_instruction(&instruction, &state.routing_inputs(&snapshot, &estimates, clock::now()));
 }
 
-/// Reads the text of an instruction.
 async fn read_text(form: Form, response: Box<MachineResponse>) -> Result<Vec<u8>, RoutingError> {
     let MachineResponse { head, mut source, .. } = *response;
     if form == Form::Header {

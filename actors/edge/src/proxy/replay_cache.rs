@@ -20,7 +20,6 @@ use skein_routing::replay::cache::cache_fields::{CacheKey, CachePlan};
 use skein_routing::replay::cache::table::{Bounds, Entry, InsertResult, Table};
 use skein_routing::routing::Event;
 
-/// The replay cache of an edge.
 #[derive(Debug)]
 pub(crate) struct ReplayCache {
     table: ArcSwap<Table>,
@@ -28,7 +27,6 @@ pub(crate) struct ReplayCache {
     change_lock: Mutex<()>,
     /// The number of entries in the table, for a check without loading it.
     entries: AtomicUsize,
-    /// The mark of the table.
     mark: AtomicU64,
     counts: Counts,
 }
@@ -61,7 +59,6 @@ impl ReplayCache {
         self.mark.load(Ordering::Acquire)
     }
 
-    /// Whether the cache has entries for an app.
     pub(crate) fn has_entries(&self, app: AppId) -> bool {
         self.entries.load(Ordering::Relaxed) > 0 && self.table.load().has_entries(app)
     }

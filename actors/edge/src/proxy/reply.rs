@@ -120,7 +120,6 @@ impl Reply {
         })
     }
 
-    /// One line of help.
     pub(crate) fn help(&self) -> String {
         match self {
             Self::Code(code, None) => code.help().to_owned(),

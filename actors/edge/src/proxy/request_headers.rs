@@ -13,12 +13,10 @@ use skein_routing::headers::{Forward, RequestLoop};
 /// length of the value, and the sensitive flag.
 const HEADER_OVERHEAD: usize = 4 + 4 + 1;
 
-/// The headers for the Machine.
 #[derive(Debug)]
 pub(crate) struct MachineHeaders<'c> {
     /// `None` after an attempt has taken the map.
     map: Option<HeaderMap>,
-    /// A copy of the client's headers.
     copy: Vec<u8>,
     forward: Forward<'c>,
     /// Whether the request has a body of unknown length.
@@ -48,12 +46,10 @@ impl<'c> MachineHeaders<'c> {
         Ok(machine_headers)
     }
 
-    /// The request id.
     pub(crate) fn id(&self) -> &HeaderValue {
         &self.forward.request_id
     }
 
-    /// The headers for the Machine.
     pub(crate) fn map(&mut self) -> &HeaderMap {
         if self.map.is_none() {
             self.map = Some(self.rebuild());

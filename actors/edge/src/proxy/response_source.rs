@@ -17,12 +17,10 @@ use crate::shared::estimates::InFlight;
 use crate::shared::trace::Trace;
 use crate::worker::admission::MachineBody;
 
-/// The source of a response's body.
 #[derive(Debug)]
 pub(crate) enum ResponseSource {
     /// The proxy generates the body; `None` if there is no body, or after it was read.
     Own(Option<Bytes>),
-    /// A Machine of this node.
     Machine(Box<MachineBody>),
     /// A Machine of another node.
     Frames(Box<FrameBody>),

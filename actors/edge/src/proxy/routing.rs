@@ -34,7 +34,6 @@ impl RespondingService {
         Self { config: target.machine.config.clone(), service: target.service }
     }
 
-    /// The HTTP options of the service's port.
     pub(crate) fn options(&self, port: u16) -> Option<&HttpOptions> {
         options(self.config.as_ref(), self.service, port)
     }

@@ -61,7 +61,6 @@ pub(crate) struct ProxyState {
     pub(crate) compressions: AtomicUsize,
     /// The Machines that must be started for requests; `None` if the edge cannot start any.
     pub(crate) demands: Option<Demands>,
-    /// The cached replay instructions.
     pub(crate) replay_cache: ReplayCache,
     /// The other edges, which are told about invalidated cache entries.
     pub(crate) edges: Arc<Edges>,
@@ -125,7 +124,6 @@ impl ProxyState {
         }
     }
 
-    /// The inputs of a routing decision.
     pub(crate) fn routing_inputs<'w>(
         &'w self,
         snapshot: &'w Snapshot,

@@ -52,7 +52,6 @@ struct UnsentBytes {
     is_reset: bool,
 }
 
-/// The buffered writes of one thread.
 #[derive(Default)]
 struct ThreadWrites {
     /// Whether the thread calls [`flush_before_park`].

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 /// The addresses of both ends of a client's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClientAddresses {
-    /// The address of the client.
     pub(crate) client: SocketAddr,
     /// The public address and port that the client connected to.
     pub(crate) public: SocketAddr,

@@ -46,7 +46,6 @@ pub(crate) struct ClientTimeouts {
     bodies: AtomicU32,
     /// Whether the last write is blocked.
     blocked: AtomicBool,
-    /// The number of completed writes.
     writes: AtomicU32,
     /// The app's own idle timeout in milliseconds; 0 if the app sets none.
     app_idle_ms: AtomicU64,
@@ -56,7 +55,6 @@ pub(crate) struct ClientTimeouts {
 
 /// Gives access to the timeouts of a connection, for modules that do not know the connection's type.
 pub(crate) trait TimedConnection: std::fmt::Debug + Send + Sync {
-    /// The timeouts of the connection.
     fn timeouts(&self) -> &ClientTimeouts;
 }
 
@@ -69,7 +67,6 @@ pub(crate) enum Phase {
     Head,
     /// The next request.
     Idle,
-    /// More of a request's body.
     Body,
     /// The client to read data.
     Write,
@@ -117,7 +114,6 @@ impl ClientTimeouts {
         self.ended.load(Ordering::Relaxed)
     }
 
-    /// Starts the timeout for a request's body.
     pub(crate) fn begin_body(&self) {
         self.bodies.fetch_add(1, Ordering::Relaxed);
     }
@@ -127,7 +123,6 @@ impl ClientTimeouts {
         self.bodies.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether a request is being served.
     pub(crate) fn is_busy(&self) -> bool {
         self.begun.load(Ordering::Relaxed) != self.ended.load(Ordering::Relaxed)
     }

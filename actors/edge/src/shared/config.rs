@@ -18,7 +18,6 @@ use crate::shared::tickets::TicketSecret;
 /// Settings of an edge and worker. [`EdgeConfig::new`] sets the defaults that are named at each field.
 #[derive(Debug, Clone)]
 pub struct EdgeConfig {
-    /// The number of this node.
     pub node: NodeNumber,
     /// The name of this node, which is the label `host` of metrics.
     pub node_name: NodeName,
@@ -108,7 +107,6 @@ pub struct EdgeConfig {
 /// Which requests are traced: all up to a rate, and a share of the rest.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Sampling {
-    /// The number of requests per second that are all traced.
     pub per_second: u32,
     /// The share of the remaining requests that is traced, from 0.0 to 1.0.
     pub ratio: f64,

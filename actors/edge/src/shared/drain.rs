@@ -191,7 +191,6 @@ mod tests {
         assert!(third.epoch().close_idle.is_cancelled() && third.epoch().close_all.is_cancelled());
     }
 
-    /// Polls a future once.
     async fn poll_once<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
         tokio::select! {
             biased;

@@ -38,7 +38,6 @@ impl SharedEstimates {
         found
     }
 
-    /// Counts a request that is sent to a Machine.
     pub(crate) fn record_sent(&self, machine: &MachineView, snapshot: &Snapshot, now_ms: u64) -> InFlight {
         let estimate = self.of(machine.record.id, snapshot);
         estimate.record_sent(machine.state_ms, now_ms);
@@ -56,7 +55,6 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    /// The estimate of the Machine.
     pub(crate) fn estimate(&self) -> &Estimate {
         &self.estimate
     }

@@ -17,7 +17,6 @@ pub(crate) struct FlushSignal {
 }
 
 impl FlushSignal {
-    /// Records that the connection was flushed.
     pub(crate) fn record_flush(&self) {
         if self.is_awaited.load(Ordering::Relaxed) {
             self.is_awaited.store(false, Ordering::Relaxed);

@@ -18,7 +18,6 @@ use crate::shared::proxy_header_error::ProxyHeaderError;
 /// wildcard certificate, clients choose the names.
 const MAX_NAMED_SERIES: usize = 1_000;
 
-/// Counters of one app at this edge.
 #[derive(Debug, Default)]
 pub(crate) struct AppCounters {
     /// The time from a request's head to the end of its response, by status.
@@ -114,7 +113,6 @@ impl HandshakeErrors {
 pub(crate) struct ProxyHeaderErrors([AtomicU64; ProxyHeaderError::ALL.len()]);
 
 impl ProxyHeaderErrors {
-    /// The counter of a reason.
     pub(crate) fn counter(&self, error: ProxyHeaderError) -> &AtomicU64 {
         &self.0[ProxyHeaderError::ALL.iter().position(|listed| *listed == error).unwrap_or_default()]
     }
@@ -150,9 +148,7 @@ pub(crate) struct Metrics {
     pub(crate) fallbacks: AtomicU64,
     /// Requests whose preferred Machine was not available.
     pub(crate) preferred_missed: AtomicU64,
-    /// Requests that asked for the start of a Machine.
     pub(crate) starts_wanted: AtomicU64,
-    /// TLS handshakes that failed.
     pub(crate) tls: HandshakeErrors,
     /// Connections from load balancers that were closed because of their PROXY header.
     pub(crate) proxy_header_errors: ProxyHeaderErrors,
@@ -161,12 +157,10 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Counts a connection that is closed at once.
     pub(crate) fn count_closed_at_once(&self) {
         self.closed_at_once.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The counters of an app.
     pub(crate) fn app(&self, app: AppId) -> Arc<AppCounters> {
         self.apps.of(&app)
     }

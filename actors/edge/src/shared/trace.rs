@@ -103,7 +103,6 @@ impl Trace {
         Self::Untraced(UntracedContext::Unsampled([0; 3]))
     }
 
-    /// Whether the request is traced here.
     pub(crate) fn is_sampled(&self) -> bool {
         matches!(self, Self::Sampled(_))
     }
@@ -123,7 +122,6 @@ impl Trace {
         self.child(|parent| tracing::info_span!(target: SPAN_TARGET, parent: parent, "backhaul", otel.kind = "client"))
     }
 
-    /// The span of a request to a Machine.
     pub(crate) fn machine(&self, method: &str) -> Self {
         self.child(|parent| {
             tracing::info_span!(target: SPAN_TARGET, parent: parent, "machine", otel.name = method, otel.kind = "client")

@@ -41,7 +41,6 @@ pub(crate) enum RelayEnd {
     Forced,
 }
 
-/// The result of a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RelayResult {
     /// Bytes from the client.
@@ -51,7 +50,6 @@ pub(crate) struct RelayResult {
     pub(crate) end: RelayEnd,
 }
 
-/// The options of a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RelayOptions {
     /// Whether the connection carries WebSocket frames.
@@ -65,7 +63,7 @@ struct RelayState {
     /// The status code of the close frame that the relay has to send; 0 for none.
     close_code: AtomicU16,
     close_requested: Notify,
-    /// When a byte was last relayed, on the clock of [`clock::monotonic_ms`].
+    /// When a byte was last relayed, on the clock of [`now_ms`].
     last_relayed_ms: AtomicU64,
     received: AtomicU64,
     sent: AtomicU64,
@@ -94,7 +92,7 @@ pub(crate) async fn relay(
     let state = RelayState {
         close_code: AtomicU16::new(0),
         close_requested: Notify::new(),
-        last_relayed_ms: AtomicU64::new(clock::monotonic_ms()),
+        last_relayed_ms: AtomicU64::new(now_ms()),
         received: AtomicU64::new(0),
         sent: AtomicU64::new(0),
         half_closed: Notify::new(),
@@ -233,7 +231,7 @@ impl RelayState {
     async fn wait_until_idle(&self, limit: Option<Duration>) {
         let Some(limit) = limit else { return std::future::pending().await };
         loop {
-            let idle_ms = clock::monotonic_ms().saturating_sub(self.last_relayed_ms.load(Ordering::Relaxed));
+            let idle_ms = now_ms().saturating_sub(self.last_relayed_ms.load(Ordering::Relaxed));
             match limit.checked_sub(Duration::from_millis(idle_ms)) {
                 None | Some(Duration::ZERO) => return,
                 Some(remaining) => tokio::time::sleep(remaining).await,
@@ -307,7 +305,7 @@ impl RelayState {
     }
 
     fn record(&self, count: &AtomicU64, length: usize) {
-        self.last_relayed_ms.store(clock::monotonic_ms(), Ordering::Relaxed);
+        self.last_relayed_ms.store(now_ms(), Ordering::Relaxed);
         count.fetch_add(length as u64, Ordering::Relaxed);
     }
 }
@@ -316,6 +314,11 @@ impl RelayState {
 async fn read<'b>(from: &mut (impl AsyncRead + Unpin), buffer: &'b mut [u8]) -> io::Result<Option<&'b [u8]>> {
     let length = from.read(buffer).await?;
     Ok((length > 0).then(|| &buffer[..length]))
+}
+
+/// Reads the clock that the timers of a relay use.
+fn now_ms() -> u64 {
+    clock::monotonic_ms_at(tokio::time::Instant::now().into_std())
 }
 
 #[cfg(test)]

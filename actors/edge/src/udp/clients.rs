@@ -50,7 +50,6 @@ pub(super) struct PublicSocket {
     answered_flows_sender: mpsc::Sender<FlowKey>,
     /// Locked by [`UdpServices::receive`] while it runs.
     answered_flows: Mutex<mpsc::Receiver<FlowKey>>,
-    /// The number of flows in the table.
     flow_count: AtomicUsize,
 }
 
@@ -77,7 +76,6 @@ impl PublicSocket {
         SockRef::from(&self.socket).send_to(&response.payload, &response.flow.client.into()).map(drop)
     }
 
-    /// The number of flows in the table.
     pub(super) fn flow_count(&self) -> usize {
         self.flow_count.load(Ordering::Relaxed)
     }
@@ -97,9 +95,6 @@ struct Assignment {
 
 impl UdpServices {
     /// Receives datagrams for a public address and port until `closing` is cancelled.
-    ///
-    /// # Errors
-    /// If the socket can't be read.
     pub(crate) async fn receive(
         self: Arc<Self>,
         public: SocketAddr,

@@ -41,7 +41,6 @@ impl DropReason {
     }
 }
 
-/// The counters of one edge.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     received: AtomicU64,
@@ -62,7 +61,6 @@ impl Counters {
         self.sent.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a datagram that was dropped.
     pub(crate) fn count_dropped(&self, reason: DropReason) {
         self.dropped[reason as usize].fetch_add(1, Ordering::Relaxed);
     }

@@ -9,7 +9,6 @@ use std::num::NonZeroUsize;
 use lru::LruCache;
 use skein_model::udp::FlowKey;
 
-/// The limits of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limits {
     /// The maximum number of flows without a response.
@@ -79,7 +78,6 @@ impl<T> Flows<T> {
         self.record_datagram(key, now_ms)
     }
 
-    /// Removes a flow.
     pub(crate) fn remove(&mut self, key: &FlowKey) {
         self.answered.pop(key);
         self.unanswered.pop(key);

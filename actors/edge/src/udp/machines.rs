@@ -143,7 +143,6 @@ impl MachineSockets {
     }
 }
 
-/// The responses of a Machine to one client.
 struct Responses<R> {
     responder: Arc<R>,
     sockets: MachineSockets,

@@ -257,7 +257,6 @@ impl AdmittedRequest {
         self.permit.in_flight()
     }
 
-    /// The Machine's address.
     pub(crate) fn address(&self) -> SocketAddr {
         self.stream.address().address
     }

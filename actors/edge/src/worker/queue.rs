@@ -10,7 +10,6 @@ use skein_routing::queue::{
 };
 use tokio::sync::Notify;
 
-/// All queues of an edge.
 #[derive(Debug)]
 pub(crate) struct Queue {
     queues: Mutex<Queues<Arc<Notify>>>,
@@ -42,9 +41,6 @@ impl Queue {
     }
 
     /// Adds a request at the end of a queue.
-    ///
-    /// # Errors
-    /// [`QueueFull`].
     pub(crate) fn join(
         self: &Arc<Self>,
         service: ServiceKey,

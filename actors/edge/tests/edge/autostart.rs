@@ -60,7 +60,6 @@ struct AutostartCluster {
     cluster: TestCluster,
     messages: mpsc::UnboundedReceiver<StartMessage>,
     starter: Starter,
-    /// The number of starts of each Machine.
     starts: BTreeMap<MachineId, u32>,
 }
 
@@ -87,7 +86,6 @@ impl AutostartCluster {
         self.cluster.change(id, |machine| machine.state = state);
     }
 
-    /// Receives one start request and returns the Machines to start for it.
     async fn machines_to_start(&mut self) -> Vec<MachineId> {
         let message = tokio::time::timeout(Duration::from_secs(30), self.messages.recv()).await;
         match message.expect("no edge sent a start request").unwrap() {
@@ -202,7 +200,6 @@ async fn request_fails_at_once_when_autostart_is_off() {
     assert!(autostart.messages.try_recv().is_err(), "no start request is sent");
 }
 
-/// The Machine never starts.
 #[tokio::test]
 async fn request_fails_with_pm03_when_no_start_happens_before_the_deadline() {
     let mut autostart =

@@ -49,7 +49,6 @@ impl Server {
         self.received.lock().unwrap().clone()
     }
 
-    /// The number of connections that the server has accepted.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
     }
@@ -156,7 +155,6 @@ impl Server {
     }
 }
 
-/// An address that refuses connections.
 pub async fn refusing_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }

@@ -115,7 +115,6 @@ async fn refused_connection_is_retried_elsewhere_or_reported_as_pc01() {
     }
 }
 
-/// The app closes the connection after it has read the request.
 #[tokio::test]
 async fn get_is_retried_after_the_app_closes_the_connection_and_post_is_not() {
     for node in [0, 1] {
@@ -198,7 +197,6 @@ struct SlowRemoteMachine {
     cluster: TestCluster,
     /// The address where the edge listens.
     edge: SocketAddr,
-    /// The number of requests that the slow Machine has read completely.
     requests_read: Arc<AtomicUsize>,
     /// The slow Machine answers once this semaphore has a permit.
     answer: Arc<Semaphore>,

@@ -59,7 +59,6 @@ impl Apps {
         Self { cluster, servers }
     }
 
-    /// The number of requests that an app's Machine received.
     fn request_count_of(&self, name: &str) -> usize {
         self.servers.iter().find(|(known, _)| *known == name).unwrap().1.requests().len()
     }

@@ -8,7 +8,6 @@ use crate::state::message::MetadataChanges;
 
 /// The longest key or value, in bytes.
 const MAX_LENGTH: usize = 4_096;
-/// The maximum number of keys of a Machine.
 const MAX_KEYS: usize = 256;
 
 /// Applies changes to a configuration. They must not change what the Machine runs, because it is not

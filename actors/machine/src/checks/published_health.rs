@@ -33,7 +33,6 @@ impl PublishedHealth {
         Self { is_healthy: healthy, since: None, recoveries: 0 }
     }
 
-    /// Whether the run is published as healthy.
     pub(crate) fn is_healthy(&self) -> bool {
         self.is_healthy
     }

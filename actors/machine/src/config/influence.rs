@@ -72,7 +72,6 @@ pub(crate) struct Inputs<'a> {
     pub(crate) config: &'a MachineConfig,
     pub(crate) privileged: &'a Privileged,
     pub(crate) secrets: &'a Secrets,
-    /// The folder of all volumes.
     pub(crate) volumes: &'a Path,
     /// The working directory of processes for which the operator has chosen none.
     pub(crate) usual_dir: &'a Path,

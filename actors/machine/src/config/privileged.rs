@@ -23,7 +23,6 @@ pub const USER_KEY: &str = "skein_user";
 /// The owner of the token that authorized a call on a Machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Author {
-    /// The operator of the cluster.
     Operator,
     /// The organization that the Machine belongs to, or a program in one of its Machines.
     Organization,

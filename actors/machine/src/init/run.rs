@@ -153,7 +153,6 @@ impl Supervisor {
         self.ended = self.ended.or(Some(ProcessEnd::Signal(Signal::SIGKILL as i32)));
     }
 
-    /// Waits for an event and handles it.
     fn handle_next_event(&mut self) -> io::Result<()> {
         if self.control.as_mut().is_some_and(|control| !control.flush()) {
             self.on_disconnect();

@@ -16,17 +16,28 @@ pub enum Effect {
         run: u64,
     },
     /// Adopt the suspended or stopping process that an earlier process of the node left. Without one the run is lost.
-    Reclaim { run: u64 },
-    /// Suspend all processes.
-    Suspend { run: u64 },
-    /// Resume all processes.
-    Resume { run: u64 },
+    Reclaim {
+        run: u64,
+    },
+    Suspend {
+        run: u64,
+    },
+    Resume {
+        run: u64,
+    },
     /// Send [`super::Input::Idle`] once no request is in flight.
-    AwaitIdle { run: u64 },
+    AwaitIdle {
+        run: u64,
+    },
     /// Send the process a signal.
-    Signal { run: u64, signal: i32 },
+    Signal {
+        run: u64,
+        signal: i32,
+    },
     /// Send all processes SIGKILL.
-    Kill { run: u64 },
+    Kill {
+        run: u64,
+    },
     /// The Machine is destroyed: delete it from the store.
     Forget,
 }

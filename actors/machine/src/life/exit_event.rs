@@ -19,12 +19,10 @@ pub(super) fn describe(exit: Option<Exit>, last_output: &str) -> String {
     }
 }
 
-/// The consequences of an exit for the Machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ExitContext {
     /// The Machine was being stopped, by a call or by the shutdown of its node.
     pub(super) requested_stop: bool,
-    /// The Machine restarts.
     pub(super) restarting: bool,
     /// Restarts after unexpected exits within the last five minutes, including one that follows this exit.
     pub(super) restarts: u32,

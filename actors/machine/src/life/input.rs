@@ -64,7 +64,6 @@ pub enum Input {
     ProcessStarted(u64),
     /// The process accepts connections (`Ok`), or it did not begin to accept them in time (`Err`, with the reason).
     ListenResult(u64, Result<(), String>),
-    /// All processes are suspended.
     Suspended(u64),
     /// Suspending failed for at least one process, so the others were resumed.
     SuspendFailed(u64),

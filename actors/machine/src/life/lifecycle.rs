@@ -14,7 +14,6 @@ use crate::restart::History;
 
 /// The time between SIGTERM and SIGKILL.
 pub const TERM_WAIT: Duration = Duration::from_secs(1);
-/// The number of the signal SIGTERM.
 pub const SIGTERM: i32 = 15;
 
 /// The state machine of one Machine.
@@ -38,7 +37,6 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// A Machine that was just created.
     pub fn created(settings: Settings, desired: Desired) -> Self {
         Self::at(S::Created, settings, desired)
     }

@@ -20,19 +20,30 @@ pub(super) enum Phase {
     /// The process starts or runs.
     Running,
     /// Before a suspension: requests in flight may end until that time.
-    DrainingToSuspend { until: Instant },
+    DrainingToSuspend {
+        until: Instant,
+    },
     /// The suspension was ordered. `then_resume` if a start was asked for after that.
-    Suspending { then_resume: bool },
-    /// All processes are suspended.
+    Suspending {
+        then_resume: bool,
+    },
     Suspended,
     /// The resumption was ordered.
     Resuming,
     /// Before a stop: requests in flight may end until that time. Then the process gets `signal`.
-    Draining { until: Instant, signal: i32, timeout: Duration },
+    Draining {
+        until: Instant,
+        signal: i32,
+        timeout: Duration,
+    },
     /// The process got the first signal.
-    Signalled { until: Instant },
+    Signalled {
+        until: Instant,
+    },
     /// The process got SIGTERM.
-    Terminated { until: Instant },
+    Terminated {
+        until: Instant,
+    },
     /// All processes got SIGKILL.
     Killed,
 }

@@ -6,7 +6,6 @@ use skein_model::machine::{GoDuration, MachineConfig, RestartPolicy};
 
 use crate::restart::DEFAULT_RETRIES;
 
-/// The longest kill timeout.
 pub const MAX_KILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The default kill timeout.
 pub const KILL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -54,7 +54,6 @@ impl Lifecycle {
         out.push(Effect::Suspend { run });
     }
 
-    /// All processes are suspended.
     pub(super) fn on_suspended(&mut self, out: &mut Vec<Effect>) {
         let Phase::Suspending { then_resume } = self.phase else { return };
         self.phase = Phase::Suspended;

@@ -11,7 +11,6 @@ use crate::protocol::Output;
 const LINES: usize = 60;
 /// The longest line and the longest reason, in characters.
 const CHARS: usize = 300;
-/// The maximum number of lines of a reason.
 const REASON_LINES: usize = 2;
 
 /// The last lines that a process wrote to its standard error.

@@ -133,7 +133,6 @@ impl Machines {
             .collect()
     }
 
-    /// The processes that run in a Machine.
     pub async fn processes(&self, id: MachineId) -> Result<Vec<ProcessStat>, MachineError> {
         self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?;
         let now_ms = clock::unix_ms();

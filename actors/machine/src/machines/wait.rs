@@ -10,7 +10,6 @@ use crate::state::stored::{MachineStatus, StoredMachine};
 /// are set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WaitFor {
-    /// The Machine is in one of these states.
     pub states: Vec<MachineState>,
     /// The Machine is in any state that it does not leave by itself.
     pub settled: bool,

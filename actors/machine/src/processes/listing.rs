@@ -40,7 +40,6 @@ pub struct ProcessStat {
 pub struct ListenSocket {
     /// `tcp`.
     pub proto: &'static str,
-    /// Address and port.
     pub address: String,
 }
 

@@ -22,7 +22,6 @@ pub(super) fn describe(NamespaceError { step, errno }: NamespaceError) -> String
     format!("{step} failed: {}", Errno::from_raw(errno))
 }
 
-/// Returns the remedy for a failed step.
 pub(super) fn remedy(NamespaceError { step, errno }: NamespaceError) -> &'static str {
     match (step, errno) {
         (NamespaceStep::Device, libc::EACCES | libc::EPERM) => {

@@ -24,7 +24,6 @@ use crate::restart::Exit;
 /// Orders that may wait for a machine-init that does not read.
 pub(crate) const MAX_ORDERS: usize = 64;
 
-/// An event of the process of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ProcessEvent {
     /// The process runs.

@@ -166,7 +166,6 @@ pub(super) fn prepare(
     Ok(Prepared { driver, adoptable, task, addresses })
 }
 
-/// The node's access to the network of a Machine that has one of its own.
 fn network_access(shared: &MachineHost, stored: &StoredMachine) -> NetworkAccess {
     let api = shared.config.api.as_ref().and_then(|ApiSockets(open)| {
         let socket = open(stored.id, stored.app);

@@ -45,7 +45,6 @@ pub(crate) struct MachineHost {
     /// that starts during a pause would not be paused.
     pub(crate) command_locks: Locks<MachineId>,
     pub(crate) mounted: MountedVolumes,
-    /// The injected faults of Machines.
     pub(crate) faults: FaultTable,
     last_number: Mutex<u32>,
 }

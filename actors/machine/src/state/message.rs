@@ -22,7 +22,6 @@ pub(crate) enum Message {
     Call(Call, CallReply),
     /// Asks for the means to run commands in the Machine, which has to be started.
     CommandRunner(RpcReplyPort<Result<CommandRunner, MachineError>>),
-    /// Pauses all processes.
     Pause(PauseReply),
     EndPause(u64),
     /// The node shuts down. It is answered once no process is left.
@@ -53,7 +52,6 @@ pub(crate) enum Message {
     Tick,
 }
 
-/// The answer to a call.
 pub(crate) type CallReply = RpcReplyPort<Result<MachineState, MachineError>>;
 
 /// A call of the API, of autostart or of autostop.
@@ -73,7 +71,6 @@ pub(crate) enum Call {
 /// Keys of the metadata with their new values. A key without a value, or with an empty one, is removed.
 pub(crate) type MetadataChanges = BTreeMap<String, Option<String>>;
 
-/// The answer to a request for a pause.
 pub(crate) type PauseReply = RpcReplyPort<Result<Pause, MachineError>>;
 
 /// No process of the Machine runs until this is dropped, or until `resumed` is cancelled.

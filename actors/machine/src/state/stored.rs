@@ -17,7 +17,6 @@ use crate::life::Desired;
 
 /// The table of Machines; the key is the Machine's id.
 pub(crate) const TABLE: &str = "machines";
-/// Events kept per Machine.
 pub const KEPT_EVENTS: usize = 50;
 
 /// A Machine, with everything that survives a restart of the node.

@@ -141,7 +141,6 @@ impl MachineTable {
         });
     }
 
-    /// Publishes the load of a Machine.
     pub(crate) fn set_load(&self, id: MachineId, load: LoadClass) {
         self.with(|inner| {
             if !inner.locals.contains_key(&id) {
@@ -170,7 +169,6 @@ impl MachineTable {
     }
 }
 
-/// The record of a Machine for gossip.
 fn record(view: &MachineStatus, load: LoadClass) -> MachineRecord {
     let stored = &view.stored;
     MachineRecord {

@@ -21,7 +21,6 @@ impl<K: Ord> Locks<K> {
         self.lock_of(key).lock_owned().await
     }
 
-    /// Locks a key unless it is locked.
     pub(crate) fn try_lock(&self, key: K) -> Option<OwnedMutexGuard<()>> {
         self.lock_of(key).try_lock_owned().ok()
     }

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use skein_model::MachineId;
 use skein_model::machine::MachineConfig;
 
-/// The volumes of all processes of a node.
 #[derive(Debug, Default)]
 pub(crate) struct MountedVolumes(Mutex<Vec<Weak<Mounts>>>);
 

@@ -12,7 +12,6 @@ use crate::error::MachineError;
 /// The table of the records, by the ids of their volumes.
 pub(crate) const TABLE: &str = "volume_folders";
 
-/// The record of a volume's folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FolderRecord {
     /// The folder was created, and has to exist.

@@ -20,7 +20,6 @@ use tempfile::TempDir;
 
 /// The timeout for each expected event, long enough for a busy computer.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The program that serves as machine-init in these tests.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_machine-init-test");
 
 pub(crate) struct Node {

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Deserializer, Serialize};
 use skein_dns::answer::NameServer;
 
-/// The port of DNS.
 const DNS_PORT: u16 = 53;
 
 /// Table `dns`.

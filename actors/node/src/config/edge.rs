@@ -46,7 +46,6 @@ pub struct EdgeLimits {
     /// The maximum number of requests that are queued for one service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_max: Option<NonZeroU32>,
-    /// The maximum number of requests that are queued in all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_max_all: Option<NonZeroU32>,
     /// [`EdgeConfig::queue_timeout`], in milliseconds.
@@ -76,7 +75,6 @@ pub struct EdgeLimits {
     /// [`EdgeConfig::replay_budget`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_budget_bytes: Option<NonZeroU32>,
-    /// The maximum number of replays that are cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_cache_max: Option<NonZeroU32>,
     /// The maximum memory of the replay cache, in bytes.

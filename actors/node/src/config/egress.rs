@@ -17,7 +17,6 @@ impl EgressPool {
         self.0.is_empty()
     }
 
-    /// The pairs.
     pub fn pairs(&self) -> Vec<AddressPair> {
         self.0.clone()
     }

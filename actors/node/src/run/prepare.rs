@@ -74,7 +74,6 @@ impl Prepared {
         Ok(telemetry)
     }
 
-    /// Opens the store of the node's Machines.
     pub(super) fn open_machines(&self, fresh: bool) -> anyhow::Result<Store> {
         let file = self.data_dir.join(bootstrap::MACHINES);
         let store = if fresh { Store::open(&file) } else { Store::open_existing(&file) };

@@ -18,7 +18,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long systemd may take to tell whether the server shuts down.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The cause of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownCause {
     /// SIGTERM: requests in flight are finished first.
@@ -29,7 +28,6 @@ pub(super) enum ShutdownCause {
     Interrupted,
     /// Another process with this node's identity has taken its place. It answers at this address.
     Replaced(SocketAddr),
-    /// The cluster removed this node.
     Removed,
     /// A supervised task kept failing, so the supervisor has ended with all its tasks.
     Failed,

@@ -43,7 +43,6 @@ impl Sockets {
         })
     }
 
-    /// The ports of the bound sockets.
     pub(super) fn ports(&self) -> anyhow::Result<Ports> {
         Ok(Ports {
             api: self.api.local_addr()?.port(),

@@ -42,7 +42,6 @@ pub enum PacketAction {
     Flycast(Ipv6Addr),
     /// Send it out of the private network, on behalf of this network.
     Outside(NetworkId),
-    /// Drop it.
     Drop(Dropped),
 }
 

@@ -100,7 +100,6 @@ impl TunnelHealth {
         }
     }
 
-    /// Whether packets from this node are lost.
     pub fn is_lost(&self) -> bool {
         self.lost
     }

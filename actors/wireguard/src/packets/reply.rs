@@ -16,7 +16,6 @@ use smoltcp::wire::{
 use super::packet::{parse_v4, parse_v6};
 use super::transport::parse_ip;
 
-/// The hop limit of packets that the node creates.
 const HOP_LIMIT: u8 = 64;
 /// The maximum number of bytes of the original packet that an ICMP error quotes. RFC 4443 allows more.
 const MAX_QUOTED: usize = 512;

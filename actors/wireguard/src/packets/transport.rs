@@ -14,14 +14,15 @@ use super::packet::{parse_v4, parse_v6};
 /// A parsed packet, by its transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransportPacket<'p> {
-    /// A TCP segment.
     Tcp {
         addresses: FlowAddresses,
         /// Whether the segment opens a connection: only its SYN flag is set.
         begins: bool,
     },
-    /// A UDP datagram.
-    Udp { addresses: FlowAddresses, payload: &'p [u8] },
+    Udp {
+        addresses: FlowAddresses,
+        payload: &'p [u8],
+    },
     /// Another protocol, a fragment, or a malformed packet.
     Other,
 }

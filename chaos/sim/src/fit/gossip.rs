@@ -18,14 +18,11 @@ use crate::schedule::{MS, Micros, SECOND};
 pub trait MeasuredCluster {
     /// Returns the time.
     fn now(&self) -> Micros;
-    /// Returns the traffic totals.
     fn traffic(&self) -> Traffic;
-    /// Runs for the given time.
     async fn run(&mut self, time: Micros);
     /// Waits until `condition` is true for the members of all running nodes. Returns whether that happened
     /// within `limit`.
     async fn until(&mut self, limit: Micros, condition: impl Fn(&Members) -> bool) -> bool;
-    /// Changes the record of a Machine on a node.
     fn change(&mut self, node: NodeNumber, number: u32);
     async fn kill(&mut self, node: NodeNumber);
     /// Starts a killed node again.

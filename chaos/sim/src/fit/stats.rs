@@ -7,7 +7,6 @@ use std::fmt;
 pub struct Samples(Vec<f64>);
 
 impl Samples {
-    /// Adds a value.
     pub fn add(&mut self, sample: f64) {
         self.0.push(sample);
     }
@@ -46,7 +45,6 @@ pub struct Row {
     pub metric: &'static str,
     /// The result of the real implementation.
     pub real: f64,
-    /// The result of the model.
     pub model: f64,
 }
 

@@ -16,7 +16,6 @@ fn runs(status: Status) -> bool {
 }
 
 impl Reference {
-    /// Records a manual change of a Machine or node.
     pub fn record_manual_change(&mut self, now: Micros) {
         self.last_manual_change = now;
     }

@@ -25,7 +25,6 @@ fn within(times: &[Micros], now: Micros) -> u32 {
 }
 
 impl Budgets {
-    /// Records that a request for an app arrived at an edge.
     pub fn record_request(&mut self, now: Micros, edge: NodeNumber, app: AppId) {
         self.0.entry((edge, app)).or_default().requests.push(now);
     }

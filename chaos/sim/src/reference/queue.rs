@@ -96,7 +96,6 @@ impl Queues {
         ahead.map(|waiter| waiter.request)
     }
 
-    /// Removes a request from its queue, if it is in one.
     pub(super) fn remove(&mut self, now: Micros, edge: NodeNumber, request: u64) -> Option<Waiter> {
         let index = self.0.iter().position(|w| w.matches(edge, request))?;
         let left = self.0.remove(index);

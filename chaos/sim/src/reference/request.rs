@@ -22,7 +22,6 @@ const REPORTED_LOAD: Micros = WORKER_COUNT_VALID_MS * MS;
 /// The confirmed cause of a failure, or the condition that would have to be true and is not.
 pub type Cause = Result<&'static str, String>;
 
-/// Returns the error code of a request that ends with this failure.
 fn code_of(failure: Failure) -> ErrorCode {
     match failure {
         Failure::Refused(reason) => refusal_code(reason),

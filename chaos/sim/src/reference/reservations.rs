@@ -58,7 +58,6 @@ pub struct SlotState {
     pub free: Option<u32>,
     /// The number of slots reserved for other edges, or 0 if one was reserved for this edge.
     pub others: u32,
-    /// The number of edges that wanted a slot.
     pub edges: usize,
     /// Of the edges that still wait, the edge that has seen the most requests of other edges admitted, with
     /// that number first.

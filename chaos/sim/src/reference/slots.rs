@@ -19,7 +19,6 @@ impl Reference {
         reservations.record_availability(now, free);
     }
 
-    /// Returns the number of free slots of a Machine.
     fn free(&self, machine: MachineId) -> u32 {
         let tracked = self.machines.get(&machine);
         tracked.map_or(0, |tracked| tracked.hard.unwrap_or(u32::MAX).saturating_sub(tracked.in_flight))

@@ -51,7 +51,6 @@ impl RegistryCluster {
         &mut self.network
     }
 
-    /// Returns the registries of all nodes.
     pub fn registries(&self) -> &RegistryReplicas {
         &self.registries
     }
@@ -68,7 +67,6 @@ impl RegistryCluster {
         self.handles.remove(&number);
     }
 
-    /// Runs the cluster for the given time.
     pub fn run(&mut self, time: Micros) {
         let end = self.now() + time;
         while self.step(end) {}

@@ -90,7 +90,6 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns the node that handles the event.
     pub fn node(&self) -> NodeNumber {
         match self {
             Self::Tick(node, _) | Self::Retry(node, _, _) => *node,

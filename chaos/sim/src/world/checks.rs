@@ -14,7 +14,6 @@ use crate::schedule::{MS, Micros, SECOND, micros};
 const LEADER_CHECK_INTERVAL: Micros = 50 * MS;
 
 impl World {
-    /// Checks the ages of a node's facts.
     pub(super) fn check_ages(&mut self, number: NodeNumber) {
         let (now, ms) = (self.now(), self.clock.ms());
         let Some(node) = self.nodes.get(&number) else { return };

@@ -199,7 +199,6 @@ impl World {
         self.fail_relayed(edge, |relayed| relayed.to == peer && relayed.incarnation != incarnation);
     }
 
-    /// Returns the attempt with this number, if it is the current one.
     fn current_attempt(&mut self, edge: NodeNumber, request: u64, number: u32) -> Option<&mut Attempt> {
         let open_request = self.nodes.get_mut(&edge)?.open_requests.get_mut(&request)?;
         open_request.attempt.as_mut().filter(|attempt| attempt.number == number)

@@ -56,7 +56,6 @@ pub(super) enum Packet {
         hint: u64,
         waits: bool,
     },
-    /// An edge's demand for an app in a region.
     Demand(AppId, RegionCode, Demand),
     /// Asks a Machine's owner to start the Machine. The owner answers with `StartAnswer`.
     StartRequest(MachineId),
@@ -140,7 +139,6 @@ pub(super) enum Event {
     },
     /// A node folds new facts into its snapshot.
     Fold(NodeNumber, u64),
-    /// A node probes its peers.
     Probe(NodeNumber, u64),
     /// A Machine has finished serving a request, which the second number names.
     Served(NodeNumber, u64, u64),
@@ -153,7 +151,6 @@ pub(super) enum Event {
     CheckIdle(NodeNumber, u64),
     /// The timeout for an owner's answer to a stop request.
     StopTimeout(NodeNumber, u64, u64, u32),
-    /// The timeout for the connection of a relayed request.
     RelayConnectTimeout(NodeNumber, u64, (u64, u32)),
     /// The timeout for an edge's answer to a hint.
     HintTimeout(NodeNumber, u64, u64),
@@ -162,11 +159,9 @@ pub(super) enum Event {
     Resume(NodeNumber, u64, u64, Option<u32>, WakeReason),
     /// The timeout of a request.
     Late(NodeNumber, u64, u64),
-    /// All faults are healed.
     HealAll,
     /// Checks that all gossip views are equal.
     CompareViews,
-    /// Checks whether the registry has a leader.
     CheckLeader,
 }
 

@@ -15,7 +15,6 @@ use crate::peers::{PROBE_INTERVAL, Peers};
 use crate::reference::NodeStatus;
 
 impl World {
-    /// Starts a dead node.
     pub(super) fn start(&mut self, number: NodeNumber) {
         let now = self.now();
         self.last_incarnation += 1;

@@ -100,7 +100,6 @@ impl World {
         self.advance(edge, request);
     }
 
-    /// Handles the end of a request at its edge.
     pub(super) fn on_request_end(&mut self, edge: NodeNumber, request: u64, routing: RoutedRequest) {
         self.check_served_in_turn(edge, request, &routing);
         // Dropping the request wakes the next one in its queue.

@@ -32,7 +32,6 @@ fn load(edges: u8, count: u8, gap: u8, takes: u16) -> Input {
     Input::Load { edge: 0, edges, app: 0, count, gap, takes }
 }
 
-/// Returns the alias of a Machine from its id in a log.
 fn alias(id: &str) -> u8 {
     u8::from_str_radix(&id[..6], 16).unwrap()
 }

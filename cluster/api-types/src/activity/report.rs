@@ -28,7 +28,6 @@ pub struct NodeReport {
     /// The number of requests in flight at the node's Machines, each in its busiest service. Without idle Machines, and
     /// at most [`MAX_REPORTED_MACHINES`], the busiest ones.
     pub in_flight: Vec<(MachineId, u32)>,
-    /// The node's links by region.
     pub links: BTreeMap<RegionCode, LinkReport>,
     /// Whether each peer answers. Peers to which the node has not talked in the last seconds are left out.
     pub peers: BTreeMap<NodeNumber, bool>,

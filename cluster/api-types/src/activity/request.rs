@@ -55,7 +55,6 @@ pub struct Hop {
 pub enum HopEnd {
     /// The Machine's response went to the client, or the request ended with this attempt.
     Last,
-    /// The attempt failed.
     Failed,
     /// The Machine asked the edge to replay the request elsewhere.
     Replayed,

@@ -20,7 +20,6 @@ impl Sums {
         self.latencies.iter().sum()
     }
 
-    /// Adds other sums.
     pub fn add(&mut self, other: &Self) {
         self.errors += other.errors;
         zip(&mut self.latencies, other.latencies).for_each(|(sum, more)| *sum += more);

@@ -109,12 +109,10 @@ impl Tables {
         }
     }
 
-    /// The name and the organization of an app.
     pub fn app(&self, id: AppId) -> Option<(&AppName, Option<OrgId>)> {
         self.apps.get(&id).map(|app| (&app.row.0, app.org))
     }
 
-    /// The organization of a Machine's app.
     pub fn machine_org(&self, id: MachineId) -> Option<OrgId> {
         self.machines.get(&id)?.org
     }

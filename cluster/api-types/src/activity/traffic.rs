@@ -27,7 +27,6 @@ pub struct Traffic {
     in_flight: BTreeMap<NodeNumber, Vec<(MachineId, u32)>>,
     /// Whether each node gets answers from its peers.
     peers: BTreeMap<NodeNumber, BTreeMap<NodeNumber, bool>>,
-    /// The link from a node to a region.
     links: BTreeMap<(NodeNumber, RegionCode), Link>,
     /// The requests of the latest reports.
     new: Vec<RequestSummary>,
@@ -75,7 +74,6 @@ pub struct Period {
 }
 
 impl Traffic {
-    /// Adds the report of a node.
     pub fn add(&mut self, node: NodeNumber, report: NodeReport) {
         let NodeReport { apps, other_apps, in_flight, links, peers, requests } = report;
         let total = self.nodes.entry(node).or_default();
@@ -118,7 +116,6 @@ impl Traffic {
         self.recent.drain(..self.recent.len().saturating_sub(MAX_RECENT));
     }
 
-    /// The recent requests.
     pub fn recent(&self) -> RecentRequests {
         RecentRequests { end: self.taken, requests: self.recent.iter().cloned().collect() }
     }

@@ -1,6 +1,5 @@
 //! The keys that are kept as JSON, and the types of their values.
 
-/// Keys and their shapes.
 pub(crate) type Keys = &'static [(&'static str, Shape)];
 
 /// The type that flyctl requires of a value.
@@ -22,7 +21,6 @@ pub(crate) enum Shape {
     Duration,
     /// A size of at least 1 GB, or a number of gigabytes.
     Gigabytes,
-    /// A list of strings.
     TextList,
     /// A string or a list of strings.
     TextOrList,
@@ -42,7 +40,6 @@ use Shape::{
 /// The limit of numbers for which flyctl has none.
 const MANY: u32 = 1_000_000_000;
 
-/// Keys at the top of the file.
 pub(crate) const TOP: Keys = &[
     ("console_command", Text),
     ("container", Text),

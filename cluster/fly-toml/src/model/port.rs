@@ -24,7 +24,6 @@ pub enum Autostop {
     Off,
     /// Idle Machines are stopped.
     Stop,
-    /// Idle Machines are suspended.
     Suspend,
 }
 
@@ -81,7 +80,6 @@ pub struct Concurrency {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Port {
-    /// A single port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// The first port of a range.
@@ -96,10 +94,8 @@ pub struct Port {
     /// Whether plain HTTP requests are redirected to HTTPS with status 301.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force_https: bool,
-    /// HTTP settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_options: Option<HttpOptions>,
-    /// TLS settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_options: Option<Box<TlsOptions>>,
     /// Options of the PROXY header. Boxed: few ports have these options, and a file may list many ports.

@@ -33,7 +33,6 @@ pub struct ServiceSettings {
 /// `[http_service]`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct HttpService {
-    /// The settings that every service has.
     #[serde(flatten)]
     pub settings: ServiceSettings,
     /// Whether plain HTTP is redirected to HTTPS.
@@ -59,7 +58,6 @@ pub struct ServiceSection {
     /// `tcp`, `udp` or empty, which means `tcp`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub protocol: String,
-    /// The settings that every service has.
     #[serde(flatten)]
     pub settings: ServiceSettings,
     /// The public ports.

@@ -25,7 +25,6 @@ const MIN_VALIDATION_INTERVAL: u64 = 12 * MINUTE;
 pub enum Need {
     /// Check in DNS whether the name belongs to its app.
     Proof,
-    /// Order a certificate.
     Order,
 }
 

@@ -20,7 +20,6 @@ impl Facts {
         self.orgs.get(&id)
     }
 
-    /// The organization of that slug.
     pub fn org_by_slug(&self, slug: &str) -> Option<&Arc<Org>> {
         self.orgs.values().find(|org| org.slug.as_str() == slug)
     }

@@ -81,7 +81,6 @@ impl Facts {
         Ok(Outcome::Done)
     }
 
-    /// Removes the challenge of a host name.
     pub(super) fn end_challenge(&mut self, host: &HostName, changed: &mut BTreeSet<FactKey>) {
         if self.challenges.remove(host).is_some() {
             changed.insert(FactKey::Challenge(host.clone()));

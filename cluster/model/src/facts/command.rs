@@ -243,7 +243,6 @@ pub enum Command {
         network: NetworkId,
         region: Option<RegionCode>,
     },
-    /// Releases a Flycast address of the app.
     ReleaseFlycast {
         app: AppId,
         ip: Ipv6Addr,
@@ -327,7 +326,6 @@ pub enum Outcome {
 /// variants are added at the end, because stored outcomes must stay readable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The name is in use.
     #[error("the name {0:?} is taken")]
     NameTaken(String),
     /// The object does not exist.

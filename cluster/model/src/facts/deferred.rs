@@ -13,7 +13,6 @@ use super::types::apps::{Deferred, Work};
 use crate::id::{MachineId, NodeNumber};
 
 impl Facts {
-    /// The work for a node.
     pub fn deferred_for(&self, node: NodeNumber) -> impl Iterator<Item = &Arc<Deferred>> {
         self.deferred.values().filter(move |deferred| deferred.node == node)
     }

@@ -50,7 +50,6 @@ impl Facts {
         self.egress_assignments.values()
     }
 
-    /// Whether the app has pairs that its Machines of this region can share.
     pub fn has_shared_egress(&self, app: AppId, region: RegionCode) -> bool {
         self.egress_of(app).any(|pair| pair.region == region && pair.machine.is_none())
     }

@@ -22,7 +22,6 @@ pub(super) struct NewNode {
 }
 
 impl Facts {
-    /// All nodes, by number.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.values()
     }

@@ -57,7 +57,6 @@ impl Facts {
         Ok(Outcome::Done)
     }
 
-    /// Removes the policies of a destroyed app.
     pub(super) fn remove_policies_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
         let ids: Vec<PolicyId> = self.policies_of(app).map(|policy| policy.id).collect();
         for id in ids {

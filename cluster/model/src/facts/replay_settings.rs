@@ -27,7 +27,6 @@ pub enum ReplayDenied {
 }
 
 impl Facts {
-    /// The settings of an organization for replays.
     pub fn replay_settings(&self, org: OrgId) -> ReplaySettings {
         self.replay_settings
             .get(&org)

@@ -62,7 +62,6 @@ impl Facts {
         Ok(Outcome::Done)
     }
 
-    /// Removes the secrets of a destroyed app.
     pub(super) fn remove_secrets_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
         self.set_operator_digests(app, BTreeMap::new(), changed);
         let names: Vec<SecretName> = self.all_secrets_of(app).map(|secret| secret.name.clone()).collect();

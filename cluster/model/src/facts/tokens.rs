@@ -15,7 +15,6 @@ impl Facts {
         self.tokens.values()
     }
 
-    /// The API token of that id.
     pub fn token(&self, id: TokenId) -> Option<&Arc<Token>> {
         self.tokens.get(&id)
     }

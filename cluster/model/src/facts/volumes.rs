@@ -68,7 +68,6 @@ impl Facts {
         }
     }
 
-    /// Marks the volumes of a destroyed app as destroyed.
     pub(super) fn destroy_volumes_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
         let volumes: Vec<Arc<Volume>> = self.volumes_of(app).cloned().collect();
         for volume in volumes {

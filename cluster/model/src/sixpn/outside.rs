@@ -12,10 +12,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     /// Through an interface, by a route whose network prefix has this many bits; 0 for the default route.
-    Unicast {
-        /// The length of the prefix.
-        prefix_bits: u8,
-    },
+    Unicast { prefix_bits: u8 },
     /// To the host itself: an address of an interface, a route of type `local`, or an anycast address.
     Local,
     /// To several hosts: broadcast or multicast.

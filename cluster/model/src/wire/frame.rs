@@ -35,9 +35,7 @@ pub enum Frame {
     Reset(Reset),
     /// The rest of the stream is raw bytes.
     Upgraded,
-    /// The worker admitted the request.
     Admitted(Admitted),
-    /// The worker refused the request.
     Refused(Refused),
     /// The answer to a [`Query`](super::Query): the encoded answer, or an error text.
     Answer(Result<Bytes, String>),

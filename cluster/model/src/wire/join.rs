@@ -15,7 +15,6 @@ pub const JOIN_ALPNS: [(u32, &[u8]); 3] = [(3, b"skein-join/3"), (2, b"skein-joi
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub token: String,
-    /// The secret of the join token.
     pub secret: String,
     /// The requested node name. By default, the name is made from the region and a number.
     pub name: Option<crate::NodeName>,

@@ -16,7 +16,6 @@ use crate::region::RegionCode;
 /// answers with an error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// An API call for the node that owns the resource.
     Api(ApiCall),
     /// The configuration with this hash, as JSON. The answer is empty if the hash is unknown.
     Config(ConfigHash),

@@ -23,7 +23,6 @@ pub enum Protocol {
 pub enum Target {
     /// Only this Machine.
     Machine(#[serde(with = "compact_ids::machine")] MachineId),
-    /// Any Machine of the app on the receiving node.
     Any,
 }
 
@@ -93,7 +92,6 @@ impl RefuseReason {
 /// A refusal by a worker or by an intermediate node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// The reason for the refusal.
     pub reason: RefuseReason,
     /// How long the worker has known this reason, in milliseconds; 0 if it does not keep the time.
     pub age_ms: u64,
@@ -104,7 +102,6 @@ pub struct Refused {
 /// A worker's confirmation that the request goes to this Machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admitted {
-    /// The Machine that takes the request.
     #[serde(with = "compact_ids::machine")]
     pub machine: MachineId,
     /// Number of requests in flight at the Machine, including this request.

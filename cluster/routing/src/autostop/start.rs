@@ -41,7 +41,6 @@ pub struct Demand {
 /// A running Machine that takes requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunningMachine {
-    /// The Machine's soft limit.
     pub soft: u32,
     /// Whether the Machine's node reports that the Machine is at or above its soft limit.
     pub at_soft: bool,
@@ -52,7 +51,6 @@ pub struct RunningMachine {
 pub struct StoppedMachine {
     pub id: MachineId,
     pub node: NodeNumber,
-    /// The Machine's soft limit.
     pub soft: u32,
     /// Whether the Machine is suspended. Resuming it is faster than a start.
     pub suspended: bool,

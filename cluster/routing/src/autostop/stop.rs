@@ -88,7 +88,6 @@ pub struct MachineActivity {
 /// Why a Machine's node refuses to stop it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum StopRefusal {
-    /// The Machine does not run, or takes no requests.
     #[error("it does not run, or takes no requests")]
     NotRunning,
     /// The Machine's configuration does not allow it to be stopped.

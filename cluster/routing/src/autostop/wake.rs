@@ -128,7 +128,6 @@ pub struct WakeContext<'a> {
     pub snapshot: &'a Snapshot,
     /// The round trips to the nodes.
     pub proximity: &'a dyn Proximity,
-    /// The region table.
     pub regions: &'a Regions,
     /// Milliseconds on this node's monotonic clock, comparable with [`MachineView::seen_ms`].
     pub now_ms: u64,

@@ -57,7 +57,6 @@ pub struct MachineVerdict {
     pub machine: MachineId,
     pub node: NodeNumber,
     pub region: RegionCode,
-    /// The verdict on the Machine.
     pub verdict: Verdict,
     /// The data behind the verdict; `None` for a Machine that was passed over.
     pub facts: Option<MachineFacts>,
@@ -93,7 +92,6 @@ pub enum NotChosenReason {
     Old,
     /// The Machine seems to be at its hard limit.
     Full,
-    /// The Machine is further away.
     Further,
     /// The Machine is at or above its soft limit.
     AboveSoft,
@@ -104,7 +102,6 @@ pub enum NotChosenReason {
 }
 
 impl NotChosenReason {
-    /// The reason as text.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Elsewhere => "outside the region asked for",
@@ -128,7 +125,6 @@ pub struct MachineFacts {
     pub rtt_us: u32,
     /// The estimated number of requests in flight.
     pub load: u32,
-    /// The Machine's soft limit.
     pub soft: u32,
     /// The Machine's hard limit; `None` means no limit.
     pub hard: Option<u32>,

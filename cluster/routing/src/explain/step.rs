@@ -39,7 +39,6 @@ pub enum RecordedStep {
 }
 
 impl RecordedStep {
-    /// The decision, if the step is one.
     pub(super) fn decision(&self) -> Option<&DecisionRecord> {
         match self {
             Self::Decided(decided) => Some(decided),
@@ -66,12 +65,10 @@ pub struct Failed {
     pub at_us: u32,
     /// How long the attempt took, in microseconds.
     pub took_us: u32,
-    /// The Machine that the request was sent to.
     pub machine: MachineId,
     pub region: RegionCode,
     /// How the attempt failed.
     pub failure: Failure,
-    /// The error code of the failure.
     pub code: ErrorCode,
     /// The number of requests in flight at the Machine, if the worker reported it.
     pub load: Option<u32>,
@@ -88,7 +85,6 @@ pub struct Failed {
 pub struct Relayed {
     /// When the attempt began, in microseconds since the request's head.
     pub at_us: u32,
-    /// The Machine that the request is sent to.
     pub machine: MachineId,
     /// The node that relays the request.
     pub via: NodeNumber,
@@ -175,7 +171,6 @@ pub struct NotReplayed {
     /// The Machine that responded with the instruction.
     pub machine: MachineId,
     pub region: RegionCode,
-    /// The error code of the reason.
     pub code: ErrorCode,
     /// Details of the reason; at most [`MAX_TEXT`](super::MAX_TEXT) bytes.
     pub why: Option<Box<str>>,
@@ -197,11 +192,9 @@ pub struct ReplayFallback {
     pub at_us: u32,
     /// How long the replay was tried, in microseconds.
     pub took_us: u32,
-    /// The Machine that asked for the replay.
     pub machine: MachineId,
     /// Why the replay failed.
     pub reason: Reason,
-    /// The error code of the failure.
     pub code: ErrorCode,
 }
 
@@ -227,9 +220,7 @@ pub enum CacheEvent {
     /// The target of the cached replay was not available. The entry was removed.
     #[serde(rename = "nowhere")]
     TargetUnavailable,
-    /// The client bypassed the cache.
     Bypassed,
-    /// A replay was cached.
     #[serde(rename = "kept")]
     Cached,
     /// A replay could not be cached, although the instruction asked for that.

@@ -13,7 +13,6 @@ use crate::headers::{FLY_FORCE_INSTANCE_ID, FLY_FORCE_REGION, FLY_PREFER_INSTANC
 /// The Machines and regions that a client selects.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClientSelection {
-    /// The selected Machine, as given.
     pub machine: Option<SelectedMachine>,
     /// The only permitted regions (codes or aliases), in order of preference. If none of the given regions
     /// exists, this is the given text, which matches no region.
@@ -31,7 +30,6 @@ pub enum SelectedMachine {
     Prefer(String),
 }
 
-/// Reads the headers of a request.
 pub fn read_selection(headers: &HeaderMap, regions: &Regions) -> ClientSelection {
     // Fast path: most requests have none of these headers, and one pass over the names is cheaper than four
     // lookups.

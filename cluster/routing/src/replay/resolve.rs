@@ -12,7 +12,6 @@ use crate::balance::Constraint;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     pub app: AppId,
-    /// The constraint on the app's Machines.
     pub constraint: Constraint,
 }
 

@@ -52,7 +52,6 @@ impl<S: EdgeResources> Routing<S> {
         }
     }
 
-    /// Prefers the Machine with this id.
     pub(super) fn prefer(&mut self, app: &AppView, text: &str) {
         match find_machine(app, text) {
             Some(machine) => {

@@ -18,7 +18,6 @@ impl<S: EdgeResources> Routing<S> {
         self.waiting.queued.as_ref().map(|queued| &queued.place)
     }
 
-    /// The start that the request waits for.
     pub fn awaited_start(&self) -> Option<wake::StartTarget> {
         self.waiting.start.as_ref().map(|start| start.target)
     }

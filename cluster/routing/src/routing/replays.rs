@@ -55,7 +55,6 @@ pub enum BodyError {
 }
 
 impl RoutingError {
-    /// The instruction is invalid.
     pub fn invalid_replay(why: impl Into<String>) -> Self {
         Self::new(Cause::NotReplayed, ErrorCode::PA03).because(why)
     }

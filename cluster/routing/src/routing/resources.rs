@@ -20,7 +20,6 @@ use crate::replay::cache::table::{Entry, InsertResult};
 
 /// The edge's knowledge at the time of a decision.
 pub struct RoutingInputs<'a, S> {
-    /// The newest snapshot.
     pub snapshot: &'a Snapshot,
     /// Round-trip times to nodes, and which nodes are suspect.
     pub proximity: &'a (dyn Proximity + Sync),
@@ -67,7 +66,6 @@ pub trait EdgeResources {
     /// Takes one retry out of an app's budget. Returns false if the budget is exhausted.
     fn take_retry(&self, app: AppId, now_ms: u64) -> bool;
 
-    /// Whether the edge can have Machines started.
     fn can_start(&self) -> bool;
 
     /// Asks for the start of a Machine without waiting for it.
@@ -77,13 +75,11 @@ pub trait EdgeResources {
     /// edge cannot have Machines started.
     fn await_start(&self, app: AppId, port: u16, target: wake::StartTarget) -> Option<Self::Start>;
 
-    /// Counts an event for metrics.
     fn count(&self, _event: Event) {}
 
     /// Reports a routing decision to an observer.
     fn on_decision(&self, _decision: &DecisionReport<'_, '_>) {}
 
-    /// Returns the cached replay for a request.
     fn find_cached_replay(&self, _origin: AppId, _key: &CacheKey, _now_ms: u64) -> Option<Arc<Entry>> {
         None
     }
@@ -120,7 +116,6 @@ pub trait QueuePlace: std::fmt::Debug {
 
 /// A pending start of a Machine.
 pub trait Start: std::fmt::Debug {
-    /// Whether this start is for the given app and target.
     fn is_for(&self, app: AppId, target: wake::StartTarget) -> bool;
 }
 
@@ -139,7 +134,6 @@ pub enum Event {
     FellBack,
     /// Another Machine was used instead of the preferred one.
     PreferredMissed,
-    /// The start of a Machine was requested.
     StartWanted,
     /// An attempt goes through an intermediate node.
     Relayed,
@@ -154,9 +148,7 @@ pub enum Event {
 /// The inputs and the result of a routing decision, for observers such as the simulator's checks.
 #[derive(Debug)]
 pub struct DecisionReport<'a, 's> {
-    /// The request's constraint on Machines.
     pub constraint: &'a Constraint,
-    /// The verdict on each Machine of the app.
     pub verdicts: &'a [Verdict<'s>],
     /// The selected Machine, or the error code if there is none.
     pub picked: Result<&'a Pick<'s>, ErrorCode>,

@@ -23,9 +23,7 @@ const IDLE_TIMEOUT_TEXT: &str = "the Machine received the request and sent nothi
 /// A failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Failed {
-    /// The kind of failure.
     pub failure: Failure,
-    /// The error code for the log.
     pub code: ErrorCode,
     /// The number of requests in flight at the Machine, if the worker reported it.
     pub load: Option<u32>,

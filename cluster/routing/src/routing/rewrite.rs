@@ -117,7 +117,6 @@ impl RequestRewrite {
         self.set_added(FLY_PREFERRED_INSTANCE_UNAVAILABLE, value);
     }
 
-    /// Sets the header for a request that returns from a failed replay.
     pub(super) fn set_replay_failed(&mut self, value: &str, reason: Reason) {
         self.set_added(FLY_REPLAY_FAILED, HeaderValue::from_str(value).ok());
         self.failed = Some(reason);

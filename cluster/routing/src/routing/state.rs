@@ -164,19 +164,16 @@ pub(super) enum MachineChoice {
     Return,
 }
 
-/// The state of a request in a queue.
 #[derive(Debug)]
 pub(super) struct Queued<P> {
     pub(super) place: P,
     pub(super) since: Instant,
     pub(super) until: Instant,
-    /// When the wait for the current turn began.
     pub(super) turn_wait_began: Instant,
     /// When the last turn began.
     pub(super) turn_began: Instant,
 }
 
-/// The start of a Machine that the request waits for.
 #[derive(Debug)]
 pub(super) struct AwaitedStart<T> {
     pub(super) guard: T,

@@ -53,7 +53,6 @@ pub enum Cause {
     /// The app's retry budget is exhausted.
     BudgetSpent,
     QueueFull,
-    /// The request reached its timeout in the queue.
     QueueTimeout,
     /// The request reached its timeout for the start of a Machine.
     NotStarted,
@@ -90,7 +89,6 @@ pub enum Choice {
 /// What a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// A pause of this length.
     Pause(Duration),
     /// The request's turn in its queue ([`Routing::place`](super::Routing::place)), until this time.
     Turn {
@@ -106,6 +104,5 @@ pub enum Wait {
 pub enum Woken {
     /// It is the request's turn, or there is a new snapshot for which it waited.
     Turn,
-    /// The wait timed out.
     TimedOut,
 }

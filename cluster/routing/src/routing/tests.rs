@@ -31,7 +31,6 @@ const TIMEOUTS: Timeouts = Timeouts { route: Duration::from_secs(30), queue: Dur
 const BROKEN: Failure = Failure::Broken { code: ErrorCode::PU02, reached_app: false };
 const FULL: Failure = Failure::Refused(RefuseReason::Full);
 
-/// An edge with a single request.
 #[derive(Default)]
 struct Edge {
     budget: RetryBudget,

@@ -33,7 +33,6 @@ pub(super) async fn eventually<T: std::fmt::Debug>(mut state: impl FnMut() -> T,
     }
 }
 
-/// The calls that a node's handlers received.
 pub(super) struct ReceivedCalls {
     pub(super) requests: mpsc::UnboundedReceiver<(NodeNumber, Preamble, FrameStream)>,
     pub(super) gossip: mpsc::UnboundedReceiver<(NodeNumber, Bytes)>,

@@ -52,7 +52,6 @@ impl Fixture {
         certificate
     }
 
-    /// The certificate that a client of the app gets.
     fn served_certificate(&self, name: &str, is_default_name: bool) -> Option<Vec<u8>> {
         let key = self.edge.of(&self.facts, APP, name, is_default_name).unwrap()?;
         Some(key.end_entity_cert().unwrap().to_vec())

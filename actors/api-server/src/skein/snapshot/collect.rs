@@ -108,7 +108,6 @@ impl Api {
 /// What was read so far.
 #[derive(Debug, Default)]
 struct Collected {
-    /// The responses by path.
     responses: BTreeMap<String, Value>,
     /// The paths that could not be read.
     missing: BTreeSet<String>,
@@ -155,7 +154,6 @@ impl Collected {
         by_id.into_values().rev().collect()
     }
 
-    /// Adds the explanations of the newest requests.
     async fn add_explanations(&mut self, api: &Api, requests: &[Value]) {
         let ids = requests.iter().filter_map(|request| request["id"].as_str());
         let mut paths: VecDeque<String> = ids.map(|id| format!("/skein/v1/explain/{id}")).collect();
@@ -206,7 +204,6 @@ impl Collected {
     }
 }
 
-/// The values of a Machine's environment variables.
 fn environment(machine: &Value) -> impl Iterator<Item = &str> {
     let config = &machine["config"];
     let processes = config["processes"].as_array().into_iter().flatten();
@@ -266,7 +263,6 @@ fn last_lines(lines: Vec<Value>, free_bytes: &mut usize) -> Vec<Value> {
     last
 }
 
-/// The secrets of all apps that the caller can see.
 fn secret_values(state: &ApiState, caller: Caller) -> Vec<String> {
     let facts = state.facts();
     let apps = facts.apps().filter(|app| caller.can_access_org(app.org));

@@ -78,7 +78,6 @@ pub(super) fn challenge_config(challenge: &Challenge) -> Result<ServerConfig, St
     Ok(config(AppId(Ulid(0)), &settings, key, None))
 }
 
-/// The certificate of one connection.
 #[derive(Debug)]
 struct FixedCertificate(Arc<CertifiedKey>);
 

@@ -19,7 +19,6 @@ use tokio_util::task::TaskTracker;
 
 /// The interval between two messages to one node.
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
-/// The timeout for a node's acknowledgement.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of attempts per message.
 const MAX_ATTEMPTS: u32 = 3;

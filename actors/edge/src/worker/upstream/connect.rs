@@ -61,9 +61,6 @@ impl ConnectError {
 }
 
 /// Connects to a Machine. The connection counts as open until the [`MachineConnection`] is dropped.
-///
-/// # Errors
-/// [`ConnectError`].
 pub(crate) async fn tcp(
     machine: &LocalMachine,
     address: Destination,
@@ -83,7 +80,6 @@ pub(crate) async fn tcp(
 /// Opens HTTP/1.1 connections.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connector {
-    /// The timeout for connecting.
     pub(crate) timeout: Duration,
     /// The longest head of a response, in bytes.
     pub(crate) max_head: usize,
@@ -91,9 +87,6 @@ pub(crate) struct Connector {
 
 impl Connector {
     /// Opens a connection to a Machine.
-    ///
-    /// # Errors
-    /// [`ConnectError`].
     pub(crate) async fn http1(
         self,
         machine: &LocalMachine,

@@ -53,7 +53,6 @@ impl H1Connection {
         Self { sender, drive: Some(drive), address, subtask, waker }
     }
 
-    /// The Machine's address.
     pub(crate) fn address(&self) -> Destination {
         self.address
     }

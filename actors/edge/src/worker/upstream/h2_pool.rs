@@ -154,9 +154,6 @@ impl H2Pool {
     }
 
     /// Reserves a stream on a connection to `address`, and opens a connection if none has room.
-    ///
-    /// # Errors
-    /// [`ConnectError`].
     pub(crate) async fn reserve(
         self: &Arc<Self>,
         machine: &LocalMachine,

@@ -85,7 +85,6 @@ async fn request_that_falls_back_to_another_machine_does_not_block_the_queue() {
     assert!(preferring.try_join_next().is_none(), "the first request is still in flight");
 }
 
-/// A replay to a stopped Machine starts it.
 #[tokio::test]
 async fn stopped_machine_named_by_a_replay_is_started() {
     let target = Server::with_handler(|_| text(200, "named")).await;

@@ -12,7 +12,6 @@ const APP: AppId = AppId(Ulid(5));
 const OTHER_APP: AppId = AppId(Ulid(6));
 const NODE: NodeNumber = NodeNumber(1);
 
-/// A registry with two apps and a node.
 struct Registry {
     state: Facts,
     requests: u128,

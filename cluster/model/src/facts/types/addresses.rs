@@ -157,7 +157,6 @@ pub struct FlycastAddress {
     /// The number in the address. It is never reused, so that a client with an old DNS answer does not reach
     /// another app.
     pub number: u32,
-    /// The app that the address leads to.
     pub app: AppId,
     /// The region whose Machines are preferred; `None` for the nearest ones.
     pub region: Option<RegionCode>,

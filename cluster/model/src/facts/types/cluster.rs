@@ -13,7 +13,6 @@ use crate::region::RegionCode;
 pub struct Org {
     pub id: OrgId,
     pub slug: OrgSlug,
-    /// The display name.
     pub name: String,
     /// Milliseconds since 1970.
     pub created_ms: u64,
@@ -78,7 +77,6 @@ pub struct Token {
     pub scope: Scope,
     /// Whether the token only allows reading.
     pub read_only: bool,
-    /// The display name.
     pub name: String,
     /// Milliseconds since 1970.
     pub created_ms: u64,

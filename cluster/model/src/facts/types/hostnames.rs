@@ -116,7 +116,6 @@ crate::formats! { Challenge: "challenge", }
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     pub host: HostName,
-    /// The kind of proof.
     pub proof: Proof,
     /// When ownership was proven, in milliseconds since 1970.
     pub proven_ms: u64,
@@ -126,7 +125,6 @@ pub struct Ownership {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issuance {
     pub host: HostName,
-    /// The number of failures in a row.
     pub failures: u32,
     /// When the next attempt is due, in milliseconds since 1970.
     pub next_ms: u64,

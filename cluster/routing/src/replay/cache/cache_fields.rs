@@ -84,7 +84,6 @@ pub struct RequestSession {
 /// How to store an instruction that may be cached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CachePlan {
-    /// The scope of the entry.
     pub scope: CacheScope,
     /// The time to live in seconds.
     pub ttl_secs: u64,

@@ -68,7 +68,6 @@ impl Outbox {
         }
     }
 
-    /// Takes all invalidations as a message.
     pub fn take(&mut self) -> Vec<Invalidation> {
         self.routes = 0;
         let apps = std::mem::take(&mut self.apps);

@@ -77,7 +77,6 @@ impl<'a> Rule<'a> {
 /// The session of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session<'a> {
-    /// The rule that identifies the session.
     pub rule: Rule<'a>,
     /// The data that distinguishes the session from all other sessions of the app: the host, the rule's path
     /// and name, and the values, in an unambiguous encoding.

@@ -29,7 +29,6 @@ const ENTRY_BYTES: usize = 1_024;
 /// Limits of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Maximum number of entries.
     pub entries: usize,
     /// Maximum memory in bytes, approximately.
     pub bytes: usize,
@@ -409,7 +408,6 @@ impl App {
         self.bytes = 0;
     }
 
-    /// The mark of the newest invalidation.
     fn newest_mark(&self) -> u64 {
         self.invalidated.back().map_or(self.min_mark, |(mark, _)| *mark)
     }

@@ -17,7 +17,6 @@ fn wrong_field(text: &str) -> &'static str {
     }
 }
 
-/// The examples of the documentation.
 #[test]
 fn documented_examples_are_parsed() {
     let replay = read(
