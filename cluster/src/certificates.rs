@@ -108,9 +108,6 @@ impl LocalCertificates {
     }
 
     /// Returns a self-signed certificate, which is the same for all callers.
-    ///
-    /// # Errors
-    /// [`RootError`] if no certificate can be made.
     pub fn self_signed(&self) -> Result<Arc<CertifiedKey>, RootError> {
         if let Some(cached) = self.self_signed.load_full().filter(|cached| cached.is_fresh()) {
             return Ok(Arc::clone(&cached.key));

@@ -27,9 +27,6 @@ pub const MIN_FREE_SPACE: u64 = 512 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the number of bytes that this process can still write to the file system of `path`.
-///
-/// # Errors
-/// An error from the kernel.
 pub fn free_space(path: &Path) -> io::Result<u64> {
     let stats = nix::sys::statvfs::statvfs(path)?;
     // Some blocks are reserved for root.

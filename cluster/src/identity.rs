@@ -164,9 +164,6 @@ impl Identity {
 
     /// Issues an identity without a join and without a data directory, for tests and tools that
     /// hold the authority.
-    ///
-    /// # Errors
-    /// [`IdentityError`] if signing fails.
     pub fn issue(
         authority: &Authority,
         data_key: &DataKey,

@@ -53,9 +53,6 @@ impl MeshSocket {
     }
 
     /// Calls `handle` for each received datagram until the socket fails.
-    ///
-    /// # Errors
-    /// The error that ended the loop.
     pub async fn receive(&self, mut handle: impl FnMut(SocketAddr, &[u8])) -> io::Result<()> {
         let mut buffer = vec![0; RECEIVE_BUFFER];
         loop {

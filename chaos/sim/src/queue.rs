@@ -41,9 +41,6 @@ impl Queue {
     }
 
     /// Adds a request to the end of its queue.
-    ///
-    /// # Errors
-    /// [`QueueFull`] if the queue is full.
     pub fn join(
         self: &Rc<Self>,
         service: ServiceKey,

@@ -40,9 +40,6 @@ fn params(host: &str) -> Result<CertificateParams, RootError> {
 
 impl CertificateRequest {
     /// Creates a request for one host name.
-    ///
-    /// # Errors
-    /// [`RootError::NotMade`] if signing fails.
     pub fn new(host: &HostName) -> Result<Self, RootError> {
         let key = KeyPair::generate().map_err(not_made)?;
         let request = params(host.as_str())?.serialize_request(&key).map_err(not_made)?;

@@ -164,9 +164,6 @@ impl std::fmt::Debug for ServerCertificate {
 
 impl ServerCertificate {
     /// Generates a self-signed certificate without a host name. It is valid for 30 days.
-    ///
-    /// # Errors
-    /// [`RootError::NotMade`] if signing fails.
     pub fn self_signed() -> Result<Self, RootError> {
         let params = server_params("Skein self-signed")?;
         Self::make(&params, |key| params.self_signed(key))

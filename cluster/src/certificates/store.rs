@@ -83,9 +83,6 @@ impl ClusterCertificates {
     /// `is_default_name` says whether it is the name that the cluster gives the app, such as
     /// `<app>.<base domain>`. An expired certificate is returned only if there is no other, or if
     /// [`Self::set_expired`] names the host.
-    ///
-    /// # Errors
-    /// [`CertificateError`] if the certificate cannot be used.
     pub fn of(
         &self,
         facts: &Facts,
@@ -120,9 +117,6 @@ impl ClusterCertificates {
     }
 
     /// Returns a self-signed certificate, which is the same for all callers.
-    ///
-    /// # Errors
-    /// [`CertificateError`] if no certificate can be made.
     pub fn self_signed(&self) -> Result<Arc<CertifiedKey>, CertificateError> {
         Ok(self.local.self_signed()?)
     }

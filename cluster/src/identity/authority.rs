@@ -157,9 +157,6 @@ impl std::fmt::Debug for NodeKey {
 
 impl NodeKey {
     /// Generates a new key without storing it.
-    ///
-    /// # Errors
-    /// [`AuthorityError::NotMade`] if the key cannot be generated.
     pub fn generate() -> Result<Self, AuthorityError> {
         Ok(Self(KeyPair::generate().map_err(not_made)?))
     }

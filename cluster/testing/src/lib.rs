@@ -63,9 +63,6 @@ pub fn record(id: u64) -> MachineRecord {
 }
 
 /// The record of a node in the given region.
-///
-/// # Panics
-/// If `region` is not a valid region code.
 pub fn node(number: u32, region: &str) -> NodeRecord {
     NodeRecord {
         number: NodeNumber(number),
@@ -135,9 +132,6 @@ pub fn join_token(hash: [u8; 32]) -> JoinToken {
 }
 
 /// The command that admits a node with [`join_token`]. The node gets the next number.
-///
-/// # Panics
-/// If `region` is not a valid region code.
 pub fn add_node(hash: [u8; 32], region: &str, key: [u8; 32]) -> Command {
     Command::AddNode {
         token: TokenId(Ulid(2)),
@@ -150,9 +144,6 @@ pub fn add_node(hash: [u8; 32], region: &str, key: [u8; 32]) -> Command {
 }
 
 /// The command that creates an app of [`ORG`].
-///
-/// # Panics
-/// If `name` is not a valid app name.
 pub fn create_app(id: AppId, name: &str) -> Command {
     let name = name.parse().unwrap();
     Command::CreateApp { id, name, org: ORG, network: "default".parse().unwrap() }

@@ -77,9 +77,6 @@ impl LocalAutostop {
     }
 
     /// Starts a Machine because traffic needs it. A Machine that runs or already starts is not an error.
-    ///
-    /// # Errors
-    /// [`AutostartError`] says why it was not started.
     pub async fn start(&self, id: MachineId) -> Result<(), AutostartError> {
         let local = self.machines.local(id).ok_or(AutostartError::Unknown(id))?;
         if local.cordoned || !can_autostart(&local.config) {
@@ -98,9 +95,6 @@ impl LocalAutostop {
     }
 
     /// Stops or suspends a Machine that seems to be idle, unless it is needed.
-    ///
-    /// # Errors
-    /// [`AutostopError`] says why it keeps running.
     pub async fn stop_or_suspend(&self, id: MachineId, requested: IdleAction) -> Result<(), AutostopError> {
         let now = clock::now();
         let local = self.machines.local(id).filter(|local| local.state == MachineState::Started);

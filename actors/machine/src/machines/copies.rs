@@ -129,9 +129,6 @@ impl Machines {
 
     /// The copies for new volumes that were neither kept nor discarded, and that no call works on. The caller
     /// decides about them after its registry has caught up.
-    ///
-    /// # Errors
-    /// [`MachineError::Unavailable`] when the store can't be read.
     pub async fn abandoned_copies(&self) -> Result<Vec<VolumeCopy>, MachineError> {
         let store = &self.shared.config.store;
         let rows = store.list::<FolderRecord>(records::TABLE).await.map_err(store_error)?.rows;

@@ -32,9 +32,6 @@ skein_model::formats! {
 impl Machines {
     /// The apps of other clusters that have Machines or snapshots here. `facts` must have caught up since the
     /// node's start. The first call in a cluster marks the store as this cluster's.
-    ///
-    /// # Errors
-    /// [`MachineError::Unavailable`] when the store can't be used.
     pub async fn foreign_apps(&self, facts: &Facts) -> Result<BTreeSet<AppId>, MachineError> {
         let store = &self.shared.config.store;
         let Some(cluster) = facts.settings().map(|settings| settings.cluster) else {

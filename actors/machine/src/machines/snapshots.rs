@@ -106,18 +106,12 @@ impl Machines {
     }
 
     /// The snapshots of a volume, the oldest first.
-    ///
-    /// # Errors
-    /// [`MachineError::Unavailable`] when the store can't be read.
     pub async fn snapshots(&self, volume: &VolumeId) -> Result<Vec<VolumeSnapshot>, MachineError> {
         let snapshots = all_snapshots(&self.shared).await?;
         Ok(snapshots.into_iter().filter(|snapshot| snapshot.volume == *volume).collect())
     }
 
     /// A snapshot whose files are complete.
-    ///
-    /// # Errors
-    /// [`MachineError::Unavailable`] when the store can't be read.
     pub async fn snapshot(&self, id: &SnapshotId) -> Result<Option<VolumeSnapshot>, MachineError> {
         let found =
             self.shared.config.store.get::<VolumeSnapshot>(TABLE, id.as_str()).await.map_err(store_error)?;
@@ -125,9 +119,6 @@ impl Machines {
     }
 
     /// Adds `elapsed`, for which the node has run since the last call, to the counted age of the snapshots.
-    ///
-    /// # Errors
-    /// [`MachineError::Unavailable`] when the store can't be used.
     pub async fn count_snapshot_age(&self, elapsed: Duration) -> Result<(), MachineError> {
         let elapsed = u32::try_from(elapsed.as_secs()).unwrap_or(u32::MAX);
         let mut before = ages(&self.shared).await?;

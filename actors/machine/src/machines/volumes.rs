@@ -75,9 +75,6 @@ pub(super) async fn remove(shared: &MachineHost, id: &VolumeId) -> Result<(), Ma
 
 /// Checks that a Machine of `app` may have the volumes of `config`, and creates the folders of those that were
 /// never used. Until the guards are dropped, no other Machine gets them and they can't be destroyed.
-///
-/// # Errors
-/// [`MachineError`] names the volume, and the Machine that has it.
 pub(super) async fn reserve(
     shared: &MachineHost,
     app: AppId,

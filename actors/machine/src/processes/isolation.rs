@@ -57,9 +57,6 @@ impl Unavailable {
 }
 
 /// Runs the program at `exe` as machine-init to test whether it can create the namespaces of a Machine.
-///
-/// # Errors
-/// [`Unavailable`] names the step that failed.
 pub async fn probe(exe: &Path) -> Result<(), Unavailable> {
     let spawner = Spawner::new(&InitProgram { path: exe.to_owned(), hidden: Vec::new() })?;
     let settings = NamespaceSettings {

@@ -5,37 +5,7 @@ use skein_model::machine::Autostop::{Off, Stop, Suspend};
 use super::*;
 
 /// The `fly.toml` of a typical Node.js (Express) web app.
-const EXPRESS: &str = r#"
-app = "todo"
-primary_region = "iad"
-kill_signal = "SIGTERM"
-kill_timeout = 10
-
-[env]
-NODE_ENV = "production"
-RETRIES = 3
-VERBOSE = true
-
-[http_service]
-internal_port = "3000"
-force_https = true
-auto_stop_machines = "suspend"
-auto_start_machines = false
-min_machines_running = 2
-
-[http_service.concurrency]
-type = "requests"
-soft_limit = 10
-hard_limit = 25
-
-[[http_service.checks]]
-interval = "10s"
-timeout = 2000
-grace_period = "5s"
-method = "GET"
-path = "/health"
-headers = { X-Probe = 1 }
-"#;
+const EXPRESS: &str = include_str!("../../../fly-toml/src/tests/express.toml");
 
 #[test]
 fn a_typical_web_app_converts_to_the_expected_machine_config() {

@@ -1,7 +1,6 @@
 //! Applies a proposal: passes its command to the rules of its subject, and stores the outcome.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use super::command::{Command, Outcome, Proposal, Refusal};
 use super::fact::FactKey;
@@ -35,7 +34,7 @@ impl Facts {
             next = self.clone();
         }
         let position = next.outcome_order.get_max().map_or(0, |(last, _)| last + 1);
-        next.outcomes.insert(proposal.request, Arc::new((position, outcome.clone())));
+        next.outcomes.insert(proposal.request, (position, outcome.clone()));
         next.outcome_order.insert(position, proposal.request);
         changed.insert(FactKey::Answered(proposal.request));
         if next.outcome_order.len() > MAX_OUTCOMES

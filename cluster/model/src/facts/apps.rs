@@ -83,7 +83,7 @@ impl Facts {
         if self.org_by_slug(slug.as_str()).is_some() || self.orgs.contains_key(&id) {
             return Err(Refusal::NameTaken(slug.to_string()));
         }
-        let org = Org { id: id, slug: slug.clone(), name: name.to_owned(), created_ms: now_ms };
+        let org = Org { id, slug: slug.clone(), name: name.to_owned(), created_ms: now_ms };
         self.orgs.insert(id, Arc::new(org));
         self.find_or_create_network(id, &NetworkName::default_network(), changed);
         changed.insert(FactKey::Org(id));
@@ -106,7 +106,7 @@ impl Facts {
             return Err(Refusal::NotFound("organization".into()));
         }
         let network = self.find_or_create_network(org, network, changed);
-        let app = App { id: id, name: name.clone(), org: org, network, created_ms: now_ms };
+        let app = App { id, name: name.clone(), org, network, created_ms: now_ms };
         self.apps.insert(id, Arc::new(app.clone()));
         self.apps_by_name.insert(name.clone(), id);
         changed.insert(FactKey::App(id));

@@ -86,7 +86,7 @@ impl Facts {
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
         let node = self.nodes.get(&number).ok_or_else(|| Refusal::NotFound("node".into()))?;
-        let node = Node { backhaul: backhaul, ..Node::clone(node) };
+        let node = Node { backhaul, ..Node::clone(node) };
         self.nodes.insert(number, Arc::new(node));
         changed.insert(FactKey::Node(number));
         Ok(Outcome::Done)

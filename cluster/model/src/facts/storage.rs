@@ -20,7 +20,7 @@ impl Facts {
             FactKey::Token(id) => Fact::Token(self.tokens.get(id)?.as_ref().clone()),
             FactKey::JoinToken(id) => Fact::JoinToken(self.join_tokens.get(id)?.as_ref().clone()),
             FactKey::Answered(request) => {
-                let (position, outcome) = &**self.outcomes.get(request)?;
+                let (position, outcome) = self.outcomes.get(request)?;
                 Fact::Answered(*request, *position, outcome.clone())
             }
             FactKey::ReplaySettings(org) => {
@@ -174,7 +174,7 @@ impl Facts {
                 Fact::Token(token) => drop(state.tokens.insert(token.id, Arc::new(token))),
                 Fact::JoinToken(token) => drop(state.join_tokens.insert(token.id, Arc::new(token))),
                 Fact::Answered(request, position, outcome) => {
-                    state.outcomes.insert(request, Arc::new((position, outcome)));
+                    state.outcomes.insert(request, (position, outcome));
                     state.outcome_order.insert(position, request);
                 }
             }

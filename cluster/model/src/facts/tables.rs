@@ -72,7 +72,7 @@ pub struct Facts {
     pub(super) tokens: OrdMap<TokenId, Arc<Token>>,
     pub(super) join_tokens: OrdMap<TokenId, Arc<JoinToken>>,
     /// The outcomes of the last proposals, each with its key in `outcome_order`.
-    pub(super) outcomes: OrdMap<Ulid, Arc<(u64, Result<Outcome, Refusal>)>>,
+    pub(super) outcomes: OrdMap<Ulid, (u64, Result<Outcome, Refusal>)>,
     /// The ids of these proposals, the oldest first. This order is stored as facts, because all nodes have to
     /// drop the same outcome, including nodes that were restarted or started from a snapshot.
     pub(super) outcome_order: OrdMap<u64, Ulid>,

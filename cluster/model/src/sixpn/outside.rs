@@ -70,9 +70,6 @@ const fn v6(ip: Ipv6Addr) -> IpNet {
 }
 
 /// Whether a Machine may connect to `ip`. `route` is the host's route to the address.
-///
-/// # Errors
-/// [`Refused`], with the reason.
 pub fn check(ip: IpAddr, route: Route) -> Result<(), Refused> {
     let ip = ip.to_canonical();
     check_range(ip)?;

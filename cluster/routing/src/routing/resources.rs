@@ -55,9 +55,6 @@ pub trait EdgeResources {
     fn has_waiting(&self, service: ServiceKey, filter: impl FnOnce() -> MachineFilter) -> bool;
 
     /// Adds a request at the end of a queue.
-    ///
-    /// # Errors
-    /// [`QueueFull`] if the queue is full.
     fn join(&self, service: ServiceKey, filter: MachineFilter) -> Result<Self::Place, QueueFull>;
 
     /// Counts a request towards an app's retry budget.
