@@ -132,7 +132,7 @@ enum Verb {
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Nodes: run, list, token, drain, undrain, remove, limits, restart, recover
+    /// Nodes: run, list, token, drain, undrain, remove, limits, actors, restart, recover
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Reads a fly.toml: validate, show

@@ -31,7 +31,7 @@ mod worker;
 pub use edge::{Edge, EdgeCounts, MapError};
 pub use shared::batched_writer::flush_before_park;
 pub use shared::certificates::Certificates;
-pub use shared::config::{EdgeConfig, Sampling};
+pub use shared::config::EdgeConfig;
 pub use shared::http2::Http2Limits;
 pub use shared::machine_network::MachineNetwork;
 pub use shared::starts::MachineStarter;

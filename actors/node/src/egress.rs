@@ -2,8 +2,8 @@
 //! these addresses only.
 //!
 //! The node whose server has the pair opens the connections, also those of Machines on other nodes of its region, which
-//! reach it through the backhaul ([`relay`]). If it cannot be reached, the connections fail, and [`reachability`] adds
-//! an event to the Machines. [`assignments`] assigns pairs to Machines. [`node_address`] finds the address for Machines
+//! reach it through the backhaul (`relay`). If it cannot be reached, the connections fail, and `reachability` adds
+//! an event to the Machines. `assignments` assigns pairs to Machines. `node_address` finds the address for Machines
 //! without a pair.
 
 pub(super) mod assignments;

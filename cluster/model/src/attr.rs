@@ -76,3 +76,20 @@ keys! {
     /// OpenTelemetry: class of error.
     ERROR_TYPE = "error.type";
 }
+
+/// Which requests are traced: all up to a rate, and a share of the rest.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Sampling {
+    /// The number of requests per second that are all traced.
+    pub per_second: u32,
+    /// The share of the remaining requests that is traced, from 0.0 to 1.0.
+    pub ratio: f64,
+    /// Whether the trace context of a client, if it is valid, decides for its request instead.
+    pub follows_client: bool,
+}
+
+impl Default for Sampling {
+    fn default() -> Self {
+        Self { per_second: 50, ratio: 0.01, follows_client: true }
+    }
+}

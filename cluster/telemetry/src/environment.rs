@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, TrustAnchor};
-use skein_edge::Sampling;
+use skein_model::attr::Sampling;
 
 use super::collector::{Collector, Transport, default_transport, url};
 

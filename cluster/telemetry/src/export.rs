@@ -244,6 +244,8 @@ mod tests {
     async fn failed_export_is_logged_with_its_cause() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
+        // While only one subscriber exists, another test's thread can disable a call site for all threads.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let _default = tracing::subscriber::set_default(lines);
         // The listener is closed, so connections to its address are refused.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use skein_model::attr::Sampling;
 use skein_model::{NodeName, NodeNumber, RegionCode};
 use skein_routing::queue::Bounds;
 use skein_routing::replay::cache::table as replay_cache;
@@ -102,22 +103,6 @@ pub struct EdgeConfig {
     /// Whether client connections wait in the kernel until [`crate::Edge::accept_clients`] is called, for a
     /// node that does not know the Machines of other nodes yet. False by default.
     pub hold_clients: bool,
-}
-
-/// Which requests are traced: all up to a rate, and a share of the rest.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Sampling {
-    pub per_second: u32,
-    /// The share of the remaining requests that is traced, from 0.0 to 1.0.
-    pub ratio: f64,
-    /// Whether the trace context of a client, if it is valid, decides for its request instead.
-    pub follows_client: bool,
-}
-
-impl Default for Sampling {
-    fn default() -> Self {
-        Self { per_second: 50, ratio: 0.01, follows_client: true }
-    }
 }
 
 impl EdgeConfig {

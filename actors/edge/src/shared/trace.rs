@@ -8,12 +8,10 @@ use http::{HeaderMap, HeaderValue};
 use opentelemetry::trace::{SpanContext, SpanId, Status, TraceContextExt, TraceFlags, TraceId, TraceState};
 use opentelemetry::{Context, Value};
 use skein_model::Random;
-use skein_model::attr::SPAN_TARGET;
+use skein_model::attr::{SPAN_TARGET, Sampling};
 use skein_routing::headers::TRACEPARENT;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
-
-use crate::shared::config::Sampling;
 
 /// Decides which requests are traced.
 #[derive(Debug)]

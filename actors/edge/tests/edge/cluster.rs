@@ -14,8 +14,9 @@ use skein_cluster::link::LinkTable;
 use skein_cluster::{
     LocalMachine, LocalPublisher, SnapshotPublisher, Upstream, clock, local, published_snapshot,
 };
-use skein_edge::{Edge, EdgeConfig, Sampling};
+use skein_edge::{Edge, EdgeConfig};
 use skein_model::age::Confirmed;
+use skein_model::attr::Sampling;
 use skein_model::facts::{AddressKind, Challenge, Command, Facts, Outcome, Proposal, Scope, Settings, Token};
 use skein_model::fault::LinkRule;
 use skein_model::key::NodeRecord;

@@ -227,6 +227,8 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LoggedRefusals {
 async fn explanation_agrees_with_the_logs_of_the_workers() {
     let logged = LoggedRefusals::default();
     let subscriber = tracing_subscriber::registry().with(logged.clone());
+    // While only one subscriber exists, another test's thread can disable a call site for all threads.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _default = tracing::subscriber::set_default(subscriber);
     let server = Server::with_handler(|_| text(200, "done")).await;
     let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);

@@ -32,6 +32,8 @@ impl SpanCollector {
         let skein_spans = filter_fn(|span| span.target() == skein_model::attr::SPAN_TARGET);
         let layer =
             tracing_opentelemetry::layer().with_tracer(provider.tracer("test")).with_filter(skein_spans);
+        // While only one subscriber exists, another test's thread can disable a call site for all threads.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
         (provider, guard)
     }

@@ -9,7 +9,7 @@ use skein_cluster::identity::DataKey;
 use skein_cluster::store::Store;
 use skein_cluster::{SnapshotReader, local};
 use skein_dns::{Dns, DnsServer};
-use skein_edge::{Edge, EdgeConfig, Sampling, TicketSecret};
+use skein_edge::{Edge, EdgeConfig, TicketSecret};
 use skein_machine::autostop::{AutostopConfig, DemandReceiver, LocalAutostop};
 use skein_machine::isolation::ChosenIsolation;
 use skein_machine::privileged::Secrets;
@@ -17,6 +17,7 @@ use skein_machine::{
     ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, VolumeApps,
 };
 use skein_model::AppId;
+use skein_model::attr::Sampling;
 use skein_model::facts::Facts;
 use skein_model::isolation::{Isolation, IsolationChoice};
 use skein_supervise::TaskGroup;

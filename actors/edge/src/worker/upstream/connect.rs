@@ -153,6 +153,8 @@ mod tests {
         let address = machine.upstream.destination(8080).unwrap();
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
+        // While only one subscriber exists, another test's thread can disable a call site for all threads.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let _default = tracing::subscriber::set_default(lines);
         let connected = tcp(&machine, address, Duration::from_secs(20)).await;
         assert_eq!(connected.err(), Some(ConnectError::Machine(ErrorCode::PC06)));
