@@ -5,14 +5,8 @@ use skein_model::Random;
 
 /// A fast generator for load balancing, jitter and ids. It is not suitable for secrets: its default seed
 /// comes from the time and the thread.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Entropy(fastrand::Rng);
-
-impl Default for Entropy {
-    fn default() -> Self {
-        Self(fastrand::Rng::new())
-    }
-}
 
 impl Entropy {
     /// Creates a generator with a fixed seed, for tests and repeatable runs.
