@@ -5,14 +5,13 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::net::UdpSocket;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
 use skein_cluster::clock::unix_ms;
 
 use crate::support::cluster::json_string;
 use crate::support::process::{pids_with_env, signal};
-use crate::support::{Cluster, Request, TIMEOUT, eventually, now};
+use crate::support::{Cluster, Request, TIMEOUT, eventually};
 use crate::tls::{client_trusting, send_over_tls, shared_endpoint};
 
 /// Returns the region that answers a request with `fly-prefer-region: lhr`, or the error.
@@ -190,7 +189,7 @@ fn apps_and_machines_survive_a_kill_of_all_nodes() {
 /// Injects a fault, waits until `has_effect` returns `true`, heals the fault, and waits until it returns `false`.
 /// The second value of `has_effect` is printed if that takes too long.
 #[track_caller]
-fn inject_and_heal(cluster: &Cluster, fault: &str, has_effect: impl Fn() -> (bool, Value)) {
+pub(crate) fn inject_and_heal(cluster: &Cluster, fault: &str, has_effect: impl Fn() -> (bool, Value)) {
     let (before, state) = has_effect();
     assert!(!before, "before {fault}: {state}");
     cluster
@@ -208,7 +207,7 @@ fn inject_and_heal(cluster: &Cluster, fault: &str, has_effect: impl Fn() -> (boo
 }
 
 /// Has the DNS server of a node ask an upstream server of this test, which knows no records. Restarts the node.
-fn use_own_upstream(cluster: &Cluster, node: &str) {
+pub(crate) fn use_own_upstream(cluster: &Cluster, node: &str) {
     let upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
     let config = cluster.data_dir(node).join("node.toml");
     let mut config = OpenOptions::new().append(true).open(config).unwrap();
@@ -224,6 +223,18 @@ fn use_own_upstream(cluster: &Cluster, node: &str) {
     cluster.skein(&["node", "restart", node]).expect_success();
 }
 
+/// Asks `lhr-1` for a public name. Each name is new, because the node caches answers.
+pub(crate) fn dig_new_name(cluster: &Cluster, count: &Cell<u32>) -> Value {
+    count.set(count.get() + 1);
+    let nodes = cluster.api("GET", "/skein/v1/nodes").expect_success().json();
+    let lhr = nodes.as_array().unwrap().iter().find(|node| node["name"] == "lhr-1").unwrap();
+    let path = format!("/skein/v1/dig?name=n{}.example.org", count.get());
+    Request::get(json_string(&lhr["api"]).parse().unwrap(), &path)
+        .with_token(&json_string(&cluster.up_output["api"]["token"]))
+        .expect_success()
+        .json()
+}
+
 #[test]
 fn each_injected_fault_has_an_effect_until_it_is_healed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
@@ -236,11 +247,6 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     let lhr_node = || node(&|node| node["name"] == "lhr-1").unwrap();
     let lhr = cluster.machines_in("hello", "lhr")[0].clone();
     let edge = cluster.dedicated_endpoint("hello", "lhr-1");
-    let took = |work: &dyn Fn()| {
-        let began = now();
-        work();
-        now() - began
-    };
 
     let before = pids_with_env("FLY_MACHINE_ID", &lhr);
     let crashed_ms = unix_ms();
@@ -267,11 +273,6 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         Ok(region) if region == "lhr" => Ok(()),
         other => Err(other),
     });
-    inject_and_heal(&cluster, "slow hello lhr 90%", || {
-        let slowest =
-            (0..50).map(|_| took(&|| drop(Request::get(edge, "/").expect_success()))).max().unwrap();
-        (slowest > Duration::from_millis(100), format!("{slowest:?}").into())
-    });
 
     inject_and_heal(&cluster, "skew lhr-1 -1h", || {
         let headers = Request::get(edge, "/").expect_success().json()["headers"].clone();
@@ -282,31 +283,11 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
         let node = lhr_node();
         (node["trouble"] == "its disk is full", node)
     });
-    let metadata = format!("/v1/apps/hello/machines/{lhr}/metadata/key");
-    inject_and_heal(&cluster, "disk lhr-1 slow 500ms", || {
-        let write = cluster.api("POST", &metadata).body(r#"{"value":"written"}"#);
-        let took = took(&|| assert!(write.reply().status < 300, "{:?}", write.reply()));
-        (took > Duration::from_millis(500), format!("{took:?}").into())
-    });
 
     let name_count = Cell::new(0);
-    let dig = || {
-        // Each name is new, because the node caches answers.
-        name_count.set(name_count.get() + 1);
-        let path = format!("/skein/v1/dig?name=n{}.example.org", name_count.get());
-        let api = json_string(&lhr_node()["api"]).parse().unwrap();
-        Request::get(api, &path)
-            .with_token(&json_string(&cluster.up_output["api"]["token"]))
-            .expect_success()
-            .json()
-    };
     inject_and_heal(&cluster, "dns lhr-1 dead", || {
-        let answer = dig();
+        let answer = dig_new_name(&cluster, &name_count);
         (answer["rcode"] == "SERVFAIL", answer)
-    });
-    inject_and_heal(&cluster, "dns lhr-1 slow 1s", || {
-        let took = took(&|| drop(dig()));
-        (took > Duration::from_secs(1), format!("{took:?}").into())
     });
 
     let tls = ["iad-1", "lhr-1"].map(|node| shared_endpoint(&cluster, "hello", "443", node));

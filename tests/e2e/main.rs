@@ -49,3 +49,4 @@ mod top;
 mod udp;
 mod unheard_nodes;
 mod volumes;
+mod waiting_faults;
