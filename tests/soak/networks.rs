@@ -135,7 +135,7 @@ fn dns_answers_list_all_thirty_machines() {
     if !nix::unistd::geteuid().is_root() {
         return skipped("thirty Machines", "it needs root");
     }
-    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--isolation", "netns"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--isolation", "netns"]);
     let config = cluster.environment.path().join("fly.toml");
     fs::write(&config, "app = \"many\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n").unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad,lhr,nrt"]).expect_success();
