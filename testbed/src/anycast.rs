@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skein_api_client::CallError;
 use skein_api_types::{EndpointJson, EndpointRequest, NodeJson};
 use skein_model::anycast::{Edge, order};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
@@ -48,9 +49,9 @@ struct FrontKey {
 /// The fronts of a testbed. They are closed when the last handle is dropped.
 ///
 /// An edge gets no new connections from the moment at which its process ends or is paused. If it is draining,
-/// it gets none as soon as the nodes have noticed this, plus [`REPORT_LIFETIME`]. An edge that most other
-/// nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does not accept a connection,
-/// the next one is tried. Open connections end with their edge.
+/// it gets none as soon as the nodes have noticed this, plus [`REPORT_LIFETIME`]. An edge that is still
+/// starting, that most other nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does
+/// not accept a connection, the next one is tried. Open connections end with their edge.
 #[derive(Debug, Clone)]
 pub(crate) struct Anycast(Arc<RegionFronts>);
 
@@ -62,6 +63,8 @@ struct RegionFronts {
     listeners: Mutex<JoinSet<()>>,
     /// The last reports of the nodes about each other, and their time.
     nodes: tokio::sync::Mutex<Option<(Instant, Arc<Vec<NodeJson>>)>>,
+    /// The last incarnation of each node that has been ready for clients. A later one lets its clients wait.
+    started: Mutex<BTreeMap<NodeName, u64>>,
     /// The addresses on which edges accept the connections of a front, by node and incarnation.
     edge_addresses: Mutex<BTreeMap<(NodeNumber, u64, FrontKey), SocketAddr>>,
     /// One permit for each connection that can still be opened.
@@ -76,6 +79,7 @@ impl Anycast {
             fronts: tokio::sync::Mutex::default(),
             listeners: Mutex::default(),
             nodes: tokio::sync::Mutex::default(),
+            started: Mutex::default(),
             edge_addresses: Mutex::default(),
             free_connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
         }))
@@ -175,7 +179,8 @@ impl RegionFronts {
         let available = reports.iter().filter(|node| node.alive && !node.draining).filter_map(|node| {
             let view = views.iter().find(|view| view.spec.name == node.name)?;
             view.api()?;
-            Some((Edge { node: node.number, region: node.region, suspect: node.suspect }, view))
+            let suspect = node.suspect || self.is_starting(view);
+            Some((Edge { node: node.number, region: node.region, suspect }, view))
         });
         let available: BTreeMap<NodeNumber, (Edge, &NodeView)> =
             available.map(|(edge, view)| (edge.node, (edge, view))).collect();
@@ -196,6 +201,7 @@ impl RegionFronts {
             return Arc::clone(reports);
         }
         let views = self.testbed.nodes();
+        self.note_started(&views).await;
         let (ready, others): (Vec<_>, Vec<_>) = views.iter().partition(|view| view.ready);
         let running = ready.into_iter().chain(others).filter(|view| view.api().is_some());
         let mut calls = JoinSet::new();
@@ -219,6 +225,31 @@ impl RegionFronts {
             *cached = Some((Instant::now(), combined));
         }
         cached.as_ref().map(|(_, reports)| Arc::clone(reports)).unwrap_or_default()
+    }
+
+    fn is_starting(&self, view: &NodeView) -> bool {
+        let started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        started.get(&view.spec.name) != Some(&view.incarnation)
+    }
+
+    /// Asks the nodes that were starting whether they are ready now.
+    async fn note_started(&self, views: &[NodeView]) {
+        let mut calls = JoinSet::new();
+        for view in views.iter().filter(|view| self.is_starting(view)) {
+            let Some(api) = view.api() else { continue };
+            let ready = self.testbed.client(api, CALL_TIMEOUT).ready();
+            let node = (view.spec.name.clone(), view.incarnation);
+            calls.spawn(boxed(async move {
+                // An earlier release without this route refuses the call with another status.
+                let is_starting = matches!(
+                    ready.await,
+                    Err(CallError::Refused { status: 503, .. } | CallError::Unreachable { .. })
+                );
+                (!is_starting).then_some(node)
+            }));
+        }
+        let ready = calls.join_all().await.into_iter().flatten();
+        self.started.lock().unwrap_or_else(PoisonError::into_inner).extend(ready);
     }
 
     /// Connects to an edge's address for connections with a PROXY protocol header.

@@ -156,6 +156,26 @@ async fn api_front_answers_while_any_node_is_alive() {
 }
 
 #[tokio::test]
+async fn clients_avoid_the_nearest_edge_until_it_has_started() {
+    let dir = tempfile::tempdir().unwrap();
+    let testbed = testbed(&dir, "iad,lhr").await;
+    let refusing = testbed.describe().nodes[1].data_dir.join(fake::REFUSING);
+    std::fs::write(&refusing, "").unwrap();
+    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let edge = async || {
+        let request = Request::post(format!("{}/skein/v1/endpoints", testbed.api_url()));
+        let body = r#"{"app": "hello", "port": 53, "protocol": "udp", "from": "lhr"}"#;
+        exchange(request, body).await.into_body()
+    };
+    assert_eq!(edge().await, r#""iad-1""#);
+
+    std::fs::remove_file(refusing).unwrap();
+
+    let nearest = async { while edge().await != r#""lhr-1""# {} };
+    tokio::time::timeout(Duration::from_secs(30), nearest).await.unwrap();
+}
+
+#[tokio::test]
 async fn dashboard_loads_without_a_token_even_while_no_node_lives() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad").await;

@@ -45,6 +45,11 @@ impl Client {
         self.send(Method::POST, "/skein/v1/barrier?gossip_only", EMPTY).done()
     }
 
+    /// Succeeds if the node should get clients. The status is 503 otherwise.
+    pub fn ready(&self) -> Call<()> {
+        self.send(Method::GET, "/ready", EMPTY).done()
+    }
+
     /// Lists the nodes, as the answering node sees them.
     pub fn nodes(&self) -> Call<Vec<NodeJson>> {
         self.get("/skein/v1/nodes")

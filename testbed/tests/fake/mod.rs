@@ -97,7 +97,7 @@ pub(crate) fn serve() {
 /// The file that marks a node as draining, for the other nodes as well.
 const DRAINING: &str = "draining";
 
-/// The file in a node's data directory that makes the node refuse link rules, and fail to finish a drain.
+/// The file in a node's data directory that makes the node refuse clients and link rules, and fail to finish a drain.
 pub(crate) const REFUSING: &str = "refusing";
 
 /// The content that replaces the certificate of the cluster's authority.
@@ -111,7 +111,10 @@ async fn node(config: &Path) {
         line.split('"').nth(1).unwrap().to_owned()
     };
     let fake = Fake { dir: dir.clone(), links: Arc::default(), faults: Arc::default() };
+    let name = json!(value("name"));
     let router = Router::new()
+        .route("/ready", get(async |State(fake): State<Fake>| fake.check_accepts()))
+        .route("/skein/v1/endpoints", post(async || Json(name)))
         .route("/skein/v1/nodes", get(nodes))
         .route("/skein/v1/nodes/{name}/{verb}", post(change_node))
         .route("/skein/v1/join_tokens", post(async || Json(json!({ "token": "skein1.00" }))))
