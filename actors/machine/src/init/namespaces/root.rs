@@ -4,6 +4,7 @@
 //! which programs reach services of the computer, or programs of other Machines, are the Machine's own.
 //! Nothing is left on the computer, because all mounts end with the namespace.
 
+use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -62,16 +63,18 @@ pub(super) struct WorkingDir<'a> {
 }
 
 impl<'a> WorkingDir<'a> {
-    /// Opens the folder on this computer. `None` also if it does not exist, or if its path has a symbolic link,
+    /// Opens the folder on this computer. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
     /// which another user may have made.
     pub(super) fn open(path: &'a Path) -> io::Result<Option<Self>> {
         if !path.ancestors().any(own_folders::contains) {
             return Ok(None);
         }
         let mut names = path.iter().skip(1);
-        let folder = names.try_fold(open_path(Path::new("/"))?, open_entry).ok();
-        let folder = folder.filter(|folder| folder.metadata().is_ok_and(|metadata| metadata.is_dir()));
-        folder.map(|folder| Ok(Self { tree: clone_tree(&folder)?, path })).transpose()
+        match names.try_fold(open_path(Path::new("/"))?, open_entry) {
+            Ok(folder) if folder.metadata()?.is_dir() => Ok(Some(Self { tree: clone_tree(&folder)?, path })),
+            Err(error) if ![NotFound, NotADirectory, PermissionDenied].contains(&error.kind()) => Err(error),
+            Ok(_) | Err(_) => Ok(None),
+        }
     }
 
     /// Mounts the folder unless the Machine has it already.
