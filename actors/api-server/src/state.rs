@@ -1,5 +1,6 @@
 //! The state that all handlers share.
 
+use std::borrow::Borrow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -20,7 +21,9 @@ pub(crate) const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
 /// The node, and what the API keeps between calls. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ApiState {
-    node: Arc<NodeHandle>,
+    // With a trait object, the compiler need not prove for each handler again that all parts of a node are `Send`. That
+    // would take more than a third of this crate's build.
+    node: Arc<dyn Borrow<NodeHandle> + Send + Sync>,
     // Locked only for short accesses to a small map, never across an await.
     leases: Arc<Mutex<Leases>>,
     pub(crate) name_locks: Arc<NameLocks>,
@@ -45,12 +48,12 @@ impl ApiState {
     }
 
     pub(crate) fn node(&self) -> &NodeHandle {
-        &self.node
+        (*self.node).borrow()
     }
 
     /// The newest registry state that this node has applied.
     pub(crate) fn facts(&self) -> Arc<Facts> {
-        self.node.registry.state()
+        self.node().registry.state()
     }
 
     pub(crate) fn leases<T>(&self, with: impl FnOnce(&mut Leases) -> T) -> T {
@@ -59,14 +62,14 @@ impl ApiState {
 
     /// Waits until this node has applied the registry entry with this index. Returns `false` after `timeout`.
     pub(crate) async fn wait_until_applied(&self, index: u64, timeout: Duration) -> bool {
-        let mut facts = self.node.registry.watch();
+        let mut facts = self.node().registry.watch();
         let applied = facts.wait_for(|(applied, _)| *applied >= index);
         matches!(tokio::time::timeout(timeout, applied).await, Ok(Ok(_)))
     }
 
     /// Proposes a change to the registry.
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let (outcome, _) = self.node.registry.propose(command).await?;
+        let (outcome, _) = self.node().registry.propose(command).await?;
         Ok(outcome)
     }
 }
