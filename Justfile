@@ -2,7 +2,6 @@
 
 set positional-arguments := true
 
-long := "--test acceptance --test planted --test sim --test soak"
 servers := "server_network:: public_ports:: restored_registry:: revocation::"
 
 [private]
@@ -23,9 +22,19 @@ lint:
 test *args:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast "$@"
 
-# Those tests, then the ones with other people's programs, long simulations and load.
-test-all:
-    .ci/count-tests sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast {{ long }}'
+# Those tests, then the ones with other people's programs and load. Long simulations and `tasks` run when cores are idle.
+test-all *tasks:
+    cargo test --workspace --locked --no-run --lib --bins --test '*'
+    .ci/count-tests .ci/with-idle-work 'just long-simulations {{ tasks }}' \
+        sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test planted --test soak'
+
+[private]
+long-simulations:
+    cargo test --workspace --test sim
+
+[private]
+document:
+    RUSTDOC="$PWD/.ci/document" cargo test --workspace --doc
 
 # Only the tests that start nodes as on servers, each with its own folder or network.
 test-servers:
@@ -164,10 +173,5 @@ deny:
 
 # What CI runs: the checks of `lint` as a part of the tests' build, and all tests. Their totals are its last line.
 ci: deny planted-apply
-    #!/usr/bin/env bash
-    set -euo pipefail
     cargo fmt --all --check
-    cargo metadata --locked --format-version 1 >/dev/null
-    export RUSTC_WORKSPACE_WRAPPER="$PWD/.ci/lint-and-compile" RUSTDOC="$PWD/.ci/document-and-test"
-    just sim-planted hard-limit full-machines
-    just test-all
+    RUSTC_WORKSPACE_WRAPPER="$PWD/.ci/lint-and-compile" just test-all document sim-planted hard-limit full-machines
