@@ -25,15 +25,15 @@ test *args:
 # Those tests, then the ones with other people's programs and load. Long simulations and `tasks` run when cores are idle.
 test-all *tasks:
     cargo test --workspace --locked --no-run --lib --bins --test '*'
-    .ci/count-tests .ci/with-idle-work 'just long-simulations {{ tasks }}' \
-        sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test planted --test soak'
+    .ci/count-tests .ci/with-idle-work 'just {{ tasks }} simulations' \
+        sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak'
 
 [private]
-long-simulations:
-    cargo test --workspace --test sim
+simulations:
+    cargo test --workspace --no-fail-fast --test planted --test sim
 
 [private]
-document:
+idle-checks: (sim-planted "hard-limit" "full-machines")
     RUSTDOC="$PWD/.ci/document" cargo test --workspace --doc
 
 # Only the tests that start nodes as on servers, each with its own folder or network.
@@ -174,4 +174,4 @@ deny:
 # What CI runs: the checks of `lint` as a part of the tests' build, and all tests. Their totals are its last line.
 ci: deny planted-apply
     cargo fmt --all --check
-    RUSTC_WORKSPACE_WRAPPER="$PWD/.ci/lint-and-compile" just test-all document sim-planted hard-limit full-machines
+    RUSTC_WORKSPACE_WRAPPER="$PWD/.ci/lint-and-compile" just test-all idle-checks

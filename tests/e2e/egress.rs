@@ -23,7 +23,7 @@ const CALLER: &str = "import os, socket, time\n\
                       \x20     try: s.connect((ip, 7779)); s.send(me)\n\
                       \x20     except OSError: pass\n\
                       \x20     s.close()\n\
-                      \x20 time.sleep(0.5)";
+                      \x20 time.sleep(1.5)";
 
 /// A server that appends a line with the protocol, the Machine and the source address of each call to a file.
 const RECORDER: &str = "import socket, sys, threading\n\
