@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
 
+#[macro_use]
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::external_hosts::{command_in, two_hosts};
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{TestEnvironment, User, json_string, local_address_for_dedicated_ipv6};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -190,9 +189,7 @@ fn proxy_paths(cluster: &Cluster) -> (Vec<ChildGuard>, Vec<Path<'static>>) {
 #[test]
 fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
     crate::support::run_with_load();
-    if !crate::support::has_programs(&["python3"]) {
-        return;
-    }
+    require!("python3");
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     deploy_server(&cluster);
     cluster.skein(&["apps", "create", "caller"]).expect_success();
@@ -218,9 +215,7 @@ fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
 #[test]
 fn connections_of_machines_with_a_network_are_like_direct_ones() {
     crate::support::run_with_load();
-    if !runs_as_root("connections of Machines") {
-        return;
-    }
+    require!(root);
     let (host, other_host) = two_hosts();
     let _other_server = ChildGuard::start(command_in(&other_host, SERVE[0]).args(&SERVE[1..]));
     let add = "for n in 11 12 13; do ip addr add 10.77.9.$n/24 dev near; ip addr add fd77:9::$n/64 dev near nodad; done";

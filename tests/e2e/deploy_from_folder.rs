@@ -57,6 +57,7 @@ fn skein_in(cluster: &Cluster, folder: &Path, args: &[&str]) -> CommandResult {
 
 #[test]
 fn app_runs_from_its_folder_with_secrets_and_a_volume() {
+    require!(root);
     let environment = TestEnvironment::new();
     let folder = project(&environment, "sh -c 'echo $RELEASE_COMMAND migrated'");
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{User, json_string};
 use crate::support::process::{ChildGuard, alive, pids_with_env, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -49,9 +48,7 @@ fn dns_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 
 #[test]
 fn internal_names_resolve_only_within_their_network() {
-    if !crate::support::has_programs(&["dig"]) {
-        return;
-    }
+    require!("dig");
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "tenant", "--network", "tenants"]).expect_success();
     cluster
@@ -98,9 +95,7 @@ fn internal_names_resolve_only_within_their_network() {
 
 #[test]
 fn stopping_machine_is_removed_from_dns_before_it_exits() {
-    if !crate::support::has_programs(&["dig"]) {
-        return;
-    }
+    require!("dig");
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--no-demo"]);
     cluster.skein(&["apps", "create", "slow"]).expect_success();
     // This command ignores SIGINT, like an app that finishes its work before it exits.
@@ -130,9 +125,7 @@ fn stopping_machine_is_removed_from_dns_before_it_exits() {
 
 #[test]
 fn public_dns_serves_the_base_domain_and_refuses_private_names() {
-    if !crate::support::has_programs(&["dig"]) {
-        return;
-    }
+    require!("dig");
     let cluster = Cluster::up(&["--regions", "iad"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
     let folder = cluster.environment.path().join("lhr-1");
@@ -174,12 +167,8 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
 
 #[test]
 fn private_names_resolve_while_upstream_servers_do_not_answer() {
-    if !crate::support::has_programs(&["dig"]) {
-        return;
-    }
-    if !runs_as_root("private names beside silent upstreams") {
-        return;
-    }
+    require!("dig");
+    require!(root);
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
     let mut config =

@@ -8,7 +8,6 @@ use std::process::Stdio;
 use serde_json::Value;
 
 use crate::external_hosts::{command_in, two_hosts};
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{TestEnvironment, User, json_string};
 use crate::support::process::{ChildGuard, CommandResult, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -91,9 +90,7 @@ fn events(cluster: &Cluster, machine: &str) -> Vec<String> {
 #[test]
 fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_change() {
     crate::support::run_with_load();
-    if !runs_as_root("static egress addresses") {
-        return;
-    }
+    require!(root);
     let (cluster_host, other_host) = two_hosts();
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("calls");
@@ -170,9 +167,7 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
 
 #[test]
 fn last_pair_serves_one_app_until_it_is_released() {
-    if !runs_as_root("the end of the egress pool") {
-        return;
-    }
+    require!(root);
     let (cluster_host, other_host) = two_hosts();
     let serve = ["-m", "http.server", "--bind", "::", "7779"];
     let _server = ChildGuard::start(command_in(&other_host, "python3").args(serve).stderr(Stdio::null()));
@@ -256,9 +251,7 @@ fn connect_to_external_server(cluster: &Cluster, machine: &str) -> CommandResult
 
 #[test]
 fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
-    if !runs_as_root("egress addresses of a testbed") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "lhr", "--no-demo"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
@@ -281,9 +274,7 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
 
 #[test]
 fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
-    if !runs_as_root("egress addresses of a testbed") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo"]);
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();

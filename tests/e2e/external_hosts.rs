@@ -3,7 +3,6 @@
 
 use std::process::{Command, Stdio};
 
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{TestEnvironment, User, json_string};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -78,9 +77,7 @@ fn testbed(host: &ChildGuard) -> (Cluster, String) {
 
 #[test]
 fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
-    if !runs_as_root("other computers") {
-        return;
-    }
+    require!(root);
     let (cluster_host, other_host) = two_hosts();
     // The setup of a typical server: addresses for apps, IP forwarding as for containers, and non-local binds
     // as for failover addresses.
@@ -115,9 +112,7 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
 
 #[test]
 fn finished_udp_exchanges_do_not_count_towards_the_flow_limit() {
-    if !runs_as_root("short exchanges") {
-        return;
-    }
+    require!(root);
     let (cluster_host, other_host) = two_hosts();
     let _service = service(&other_host, "another computer");
     let (cluster, machine) = testbed(&cluster_host);

@@ -2,7 +2,6 @@
 
 use serde_json::json;
 
-use crate::isolation::runs_as_root;
 use crate::sixpn::run_in_machine;
 use crate::support::cluster::json_string;
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -26,9 +25,7 @@ fn clients(cluster: &Cluster) -> [String; 4] {
 
 #[test]
 fn flycast_address_is_reached_only_from_its_network() {
-    if !runs_as_root("flycast") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "netns"]);
     let clients = clients(&cluster);
     let allocate = |org: &str, network: &str| {
@@ -74,9 +71,7 @@ fn flycast_address_is_reached_only_from_its_network() {
 
 #[test]
 fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
-    if !crate::support::has_programs(&["curl"]) {
-        return;
-    }
+    require!("curl");
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     let config = cluster.environment.path().join("fly.toml");
     std::fs::write(
@@ -104,9 +99,7 @@ fn app_with_only_a_flycast_address_sleeps_and_is_unreachable_from_outside() {
 
 #[test]
 fn network_policy_applies_at_once_and_spares_the_proxy() {
-    if !runs_as_root("network policies") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "netns"]);
     let [iad, lhr] = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region).remove(0));
     let direct = format!("curl -sS -m 5 -o /dev/null http://{lhr}.vm.hello.internal:8080/ && echo reached");

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{User, json_string};
 use crate::support::process::{CommandResult, run};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
@@ -236,9 +235,7 @@ fn replay_grants_survive_a_node_restart() {
 
 #[test]
 fn machine_without_token_can_change_metadata_but_not_certificates() {
-    if !runs_as_root("calls of the API from a Machine") {
-        return;
-    }
+    require!(root);
     // The ACME resolver address has no server, so host names cannot be looked up.
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
     cluster.skein(&["certs", "add", "www.example.org", "-a", "hello"]).expect_success();

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::as_root_and_as_nobody;
 use crate::support::cluster::{User, json_string};
 use crate::support::process::pids_with_env;
-use crate::support::{Cluster, TIMEOUT, eventually, skipped};
+use crate::support::{Cluster, TIMEOUT, eventually};
 
 as_root_and_as_nobody! {
     each_machine_has_its_own_network_namespace
@@ -15,22 +15,10 @@ as_root_and_as_nobody! {
     machine_cannot_read_cluster_files_or_gain_privileges
 }
 
-/// Returns whether the test runs as root, which the namespaces need, and has the programs that it runs in them.
-/// Reports the test as skipped if not.
-pub(crate) fn runs_as_root(test: &str) -> bool {
-    let is_root = nix::unistd::geteuid().is_root();
-    if !is_root {
-        skipped(test, "it needs root");
-    }
-    is_root && crate::support::has_programs(&["curl", "ip", "ping", "python3"])
-}
-
 /// Where every user may open `/dev/net/tun`, as on most hosts, namespaces do not need root.
 #[test]
 fn unprivileged_user_gets_network_namespaces() {
-    if !runs_as_root("namespaces of an ordinary user") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(User::Nobody, &["--regions", "iad"]);
     assert_eq!(cluster.get("hello", "iad-1", "/").field("region"), "iad");
     let pid = pids_with_env("FLY_MACHINE_ID", &cluster.machines_in("hello", "iad")[0])[0];
@@ -45,9 +33,7 @@ fn network_namespace(pid: u32) -> String {
 }
 
 fn each_machine_has_its_own_network_namespace(user: User) {
-    if !runs_as_root("namespaces") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     let doctor = cluster.skein_json(&["doctor", "--json"]);
     assert_eq!((&doctor["isolation"], &doctor["missing"]), (&json!("netns"), &json!(null)));
@@ -65,9 +51,7 @@ fn each_machine_has_its_own_network_namespace(user: User) {
 }
 
 fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
-    if !runs_as_root("exec") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     for region in ["iad", "lhr"] {
         let id = cluster.machines_in("hello", region)[0].clone();
@@ -129,9 +113,7 @@ fn exec_runs_in_the_namespaces_of_the_machine(user: User) {
 }
 
 fn machine_cannot_read_cluster_files_or_gain_privileges(user: User) {
-    if !runs_as_root("files of the cluster") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     // The Machine runs as the user of the nodes, who owns the cluster's files.
     let own_user = match user {

@@ -13,6 +13,7 @@ use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually};
 
 #[test]
 fn organization_token_cannot_set_machine_user_or_external_address() {
+    require!(root);
     let environment = TestEnvironment::new();
     let folder = environment.path().join("node");
     fs::create_dir(&folder).unwrap();
@@ -94,6 +95,7 @@ impl<'c> OrganizationClient<'c> {
 
 #[test]
 fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
+    require!(root);
     let cluster = Cluster::up_as_user(User::WithSubordinateIds, &["--regions", "iad", "--no-demo"]);
     let tenant = OrganizationClient::new(&cluster);
     let volume = json_string(&tenant.post("volumes", &json!({"name": "data"})).json()["id"]);
@@ -150,6 +152,7 @@ fn machines_of_an_organization_do_not_run_as_the_nodes_user() {
 
 #[test]
 fn organization_machines_are_refused_without_a_separate_user() {
+    require!(root);
     let cluster = Cluster::up_as_user(User::Nobody, &["--regions", "iad", "--no-demo"]);
     let tenant = OrganizationClient::new(&cluster);
     let sleep = json!({"config": {"init": {"exec": ["sleep", "1000"]}}});

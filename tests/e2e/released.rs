@@ -97,6 +97,7 @@ fn archives() -> Vec<PathBuf> {
 
 #[test]
 fn data_directories_of_earlier_releases_load_completely() {
+    require!(root);
     let archives = archives();
     assert!(!archives.is_empty());
     for archive in archives {

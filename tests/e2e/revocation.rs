@@ -86,6 +86,7 @@ fn started_machine(node: &Node, region: &str) -> String {
 
 #[test]
 fn revocation_ends_every_call_of_the_token_and_no_other() {
+    require!(root);
     let environment = TestEnvironment::new();
     let node = first_node(&environment, "");
     let machine = started_machine(&node, "iad");
@@ -121,6 +122,7 @@ fn revocation_ends_every_call_of_the_token_and_no_other() {
 
 #[test]
 fn node_that_is_cut_off_refuses_organizations_and_lets_the_operator_repair_it() {
+    require!(root);
     let environment = TestEnvironment::new();
     let first = first_node(&environment, "");
     let cut_off = joined_node(&environment, &first, "lhr");

@@ -8,7 +8,6 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 
 use crate::external_hosts::{command_in, two_hosts};
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{TestEnvironment, allow_all_users, json_string};
 use crate::support::process::{ChildGuard, pids_with_env, run, signal};
 use crate::support::{TIMEOUT, eventually};
@@ -155,9 +154,7 @@ time.sleep(1000)";
 
 #[test]
 fn waiting_connections_are_reset_at_both_ends_when_the_node_crashes_or_restarts() {
-    if !runs_as_root("connections over a restart") {
-        return;
-    }
+    require!(root);
     let mut server = Server::start(60_000);
     let _other = server.start_on_other_host(SILENT_SERVER);
     server.wait_for("listening", 1);
@@ -199,9 +196,7 @@ while True:
 
 #[test]
 fn no_packet_passes_a_policy_while_a_machine_starts_or_its_node_restarts() {
-    if !runs_as_root("policies over a restart") {
-        return;
-    }
+    require!(root);
     let mut server = Server::start(60_000);
     let _other = server.start_on_other_host(RECORDER);
     server.wait_for("listening", 1);
@@ -246,9 +241,7 @@ fn database_config(pause: u32) -> Value {
 
 #[test]
 fn machines_get_their_stop_sequence_when_the_server_shuts_down() {
-    if !runs_as_root("shutdown of a server") {
-        return;
-    }
+    require!(root);
     let mut server = Server::start(60_000);
     server.create_machine(DATABASE, database_config(6));
     server.wait_for("running", 1);
@@ -265,9 +258,7 @@ fn machines_get_their_stop_sequence_when_the_server_shuts_down() {
 
 #[test]
 fn node_that_returns_after_the_grace_period_waits_for_the_stop_sequence() {
-    if !runs_as_root("end of the grace period") {
-        return;
-    }
+    require!(root);
     let mut server = Server::start(200);
     server.create_machine(DATABASE, database_config(3));
     server.wait_for("running", 1);
@@ -280,9 +271,7 @@ fn node_that_returns_after_the_grace_period_waits_for_the_stop_sequence() {
 
 #[test]
 fn stop_that_a_crash_of_the_node_interrupts_is_finished_with_the_stop_sequence() {
-    if !runs_as_root("interrupted stop") {
-        return;
-    }
+    require!(root);
     let mut server = Server::start(60_000);
     // The program ends at the second signal.
     let program = "
@@ -324,9 +313,7 @@ for kind in socket.SOCK_STREAM, socket.SOCK_DGRAM:
 
 #[test]
 fn public_clients_reach_no_socket_that_is_bound_to_the_private_address() {
-    if !runs_as_root("private sockets") {
-        return;
-    }
+    require!(root);
     let server = Server::start(0);
     let service = |protocol: &str, port: u16| json!({"protocol": protocol, "internal_port": port, "ports": [{"port": port}]});
     // Port 5302 gets its TCP service later, because a Machine waits for all its TCP ports before it takes clients.

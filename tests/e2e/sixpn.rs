@@ -3,7 +3,6 @@
 use std::process::{Command, Stdio};
 
 use crate::as_root_and_as_nobody;
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{User, json_string};
 use crate::support::process::{ChildGuard, run};
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -23,9 +22,7 @@ pub(crate) fn run_in_machine(cluster: &Cluster, machine: &str, script: &str) -> 
 }
 
 fn machines_reach_only_their_own_network_by_name(user: User) {
-    if !runs_as_root("sixpn") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).expect_success();
     let run = ["machine", "run", "-a", "stranger", "--region", "iad", "--", "sleep", "1000"];
@@ -82,9 +79,7 @@ fn start_external_host(own: &str, other: &str) -> ChildGuard {
 }
 
 fn machines_reach_external_hosts_public_addresses_and_the_api(user: User) {
-    if !runs_as_root("beyond sixpn") {
-        return;
-    }
+    require!(root);
     // Each test takes its own part of 198.18.0.0/15, which RFC 2544 reserves for network tests.
     let part = std::process::id() % 16_000 * 4;
     let address = |last: u32| format!("198.19.{}.{}", (part + last) / 256, (part + last) % 256);
@@ -136,9 +131,7 @@ fn machines_reach_external_hosts_public_addresses_and_the_api(user: User) {
 }
 
 fn one_way_link_failure_is_detected_and_bypassed(user: User) {
-    if !runs_as_root("one-way") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt", "--latency", "real"]);
     let [iad, lhr] = ["iad", "lhr"].map(|region| cluster.machines_in("hello", region)[0].clone());
     let script = format!("curl -s -m 5 http://{lhr}.vm.hello.internal:8080/");
@@ -169,9 +162,7 @@ fn one_way_link_failure_is_detected_and_bypassed(user: User) {
 /// Without privileges, Machines use a proxy to reach each other by name, and only within their network.
 #[test]
 fn portable_machines_reach_only_their_own_network_by_proxy() {
-    if !crate::support::has_programs(&["curl"]) {
-        return;
-    }
+    require!("curl");
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     cluster.skein(&["apps", "create", "stranger", "--network", "apart"]).expect_success();
     let run = ["machine", "run", "-a", "stranger", "--region", "iad", "--", "sleep", "1000"];
@@ -196,9 +187,7 @@ fn portable_machines_reach_only_their_own_network_by_proxy() {
 }
 
 fn flooding_machine_does_not_disturb_other_machines(user: User) {
-    if !runs_as_root("flood") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     let run = ["machine", "run", "-a", "hello", "--region", "iad", "--image", "skein/hello"];
     cluster.skein(&run).expect_success();
@@ -228,9 +217,7 @@ fn flooding_machine_does_not_disturb_other_machines(user: User) {
 
 /// Datagrams around the MTU of 1,420 bytes are never dropped silently.
 fn datagrams_arrive_or_are_refused_as_too_long(user: User) {
-    if !runs_as_root("datagrams") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr"]);
     let echo = "import socket; s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); s.bind(('::', 9000))\n\
                 while True: b, a = s.recvfrom(4096); s.sendto(b, a)";

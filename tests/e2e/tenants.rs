@@ -5,7 +5,6 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::isolation::runs_as_root;
 use crate::support::cluster::{TestEnvironment, allow_all_users, json_string};
 use crate::support::node::Node;
 use crate::support::process::{pids_with_env, signal};
@@ -23,7 +22,7 @@ const CONFIG: &str = "bootstrap = true\nisolation = \"netns\"";
 impl Server {
     /// `None` without root.
     fn start() -> Option<Self> {
-        runs_as_root("rights of tenants").then_some(())?;
+        crate::support::runs_as_root().then_some(())?;
         let environment = TestEnvironment::new();
         let folder = environment.path().join("node");
         fs::create_dir(&folder).unwrap();

@@ -7,7 +7,6 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::isolation::runs_as_root;
 use crate::sixpn::run_in_machine;
 use crate::support::cluster::json_string;
 use crate::support::{Cluster, TIMEOUT, eventually};
@@ -127,24 +126,20 @@ fn assert_payloads_are_returned_whole(isolation: &str) {
 
 #[test]
 fn portable_machine_gets_payloads_of_all_lengths() {
-    if !crate::support::has_programs(&["python3"]) {
-        return;
-    }
+    require!("python3");
     assert_payloads_are_returned_whole("portable");
 }
 
 #[test]
 fn machine_with_its_own_network_gets_payloads_of_all_lengths() {
-    if runs_as_root("UDP services") {
+    if crate::support::runs_as_root() {
         assert_payloads_are_returned_whole("netns");
     }
 }
 
 #[test]
 fn machine_with_its_own_network_sees_the_port_of_each_client() {
-    if !runs_as_root("UDP services") {
-        return;
-    }
+    require!(root);
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "netns"]);
     let endpoints = deploy_echo(&cluster, "iad", "");
     assert_eq!(endpoints.len(), 4, "each node has an IPv4 and an IPv6 address: {endpoints:?}");
@@ -183,9 +178,7 @@ fn machine_with_its_own_network_sees_the_port_of_each_client() {
 
 #[test]
 fn flows_are_balanced_and_move_when_their_machine_stops() {
-    if !crate::support::has_programs(&["python3"]) {
-        return;
-    }
+    require!("python3");
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "portable"]);
     deploy_echo(&cluster, "iad", "");
     let second_machine = ["machine", "run", "-a", "echo", "--region", "iad", "--port", "5000:5000/udp"];
@@ -222,9 +215,7 @@ fn flows_are_balanced_and_move_when_their_machine_stops() {
 
 #[test]
 fn client_beyond_the_hard_limit_gets_no_response() {
-    if !crate::support::has_programs(&["python3"]) {
-        return;
-    }
+    require!("python3");
     let cluster = Cluster::up(&["--regions", "iad", "--isolation", "portable"]);
     let endpoint =
         deploy_echo(&cluster, "iad", "[services.concurrency]\nsoft_limit = 1\nhard_limit = 2\n")[0];

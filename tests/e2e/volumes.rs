@@ -45,6 +45,7 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
 
 #[test]
 fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
+    require!(root);
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad,lhr", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"]);
@@ -165,6 +166,7 @@ fn snapshot_of_another_organization_is_not_found() {
 /// The host's own file system is not changed by the mount.
 #[test]
 fn volume_can_be_mounted_where_the_host_has_no_directory() {
+    require!(root);
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "--json"]);

@@ -6,6 +6,7 @@
 #[allow(dead_code, reason = "the acceptance tests use the rest")]
 #[path = "../acceptance/browser.rs"]
 mod browser;
+#[macro_use]
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -1,7 +1,7 @@
 //! Shared code of the black-box tests: clusters that run the built program, a minimal HTTP client, processes,
 //! and waiting for conditions.
 
-#![allow(dead_code, unused_imports, reason = "each test program uses a part of it")]
+#![allow(dead_code, unused_imports, unused_macros, reason = "each test program uses a part of it")]
 
 pub(crate) mod cluster;
 pub(crate) mod disk;
@@ -66,12 +66,36 @@ pub(crate) fn scale() -> f64 {
     scale.unwrap_or_else(|| panic!("SKEIN_SCALE must be a number above 0, not {text}"))
 }
 
+/// Ends the test as skipped unless it runs as `root`, or the named programs are installed.
+macro_rules! require {
+    (root) => {
+        if !$crate::support::runs_as_root() {
+            return;
+        }
+    };
+    ($($program:literal),+) => {
+        if !$crate::support::has_programs(&[$($program),+]) {
+            return;
+        }
+    };
+}
+
+/// Returns whether the test runs as root, which namespaces and the users of organizations need, and has the programs
+/// that such tests run. Reports the test as skipped if not.
+pub(crate) fn runs_as_root() -> bool {
+    let is_root = nix::unistd::geteuid().is_root();
+    if !is_root {
+        skip_this_test("it needs root");
+    }
+    is_root && has_programs(&["curl", "ip", "ping", "python3"])
+}
+
 /// Returns whether these programs are installed. Reports the test as skipped if not.
-#[track_caller]
 pub(crate) fn has_programs(names: &[&str]) -> bool {
     let missing = names.iter().find(|name| process::program(name).is_none());
-    if let Some(name) = missing {
-        skipped(std::thread::current().name().unwrap_or("a test"), &format!("{name} is not installed"));
-    }
-    missing.is_none()
+    missing.inspect(|name| skip_this_test(&format!("{name} is not installed"))).is_none()
+}
+
+fn skip_this_test(reason: &str) {
+    skipped(std::thread::current().name().unwrap_or("a test"), reason);
 }

@@ -28,9 +28,9 @@ pub const ORG: OrgId = OrgId(Ulid(1));
 /// If `CI` is `true`.
 #[track_caller]
 #[allow(clippy::disallowed_methods, reason = "the test runner sets these variables")]
-#[allow(clippy::print_stdout, reason = "the test runner shows this line")]
 pub fn skipped(test: &str, reason: &str) {
-    println!("SKIPPED {test}: {reason}");
+    // The test runner would hide what `println!` writes in a test that passes.
+    writeln!(std::io::stderr(), "SKIPPED {test}: {reason}").unwrap();
     assert!(std::env::var("CI").as_deref() != Ok("true"), "CI allows no skip; {test}: {reason}");
     if let Ok(file) = std::env::var("SKEIN_SKIPPED") {
         let mut file = std::fs::OpenOptions::new().create(true).append(true).open(file).unwrap();
