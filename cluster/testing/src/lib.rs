@@ -30,7 +30,7 @@ pub const ORG: OrgId = OrgId(Ulid(1));
 #[allow(clippy::disallowed_methods, reason = "the test runner sets these variables")]
 pub fn skipped(test: &str, reason: &str) {
     // The test runner would hide what `println!` writes in a test that passes.
-    writeln!(std::io::stderr(), "SKIPPED {test}: {reason}").unwrap();
+    std::io::stderr().write_all(format!("SKIPPED {test}: {reason}\n").as_bytes()).unwrap();
     assert!(std::env::var("CI").as_deref() != Ok("true"), "CI allows no skip; {test}: {reason}");
     if let Ok(file) = std::env::var("SKEIN_SKIPPED") {
         let mut file = std::fs::OpenOptions::new().create(true).append(true).open(file).unwrap();
