@@ -139,18 +139,19 @@ impl QueryContext<'_> {
     }
 
     /// The addresses of the nearest Machines, the nearest first. Round trips are rounded to milliseconds, so
-    /// that the order does not change with each measurement.
+    /// that the order does not change with each measurement. Only the node's own Machines have a distance of 0.
     fn nearest(&self, app: &AppView, count: usize) -> Vec<Ipv6Addr> {
-        let rtt = |machine: &MachineView| self.proximity.rtt(machine.node);
+        let distance = |machine: &MachineView| match self.proximity.rtt(machine.node) {
+            Duration::ZERO => 0,
+            rtt => (rtt + Duration::from_micros(500)).as_millis().max(1),
+        };
         let mut machines: Vec<_> = app
             .machines
             .values()
             .filter(|machine| self.is_resolvable(machine))
-            .map(|machine| {
-                ((rtt(machine) + Duration::from_micros(500)).as_millis(), machine.record.id, machine)
-            })
+            .map(|machine| (distance(machine), machine.record.id, machine))
             .collect();
-        machines.sort_by_key(|(rtt, id, machine)| (*rtt, *id, machine.node));
+        machines.sort_by_key(|(distance, id, machine)| (*distance, *id, machine.node));
         machines.into_iter().take(count).map(|(_, _, machine)| address(app, machine)).collect()
     }
 

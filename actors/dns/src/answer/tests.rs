@@ -223,6 +223,22 @@ fn address_order_rotates_except_for_nearest_machines() {
 }
 
 #[test]
+fn own_machine_is_nearer_than_one_that_is_a_fraction_of_a_millisecond_away() {
+    struct FromLhr;
+    impl Proximity for FromLhr {
+        fn rtt(&self, node: NodeNumber) -> Duration {
+            Duration::from_micros(if node.0 == 2 { 0 } else { 200 })
+        }
+        fn suspect(&self, _node: NodeNumber) -> bool {
+            false
+        }
+    }
+    let context = QueryContext { network: DEFAULT, snapshot: &snapshot(), proximity: &FromLhr };
+    let question = Question { name: &labels("top1.nearest.of.shop.internal"), kind: Kind::Aaaa, rotation: 0 };
+    assert_eq!(answer_text(answer_private(&question, &context)), THREE);
+}
+
+#[test]
 fn long_list_is_truncated_after_a_complete_entry() {
     let machines = (1..=5_000).map(|id| machine(id, 1, id as u32));
     let changes = Changes {
