@@ -9,7 +9,7 @@ use skein_supervise::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dns::QueryStep;
 use crate::{Dns, DnsClient, Transport};
@@ -140,8 +140,8 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, client: DnsClient) {
 }
 
 impl Dns {
-    /// Answers the queries on a connection one after another, until the client closes the connection, is idle
-    /// for too long, or sends a message that gets no answer.
+    /// Answers the queries on a connection as their answers become ready (RFC 7766, section 6.2.1.1), until the client
+    /// closes the connection, is idle for too long, or sends a message that gets no answer.
     ///
     /// # Errors
     /// If the connection fails.
@@ -150,24 +150,43 @@ impl Dns {
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
         client: DnsClient,
     ) -> io::Result<()> {
-        let mut query = Vec::new();
+        // The limit of a client's waiting queries bounds the tasks.
+        let (mut received, mut waiting, mut is_reading) = (Vec::new(), JoinSet::new(), true);
+        // Bytes alone do not extend this time, so that a client cannot keep a connection by sending slowly.
+        let mut idle_at = Instant::now() + IDLE_TIMEOUT;
         loop {
-            let read = async {
-                let length = match stream.read_u16().await {
-                    Ok(length) => length,
-                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
-                    Err(error) => return Err(error),
+            let answer =
+                match take_message(&mut received).map(|query| self.begin(&query, client, Transport::Tcp)) {
+                    Some(QueryStep::Done(answer)) => answer,
+                    Some(QueryStep::Forward(forward)) => {
+                        waiting.spawn(forward.finish());
+                        continue;
+                    }
+                    None if !is_reading && waiting.is_empty() => return Ok(()),
+                    None => tokio::select! {
+                        biased;
+                        Some(answer) = waiting.join_next() => answer?,
+                        read = stream.read_buf(&mut received), if is_reading => {
+                            is_reading = read? > 0;
+                            continue;
+                        }
+                        () = sleep_until(idle_at), if waiting.is_empty() => return Ok(()),
+                    },
                 };
-                query.resize(length.into(), 0);
-                stream.read_exact(&mut query).await.map(|_| true)
+            let Some((length, answer)) =
+                answer.and_then(|answer| Some((u16::try_from(answer.len()).ok()?, answer)))
+            else {
+                (received, is_reading) = (Vec::new(), false);
+                continue;
             };
-            if !timeout(IDLE_TIMEOUT, read).await.unwrap_or(Ok(false))? {
-                return Ok(());
-            }
-            let Some(answer) = self.answer(&query, client, Transport::Tcp).await else { return Ok(()) };
-            let Ok(length) = u16::try_from(answer.len()) else { return Ok(()) };
-            let message = [&length.to_be_bytes()[..], &answer].concat();
-            timeout(IDLE_TIMEOUT, stream.write_all(&message)).await??;
+            timeout(IDLE_TIMEOUT, stream.write_all(&[&length.to_be_bytes()[..], &answer].concat())).await??;
+            idle_at = Instant::now() + IDLE_TIMEOUT;
         }
     }
+}
+
+/// Removes the first message from the bytes of a connection, if it is complete.
+fn take_message(received: &mut Vec<u8>) -> Option<Vec<u8>> {
+    let end = 2 + usize::from(u16::from_be_bytes(*received.first_chunk()?));
+    (end <= received.len()).then(|| received.drain(..end).skip(2).collect())
 }

@@ -127,6 +127,31 @@ async fn public_names_are_forwarded_once_and_private_names_never() {
 }
 
 #[tokio::test]
+async fn private_name_does_not_wait_behind_an_outside_name_on_one_connection() {
+    let (address, _tasks) = start_server(|_, _| None).await;
+    let dns = forwarding_server(&[address], 8).await;
+    let (mut client, connection) = tokio::io::duplex(4_096);
+    let asking = async {
+        for name in ["silent.example.com.", "hello.internal."] {
+            let query = query(name, RecordType::AAAA, None);
+            client.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat()).await.unwrap();
+        }
+        // A client that has closed its direction still gets all answers.
+        client.shutdown().await.unwrap();
+        let mut names = Vec::new();
+        while let Ok(length) = client.read_u16().await {
+            let mut answer = vec![0; length.into()];
+            client.read_exact(&mut answer).await.unwrap();
+            names.push(Message::from_vec(&answer).unwrap().queries[0].name().to_string());
+        }
+        names
+    };
+    let (names, served) = tokio::join!(asking, dns.serve_connection(connection, PRIVATE_CLIENT));
+    served.unwrap();
+    assert_eq!(names, ["hello.internal.", "silent.example.com."]);
+}
+
+#[tokio::test]
 async fn cname_is_followed_upstream_but_not_to_a_private_name() {
     let (address, query_count, _tasks) = start_upstream().await;
     let dns = forwarding_server(&[address], 8).await;
