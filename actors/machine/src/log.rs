@@ -146,6 +146,13 @@ impl MachineLog {
     }
 }
 
+/// The bytes without the start of a UTF-8 letter that a limit has cut.
+pub(crate) fn whole_letters(bytes: &[u8]) -> &[u8] {
+    let rest = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
+    let is_cut = str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());
+    &bytes[..bytes.len() - if is_cut { rest.len() } else { 0 }]
+}
+
 /// Splits the output of a process into lines.
 pub(crate) struct Writer<'a> {
     log: &'a MachineLog,
@@ -171,9 +178,10 @@ impl Writer<'_> {
                     partial.extend_from_slice(piece);
                     bytes = &bytes[piece.len()..];
                     if partial.len() == MAX_LINE {
-                        self.log.add_line(output, partial);
-                        self.stderr.push(output, partial);
-                        partial.clear();
+                        let line = whole_letters(partial);
+                        self.log.add_line(output, line);
+                        self.stderr.push(output, line);
+                        partial.drain(..line.len());
                     }
                 }
             }
@@ -217,6 +225,15 @@ mod tests {
 
     fn texts(log: &MachineLog) -> Vec<String> {
         log.lines_after(0).into_iter().map(|line| line.line).collect()
+    }
+
+    #[test]
+    fn long_line_is_split_between_letters() {
+        for before in MAX_LINE - 4..MAX_LINE {
+            let (log, line) = (log(), "a".repeat(before) + "😀é😀");
+            log.writer().write(Output::Stdout, line.as_bytes());
+            assert_eq!((texts(&log).len(), texts(&log).concat()), (2, line));
+        }
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub struct Spec {
     /// Whether the check decides routing: checks of services do, and top-level checks of the kind
     /// `readiness`.
     pub routing: bool,
+    /// Whether the proxy speaks HTTP/2 to the port (`h2_backend`), so that the app may speak nothing else there.
+    pub is_http2: bool,
 }
 
 /// The checks of a configuration: those of services, then the top-level ones.
@@ -79,6 +81,12 @@ pub fn specs(config: &MachineConfig) -> Result<Vec<Spec>, MachineError> {
             ))
         })?;
         found.push(spec(name.clone(), check, port, check.role.as_deref() == Some(READINESS))?);
+    }
+    for spec in &mut found {
+        let services = config.services.iter().filter(|service| service.internal_port == spec.port);
+        let mut options =
+            services.flat_map(|service| &service.ports).filter_map(|port| port.http_options.as_ref());
+        spec.is_http2 = options.any(|options| options.h2_backend);
     }
     Ok(found)
 }
@@ -110,6 +118,7 @@ fn spec(name: String, check: &Check, port: u16, routing: bool) -> Result<Spec, M
             duration_or(check.grace_period, 1)
         },
         routing,
+        is_http2: false,
     })
 }
 

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::uri::Scheme;
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use skein_cluster::descriptors::DescriptorShortage;
@@ -32,6 +33,7 @@ pub(crate) struct Prober {
     connector: Option<TlsConnector>,
     /// Whether a socket that is bound to the 6PN address is probed, too.
     accepts_private: bool,
+    is_http2: bool,
 }
 
 impl Prober {
@@ -46,12 +48,17 @@ impl Prober {
             Kind::Http { tls: Some(tls), .. } => Some(connector(tls, roots)),
             Kind::Http { tls: None, .. } | Kind::Tcp => None,
         };
-        Self { kind, timeout, connector, accepts_private: false }
+        Self { kind, timeout, connector, accepts_private: false, is_http2: false }
     }
 
     /// Sets whether a socket that is bound to the 6PN address is probed, too. The proxy does not reach such a socket.
     pub(crate) fn accepting_private(self, accepts_private: bool) -> Self {
         Self { accepts_private, ..self }
+    }
+
+    /// Sets whether requests use HTTP/2. With TLS, the server may still choose HTTP/1.1.
+    pub(crate) fn over_http2(self, is_http2: bool) -> Self {
+        Self { is_http2, ..self }
     }
 
     async fn connect(&self, upstream: &Upstream, to: Destination) -> io::Result<TcpStream> {
@@ -82,19 +89,24 @@ impl Prober {
         };
         let bad = |what: &str| Failure::Unhealthy(format!("{method} {path}: {what}"));
         let (Some(connector), Some(tls)) = (&self.connector, tls) else {
-            return self.send_request(stream, address, deadline).await;
+            return self.send_request(stream, self.is_http2.then_some(Scheme::HTTP), address, deadline).await;
         };
         let name = tls.name.clone().unwrap_or_else(|| ServerName::from(address.ip()));
         let server_name = name.to_str().into_owned();
-        let tls_stream =
-            timeout_at(deadline, connector.connect(name, stream)).await.map_err(timeout_error)?;
+        let protocols = self.is_http2.then(|| b"h2".to_vec()).into_iter().chain([b"http/1.1".to_vec()]);
+        let tls_stream = timeout_at(deadline, connector.with_alpn(protocols.collect()).connect(name, stream))
+            .await
+            .map_err(timeout_error)?;
         let tls_stream = tls_stream.map_err(|error| bad(&format!("TLS with {server_name}: {error}")))?;
-        self.send_request(tls_stream, address, deadline).await
+        let is_http2 = tls_stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        self.send_request(tls_stream, is_http2.then_some(Scheme::HTTPS), address, deadline).await
     }
 
+    /// Sends the request over HTTP/2 with `http2_scheme`, or without it over HTTP/1.1.
     async fn send_request<S>(
         &self,
         stream: S,
+        http2_scheme: Option<Scheme>,
         address: SocketAddr,
         deadline: Instant,
     ) -> Result<String, Failure>
@@ -122,22 +134,43 @@ impl Prober {
                 request = request.header(&header.name, value);
             }
         }
-        let request = request.body(Empty::<Bytes>::new()).map_err(|error| bad(&error.to_string()))?;
+        let mut request = request.body(Empty::<Bytes>::new()).map_err(|error| bad(&error.to_string()))?;
+        if let Some(scheme) = &http2_scheme {
+            move_host_to_uri(&mut request, scheme.clone()).map_err(|error| bad(&error.to_string()))?;
+        }
         let exchange = async {
+            if http2_scheme.is_some() {
+                let (mut sender, connection) =
+                    http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+                tasks.spawn(connection);
+                return sender.send_request(request).await;
+            }
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
             tasks.spawn(connection);
             sender.send_request(request).await
         };
         let result = timeout_at(deadline, exchange).await.map_err(timeout_error)?;
-        let response = result.map_err(|error| bad(&error.to_string()))?;
+        let protocol = if http2_scheme.is_some() { " (over HTTP/2, because of `h2_backend`)" } else { "" };
+        let response = result.map_err(|error| bad(&format!("{error}{protocol}")))?;
         let status = response.status();
         // The body is only part of the output. If it is too long or incomplete, the result stays the same.
         let body = Limited::new(response.into_body(), MAX_BODY).collect();
         let body = timeout_at(deadline, body).await.ok().and_then(Result::ok).map(|body| body.to_bytes());
-        let body = body.map(|body| String::from_utf8_lossy(&body).into_owned()).unwrap_or_default();
+        let body = body
+            .map(|body| String::from_utf8_lossy(crate::log::whole_letters(&body)).into_owned())
+            .unwrap_or_default();
         let output = format!("{status}: {body}");
         if status.is_success() { Ok(output) } else { Err(bad(&output)) }
     }
+}
+
+/// Gives a request the scheme and authority that HTTP/2 has instead of `Host` (RFC 9113 section 8.3.1).
+fn move_host_to_uri<B>(request: &mut http::Request<B>, scheme: Scheme) -> Result<(), http::Error> {
+    let host = request.headers_mut().remove(http::header::HOST);
+    let uri =
+        http::Uri::builder().scheme(scheme).authority(host.as_ref().map_or(&[][..], |host| host.as_bytes()));
+    *request.uri_mut() = uri.path_and_query(request.uri().to_string()).build()?;
+    Ok(())
 }
 
 fn connector(tls: &Tls, roots: impl FnOnce() -> RootCertStore) -> TlsConnector {
@@ -145,13 +178,12 @@ fn connector(tls: &Tls, roots: impl FnOnce() -> RootCertStore) -> TlsConnector {
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .expect("invariant: ring knows TLS 1.2 and 1.3");
-    let mut config = if tls.verify {
+    let config = if tls.verify {
         config.with_root_certificates(roots()).with_no_client_auth()
     } else {
         let any = Arc::new(AcceptAnyCertificate::new(provider));
         config.dangerous().with_custom_certificate_verifier(any).with_no_client_auth()
     };
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
     TlsConnector::from(Arc::new(config))
 }
 
@@ -203,6 +235,28 @@ mod tests {
                 "{answer}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn server_that_speaks_only_http2_passes_over_http2() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let echo_uri = hyper::service::service_fn(async |request: http::Request<_>| {
+                    http::Response::builder().body(request.uri().to_string())
+                });
+                let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+                // Fails for a client that speaks HTTP/1.1.
+                let _ended = server.serve_connection(TokioIo::new(stream), echo_uri).await;
+            }
+        });
+        assert!(probe(&http(), address, TEST_TIMEOUT).await.is_err());
+        let prober = Prober::new(http(), TEST_TIMEOUT).over_http2(true);
+        let probe =
+            async |address: SocketAddr| prober.probe(&Upstream::External(address), address.into()).await;
+        assert_eq!(probe(address).await, Ok(format!("200 OK: http://{address}/up")));
     }
 
     #[tokio::test]

@@ -136,7 +136,8 @@ pub(crate) async fn run_check(
     let Some(address) = upstream.destination(spec.port) else { return };
     let mut state = CheckState::new(&spec, clock::now());
     // A check that decides routing has to fail where the proxy would.
-    let prober = Prober::new(spec.kind, spec.timeout).accepting_private(!spec.routing);
+    let prober =
+        Prober::new(spec.kind, spec.timeout).accepting_private(!spec.routing).over_http2(spec.is_http2);
     loop {
         let Some(outcome) = while_running(&mut suspended, prober.probe(&upstream, address)).await else {
             continue;

@@ -27,6 +27,18 @@ fn defaults_are_applied_and_durations_are_clamped() {
 }
 
 #[test]
+fn checks_of_a_port_with_h2_backend_use_http2() {
+    let config = config(
+        r#"{"services":[{"internal_port":50051,"ports":[{"port":443,"http_options":{"h2_backend":true}}],
+            "checks":[{"type":"http"},{"type":"http","port":8080}]}],"checks":{"top":{"type":"http"}}}"#,
+    );
+    assert_eq!(
+        specs(&config).unwrap().iter().map(|spec| spec.is_http2).collect::<Vec<_>>(),
+        [true, false, true]
+    );
+}
+
+#[test]
 fn invalid_check_is_refused_with_its_name() {
     for bad in [
         r#"{"type":"donut"}"#,
