@@ -60,6 +60,31 @@ pub fn split_words(line: &str) -> Result<Vec<String>, UnbalancedWords> {
     Ok(words)
 }
 
+/// The first operator or variable of a shell that is outside of quotes, or an assignment before the program.
+pub(crate) fn shell_syntax(line: &str) -> Option<&str> {
+    let first_word = line.split_whitespace().next()?;
+    let is_name =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if let Some((name, _)) = first_word.split_once('=').filter(|(name, _)| is_name(name)) {
+        return Some(&first_word[..=name.len()]);
+    }
+    let (mut quote, mut chars) = (None, line.char_indices());
+    while let Some((at, c)) = chars.next() {
+        match (quote, c) {
+            (Some(open), c) if c == open => quote = None,
+            (None | Some('"'), '\\') => drop(chars.next()),
+            (None, '"' | '\'') => quote = Some(c),
+            (None, '#') if line[..at].ends_with(char::is_whitespace) => drop(chars.find(|(_, c)| *c == '\n')),
+            (None, '&' | '|' | ';' | '<' | '>' | '$' | '`') => {
+                let length = if line[at + 1..].starts_with(c) { 2 } else { 1 };
+                return Some(&line[at..at + length]);
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -68,6 +93,20 @@ mod tests {
 
     fn words(line: &str) -> Vec<String> {
         split_words(line).unwrap()
+    }
+
+    #[test]
+    fn syntax_of_a_shell_is_found_outside_of_quotes() {
+        for (line, expected) in [
+            ("a && b", Some("&&")),
+            ("a; b", Some(";")),
+            ("a --port $PORT", Some("$")),
+            ("MODE=1 a", Some("MODE=")),
+            ("sh -c 'a && b' \"c | \\\" $d\" \\; --e=f # g > h", None),
+            ("", None),
+        ] {
+            assert_eq!(shell_syntax(line), expected, "{line}");
+        }
     }
 
     #[test]

@@ -6,13 +6,19 @@ use crate::platform::Setting;
 use crate::report::Report;
 use crate::tree::{Value, short};
 use crate::value::Item;
-use crate::words::split_words;
+use crate::words::{shell_syntax, split_words};
 
-/// Returns the command line if it can be split into words, and reports an error otherwise.
+/// Returns the command line if it can be split into words, and reports an error otherwise. Warns about a line that
+/// is written for a shell.
 pub(super) fn command_line(item: &Item<'_>, line: String, report: &mut Report<'_>) -> Option<String> {
     if let Err(error) = split_words(&line) {
         report.error(item.span(), &item.path, error.to_string());
         return None;
+    }
+    if let Some(syntax) = shell_syntax(&line) {
+        let message =
+            format!("no shell reads this line, so `{syntax}` is passed on as text; write `sh -c '…'`");
+        report.warn(item.span(), &item.path, message);
     }
     Some(line)
 }
