@@ -10,11 +10,12 @@ use crate::node_metrics::{DurationTotal, NodeMetrics};
 use crate::observation::Observation;
 use crate::rules::rules;
 
-/// Returns what shows that the fault has an effect, or `None` if nothing does. `before` is from before the injection.
+/// Returns what shows that the fault has an effect, or `None` if nothing does. `before` is from before the injection,
+/// and `previous` is the last observation before `now`.
 pub(crate) fn confirm(
     fault: &Fault,
     nodes: &[NodeSpec],
-    before: &Observation,
+    [before, previous]: [&Observation; 2],
     now: &Observation,
 ) -> Option<String> {
     match fault {
@@ -26,7 +27,7 @@ pub(crate) fn confirm(
             confirm_drain(node, now).or_else(|| confirm_silence(node, before, now))
         }
         Fault::Machine { machine, place, effect } => {
-            confirm_machine_fault(machine, place.as_deref(), *effect, before, now)
+            confirm_machine_fault(machine, place.as_deref(), *effect, [before, previous], now)
         }
         Fault::Inside { node, effect } => confirm_node_fault(node, *effect, before, now),
         Fault::Expire { host } => confirm_expired_certificate(host, before, now),
@@ -41,12 +42,12 @@ pub(crate) fn confirm(
     }
 }
 
-/// A selected Machine has another state than before, fails its checks, or answers later.
+/// A selected Machine has another state than before, fails its checks, or answers later or not at all.
 fn confirm_machine_fault(
     machine: &str,
     place: Option<&str>,
     effect: MachineFault,
-    before: &Observation,
+    [before, previous]: [&Observation; 2],
     now: &Observation,
 ) -> Option<String> {
     let old = before.machines();
@@ -65,9 +66,24 @@ fn confirm_machine_fault(
         if was.healthy && !seen.healthy {
             return Some(format!("Machine {id} ({}) fails its checks", seen.region));
         }
-        (was.changed_ms != seen.changed_ms)
-            .then(|| format!("Machine {id} ({}) is {}", seen.region, seen.state))
+        if was.changed_ms != seen.changed_ms {
+            return Some(format!("Machine {id} ({}) is {}", seen.region, seen.state));
+        }
+        confirm_hang(id, [before, previous], now).filter(|_| effect == MachineFault::Hang)
     })
+}
+
+/// Requests wait, and none was answered since the previous observation. That is all that shows of a Machine without
+/// checks. It counts if the Machine used to answer in much less time, or if the requests pile up.
+fn confirm_hang(id: MachineId, [before, previous]: [&Observation; 2], now: &Observation) -> Option<String> {
+    let usual = before.traffic(id).cloned().unwrap_or_default();
+    let (old, new) = (previous.traffic(id)?, now.traffic(id)?);
+    let is_quiet = old.in_flight > 0 && new.in_flight > 0 && new.answers.count == old.answers.count;
+    let is_overdue = usual.answers.count > 0
+        && now.at.saturating_sub(previous.at).as_secs_f64() > 4.0 * usual.answers.mean_s();
+    let piles_up = new.in_flight > 2 * usual.in_flight + 2;
+    (is_quiet && (is_overdue || piles_up))
+        .then(|| format!("Machine {id} answered none of {} waiting requests", new.in_flight))
 }
 
 /// The Machine has answered later on average since the fault began. Its processes are stopped several times a second,
@@ -278,7 +294,7 @@ mod tests {
     fn fault_inside_a_node_is_confirmed_by_its_metrics() {
         let nodes = skein_testbed::by_regions("iad,lhr", &skein_model::region::Regions::default()).unwrap();
         let seen = |fault: &str, now: Observation| {
-            confirm(&fault.parse().unwrap(), &nodes, &observation(1, |_| {}, |_| {}), &now)
+            confirm(&fault.parse().unwrap(), &nodes, [&observation(1, |_| {}, |_| {}); 2], &now)
         };
         let no_change = || observation(2, |_| {}, |_| {});
         type Change = fn(&mut NodeMetrics);
@@ -325,6 +341,24 @@ mod tests {
         );
         let text = seen("poison lhr-1", observation(2, unreadable, unreadable)).unwrap();
         assert!(text.starts_with("iad-1 could not read"), "{text}");
+    }
+
+    #[test]
+    fn hang_is_confirmed_by_requests_that_wait_without_an_answer() {
+        let id = MachineId::from_bits(1);
+        let at = |at_s, count, in_flight| {
+            let change = |now: &mut NodeMetrics| {
+                let answers = DurationTotal { count, sum_s: 1.0 };
+                now.machines.insert(id, MachineTraffic { answers, in_flight, ..MachineTraffic::default() });
+            };
+            observation(at_s, change, change)
+        };
+        let seen = |usual, previous, now| confirm_hang(id, [&at(1, usual, 0), &previous], &now);
+        assert!(seen(100, at(2, 100, 1), at(3, 100, 1)).unwrap().ends_with("none of 1 waiting requests"));
+        assert_eq!(seen(100, at(2, 100, 9), at(3, 101, 9)), None, "it answers");
+        assert_eq!(seen(100, at(2, 100, 0), at(3, 100, 1)), None, "the request is new");
+        assert_eq!(seen(1, at(2, 1, 1), at(3, 1, 1)), None, "its answers always take a second");
+        assert!(seen(0, at(2, 0, 1), at(3, 0, 5)).is_some());
     }
 
     #[test]

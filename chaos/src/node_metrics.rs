@@ -53,7 +53,7 @@ pub(crate) struct DurationTotal {
 
 impl DurationTotal {
     /// The average time in seconds.
-    fn mean_s(self) -> f64 {
+    pub(crate) fn mean_s(self) -> f64 {
         if self.count == 0 { 0.0 } else { self.sum_s / self.count as f64 }
     }
 

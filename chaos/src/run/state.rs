@@ -121,7 +121,9 @@ impl RunState {
             let Some(record) = self.faults.get_mut(*index).filter(|record| record.seen.is_none()) else {
                 continue;
             };
-            if let Some(text) = confirm::confirm(&active.fault, &self.nodes, &active.before, &observation) {
+            if let Some(text) =
+                confirm::confirm(&active.fault, &self.nodes, [&active.before, &before], &observation)
+            {
                 record.seen =
                     Some(Confirmation { after_ms: at_ms.saturating_sub(record.at_ms), text: text.clone() });
                 confirmed.push(format!("confirmed: {text}"));
