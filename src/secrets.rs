@@ -1,6 +1,8 @@
 //! `skein secrets`: manages the secrets of an app, which its Machines get as environment variables. The values can't be
 //! read back.
 
+mod env_file;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
@@ -79,7 +81,8 @@ pub(crate) async fn run(command: SecretsCommand, ctx: &Ctx) -> anyhow::Result<()
             apply(&client, change, values).await
         }
         SecretsCommand::Import { change } => {
-            let values = parse_env_file(&read_stdin()?)?;
+            let env_file::EnvFile { values, warnings } = env_file::parse(&read_stdin()?)?;
+            warnings.iter().for_each(|warning| out::note(warning));
             if values.is_empty() {
                 bail!("there are no lines NAME=VALUE on standard input");
             }
@@ -187,81 +190,6 @@ fn pair(
     Ok((name.to_string(), Some(value)))
 }
 
-/// Parses lines in the format of an `.env` file. Empty lines and comments are skipped, `export` and quotes are removed,
-/// and a quoted value may span several lines.
-fn parse_env_file(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
-    let mut values = BTreeMap::new();
-    let mut lines = text.lines().enumerate();
-    while let Some((index, line)) = lines.next() {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let invalid_line = || format!("line {} of standard input is not NAME=VALUE", index + 1);
-        let exported = line.strip_prefix("export").filter(|rest| rest.starts_with(char::is_whitespace));
-        let (name, value) = exported.unwrap_or(line).split_once('=').with_context(invalid_line)?;
-        let name: SecretName = name.trim().parse().with_context(invalid_line)?;
-        let value = value.trim();
-        let quote = ["\"\"\"", "\"", "'"].into_iter().find(|quote| value.starts_with(*quote));
-        let value = match quote {
-            Some(quote) => {
-                let next_lines = lines.by_ref().map(|(_, line)| line);
-                parse_quoted(&value[quote.len()..], quote, next_lines).with_context(invalid_line)?
-            }
-            None => value.to_owned(),
-        };
-        values.insert(name.to_string(), value);
-    }
-    Ok(values)
-}
-
-/// Parses a quoted value that begins with `line`, the text after the opening quote. Error messages never contain it.
-fn parse_quoted<'a>(
-    mut line: &'a str,
-    quote: &str,
-    mut next_lines: impl Iterator<Item = &'a str>,
-) -> anyhow::Result<String> {
-    let mut value = String::new();
-    let last_line = loop {
-        if let Some(last_line) = before_closing_quote(line, quote) {
-            break last_line;
-        }
-        // Other quotes, as in `don't`, belong to a value that continues on the next line.
-        let is_end = |after: &str| after.starts_with([' ', '\t', '#', ',', ';']);
-        if value.is_empty() && quotes(line, quote).next().is_some_and(|(_, after)| is_end(after)) {
-            bail!("only a comment may follow the closing quote");
-        }
-        value.push_str(line);
-        value.push('\n');
-        line = next_lines.next().context("a quote does not end")?;
-    };
-    value.push_str(last_line);
-    if quote.len() == 3 && value.starts_with('\n') {
-        value.remove(0);
-    }
-    Ok(value)
-}
-
-/// Returns the text before the closing quote, or `None` if the value continues on the next line. Only spaces and a
-/// comment may follow the closing quote, so a value can contain the same quotes.
-fn before_closing_quote<'a>(line: &'a str, quote: &str) -> Option<&'a str> {
-    let is_comment =
-        |after: &str| after.starts_with(char::is_whitespace) && after.trim_start().starts_with('#');
-    let before_comment = quotes(line, quote).find(|(_, after)| is_comment(after)).map(|(before, _)| before);
-    before_comment.or_else(|| line.trim_end().strip_suffix(quote))
-}
-
-/// Returns the text before and after each quote in a line. In double quotes, a backslash escapes a quote.
-fn quotes<'a>(line: &'a str, quote: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
-    line.char_indices().filter_map(move |(at, _)| {
-        let (before, rest) = line.split_at(at);
-        let after = rest.strip_prefix(quote)?;
-        let backslashes = before.len() - before.trim_end_matches('\\').len();
-        let is_escaped = quote != "'" && backslashes % 2 == 1;
-        (!is_escaped).then_some((before, after))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,44 +204,5 @@ mod tests {
         let error = pair("hunter2", input).unwrap_err().to_string();
         assert!(!error.contains("hunter2"), "{error}");
         assert!(pair("1A=x", input).is_err());
-    }
-
-    #[test]
-    fn env_file_may_have_comments_exports_and_quoted_values() {
-        let text = "# a comment\r\n\r\nA=1\r\nexport B = \"two words\"\nC='it # is'\nKEY=\"-----BEGIN\nabc\n-----END\"\n\
-                    LONG=\"\"\"\nx\ny\n\"\"\"\nE=\n";
-        let values = parse_env_file(text).unwrap();
-        let get = |name: &str| values[name].as_str();
-        assert_eq!((get("A"), get("B"), get("C"), get("E")), ("1", "two words", "it # is", ""));
-        assert_eq!(get("KEY"), "-----BEGIN\nabc\n-----END");
-        assert_eq!(get("LONG"), "x\ny\n");
-        for wrong in ["hunter2", "A=\"x\n", "1A=x"] {
-            let error = format!("{:#}", parse_env_file(wrong).unwrap_err());
-            assert!(error.contains("line 1") && !error.contains("hunter2"), "{error}");
-        }
-    }
-
-    #[test]
-    fn quoted_value_ends_at_its_closing_quote() {
-        for (text, expected) in [
-            ("\"x\" # note", "x"),
-            ("'x'\t# the 'old' one", "x"),
-            ("\"\"\"x\"\"\" # note", "x"),
-            ("\"\" # empty", ""),
-            ("\"1\n2\"  ", "1\n2"),
-            ("\"1\r\n2\" # note\r", "1\n2"),
-            ("\"x # y\"", "x # y"),
-            ("\"say \"hi\"\"", "say \"hi\""),
-            (r#""say \"hi\" # all""#, r#"say \"hi\" # all"#),
-            ("'don't\nstop'", "don't\nstop"),
-        ] {
-            let values = parse_env_file(&format!("A={text}\nexport\tB=\"2\"\n")).unwrap();
-            assert_eq!((values["A"].as_str(), values["B"].as_str()), (expected, "2"), "{text}");
-        }
-        for text in ["\"x\" hunter2", "'x'; hunter2", "\"x\"#hunter2"] {
-            let error = format!("{:#}", parse_env_file(&format!("A={text}\nB=\"2\"\n")).unwrap_err());
-            assert!(error.contains("line 1") && error.contains("closing quote"), "{error}");
-            assert!(!error.contains("hunter2"), "{error}");
-        }
     }
 }
