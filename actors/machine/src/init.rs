@@ -23,5 +23,6 @@ mod freeze;
 mod namespaces;
 mod run;
 mod startup;
+mod wrappers;
 
 pub use startup::machine_init_main;

@@ -21,6 +21,17 @@ pub(super) struct Process {
     started: u64,
 }
 
+impl Process {
+    pub(super) fn pid(self) -> Pid {
+        Pid::from_raw(self.pid)
+    }
+
+    pub(super) fn is_running(self) -> bool {
+        ObservedProcess::read(self.pid)
+            .is_some_and(|observed| observed.process == self && observed.state != 'Z')
+    }
+}
+
 /// A process, with its state at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ObservedProcess {
@@ -39,6 +50,10 @@ impl ObservedProcess {
         let parent = fields.next()?.parse().ok()?;
         let started = fields.nth(17)?.parse().ok()?;
         Some(Self { process: Process { pid, started }, state, parent })
+    }
+
+    pub(super) fn is_child_of(&self, parent: Process) -> bool {
+        self.parent == parent.pid
     }
 
     #[cfg(test)]

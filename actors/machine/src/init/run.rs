@@ -19,6 +19,7 @@ use super::adopt::AdoptionSocket;
 use super::app::{self, App};
 use super::control::{Control, poll_timeout};
 use super::freeze::Frozen;
+use super::wrappers::{self, Recipients};
 use super::{descendants, namespaces};
 use crate::life::TERM_WAIT;
 use crate::protocol::{FromInit, Launch, MAX_OUTPUT, Output, Process, ProcessEnd, ToInit};
@@ -27,6 +28,8 @@ use crate::protocol::{FromInit, Launch, MAX_OUTPUT, Output, Process, ProcessEnd,
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long processes may take to stop for a suspension.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The signals that end a Machine, besides its `kill_signal`.
+const STOP_SIGNALS: [Signal; 4] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT, Signal::SIGKILL];
 
 pub(super) struct Supervisor {
     /// The socket to the node; `None` while there is no node.
@@ -38,6 +41,9 @@ pub(super) struct Supervisor {
     stderr: Option<OwnedFd>,
     /// How the first process ended, or SIGKILL after an order to kill it. Then everything else ends, too.
     ended: Option<ProcessEnd>,
+    /// The processes behind a shell that got a signal to stop. The Machine lasts as long as they do, because the shell
+    /// can end first.
+    stopping_apps: Vec<descendants::Process>,
     /// The commands that run beside the first process, by the numbers that the node gave them.
     commands: BTreeMap<u64, Pid>,
     /// The stopped processes, while the Machine is suspended or an injected fault stops it.
@@ -89,6 +95,7 @@ impl Supervisor {
             stdout: Some(app.stdout),
             stderr: Some(app.stderr),
             ended: None,
+            stopping_apps: Vec::new(),
             commands: BTreeMap::new(),
             frozen: None,
             is_suspended: false,
@@ -119,7 +126,7 @@ impl Supervisor {
 
     /// Runs until the first process has ended, or has to be killed.
     pub(super) fn run(mut self) -> io::Result<()> {
-        while self.ended.is_none() {
+        while self.ended.is_none() || !self.stopping_apps.is_empty() {
             match self.next_step {
                 Some((step, due)) if clock::now() >= due => self.take_step(step),
                 Some(_) | None => self.handle_next_event()?,
@@ -150,6 +157,7 @@ impl Supervisor {
 
     /// Ends the loop, after which all processes are killed.
     fn kill(&mut self) {
+        self.stopping_apps.clear();
         self.ended = self.ended.or(Some(ProcessEnd::Signal(Signal::SIGKILL as i32)));
     }
 
@@ -215,7 +223,10 @@ impl Supervisor {
     fn take_signals(&mut self) -> io::Result<()> {
         while let Some(info) = self.signals.read_signal()? {
             match Signal::try_from(info.ssi_signo as i32) {
-                Ok(Signal::SIGCHLD) => self.reap(),
+                Ok(Signal::SIGCHLD) => {
+                    self.reap();
+                    self.stopping_apps.retain(|app| app.is_running());
+                }
                 // A server that shuts down sends this to the processes that are left.
                 Ok(Signal::SIGTERM) if self.is_stopping() => {}
                 Ok(Signal::SIGTERM) => self.take_step(StopStep::Signal),
@@ -240,7 +251,9 @@ impl Supervisor {
     }
 
     fn on_reaped(&mut self, status: WaitStatus) {
-        if status.pid() == Some(self.app) {
+        let outlived_shell =
+            self.ended.is_some() && self.stopping_apps.iter().any(|app| status.pid() == Some(app.pid()));
+        if status.pid() == Some(self.app) || outlived_shell {
             self.ended = process_end(status).or(self.ended);
         }
         let command = self.commands.iter().find(|(_, pid)| status.pid() == Some(**pid)).map(|(id, _)| *id);
@@ -250,11 +263,26 @@ impl Supervisor {
         }
     }
 
-    fn signal(&self, signal: Signal) {
-        // The process is reaped only when `ended` is set, so until then its id is not reused.
-        if self.ended.is_none() {
-            // Fails only if machine-init is not permitted to signal the process.
-            let _ = kill(self.app, signal);
+    /// Signals the first process, or the app behind it if that is a shell or a package manager.
+    fn signal(&mut self, signal: Signal) {
+        let Recipients { mut apps, shells } = match self.ended {
+            Some(_) => Recipients { apps: self.stopping_apps.clone(), shells: Vec::new() },
+            None => wrappers::behind(self.app).unwrap_or_else(|| {
+                // The process is reaped only when `ended` is set, so until then its id is not reused. The call fails
+                // only if machine-init is not permitted to signal the process.
+                let _ = kill(self.app, signal);
+                Recipients::default()
+            }),
+        };
+        let is_stop = STOP_SIGNALS.contains(&signal) || signal as i32 == self.launch.kill_signal;
+        // Shells come first, so that none of them sees its command end and starts the next one.
+        for process in shells.iter().filter(|_| is_stop).chain(&apps) {
+            // Fails if the process has ended, or belongs to another user.
+            let _ = descendants::signal(*process, signal);
+        }
+        if is_stop {
+            apps.retain(|app| !self.stopping_apps.contains(app) && !wrappers::ignores(*app, signal));
+            self.stopping_apps.extend(apps);
         }
     }
 
