@@ -120,7 +120,9 @@ impl Ctx {
                 bail!("SKEIN_API_URL is not a URL: {url:?}; write for example http://127.0.0.1:4280");
             }
             let token = self.environment.token.as_deref();
-            let token = token.with_context(|| format!("set SKEIN_API_TOKEN to a token for {url}"))?;
+            let token = token.with_context(|| format!(
+                "set SKEIN_API_TOKEN to a token for {url}; the operator's is in operator.token of the first node's \
+                 data_dir, and `skein node recover --operator-token` replaces a lost one"))?;
             return Ok(Target::new(url, token));
         }
         let testbed = self.testbed()?;

@@ -43,7 +43,7 @@ pub use peers::{PeerReport, Peers};
 use quinn::{ConnectionError, Endpoint};
 use skein_model::NodeNumber;
 use skein_model::region::Regions;
-use skein_model::wire::{Frame, Open, OpenTerminal, Outbound, Preamble};
+use skein_model::wire::{Frame, Open, OpenTerminal, Outbound, OutboundDatagrams, Preamble};
 pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError, raw_stream};
 pub use tls::TlsError;
 use tokio::runtime::Handle;
@@ -281,6 +281,19 @@ impl Backhaul {
         timeout: Duration,
     ) -> Result<FrameStream, OpenError> {
         self.open_stream(to, timeout, 0, [Frame::Open(Open::Outbound(connection))]).await
+    }
+
+    /// Opens a stream for a UDP flow that leaves from node `to`.
+    ///
+    /// # Errors
+    /// [`OpenError`], at the latest after `timeout`.
+    pub async fn open_datagrams(
+        &self,
+        to: NodeNumber,
+        flow: OutboundDatagrams,
+        timeout: Duration,
+    ) -> Result<FrameStream, OpenError> {
+        self.open_stream(to, timeout, 0, [Frame::Open(Open::Datagrams(Box::new(flow)))]).await
     }
 
     /// Opens a stream for a terminal in a Machine of node `to`. A node of an older release resets the

@@ -77,6 +77,8 @@ fn allow_fragmentation(socket: &UdpSocket) -> io::Result<()> {
     set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT)?;
     if socket.local_addr()?.is_ipv6() {
         set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::DONT)?;
+        // This option, which quinn also sets, takes precedence.
+        nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::Ipv6DontFrag, &false)?;
     }
     Ok(())
 }
@@ -115,6 +117,10 @@ mod tests {
             assert_eq!(ip_mtu_discover(&cloned).unwrap(), Ipv4PathMtuDiscovery::DONT);
             if cloned.local_addr().unwrap().is_ipv6() {
                 assert_eq!(ipv6_mtu_discover(&cloned).unwrap(), Ipv6PathMtuDiscovery::DONT);
+                assert_eq!(
+                    nix::sys::socket::getsockopt(&cloned, nix::sys::socket::sockopt::Ipv6DontFrag),
+                    Ok(false)
+                );
             }
         }
     }

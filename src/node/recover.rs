@@ -25,6 +25,9 @@ pub(crate) struct RecoverArgs {
     /// Gives up the node's registry instead, which differs from the leader's; the node then gets the leader's
     #[arg(long, group = "instead")]
     discard_registry: bool,
+    /// Only asks for a new operator's token instead, which the node writes to operator.token at its next start
+    #[arg(long, group = "instead")]
+    operator_token: bool,
     #[command(flatten)]
     confirmed: Confirmed,
 }
@@ -35,6 +38,14 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         Some(file) => NodeConfig::load(file)?.data_dir,
         None => args.data_dir,
     };
+    if args.operator_token {
+        let file = offline::request_operator_token(&data_dir)?;
+        out::note(&format!(
+            "restart the node now; it then writes a new operator's token to {}. Revoke the lost one with `skein tokens revoke`",
+            file.display()
+        ));
+        return Ok(());
+    }
     if args.machines {
         let lost = offline::LostMachines::inspect(&data_dir)?;
         if args.confirmed.confirm_irreversible(&lost.to_string())? {

@@ -175,9 +175,15 @@ async fn remove_custom(
     Ok(ok(&CertificateDetail { warning, ..detail }))
 }
 
-/// Parses a host name. Case and a trailing dot do not matter.
+/// Parses a host name. Case and a trailing dot do not matter. An international name gets the form that browsers
+/// send, such as `xn--bcher-kva.example` for `bücher.example`.
 fn parse_host(text: &str) -> Result<HostName, ApiError> {
-    let text = text.trim_end_matches('.').to_ascii_lowercase();
+    /// A host name has at most 253 characters, each of at most 4 bytes.
+    const MAX_BYTES: usize = 1_024;
+    let is_international = !text.is_ascii() && text.len() <= MAX_BYTES;
+    // A name that can't be converted is refused below, with the rules for host names.
+    let converted = is_international.then(|| idna::domain_to_ascii(text).ok()).flatten();
+    let text = converted.as_deref().unwrap_or(text).trim_end_matches('.').to_ascii_lowercase();
     text.parse().map_err(|error: skein_model::id::InvalidId| ApiError::unprocessable(error.to_string()))
 }
 

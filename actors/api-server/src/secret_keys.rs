@@ -2,6 +2,7 @@
 //! secret value.
 
 mod key;
+mod xaes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use skein_cluster::clock;
 use skein_model::facts::{Command, KeyKind, Secret};
 use skein_model::{AppId, SecretName};
 
-use self::key::{Key, generate};
+use self::key::{Key, generate, stored_form};
 use super::auth::Caller;
 use super::body::{JsonBody, Params, json, no_content, ok};
 use super::error::ApiError;
@@ -91,7 +92,7 @@ fn open(state: &ApiState, secret: &Secret) -> Result<Key, ApiError> {
         ApiError::internal(format!("the secret key {} can't be decrypted", secret.name))
     };
     let value = state.node().identity.data_key().open(context(secret.app, &secret.name), &secret.sealed);
-    Key::new(secret.key.ok_or_else(decryption_error)?, &value.map_err(|_| decryption_error())?)
+    Key::from_stored(secret.key.ok_or_else(decryption_error)?, &value.map_err(|_| decryption_error())?)
 }
 
 fn key_json(secret: &Secret, key: &Key, version: Option<u64>) -> KeyJson {
@@ -218,7 +219,8 @@ async fn store(
     value: &[u8],
 ) -> Result<Response, ApiError> {
     let (name, key, now) = (secrets::parse_name(name)?, Key::new(kind, value)?, clock::unix_ms());
-    let sealed = state.node().identity.data_key().seal(context(app, &name), value);
+    let stored = stored_form(kind, value, state.facts().level());
+    let sealed = state.node().identity.data_key().seal(context(app, &name), &stored);
     let secret = Secret {
         app,
         name,
@@ -264,7 +266,7 @@ async fn encrypt(
     JsonBody(input): JsonBody<KeyInput>,
 ) -> Result<Response, ApiError> {
     let key = find_key(&state, caller, path, &params).await?;
-    let sealed = key.cipher()?.seal(&input.associated_data.0, &input.plaintext.0);
+    let sealed = key.cipher()?.seal(&input.associated_data.0, &input.plaintext.0)?;
     Ok(ok(&serde_json::json!({ "ciphertext": Binary(sealed) })))
 }
 
@@ -277,7 +279,7 @@ async fn decrypt(
 ) -> Result<Response, ApiError> {
     let key = find_key(&state, caller, path, &params).await?;
     let plaintext = key.cipher()?.open(&input.associated_data.0, &input.ciphertext.0);
-    let plaintext = plaintext.map_err(|_| {
+    let plaintext = plaintext.ok_or_else(|| {
         ApiError::bad_request("the text can't be decrypted with this key and associated data")
     })?;
     Ok(ok(&serde_json::json!({ "plaintext": Binary(plaintext) })))

@@ -10,7 +10,7 @@ use serde_json::Value;
 use skein_machine::MachineError;
 use skein_machine::plan::Plan;
 use skein_machine::privileged::Privileged;
-use skein_model::machine::{Check, MachineConfig, MachineMount, Port, READINESS, Service};
+use skein_model::machine::{COMMAND_IMAGE, Check, MachineConfig, MachineMount, Port, READINESS, Service};
 use skein_model::proxy_header::Version;
 use skein_model::service::{HandlerChain, InvalidHandlers, check_udp_ports};
 use skein_model::tls::TlsSettings;
@@ -19,8 +19,6 @@ use super::error::ApiError;
 
 mod unsupported;
 
-/// The image name of a Machine that runs a command.
-const COMMAND_IMAGE: &str = "skein/command";
 /// The image name of a Machine that represents a server outside of Skein.
 const EXTERNAL_IMAGE: &str = "skein/external";
 /// The values of `concurrency.type`: what the limits of a service count. Empty means connections.

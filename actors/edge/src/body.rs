@@ -5,3 +5,6 @@ pub(crate) mod buffered;
 pub(crate) mod error;
 pub(crate) mod frames;
 pub(crate) mod incoming_body;
+mod kept;
+mod spool;
+pub(crate) mod storage;

@@ -6,6 +6,7 @@ pub(crate) mod challenge;
 pub(crate) mod config_wait;
 pub(crate) mod connection;
 pub(crate) mod context;
+mod half_close;
 pub(crate) mod http;
 pub(crate) mod metered_stream;
 pub(crate) mod postgres;

@@ -459,7 +459,7 @@ impl Edge {
         EdgeCounts {
             open: state.drain.open_count() + clients.sum::<usize>(),
             pooled: state.worker.pool().len(),
-            replay_budget_left: state.replay_budget.left(),
+            replay_budget_left: state.body_storage.left(),
             compressions: state.compressions.load(Ordering::Relaxed),
         }
     }

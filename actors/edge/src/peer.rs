@@ -1,7 +1,8 @@
 //! Serves the requests and connections that the edges of other nodes send for a Machine of this node, and
 //! relays those for other nodes.
 
-pub(crate) mod relay_stream;
+mod interim_frames;
+mod relay_stream;
 pub(crate) mod serve;
 pub(crate) mod tcp;
 

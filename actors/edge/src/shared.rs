@@ -14,6 +14,7 @@ pub(crate) mod handshake_limits;
 pub(crate) mod http2;
 pub(crate) mod http_version;
 pub(crate) mod idle_timer;
+pub(crate) mod interim;
 pub(crate) mod machine_network;
 pub(crate) mod metrics;
 pub(crate) mod proxy_header_error;

@@ -8,6 +8,7 @@ mod choice;
 mod clients;
 mod counters;
 mod flows;
+mod load;
 mod machines;
 
 use std::collections::BTreeMap;
@@ -17,8 +18,9 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use skein_cluster::Upstream;
+use skein_cluster::{LocalMachine, Upstream};
 use skein_model::NodeNumber;
+use skein_model::service::PublicPort;
 use skein_model::udp::{Direction, ServiceDatagram};
 use skein_routing::explain::{RequestRecord, RequestRecords, RequestRef};
 
@@ -34,7 +36,7 @@ pub(crate) struct UdpServices {
     state: Arc<ProxyState>,
     /// The socket of each public address and port.
     sockets: ArcSwap<BTreeMap<SocketAddr, Arc<PublicSocket>>>,
-    /// The number of flows of each Machine. `state` has separate estimates for requests.
+    /// The number of active flows of each Machine. `state` has separate estimates for requests.
     estimates: SharedEstimates,
     machines: MachineSockets,
     counters: Counters,
@@ -50,11 +52,22 @@ impl std::fmt::Debug for UdpServices {
 
 impl Responder for UdpServices {
     fn respond(&self, edge: NodeNumber, response: &ServiceDatagram) {
+        if let Some(machine) = self.state.worker.local().load().get(&response.machine) {
+            note_traffic(machine, response);
+        }
         if edge == self.state.config.node {
             self.send_to_client(response);
         } else if !self.state.backhaul.send_udp(edge, response.encode()) {
             self.counters.count_dropped(DropReason::Unreachable);
         }
+    }
+}
+
+/// Counts a datagram as a request that ends at once, so that autostop keeps the Machine running.
+fn note_traffic(machine: &LocalMachine, datagram: &ServiceDatagram) {
+    let service = machine.config.service(PublicPort::Udp(datagram.flow.public.port()));
+    if let Some(slots) = service.and_then(|(index, ..)| machine.slots.get(index)) {
+        slots.count_datagram();
     }
 }
 
@@ -110,7 +123,8 @@ impl UdpServices {
     /// Delivers a datagram that the edge of node `edge` received to a Machine of this node.
     fn deliver(self: &Arc<Self>, edge: NodeNumber, datagram: ServiceDatagram) {
         let local = self.state.worker.local().load();
-        let upstream = local.get(&datagram.machine).map(|machine| &machine.upstream);
+        let machine = local.get(&datagram.machine).inspect(|machine| note_traffic(machine, &datagram));
+        let upstream = machine.map(|machine| &machine.upstream);
         let delivered = match (upstream, &self.state.config.machine_network) {
             // The Machine has a network of its own.
             (Some(Upstream::Inside(address, _)), Some(network)) => {
@@ -126,6 +140,19 @@ impl UdpServices {
         if let Err(error) = delivered {
             self.counters.count_dropped(DropReason::of(&error));
         }
+    }
+
+    pub(crate) fn is_bound_to(&self, public: SocketAddr) -> bool {
+        self.sockets.load().get(&public).is_some_and(|socket| socket.bound == public)
+    }
+
+    /// See [`crate::Edge::send_unasked`].
+    pub(crate) fn send_unasked(&self, datagram: &ServiceDatagram) -> io::Result<()> {
+        if !self.is_bound_to(datagram.flow.public) {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
+        }
+        self.respond(self.state.config.node, datagram);
+        Ok(())
     }
 
     fn send_to_client(&self, response: &ServiceDatagram) {

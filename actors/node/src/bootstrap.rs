@@ -10,12 +10,11 @@ use skein_cluster::identity::Identity;
 use skein_cluster::join::{self, JoinArgs};
 use skein_cluster::registry::RaftRegistry;
 use skein_cluster::{clock, database};
-use skein_model::facts::{Command, NEWEST_LEVEL, Scope, Settings, Token};
-use skein_model::{OrgId, TokenId};
+use skein_model::OrgId;
+use skein_model::facts::{Command, NEWEST_LEVEL, Settings};
 
 use super::config::NodeConfig;
 use super::{authority, files};
-use crate::TokenText;
 
 /// The file with the operator's token, on the node that founded the cluster.
 pub const OPERATOR_TOKEN: &str = "operator.token";
@@ -103,7 +102,7 @@ pub(super) async fn write_first_entries(
         let base_domain = config.new_base_domain()?;
         let mut rng = Entropy::default();
         let now_ms = clock::unix_ms();
-        let operator = TokenText::generate(TokenId::generate(now_ms, &mut rng));
+        let (operator, token) = crate::operator_token::generate();
         // The file is written before the registry knows the token: without its operator token a cluster could not be
         // used.
         files::write_bytes(&config.data_dir.join(OPERATOR_TOKEN), operator.to_string().as_bytes())?;
@@ -118,14 +117,6 @@ pub(super) async fn write_first_entries(
                 .sealed_authority_key()
                 .context("the founding node has lost the authority's key")?
                 .to_vec(),
-        };
-        let token = Token {
-            id: operator.id,
-            hash: operator.hash(),
-            scope: Scope::Cluster,
-            read_only: false,
-            name: "operator".into(),
-            created_ms: now_ms,
         };
         let slug = "personal".parse()?;
         commands.push(Command::Init { settings, org: OrgId::generate(now_ms, &mut rng), slug, token });

@@ -12,7 +12,7 @@ pub(super) mod reachability;
 mod relay;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ use skein_cluster::registry::{RaftRegistry, Registry as _};
 use skein_machine::EgressAddresses;
 use skein_model::facts::{AddressPair, Command, EgressPair};
 use skein_model::isolation::Isolation;
-use skein_model::wire::EgressOffer;
+use skein_model::wire::{EgressOffer, OutboundDatagrams};
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_splice::Stream;
-use skein_supervise::TaskGroup;
-use tokio::net::UdpSocket;
+use skein_wireguard::UdpFlow;
 
 use super::outside_address;
+use super::udp_flows::nat::{InnerSocket, Nat};
 
 /// The longest wait until this node knows which pair a new Machine has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,8 +46,7 @@ pub struct Egress {
     /// The addresses of this server that apps can get: `egress_addresses` in the configuration.
     pub(super) pool: Arc<[AddressPair]>,
     pub(super) isolation: Isolation,
-    /// Owns the tasks that carry datagrams to other nodes.
-    pub(super) tasks: TaskGroup,
+    pub(super) nat: Nat,
 }
 
 impl std::fmt::Debug for Egress {
@@ -117,10 +116,21 @@ impl Egress {
     ///
     /// # Errors
     /// If the node of the pair can't be reached, or no route leads to `to`.
-    pub(super) async fn open_udp(&self, machine: Option<MachineId>, to: SocketAddr) -> io::Result<UdpSocket> {
+    pub(super) async fn open_udp(
+        &self,
+        machine: Option<MachineId>,
+        inner: InnerSocket,
+        to: SocketAddr,
+    ) -> io::Result<Box<dyn UdpFlow>> {
         match self.pair_of(machine) {
-            Some((machine, pair)) if pair.node != self.own => self.open_remote_udp(machine, &pair, to).await,
-            pair => self.open_udp_here(pair.map(|(_, pair)| pair.addresses), to).await,
+            Some((machine, pair)) if pair.node != self.own => {
+                self.open_remote_udp(
+                    pair.node,
+                    OutboundDatagrams { machine, from: inner.1, to, is_service: false },
+                )
+                .await
+            }
+            pair => self.open_udp_here(pair.map(|(_, pair)| pair.addresses), inner, to),
         }
     }
 
@@ -153,9 +163,19 @@ impl Egress {
         Ok(OutsideConnection { source: stream.local_addr()?, stream: Box::new(stream) })
     }
 
-    async fn open_udp_here(&self, pair: Option<AddressPair>, to: SocketAddr) -> io::Result<UdpSocket> {
-        let to = outside_address::check(to)?;
-        udp_socket(self.source(pair, to.ip())?, to).await
+    fn open_udp_here(
+        &self,
+        pair: Option<AddressPair>,
+        inner: InnerSocket,
+        to: SocketAddr,
+    ) -> io::Result<Box<dyn UdpFlow>> {
+        let to = SocketAddr::new(to.ip().to_canonical(), to.port());
+        let is_own = match outside_address::check(to) {
+            Ok(_) => false,
+            Err(_) if outside_address::is_own(to.ip())? => true,
+            Err(error) => return Err(error),
+        };
+        self.nat.open(inner, self.source(pair, to.ip())?, to, is_own)
     }
 
     /// The address that a connection from this node is bound to; `None` to let the kernel choose.
@@ -224,12 +244,4 @@ fn missing_addresses(pair: &AddressPair) -> Vec<IpAddr> {
     }
     let addresses = [IpAddr::V4(pair.v4), IpAddr::V6(pair.v6)];
     addresses.into_iter().filter(|ip| StdUdpSocket::bind((*ip, 0)).is_err()).collect()
-}
-
-/// A UDP socket with this address that is connected to `to`.
-pub(super) async fn udp_socket(source: Option<IpAddr>, to: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((source.unwrap_or(any), 0)).await?;
-    socket.connect(to).await?;
-    Ok(socket)
 }

@@ -9,15 +9,17 @@ use skein_cluster::backhaul::{FrameStream, Inbound};
 use skein_cluster::barrier::{self, wait_until_seen};
 use skein_model::facts::NEWEST_LEVEL;
 use skein_model::id::InvalidId;
-use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, Preamble, Query};
+use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundDatagrams, Preamble, Query};
 use skein_model::{NodeNumber, codec};
 use skein_routing::autostop::start::Demand;
 use skein_routing::explain::RequestRef;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
+use super::egress::Egress;
 use super::handle::NodeHandle;
 use super::terminals;
+use super::udp_flows::service;
 
 /// Marks a call that another node has sent over the backhaul. A client can't set this.
 #[derive(Debug, Clone, Copy)]
@@ -101,6 +103,24 @@ impl Inbound for NodeInbound {
     ) -> BoxFuture<'static, ()> {
         let egress = self.node.egress.clone();
         Box::pin(async move { egress.serve(peer, connection, stream).await })
+    }
+
+    fn datagrams(
+        &self,
+        peer: NodeNumber,
+        flow: OutboundDatagrams,
+        stream: FrameStream,
+    ) -> BoxFuture<'static, ()> {
+        let node = self.node.clone();
+        Box::pin(async move {
+            let outer = match flow.is_service {
+                true => service::open_for_peer(&node.edge, &node.reader.load(), peer, flow),
+                false => node.egress.open_udp_for(peer, flow).await,
+            };
+            if let Err(error) = Egress::serve_udp(stream, outer).await {
+                tracing::debug!(machine = %flow.machine, to = %flow.to, %error, "a UDP flow for another node ended");
+            }
+        })
     }
 
     fn terminal(&self, terminal: OpenTerminal, stream: FrameStream) -> BoxFuture<'static, ()> {

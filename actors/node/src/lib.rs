@@ -29,6 +29,7 @@ mod format_level;
 mod health;
 mod join;
 mod machine_api;
+mod operator_token;
 mod orphans;
 mod outside_address;
 mod outside_network;
@@ -46,6 +47,7 @@ mod terminals;
 mod token;
 mod transport;
 mod trusted_roots;
+mod udp_flows;
 mod volume_cleanup;
 mod watchdog;
 

@@ -1,7 +1,7 @@
 //! Which addresses outside the private network Machines may connect to from this computer.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use skein_cluster::netlink::Netlink;
 use skein_model::sixpn::outside;
@@ -20,4 +20,12 @@ pub(super) fn check(to: SocketAddr) -> io::Result<SocketAddr> {
         io::Error::new(io::ErrorKind::HostUnreachable, reason)
     })?;
     Ok(SocketAddr::new(ip, to.port()))
+}
+
+/// Whether other computers can know this computer by the address.
+///
+/// # Errors
+/// If no route leads to the address.
+pub(super) fn is_own(ip: IpAddr) -> io::Result<bool> {
+    Ok(!ip.is_loopback() && !ip.is_unspecified() && Netlink::open()?.route_to(ip)? == outside::Route::Local)
 }

@@ -18,21 +18,25 @@ use skein_cluster::{BoxFuture, LocalReader, Peers, SnapshotReader, Upstream};
 use skein_dns::{Dns, DnsClient, Transport};
 use skein_edge::Edge;
 use skein_model::region::Regions;
-use skein_model::sixpn::PrivateAddress;
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::suspicion::Proximity;
 use skein_model::udp::ServiceDatagram;
+use skein_model::wire::OutboundDatagrams;
 use skein_model::{MachineId, NodeNumber, relay, sixpn};
 use skein_splice::Stream;
 use skein_supervise::TaskGroup;
-use skein_wireguard::{OutboundFlow, OutsideNetwork};
+use skein_wireguard::{OutboundFlow, OutsideNetwork, UdpFlow};
 use tokio::io::DuplexStream;
-use tokio::net::UdpSocket;
 
-use super::egress::{self, Egress};
+use super::egress::Egress;
+use super::udp_flows::nat::Owner;
+use super::udp_flows::{connected, service};
 
 const DNS_PORT: u16 = 53;
 /// The buffer of an in-process connection, in bytes for each direction.
 const STREAM_BUFFER_BYTES: usize = 16 << 10;
+/// How many of the nearest nodes a node without public ports asks to send for a UDP service.
+const MAX_ASKED_EDGES: usize = 4;
 
 /// Opens connections for Machines. Clones share their state.
 #[derive(Debug, Clone)]
@@ -50,6 +54,8 @@ pub(super) struct OutsideConnector {
     pub(super) tasks: TaskGroup,
     /// Set when the node begins to serve. Earlier connections are refused.
     pub(super) servers: Arc<OnceLock<NodeServers>>,
+    /// Whether the node has `public_bind`.
+    pub(super) has_public_ports: bool,
 }
 
 #[derive(Debug)]
@@ -108,24 +114,64 @@ impl OutsideNetwork for OutsideConnector {
         }
     }
 
-    fn open_udp(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<UdpSocket>> {
+    fn open_udp(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Box<dyn UdpFlow>>> {
         let this = self.clone();
         Box::pin(async move {
-            let (caller, to) = (flow.caller, flow.addresses.to);
+            let OutboundFlow { caller, addresses: FlowAddresses { from, to } } = flow;
             if let Some(destination) = this.private_destination(to) {
                 let (machine, to) = destination?;
-                return egress::udp_socket(this.stand_in(caller, &machine, to).await?, to).await;
+                return connected::open(this.stand_in(caller, &machine, to).await?, to).await;
+            }
+            if let Some(flow) = this.open_from_service(flow).await? {
+                return Ok(flow);
             }
             if this.is_proxied(to.ip()) {
-                let to = this.servers()?.edge.local_udp_address(to).await?;
-                return egress::udp_socket(None, to).await;
+                return connected::open(None, this.servers()?.edge.local_udp_address(to).await?).await;
             }
-            this.egress.open_udp(this.egress_machine(caller)?, to).await
+            this.egress.open_udp(this.egress_machine(caller)?, (Owner::Local(caller), from), to).await
         })
     }
 }
 
 impl OutsideConnector {
+    /// Opens the flow from the app's public address, if it comes from the port of a UDP service. `None` if it does not,
+    /// or if no node has the address, as in a testbed.
+    async fn open_from_service(&self, flow: OutboundFlow) -> io::Result<Option<Box<dyn UdpFlow>>> {
+        let FlowAddresses { from, to } = flow.addresses;
+        let Some(machine) = self.machine_with_network(flow.caller) else { return Ok(None) };
+        let facts = self.egress.registry.state();
+        let Some(public) = service::public_source(&facts, (machine.app, &machine.config), from.port(), to)
+        else {
+            return Ok(None);
+        };
+        if self.has_public_ports {
+            // Just after a start the port is not open yet. The flow fails then, and the next datagram tries again.
+            let edge = &self.servers.get().ok_or(io::ErrorKind::NetworkUnreachable)?.edge;
+            return service::open(edge, machine.id, public, to).map(Some);
+        }
+        let snapshot = self.reader.load();
+        let others = snapshot.nodes.iter().filter(|(number, node)| **number != self.own && node.alive);
+        let mut others: Vec<NodeNumber> = others.map(|(number, _)| *number).collect();
+        others.sort_by_key(|node| (self.peers.suspect(*node), self.peers.rtt(*node)));
+        let relayed = OutboundDatagrams { machine: machine.id, from, to, is_service: true };
+        for node in others.into_iter().take(MAX_ASKED_EDGES) {
+            match self.egress.open_remote_udp(node, relayed).await {
+                Ok(flow) => return Ok(Some(flow)),
+                Err(error) => {
+                    tracing::debug!(%node, %public, %to, %error, "a node does not send for a UDP service")
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The Machine of this node that has this address on an interface of its own.
+    fn machine_with_network(&self, address: PrivateAddress) -> Option<Arc<LocalMachine>> {
+        let address = address.address();
+        let has_address = |machine: &&Arc<LocalMachine>| matches!(&machine.upstream, Upstream::Inside(own, _) if own.v6 == address);
+        self.local.load().values().find(has_address).cloned()
+    }
+
     async fn open_connection(
         &self,
         OutboundFlow { caller, addresses }: OutboundFlow,
@@ -168,11 +214,8 @@ impl OutsideConnector {
         if caller.is_peer() || self.egress.registry.state().egress().next().is_none() {
             return Ok(None);
         }
-        let machines = self.local.load();
-        let address = caller.address();
-        let is_caller = |machine: &&Arc<LocalMachine>| matches!(&machine.upstream, Upstream::Inside(own, _) if own.v6 == address);
-        let found = machines.iter().map(|(_, machine)| machine).find(is_caller).map(|machine| machine.id);
-        found.map(Some).ok_or_else(|| io::ErrorKind::HostUnreachable.into())
+        let machine = self.machine_with_network(caller).ok_or(io::ErrorKind::HostUnreachable)?;
+        Ok(Some(machine.id))
     }
 
     /// The source address of a connection to `server` if it is a server on this computer (`--external`) and the caller

@@ -5,17 +5,14 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use skein_cluster::clock;
-use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::Identity;
 use skein_cluster::registry::Recovery;
 use skein_cluster::store::{Store, StoreError};
-use skein_model::facts::{Command, Scope, Token};
-use skein_model::{NodeName, TokenId};
+use skein_model::NodeName;
+use skein_model::facts::Command;
 
 use super::bootstrap::{MACHINES, REGISTRY};
-use super::{OPERATOR_TOKEN, files};
-use crate::TokenText;
+use super::{OPERATOR_TOKEN, files, operator_token};
 
 /// The missing or damaged Machine store of a stopped node. Its `Display` output explains the consequences of giving the
 /// Machines up.
@@ -72,6 +69,15 @@ impl LostMachines {
 
 fn identity(data_dir: &Path) -> anyhow::Result<Identity> {
     Identity::load(data_dir)?.with_context(|| format!("there is no node in {}", data_dir.display()))
+}
+
+/// Asks a node to create an operator's token at its next start. Returns the path of the file that it will write.
+///
+/// # Errors
+/// When there is no node, or its data directory can't be written.
+pub fn request_operator_token(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    identity(data_dir)?;
+    operator_token::request(data_dir)
 }
 
 /// Opens the registry of a node that does not run, and returns it with the node's name.
@@ -204,18 +210,9 @@ impl Survivor {
     /// Makes the node the only voter and creates a new operator token, because the file with the old one may be lost
     /// with its server. Returns the path of the new token's file.
     pub async fn recover(self) -> anyhow::Result<PathBuf> {
-        let now_ms = clock::unix_ms();
-        let text = TokenText::generate(TokenId::generate(now_ms, &mut Entropy::default()));
+        let (text, token) = operator_token::generate();
         let path = self.data_dir.join(OPERATOR_TOKEN);
         files::write_bytes(&path, text.to_string().as_bytes())?;
-        let token = Token {
-            id: text.id,
-            hash: text.hash(),
-            scope: Scope::Cluster,
-            read_only: false,
-            name: "operator".into(),
-            created_ms: now_ms,
-        };
         let lost = self.registry.other_voters().into_iter().map(|number| Command::RemoveNode { number });
         let commands = lost.chain([Command::CreateToken { token }]).collect();
         self.registry.become_only_voter(commands).await?;

@@ -1,7 +1,6 @@
 //! TCP connections, UDP flows and DNS queries between Machines or peers and this node, which handles them
 //! itself or carries them out of the private network. Each is a task of its own.
 
-use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -9,10 +8,8 @@ use std::time::Duration;
 
 use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
-use skein_model::udp::MAX_PAYLOAD;
 use skein_splice::{Stream, splice};
 use skein_supervise::boxed;
-use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -21,8 +18,9 @@ use tokio_util::task::TaskTracker;
 use crate::delivery::Delivery;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
 use crate::outcome::Outcome;
-use crate::outside::{OutboundFlow, OutsideNetwork};
+use crate::outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 use crate::packets::reply;
+use crate::policies::Policies;
 use crate::stack::{self, Opening};
 
 /// The first local port of connections that this node opens.
@@ -34,18 +32,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A UDP flow ends after this time without a datagram. RFC 4787, section 4.3, asks for at least two minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-thread_local! {
-    /// The read buffer of a thread for datagrams from outside. A buffer per flow would take memory while the
-    /// flow is idle.
-    static RECEIVE_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_PAYLOAD]);
-}
-
 /// Opens flows. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Flows {
     table: FlowTable,
     delivery: Arc<Delivery>,
     outside: Arc<dyn OutsideNetwork>,
+    policies: Arc<Policies>,
     runtime: Handle,
     /// Tracks the TCP connections that exchange packets. It is closed when the node shuts down.
     connections: TaskTracker,
@@ -54,11 +47,16 @@ pub(crate) struct Flows {
 impl Flows {
     /// # Panics
     /// Outside of a Tokio runtime, which runs the flows.
-    pub(crate) fn new(delivery: Arc<Delivery>, outside: Arc<dyn OutsideNetwork>) -> Self {
+    pub(crate) fn new(
+        delivery: Arc<Delivery>,
+        outside: Arc<dyn OutsideNetwork>,
+        policies: Arc<Policies>,
+    ) -> Self {
         Self {
             table: FlowTable::default(),
             delivery,
             outside,
+            policies,
             runtime: Handle::current(),
             connections: TaskTracker::new(),
         }
@@ -178,10 +176,10 @@ impl Flows {
         };
         let flow = OutboundFlow { caller: client, addresses };
         let opening = self.outside.open_udp(flow);
-        let delivery = Arc::clone(&self.delivery);
+        let this = self.clone();
         self.runtime.spawn(boxed(async move {
             let exchanged = match opening.await {
-                Ok(socket) => relay(&delivery, flow, &socket, payload, datagrams, &entry).await,
+                Ok(outer) => this.relay(flow, outer, (&payload, &packet), datagrams, &entry).await,
                 Err(error) => Err(error),
             };
             let answer = match exchanged {
@@ -192,9 +190,54 @@ impl Flows {
                     if is_refused { reply::no_port(&packet) } else { reply::no_route(&packet) }
                 }
             };
-            delivery.answer(client, answer);
+            this.delivery.answer(client, answer);
         }));
         true
+    }
+
+    /// Carries datagrams in both directions until none has arrived for [`IDLE_TIMEOUT`], or the flow is evicted
+    /// from the table. ICMP errors quote the first packet, and do not end the flow (RFC 4787, REQ-12).
+    async fn relay(
+        &self,
+        OutboundFlow { caller, addresses }: OutboundFlow,
+        mut outer: Box<dyn UdpFlow>,
+        (first_payload, first_packet): (&[u8], &[u8]),
+        mut datagrams: mpsc::Receiver<Vec<u8>>,
+        entry: &FlowEntry,
+    ) -> io::Result<()> {
+        outer.send(first_payload).await?;
+        loop {
+            let event = tokio::select! {
+                next = datagrams.recv() => {
+                    let Some(payload) = next else { return Ok(()) };
+                    outer.send(&payload).await?;
+                    continue;
+                }
+                event = outer.receive() => event?,
+                () = tokio::time::sleep(IDLE_TIMEOUT) => return Ok(()),
+            };
+            let own_port = Some((Transport::Udp, addresses.from.port()));
+            let packet = match event {
+                // For the Machine's policies, another port of the destination begins a flow of its own.
+                UdpEvent::Datagram { other_port: Some(_), .. }
+                    if !self.policies.permits_accepting(caller, own_port) =>
+                {
+                    None
+                }
+                UdpEvent::Datagram { other_port, payload } => {
+                    entry.touch();
+                    let sender =
+                        SocketAddr::new(addresses.to.ip(), other_port.unwrap_or(addresses.to.port()));
+                    reply::datagram(sender, addresses.from, &payload)
+                }
+                UdpEvent::Refused => reply::no_port(first_packet),
+                UdpEvent::Unreachable => reply::no_route(first_packet),
+            };
+            // The packet may exceed the MTU of the private network. The interfaces of Machines accept it.
+            if packet.is_some_and(|packet| self.delivery.deliver(caller, &packet) == Outcome::Absent) {
+                return Ok(());
+            }
+        }
     }
 
     /// Answers a DNS query; `false` if too many of the client are being answered. The client repeats the
@@ -211,44 +254,5 @@ impl Flows {
             delivery.answer(client, answer);
         }));
         true
-    }
-}
-
-/// Carries datagrams in both directions until none has arrived for [`IDLE_TIMEOUT`], or the flow is evicted
-/// from the table.
-async fn relay(
-    delivery: &Delivery,
-    OutboundFlow { caller, addresses }: OutboundFlow,
-    socket: &UdpSocket,
-    first: Vec<u8>,
-    mut datagrams: mpsc::Receiver<Vec<u8>>,
-    entry: &FlowEntry,
-) -> io::Result<()> {
-    socket.send(&first).await?;
-    loop {
-        tokio::select! {
-            next = datagrams.recv() => {
-                let Some(payload) = next else { return Ok(()) };
-                socket.send(&payload).await?;
-            }
-            ready = socket.readable() => {
-                ready?;
-                let packet = RECEIVE_BUFFER.with_borrow_mut(|buffer| {
-                    socket
-                        .try_recv(buffer)
-                        .map(|received| reply::datagram(addresses.to, addresses.from, &buffer[..received]))
-                });
-                let packet = match packet {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                    packet => packet?,
-                };
-                entry.touch();
-                // The packet may exceed the MTU of the private network. The interfaces of Machines accept it.
-                if packet.is_some_and(|packet| delivery.deliver(caller, &packet) == Outcome::Absent) {
-                    return Ok(());
-                }
-            }
-            () = tokio::time::sleep(IDLE_TIMEOUT) => return Ok(()),
-        }
     }
 }

@@ -37,7 +37,7 @@ mod stand_in;
 
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
 pub use mesh::Mesh;
-pub use outside::{OutboundFlow, OutsideNetwork};
+pub use outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 pub use peers::{NodePeer, Peer};
 pub use policies::Filters;
 pub use router::PacketRouter;

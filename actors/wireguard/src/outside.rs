@@ -3,12 +3,12 @@
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
+use bytes::Bytes;
 use skein_cluster::BoxFuture;
 use skein_model::NodeNumber;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
 use skein_splice::Stream;
-use tokio::net::UdpSocket;
 
 /// A TCP connection or UDP flow out of a private network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,6 +17,35 @@ pub struct OutboundFlow {
     pub caller: PrivateAddress,
     /// The source address of its packets, and their destination.
     pub addresses: FlowAddresses,
+}
+
+/// The outer end of a UDP flow.
+pub trait UdpFlow: Send {
+    /// Sends a datagram to the destination.
+    ///
+    /// # Errors
+    /// If the flow cannot go on.
+    fn send<'a>(&'a mut self, payload: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
+
+    /// Waits for what the destination sends. The future can be dropped without loss.
+    ///
+    /// # Errors
+    /// If the flow cannot go on.
+    fn receive(&mut self) -> BoxFuture<'_, io::Result<UdpEvent>>;
+}
+
+/// What arrives from the destination of a UDP flow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UdpEvent {
+    Datagram {
+        /// The sender's port, if it is not the one that the flow sends to.
+        other_port: Option<u16>,
+        payload: Bytes,
+    },
+    /// An ICMP error: no program listens at the port.
+    Refused,
+    /// An ICMP error: the destination can't be reached.
+    Unreachable,
 }
 
 /// The node's own servers, other computers, and Machines without a network of their own.
@@ -49,9 +78,9 @@ pub trait OutsideNetwork: Send + Sync {
     /// Sends the response of a Machine to a client of a UDP service, whose datagram came from the edge of node `edge`.
     fn respond(&self, edge: NodeNumber, response: ServiceDatagram);
 
-    /// Opens a UDP socket that is connected to the destination of the flow.
+    /// Opens the outer end of a UDP flow.
     ///
     /// # Errors
     /// If the address can't be reached.
-    fn open_udp(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<UdpSocket>>;
+    fn open_udp(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Box<dyn UdpFlow>>>;
 }

@@ -59,7 +59,7 @@ struct Inner {
     /// Fragments of datagrams that leave the private network.
     reassembler: Mutex<Reassembler>,
     outcomes: OutcomeCounters,
-    policies: Policies,
+    policies: Arc<Policies>,
     service_clients: ServiceClients,
     /// Cancelled by [`PacketRouter::open`].
     opened: CancellationToken,
@@ -86,15 +86,16 @@ impl PacketRouter {
         let mesh = Arc::new(mesh);
         let peer_actors = Arc::new(PeerActors::new(supervisor, Arc::clone(&mesh)));
         let delivery = Arc::new(Delivery::new(here, mesh));
+        let policies = Arc::<Policies>::default();
         Self(Arc::new(Inner {
             probes: LinkProbes::new(Arc::clone(&delivery), Arc::clone(&peer_actors), Arc::clone(&outside)),
-            flows: Flows::new(Arc::clone(&delivery), Arc::clone(&outside)),
+            flows: Flows::new(Arc::clone(&delivery), Arc::clone(&outside), Arc::clone(&policies)),
             delivery,
             peer_actors,
             outside,
             reassembler: Mutex::default(),
             outcomes: OutcomeCounters::default(),
-            policies: Policies::default(),
+            policies,
             service_clients: ServiceClients::default(),
             opened: CancellationToken::new(),
         }))

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Instant;
 
 use skein_routing::queue::{Bounds, HintResult, MachineFilter, QueueFull, Queues, ServiceKey, Ticket};
 
@@ -40,14 +41,15 @@ impl Queue {
         self.queues.borrow().has_waiting(service, filter)
     }
 
-    /// Adds a request to the end of its queue.
+    /// Adds a request to its queue, behind those that arrived before it.
     pub fn join(
         self: &Rc<Self>,
         service: ServiceKey,
         filter: MachineFilter,
+        arrived_at: Instant,
         request: u64,
     ) -> Result<QueueGuard, QueueFull> {
-        let ticket = self.queues.borrow_mut().join(service, filter, request)?;
+        let ticket = self.queues.borrow_mut().join(service, filter, arrived_at, request)?;
         Ok(QueueGuard { queue: Rc::clone(self), service, ticket })
     }
 

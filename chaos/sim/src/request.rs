@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use http::HeaderMap;
 use skein_model::code::ErrorCode;
@@ -209,8 +210,13 @@ impl EdgeResources for EdgeRecorder {
         self.edge.queue.has_waiting(service, &filter())
     }
 
-    fn join(&self, service: ServiceKey, filter: MachineFilter) -> Result<QueueGuard, QueueFull> {
-        let place = self.edge.queue.join(service, filter.clone(), self.request)?;
+    fn join(
+        &self,
+        service: ServiceKey,
+        filter: MachineFilter,
+        arrived_at: Instant,
+    ) -> Result<QueueGuard, QueueFull> {
+        let place = self.edge.queue.join(service, filter.clone(), arrived_at, self.request)?;
         let constraint = self.progress.borrow().constraint.clone();
         self.actions.borrow_mut().push(Action::Joined(service.0, constraint, filter));
         Ok(place)

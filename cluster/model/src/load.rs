@@ -106,6 +106,11 @@ impl Slots {
         (self.counts.load(Ordering::Relaxed) >> 32) as u32
     }
 
+    /// Adds a datagram of a UDP service to the total. It takes no slot.
+    pub fn count_datagram(&self) {
+        self.counts.fetch_add(1 << 32, Ordering::Relaxed);
+    }
+
     /// Takes a slot unless `hard` are taken: one compare-and-swap, so two requests never share the
     /// last slot.
     pub fn try_acquire(self: &Arc<Self>, hard: Option<u32>) -> Option<Permit> {

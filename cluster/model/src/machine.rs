@@ -275,6 +275,10 @@ pub const EXTERNAL_KEY: &str = "skein_external";
 pub const FOLDER_KEY: &str = "skein_folder";
 /// The metadata key for the `PATH` of the process. Default: the node's own `PATH`.
 pub const PATH_KEY: &str = "skein_path";
+/// The metadata key for the id of the deploy that has created or updated a Machine.
+pub const DEPLOYMENT_KEY: &str = "skein_deployment";
+/// The image of a Machine that runs a command of its node's computer.
+pub const COMMAND_IMAGE: &str = "skein/command";
 
 impl MachineConfig {
     /// The process group that the metadata names, or `app` without a valid name.

@@ -21,6 +21,6 @@ pub use frame::{ALPN, FRAME_HEADER, Frame, FrameError, MAX_COPIED, MAX_DATA, MAX
 pub use head::{RequestHead, ResponseHead};
 pub use invalidation::{Invalidation, Route, SessionKey};
 pub use join::{JOIN_ALPNS, JoinRefusal, JoinReply, JoinRequest};
-pub use open::{Open, OpenTerminal, Outbound, RelayedQuery, TerminalRefusal};
+pub use open::{Open, OpenTerminal, Outbound, OutboundDatagrams, RelayedQuery, TerminalRefusal};
 pub use query::{ApiAnswer, ApiCall, EgressOffer, FreeSlot, NodeVersions, Query, RelayPolicy};
 pub use request::{Admitted, Preamble, Protocol, RefuseReason, Refused, Reset, Target};

@@ -9,8 +9,9 @@
 //!
 //! Source: `launch/autostop-autostart` and `reference/fly-proxy-autostop-autostart` of `superfly/docs`.
 
-use skein_model::machine::{Autostop, MachineConfig};
+use skein_model::machine::{Autostop, MachineConfig, Service};
 use skein_model::region::RegionCode;
+use skein_model::service::PublicPort;
 use skein_model::snapshot::{MachineView, Snapshot};
 
 pub mod decider;
@@ -57,14 +58,14 @@ pub fn min_running(config: &MachineConfig, region: RegionCode) -> u32 {
     if is_other_region { 0 } else { minimum.unwrap_or(0) }
 }
 
-/// Whether traffic on the public TCP port `port` may start the Machine.
-pub fn starts_on(config: &MachineConfig, port: u16) -> bool {
-    config.tcp_service(port).is_some_and(|(_, service, _)| service.starts_on_traffic())
+/// Whether traffic on this public port may start the Machine.
+pub fn starts_on(config: &MachineConfig, port: impl Into<PublicPort>) -> bool {
+    config.service(port.into()).is_some_and(|(_, service, _)| service.starts_on_traffic())
 }
 
 /// Whether traffic on at least one port may start the Machine.
 pub fn can_autostart(config: &MachineConfig) -> bool {
-    config.services.iter().any(|service| service.is_tcp() && service.starts_on_traffic())
+    config.services.iter().any(Service::starts_on_traffic)
 }
 
 /// Whether the Machine's node can start or stop it now: the node is alive and not draining.

@@ -235,6 +235,12 @@ pub fn to_machine(headers: &mut HeaderMap, forward: &Forward<'_>) -> Result<(), 
     Ok(())
 }
 
+/// Removes the headers of a Machine's response that are meant for the proxy.
+pub fn remove_proxy_headers(headers: &mut HeaderMap) {
+    remove_connection_headers(headers);
+    remove(headers, |name| is_hop_by_hop(name) || replay::RESPONSE_HEADERS.contains(&name));
+}
+
 /// Turns a Machine's response headers into the headers for the client.
 pub fn to_client(
     headers: &mut HeaderMap,
@@ -243,8 +249,7 @@ pub fn to_client(
     request_id: &HeaderValue,
     options: Option<&HttpResponseOptions>,
 ) {
-    remove_connection_headers(headers);
-    remove(headers, |name| is_hop_by_hop(name) || replay::RESPONSE_HEADERS.contains(&name));
+    remove_proxy_headers(headers);
     if !options.is_some_and(|options| options.pristine) {
         headers.insert(SERVER, server.clone());
         append_via(headers, version);

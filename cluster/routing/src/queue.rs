@@ -10,7 +10,7 @@
 //! first request of each filter may always poll.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use skein_model::id::{AppId, MachineId};
 use skein_model::region::RegionCode;
@@ -42,9 +42,10 @@ impl Default for Bounds {
 #[error("too many requests wait already")]
 pub struct QueueFull;
 
-/// The position of a request in the queue. The numbers increase, so a request with a smaller ticket arrived
-/// earlier.
-pub type Ticket = u64;
+/// The position of a request in the queue: the time of its arrival at the edge, and a number that orders equal times.
+///
+/// The order in which requests join would not do: one that a distant Machine has refused joins a round trip late.
+pub type Ticket = (Instant, u64);
 
 /// Identifies a service: an app and one of its public ports.
 pub type ServiceKey = (AppId, u16);
@@ -161,7 +162,7 @@ impl<W> ServiceQueue<W> {
 #[derive(Debug)]
 pub struct Queues<W> {
     bounds: Bounds,
-    next_ticket: Ticket,
+    joined: u64,
     waiting: usize,
     services: BTreeMap<ServiceKey, ServiceQueue<W>>,
 }
@@ -169,7 +170,7 @@ pub struct Queues<W> {
 impl<W: Clone> Queues<W> {
     /// Creates empty queues.
     pub fn new(bounds: Bounds) -> Self {
-        Self { bounds, next_ticket: 0, waiting: 0, services: BTreeMap::new() }
+        Self { bounds, joined: 0, waiting: 0, services: BTreeMap::new() }
     }
 
     /// Number of waiting requests in all queues.
@@ -196,7 +197,7 @@ impl<W: Clone> Queues<W> {
         self.services.get(&service).is_some_and(|queue| queue.counts.contains_key(filter))
     }
 
-    /// Adds a request at the end of the queue.
+    /// Adds a request behind those that arrived before it.
     ///
     /// # Errors
     /// [`QueueFull`] if the limit for the service or for the edge is reached.
@@ -204,6 +205,7 @@ impl<W: Clone> Queues<W> {
         &mut self,
         service: ServiceKey,
         filter: MachineFilter,
+        arrived_at: Instant,
         waker: W,
     ) -> Result<Ticket, QueueFull> {
         if self.waiting >= self.bounds.all || self.waiting(service) >= self.bounds.service {
@@ -214,8 +216,8 @@ impl<W: Clone> Queues<W> {
             counts: BTreeMap::new(),
             departures: 0,
         });
-        let ticket = self.next_ticket;
-        self.next_ticket += 1;
+        let ticket = (arrived_at, self.joined);
+        self.joined += 1;
         self.waiting += 1;
         *queue.counts.entry(filter.clone()).or_default() += 1;
         queue.waiting.insert(
@@ -305,6 +307,12 @@ impl<W: Clone> Queues<W> {
         let Waiter { filter, .. } = queue.waiting.remove(&ticket)?;
         self.waiting -= 1;
         queue.departures += 1;
+        // No hint has announced a slot for this try, so it counts as a poll, which no later request may overtake.
+        if let Some(next) =
+            queue.waiting.values_mut().find(|waiter| !waiter.trying && waiter.filter == filter)
+        {
+            next.is_polling = true;
+        }
         let next = queue.wake(|other| *other == filter);
         queue.decrement_count(&filter);
         if queue.waiting.is_empty() {
@@ -316,10 +324,14 @@ impl<W: Clone> Queues<W> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use proptest::prelude::*;
     use ulid::Ulid;
 
     use super::*;
+
+    static NOW: LazyLock<Instant> = LazyLock::new(skein_testing::instant);
 
     const WEB: ServiceKey = (AppId(Ulid(1)), 80);
 
@@ -334,8 +346,8 @@ mod tests {
     #[test]
     fn requests_try_in_the_order_of_arrival() {
         let mut queues = queues();
-        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
-        let second = queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        let first = queues.join(WEB, MachineFilter::default(), *NOW, "first").unwrap();
+        let second = queues.join(WEB, MachineFilter::default(), *NOW, "second").unwrap();
         assert!(queues.is_first(WEB, first) && !queues.is_first(WEB, second));
         assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::Next("first"));
         assert_eq!(
@@ -358,12 +370,31 @@ mod tests {
     }
 
     #[test]
+    fn request_that_joins_late_keeps_the_place_of_its_arrival() {
+        let mut queues = queues();
+        queues.join(WEB, MachineFilter::default(), *NOW + POLL_INTERVAL, "later").unwrap();
+        let refused = queues.join(WEB, MachineFilter::default(), *NOW, "refused from afar").unwrap();
+        assert!(queues.is_first(WEB, refused));
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::Next("refused from afar"));
+    }
+
+    #[test]
+    fn request_that_tries_after_a_departure_is_not_overtaken() {
+        let mut queues = queues();
+        let [first, second, _] = ["first", "second", "third"]
+            .map(|name| queues.join(WEB, MachineFilter::default(), *NOW, name).unwrap());
+        assert_eq!(queues.leave(WEB, first), Some("second"));
+        assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::AlreadyPolling);
+        assert_eq!(queues.keep_waiting(WEB, second, MachineFilter::default()), Some("second"));
+    }
+
+    #[test]
     fn hint_that_arrives_during_a_poll_belongs_to_the_polling_request() {
         let mut queues = queues();
-        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
+        let first = queues.join(WEB, MachineFilter::default(), *NOW, "first").unwrap();
         queues.begin_poll(WEB, first);
         assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::NoWaiter, "the only request is polling");
-        queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        queues.join(WEB, MachineFilter::default(), *NOW, "second").unwrap();
         assert_eq!(queues.on_free_slot(WEB, |_| true), HintResult::AlreadyPolling);
         assert_eq!(
             queues.keep_waiting(WEB, first, MachineFilter::default()),
@@ -383,14 +414,14 @@ mod tests {
     #[test]
     fn request_with_more_free_slots_wakes_the_next_of_the_same_filter() {
         let mut queues = queues();
-        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
-        queues.join(WEB, only(7), "other").unwrap();
-        queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        let first = queues.join(WEB, MachineFilter::default(), *NOW, "first").unwrap();
+        queues.join(WEB, only(7), *NOW, "other").unwrap();
+        queues.join(WEB, MachineFilter::default(), *NOW, "second").unwrap();
         queues.begin_poll(WEB, first);
         assert_eq!(queues.on_more_slots(WEB, first), Some("second"));
         assert_eq!(queues.on_more_slots(WEB, first), None, "the next request is already trying");
         queues.keep_waiting(WEB, first, MachineFilter::default());
-        let second = first + 2;
+        let second = (first.0, first.1 + 2);
         assert_eq!(
             queues.on_more_slots(WEB, second),
             None,
@@ -408,7 +439,7 @@ mod tests {
     fn admission_wakes_requests_that_tried_too_early() {
         let mut queues = queues();
         let tickets = ["first", "second", "third"]
-            .map(|name| queues.join(WEB, MachineFilter::default(), name).unwrap());
+            .map(|name| queues.join(WEB, MachineFilter::default(), *NOW, name).unwrap());
         queues.begin_poll(WEB, tickets[0]);
         assert_eq!(queues.on_more_slots(WEB, tickets[0]), Some("second"));
         assert_eq!(queues.on_more_slots(WEB, tickets[1]), Some("third"));
@@ -424,7 +455,7 @@ mod tests {
     #[test]
     fn new_request_waits_only_behind_requests_with_the_same_filter() {
         let mut queues = queues();
-        queues.join(WEB, only(7), "one machine").unwrap();
+        queues.join(WEB, only(7), *NOW, "one machine").unwrap();
         assert!(queues.has_waiting(WEB, &only(7)));
         assert!(
             !queues.has_waiting(WEB, &MachineFilter::default()),
@@ -451,9 +482,9 @@ mod tests {
             "a Machine that was full can be tried again"
         );
         let mut queues = queues();
-        queues.join(WEB, elsewhere, "elsewhere").unwrap();
+        queues.join(WEB, elsewhere, *NOW, "elsewhere").unwrap();
         assert!(!queues.has_waiting(WEB, &MachineFilter::default()));
-        queues.join(WEB, MachineFilter::default(), "any").unwrap();
+        queues.join(WEB, MachineFilter::default(), *NOW, "any").unwrap();
         let at = |machine| {
             move |filter: &MachineFilter| filter.takes(machine, "iad".parse().unwrap(), |_, _| false)
         };
@@ -464,8 +495,8 @@ mod tests {
     #[test]
     fn changed_filter_wakes_the_next_request_with_the_former_filter() {
         let mut queues = queues();
-        let first = queues.join(WEB, MachineFilter::default(), "first").unwrap();
-        let second = queues.join(WEB, MachineFilter::default(), "second").unwrap();
+        let first = queues.join(WEB, MachineFilter::default(), *NOW, "first").unwrap();
+        let second = queues.join(WEB, MachineFilter::default(), *NOW, "second").unwrap();
         queues.begin_poll(WEB, first);
         assert!(!queues.begin_poll(WEB, second), "an earlier request has the same filter");
         let excluded = MachineFilter { excluded: vec![MachineId::from_bits(1)], ..MachineFilter::default() };
@@ -483,17 +514,17 @@ mod tests {
     fn queue_is_bounded_for_each_service_and_in_total() {
         let mut queues = queues();
         let tickets: Vec<_> =
-            (0..3).map(|_| queues.join(WEB, MachineFilter::default(), "web").unwrap()).collect();
-        assert_eq!(queues.join(WEB, MachineFilter::default(), "more"), Err(QueueFull));
-        queues.join((WEB.0, 443), MachineFilter::default(), "tls").unwrap();
+            (0..3).map(|_| queues.join(WEB, MachineFilter::default(), *NOW, "web").unwrap()).collect();
+        assert_eq!(queues.join(WEB, MachineFilter::default(), *NOW, "more"), Err(QueueFull));
+        queues.join((WEB.0, 443), MachineFilter::default(), *NOW, "tls").unwrap();
         assert_eq!(
-            queues.join((WEB.0, 8080), MachineFilter::default(), "more"),
+            queues.join((WEB.0, 8080), MachineFilter::default(), *NOW, "more"),
             Err(QueueFull),
             "the limit for all queues is reached"
         );
         assert_eq!((queues.ports(WEB.0), queues.ports(AppId(Ulid(2)))), (vec![80, 443], vec![]));
         queues.leave(WEB, tickets[1]);
-        assert!(queues.join((WEB.0, 8080), MachineFilter::default(), "now").is_ok());
+        assert!(queues.join((WEB.0, 8080), MachineFilter::default(), *NOW, "now").is_ok());
     }
 
     #[derive(Debug, Clone)]
@@ -516,13 +547,17 @@ mod tests {
     }
 
     /// A waiting request in the model. Its waker is its ticket.
-    #[derive(Debug, Clone, Copy, Default)]
+    #[derive(Debug, Clone, Copy)]
     struct ModelWaiter {
         ticket: Ticket,
         filter: u8,
         trying: bool,
         is_polling: bool,
         is_hinted: bool,
+    }
+
+    fn idle_waiter(ticket: Ticket, filter: u8) -> ModelWaiter {
+        ModelWaiter { ticket, filter, trying: false, is_polling: false, is_hinted: false }
     }
 
     /// The model of `wake`: the first idle request with this filter, in the order of arrival.
@@ -537,15 +572,15 @@ mod tests {
     proptest! {
         #[test]
         fn each_filter_is_served_in_order_of_arrival(steps in proptest::collection::vec(step(), 0..60)) {
-            let mut queues: Queues<u64> = Queues::new(Bounds { service: 6, all: 6 });
+            let mut queues: Queues<Ticket> = Queues::new(Bounds { service: 6, all: 6 });
             let mut model: Vec<ModelWaiter> = Vec::new();
             let filter = |n: u8| if n == 0 { MachineFilter::default() } else { only(n.into()) };
             for step in steps {
                 match step {
                     Step::Join(n) => {
-                        let joined = queues.join(WEB, filter(n), queues.next_ticket);
+                        let joined = queues.join(WEB, filter(n), *NOW, (*NOW, queues.joined));
                         prop_assert_eq!(joined.is_ok(), model.len() < 6);
-                        model.extend(joined.ok().map(|ticket| ModelWaiter { ticket, filter: n, ..ModelWaiter::default() }));
+                        model.extend(joined.ok().map(|ticket| idle_waiter(ticket, n)));
                     }
                     Step::BeginPoll(i) => if let Some(&ModelWaiter { ticket, filter, .. }) = model.get(i) {
                         let first = model.iter().find(|waiter| waiter.filter == filter).map(|waiter| waiter.ticket);
@@ -567,13 +602,15 @@ mod tests {
                     }
                     Step::KeepWaiting(i, n) => if let Some(waiter) = model.get_mut(i) {
                         let ModelWaiter { ticket, filter: former_filter, is_hinted, .. } = *waiter;
-                        *waiter = ModelWaiter { ticket, filter: n, ..ModelWaiter::default() };
+                        *waiter = idle_waiter(ticket, n);
                         let woken = if former_filter != n || is_hinted { next_idle(&mut model, Some(former_filter)) } else { None };
                         prop_assert_eq!(queues.keep_waiting(WEB, ticket, filter(n)), woken);
                     },
                     Step::Leave(i) => if i < model.len() {
                         let ModelWaiter { ticket, filter, .. } = model.remove(i);
-                        prop_assert_eq!(queues.leave(WEB, ticket), next_idle(&mut model, Some(filter)));
+                        let next = next_idle(&mut model, Some(filter));
+                        model.iter_mut().for_each(|waiter| waiter.is_polling |= Some(waiter.ticket) == next);
+                        prop_assert_eq!(queues.leave(WEB, ticket), next);
                     },
                 }
                 prop_assert_eq!(queues.len(), model.len());

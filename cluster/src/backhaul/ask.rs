@@ -159,7 +159,12 @@ impl Backhaul {
         let priority = match &open {
             Open::Query(query) => priority(query),
             Open::Relayed(relayed) => priority(&relayed.query),
-            Open::Request(_) | Open::Gossip(_) | Open::Udp(_) | Open::Outbound(_) | Open::Terminal(_) => 0,
+            Open::Request(_)
+            | Open::Gossip(_)
+            | Open::Udp(_)
+            | Open::Outbound(_)
+            | Open::Datagrams(_)
+            | Open::Terminal(_) => 0,
         };
         let remaining = deadline.saturating_duration_since(clock::now());
         let mut stream = self.open_stream(to, remaining, priority, [Frame::Open(open)]).await?;

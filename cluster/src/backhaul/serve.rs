@@ -290,6 +290,7 @@ async fn handle_stream(shared: Arc<BackhaulParts>, mut stream: FrameStream) {
         Open::Gossip(message) => handlers.inbound.gossip(stream.peer, message.into()),
         Open::Udp(message) => handlers.inbound.udp(stream.peer, message.into()),
         Open::Outbound(connection) => handlers.inbound.outbound(stream.peer, connection, stream).await,
+        Open::Datagrams(flow) => handlers.inbound.datagrams(stream.peer, *flow, stream).await,
         Open::Terminal(terminal) => handlers.inbound.terminal(*terminal, stream).await,
         // Answering may take long, so it runs on the main runtime and does not delay the requests of this
         // core.

@@ -390,7 +390,7 @@ fn ends_message(frame: &Frame) -> bool {
     match frame {
         Frame::Trailers(_) | Frame::Reset(_) | Frame::Refused(_) | Frame::Answer(_) => true,
         Frame::Open(Open::Query(_) | Open::Gossip(_) | Open::Relayed(_) | Open::Udp(_)) => true,
-        Frame::Open(Open::Request(_) | Open::Outbound(_) | Open::Terminal(_))
+        Frame::Open(Open::Request(_) | Open::Outbound(_) | Open::Datagrams(_) | Open::Terminal(_))
         | Frame::RequestHead(_)
         | Frame::ResponseHead(_)
         | Frame::Data(_)

@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest, OpenTerminal, Outbound, Preamble, Query};
+use skein_model::wire::{
+    JoinRefusal, JoinReply, JoinRequest, OpenTerminal, Outbound, OutboundDatagrams, Preamble, Query,
+};
 use skein_model::{NodeNumber, RegionCode};
 
 use super::stream::{FrameStream, StreamError};
@@ -29,6 +31,15 @@ pub trait Inbound: Send + Sync + 'static {
         &self,
         _peer: NodeNumber,
         _connection: Outbound,
+        _stream: FrameStream,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+    /// As [`Self::outbound`], for a UDP flow.
+    fn datagrams(
+        &self,
+        _peer: NodeNumber,
+        _flow: OutboundDatagrams,
         _stream: FrameStream,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async {})

@@ -36,7 +36,7 @@ impl DataKey {
         Self(bytes)
     }
 
-    /// Returns the key's bytes. Use them only in the reply to a join.
+    /// Returns the key's bytes. Those of the cluster's key may be used only in the reply to a join.
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
     }

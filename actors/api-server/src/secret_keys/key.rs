@@ -10,10 +10,15 @@ use skein_cluster::entropy;
 use skein_cluster::identity::DataKey;
 use skein_model::facts::KeyKind;
 
+use super::xaes;
 use crate::error::ApiError;
 
 /// The maximum length of an HMAC key.
 const MAX_HMAC_KEY_BYTES: usize = 1_024;
+/// The format level from which new keys of the type `xaes256gcm` encrypt with XAES-256-GCM.
+const XAES_LEVEL: u32 = 3;
+/// The byte that is stored before such a key. Keys without it encrypt with plain AES-256-GCM.
+const XAES_MARK: u8 = b'X';
 
 pub(super) enum Key {
     /// `signature_len` is in bytes.
@@ -23,7 +28,33 @@ pub(super) enum Key {
     },
     Ed25519(Ed25519KeyPair),
     Ecdsa(EcdsaKeyPair),
-    Cipher(DataKey),
+    Cipher(Cipher),
+}
+
+pub(super) struct Cipher {
+    key: DataKey,
+    is_xaes: bool,
+}
+
+impl Cipher {
+    pub(super) fn seal(&self, data: &[u8], plain: &[u8]) -> Result<Vec<u8>, ApiError> {
+        if !self.is_xaes {
+            return Ok(self.key.seal(data, plain));
+        }
+        xaes::seal(self.key.expose(), &entropy::secret(), data, plain)
+            .map_err(|_| ApiError::internal("encryption failed"))
+    }
+
+    /// Decrypts both formats, because a user can set the value of an older key again.
+    pub(super) fn open(&self, data: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        xaes::open(self.key.expose(), data, sealed).ok().or_else(|| self.key.open(data, sealed).ok())
+    }
+}
+
+/// The bytes that a cluster of this format level stores for a key.
+pub(super) fn stored_form(kind: KeyKind, value: &[u8], level: u32) -> Vec<u8> {
+    let mark = (kind == KeyKind::Xaes256gcm && level >= XAES_LEVEL).then_some(XAES_MARK);
+    mark.into_iter().chain(value.iter().copied()).collect()
 }
 
 /// Generates the random bytes of a new key of this kind.
@@ -44,6 +75,16 @@ pub(super) fn generate(kind: KeyKind) -> Result<Vec<u8>, ApiError> {
 }
 
 impl Key {
+    /// Parses the result of [`stored_form`].
+    pub(super) fn from_stored(kind: KeyKind, stored: &[u8]) -> Result<Self, ApiError> {
+        match (kind, stored.strip_prefix(&[XAES_MARK]).map(<[u8; 32]>::try_from)) {
+            (KeyKind::Xaes256gcm, Some(Ok(bytes))) => {
+                Ok(Self::Cipher(Cipher { key: DataKey::from_bytes(bytes), is_xaes: true }))
+            }
+            _ => Self::new(kind, stored),
+        }
+    }
+
     /// Parses the value of a key.
     ///
     /// # Errors
@@ -76,7 +117,7 @@ impl Key {
                     .map_err(|_| invalid_value(value, "a P-256 key in PKCS #8 form"))
             }
             KeyKind::Xaes256gcm => match value.try_into() {
-                Ok(bytes) => Ok(Self::Cipher(DataKey::from_bytes(bytes))),
+                Ok(bytes) => Ok(Self::Cipher(Cipher { key: DataKey::from_bytes(bytes), is_xaes: false })),
                 Err(_) => Err(invalid_value(value, "32 bytes")),
             },
         }
@@ -129,7 +170,7 @@ impl Key {
         }
     }
 
-    pub(super) fn cipher(&self) -> Result<&DataKey, ApiError> {
+    pub(super) fn cipher(&self) -> Result<&Cipher, ApiError> {
         match self {
             Self::Cipher(key) => Ok(key),
             Self::Hmac { .. } | Self::Ed25519(_) | Self::Ecdsa(_) => {
@@ -193,6 +234,21 @@ mod tests {
     }
 
     #[test]
+    fn keys_from_level_3_on_use_xaes_and_older_keys_keep_their_format() {
+        let (kind, value) = (KeyKind::Xaes256gcm, [XAES_MARK; 32]);
+        let [old, new] =
+            [2, 3].map(|level| Key::from_stored(kind, &stored_form(kind, &value, level)).unwrap());
+        let [by_old, by_new] = [&old, &new].map(|key| key.cipher().unwrap().seal(b"data", b"text").unwrap());
+        assert_eq!(stored_form(kind, &value, 2), value, "nodes of the earlier release read it");
+        assert_eq!(DataKey::from_bytes(value).open(b"data", &by_old).unwrap(), b"text");
+        assert_eq!(xaes::open(&value, b"data", &by_new).unwrap(), b"text");
+        for sealed in [by_old, by_new] {
+            assert_eq!(new.cipher().unwrap().open(b"data", &sealed).unwrap(), b"text");
+            assert_eq!(new.cipher().unwrap().open(b"other", &sealed), None);
+        }
+    }
+
+    #[test]
     fn key_of_the_wrong_length_is_refused() {
         for (kind, length) in [
             (KeyKind::Hs256, 15),
@@ -202,6 +258,7 @@ mod tests {
             (KeyKind::NaclSign, 33),
             (KeyKind::Es256, 32),
             (KeyKind::Xaes256gcm, 16),
+            (KeyKind::Xaes256gcm, 33),
         ] {
             assert!(Key::new(kind, &vec![1; length]).is_err(), "{kind:?} of {length} bytes");
         }

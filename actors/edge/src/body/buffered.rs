@@ -1,6 +1,6 @@
 //! Request bodies that can be sent more than once.
 //!
-//! A body is buffered while it is sent, up to a limit per request and within the node's budget, so that it
+//! A body is buffered while it is sent, within the limits of the node's [`BodyStorage`], so that it
 //! can be sent again after a refusal, a failed attempt or a replay. Before a worker has admitted the request,
 //! only buffered bytes are sent, so a refusal never loses any.
 //!
@@ -8,56 +8,26 @@
 
 mod request_body;
 
-use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Version};
 use http_body::{Body, Frame, SizeHint};
+use skein_cluster::clock;
 use skein_routing::headers::clean_trailers;
 
 pub(crate) use self::request_body::{RequestBody, UnsentBody};
 use crate::body::error::BodyError;
 use crate::body::incoming_body::IncomingBody;
+use crate::body::kept::KeptBytes;
+pub(crate) use crate::body::kept::NotReplayable;
+use crate::body::storage::BodyStorage;
 use crate::shared::client_timeouts::TimedConnection;
 use crate::shared::idle_timer::IdleTimer;
-
-/// The bytes that all buffered bodies of a node may still use together.
-#[derive(Debug)]
-pub(crate) struct Budget(AtomicUsize);
-
-impl Budget {
-    pub(crate) fn new(bytes: usize) -> Self {
-        Self(AtomicUsize::new(bytes))
-    }
-
-    fn reserve(&self, bytes: usize) -> bool {
-        self.0.fetch_update(Ordering::AcqRel, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
-    }
-
-    fn release(&self, bytes: usize) {
-        self.0.fetch_add(bytes, Ordering::AcqRel);
-    }
-
-    /// The bytes that are not in use.
-    pub(crate) fn left(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// The reason why a body cannot be sent again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotReplayable {
-    /// The body is longer than the limit of one request, or buffering has ended because a Machine responded.
-    Limit,
-    Budget,
-    /// The client disconnected, sent a malformed body, or sent no data for too long.
-    Client,
-}
 
 /// A request body that is buffered so that it can be sent more than once. `B` is the client's body.
 #[derive(Debug)]
@@ -66,22 +36,20 @@ pub(crate) struct BufferedBody<B = IncomingBody>(Arc<BodyBuffer<B>>);
 #[derive(Debug)]
 struct BodyBuffer<B> {
     state: Mutex<BufferedSource<B>>,
-    budget: Arc<Budget>,
-    limit: usize,
     /// The exact length, if the client announced it.
     length: Option<u64>,
+    /// Whether that length is beyond the limit.
+    is_too_long: bool,
     /// Frames that readers have taken, counted over all readers. The end of a body counts as a frame.
     frames_read: AtomicU64,
+    /// When a reader took the last of them, on the clock of [`clock::monotonic_ms`].
+    last_frame_ms: AtomicU64,
 }
 
 #[derive(Debug)]
 struct BufferedSource<B> {
     source: B,
-    /// The buffered chunks, in order. The current reader has taken the first `chunks_read` of them.
-    chunks: VecDeque<Bytes>,
-    chunks_read: usize,
-    /// The bytes in `chunks`, which are taken from the budget.
-    buffered_bytes: usize,
+    kept: KeptBytes,
     /// A chunk that could not be buffered. It is not sent until the request is admitted.
     unbuffered: Option<(Bytes, NotReplayable)>,
     trailers: Option<HeaderMap>,
@@ -135,17 +103,89 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedSource<B> {
         polled.map(|frame| frame.map(|frame| frame.map_err(|_| BodyError::Client)))
     }
 
-    /// Stops the timeout if the chunk that was just read is the last.
-    fn stop_timeout_after_last_chunk(&mut self) {
-        if self.source.is_end_stream() {
+    /// Receives the next frame from the client, and keeps it if possible.
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        match ready!(self.poll_source(cx)).map(|frame| frame.map(Frame::into_data)) {
+            Some(Err(error)) => {
+                self.not_replayable = Some(NotReplayable::Client);
+                return Poll::Ready(Err(error));
+            }
+            Some(Ok(Ok(chunk))) => {
+                let kept = if self.is_buffering { self.kept.push(&chunk) } else { Err(NotReplayable::Limit) };
+                self.unbuffered = kept.err().map(|reason| (chunk, reason));
+            }
+            Some(Ok(Err(frame))) => (self.trailers, self.ended) = (Some(trailers(frame)), true),
+            None => self.ended = true,
+        }
+        if self.ended || self.source.is_end_stream() {
             self.body_timeout = None;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Waits until the last chunk is stored, or is found not to be.
+    fn poll_stored(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Err(chunk) = ready!(self.kept.poll_stored(cx)) {
+            self.unbuffered = Some((chunk, NotReplayable::Disk));
+        }
+        Poll::Ready(())
+    }
+
+    /// Receives and keeps the rest of the body.
+    fn poll_complete(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotReplayable>> {
+        loop {
+            ready!(self.poll_stored(cx));
+            if let Some(reason) = self.not_replayable.or(self.unbuffered.as_ref().map(|(_, reason)| *reason))
+            {
+                return Poll::Ready(Err(reason));
+            }
+            if self.ended {
+                return Poll::Ready(Ok(()));
+            }
+            ready!(self.poll_receive(cx)).map_err(|_| NotReplayable::Client)?;
         }
     }
 
-    /// Marks the body as complete.
-    fn end(&mut self) {
-        self.ended = true;
-        self.body_timeout = None;
+    /// The next frame for the current reader.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        loop {
+            ready!(self.poll_stored(cx));
+            match ready!(self.kept.poll_next(cx)) {
+                Ok(Some(chunk)) if self.is_buffering => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
+                Ok(Some(chunk)) => return self.send_for_good(chunk, NotReplayable::Limit),
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "a request body could not be read from its file");
+                    self.not_replayable = Some(NotReplayable::Disk);
+                    return Poll::Ready(Some(Err(BodyError::Spool)));
+                }
+            }
+            let is_held_back = !self.admitted && (self.unbuffered.is_some() || !self.is_buffering);
+            if is_held_back || self.awaits_continue {
+                self.waker = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            if let Some((chunk, reason)) = self.unbuffered.take() {
+                return self.send_for_good(chunk, reason);
+            }
+            if self.ended {
+                return Poll::Ready(self.trailers.clone().map(|trailers| Ok(Frame::trailers(trailers))));
+            }
+            ready!(self.poll_receive(cx))?;
+        }
+    }
+
+    /// Returns a chunk that cannot be sent again, and releases all that was sent before it.
+    fn send_for_good(
+        &mut self,
+        chunk: Bytes,
+        reason: NotReplayable,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        self.is_buffering = false;
+        self.kept.release_read();
+        // Keep the first reason: the later chunks are not buffered because of it.
+        self.not_replayable = self.not_replayable.or(Some(reason));
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 }
 
@@ -158,19 +198,17 @@ pub(crate) struct BufferedBodyReader<B = IncomingBody> {
 }
 
 impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
-    pub(crate) fn new(source: B, limit: usize, budget: Arc<Budget>) -> Self {
+    pub(crate) fn new(source: B, storage: Arc<BodyStorage>) -> Self {
         let length = source.size_hint().exact();
         // A body whose announced length exceeds the limit is not buffered: that would only spend the budget.
-        let too_long = length.is_some_and(|length| length > limit as u64);
+        let is_too_long = length.is_some_and(|length| length > storage.limit());
         let state = BufferedSource {
             source,
-            chunks: VecDeque::new(),
-            chunks_read: 0,
-            buffered_bytes: 0,
+            kept: KeptBytes::new(storage, length),
             unbuffered: None,
             trailers: None,
             ended: false,
-            is_buffering: !too_long,
+            is_buffering: !is_too_long,
             not_replayable: None,
             admitted: false,
             generation: 0,
@@ -182,10 +220,10 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
         };
         Self(Arc::new(BodyBuffer {
             state: Mutex::new(state),
-            budget,
-            limit,
             length,
+            is_too_long,
             frames_read: AtomicU64::new(0),
+            last_frame_ms: AtomicU64::new(clock::monotonic_ms()),
         }))
     }
 
@@ -211,7 +249,7 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
     pub(crate) fn reader(&self) -> BufferedBodyReader<B> {
         self.0.with(|state| {
             state.generation += 1;
-            state.chunks_read = 0;
+            state.kept.rewind();
             state.admitted = false;
             state.waits_for_client = false;
             state.waker = None;
@@ -233,16 +271,11 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
     /// Releases the chunks that were sent and stops buffering. Called for a response without a replay
     /// instruction: the request is not sent again after it.
     pub(crate) fn stop_buffering(&self) {
-        let freed = self.0.with(|state| {
+        self.0.with(|state| {
             state.is_buffering = false;
             state.body_timeout = None;
-            let sent: Vec<Bytes> = state.chunks.drain(..state.chunks_read).collect();
-            state.chunks_read = 0;
-            let freed = sent.iter().map(Bytes::len).sum();
-            state.buffered_bytes -= freed;
-            freed
+            state.kept.release_read();
         });
-        self.0.budget.release(freed);
     }
 
     /// Stops reading the client's body until [`Self::allow_continue`], so that hyper sends no `100 Continue`.
@@ -294,6 +327,12 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
         }
     }
 
+    pub(crate) fn time_since_last_frame(&self) -> Duration {
+        Duration::from_millis(
+            clock::monotonic_ms().saturating_sub(self.0.last_frame_ms.load(Ordering::Relaxed)),
+        )
+    }
+
     /// Whether the client sent no data for too long.
     pub(crate) fn has_timed_out(&self) -> bool {
         self.0.with(|state| state.timed_out)
@@ -302,16 +341,16 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
     /// Reads the rest of the client's body into the buffer, so that the whole body can be replayed.
     ///
     /// # Errors
-    /// [`NotReplayable`] if the body exceeds the limit, the budget is spent, or the client failed.
+    /// [`NotReplayable`] if the body exceeds the limit, there is no room for it, or the client failed.
     pub(crate) async fn complete(&self) -> Result<(), NotReplayable> {
-        if self.0.length.is_some_and(|length| length > self.0.limit as u64) {
+        if self.0.is_too_long {
             return Err(NotReplayable::Limit);
         }
         // Invalidate the reader of the attempt that answered, so that it takes none of the data that is read
         // here.
         drop(self.reader());
         self.allow_continue();
-        std::future::poll_fn(|cx| self.0.poll_complete(cx)).await
+        std::future::poll_fn(|cx| self.0.with(|state| state.poll_complete(cx))).await
     }
 }
 
@@ -331,146 +370,11 @@ impl<B> BodyBuffer<B> {
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> BodyBuffer<B> {
-    fn poll_complete(&self, cx: &mut Context<'_>) -> Poll<Result<(), NotReplayable>> {
-        self.with(|state| {
-            loop {
-                if let Some(reason) =
-                    state.not_replayable.or(state.unbuffered.as_ref().map(|(_, reason)| *reason))
-                {
-                    return Poll::Ready(Err(reason));
-                }
-                if state.ended {
-                    return Poll::Ready(Ok(()));
-                }
-                match std::task::ready!(state.poll_source(cx)) {
-                    None => state.end(),
-                    Some(Err(_)) => {
-                        state.not_replayable = Some(NotReplayable::Client);
-                        return Poll::Ready(Err(NotReplayable::Client));
-                    }
-                    Some(Ok(frame)) => match frame.into_data() {
-                        Ok(data) => {
-                            state.stop_timeout_after_last_chunk();
-                            if let Err(reason) = self.buffer_chunk(state, &data) {
-                                return Poll::Ready(Err(reason));
-                            }
-                        }
-                        Err(frame) => state.trailers = Some(trailers(frame)),
-                    },
-                }
-            }
-        })
-    }
-
-    fn buffer_chunk(&self, state: &mut BufferedSource<B>, data: &Bytes) -> Result<(), NotReplayable> {
-        if !state.is_buffering || state.buffered_bytes + data.len() > self.limit {
-            return Err(NotReplayable::Limit);
-        }
-        if !self.budget.reserve(data.len()) {
-            return Err(NotReplayable::Budget);
-        }
-        state.buffered_bytes += data.len();
-        state.chunks.push_back(data.clone());
-        Ok(())
-    }
-
-    /// Stops buffering and releases the buffer, because a chunk is sent that could not be buffered.
-    fn discard_buffer(&self, state: &mut BufferedSource<B>, reason: NotReplayable) {
-        if state.is_buffering {
-            state.is_buffering = false;
-            self.budget.release(std::mem::take(&mut state.buffered_bytes));
-            state.chunks.clear();
-            state.chunks_read = 0;
-        }
-        // Keep the first reason: the later chunks are not buffered because of it.
-        state.not_replayable = state.not_replayable.or(Some(reason));
-    }
-
-    fn poll_read(
-        &self,
-        generation: u64,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        self.with(|state| {
-            if state.generation != generation {
-                return Poll::Ready(Some(Err(BodyError::Superseded)));
-            }
-            if let Some(chunk) = state.chunks.get(state.chunks_read).cloned() {
-                if state.is_buffering {
-                    state.chunks_read += 1;
-                } else {
-                    state.chunks.pop_front();
-                    state.buffered_bytes -= chunk.len();
-                    state.not_replayable = state.not_replayable.or(Some(NotReplayable::Limit));
-                    self.budget.release(chunk.len());
-                }
-                return Poll::Ready(Some(Ok(Frame::data(chunk))));
-            }
-            if !state.admitted && (state.unbuffered.is_some() || !state.is_buffering) {
-                state.waker = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            if let Some((chunk, reason)) = state.unbuffered.take() {
-                self.discard_buffer(state, reason);
-                return Poll::Ready(Some(Ok(Frame::data(chunk))));
-            }
-            if state.ended {
-                return Poll::Ready(state.trailers.clone().map(|trailers| Ok(Frame::trailers(trailers))));
-            }
-            if state.awaits_continue {
-                state.waker = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            let frame = match std::task::ready!(state.poll_source(cx)) {
-                None => {
-                    state.end();
-                    return Poll::Ready(None);
-                }
-                Some(Err(_)) => {
-                    state.not_replayable = Some(NotReplayable::Client);
-                    return Poll::Ready(Some(Err(BodyError::Client)));
-                }
-                Some(Ok(frame)) => frame,
-            };
-            let data = match frame.into_data() {
-                Ok(data) => {
-                    state.stop_timeout_after_last_chunk();
-                    data
-                }
-                Err(frame) => {
-                    let trailers = trailers(frame);
-                    state.trailers = Some(trailers.clone());
-                    state.end();
-                    return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
-                }
-            };
-            match self.buffer_chunk(state, &data) {
-                Ok(()) => state.chunks_read += 1,
-                Err(reason) if state.admitted => self.discard_buffer(state, reason),
-                Err(reason) => {
-                    state.unbuffered = Some((data, reason));
-                    state.waker = Some(cx.waker().clone());
-                    return Poll::Pending;
-                }
-            }
-            Poll::Ready(Some(Ok(Frame::data(data))))
-        })
-    }
-}
-
 /// The trailers of a frame, without the fields that are not allowed in trailers.
 fn trailers(frame: Frame<Bytes>) -> HeaderMap {
     let mut trailers = frame.into_trailers().unwrap_or_default();
     clean_trailers(&mut trailers);
     trailers
-}
-
-impl<B> Drop for BodyBuffer<B> {
-    fn drop(&mut self) {
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        self.budget.release(state.buffered_bytes);
-    }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for BufferedBodyReader<B> {
@@ -484,7 +388,11 @@ impl<B: Body<Data = Bytes> + Unpin> Body for BufferedBodyReader<B> {
         if self.done {
             return Poll::Ready(None);
         }
-        let frame = std::task::ready!(self.body.poll_read(self.generation, cx));
+        let frame = ready!(self.body.with(|state| match state.generation == self.generation {
+            true => state.poll_read(cx),
+            false => Poll::Ready(Some(Err(BodyError::Superseded))),
+        }));
+        self.body.last_frame_ms.store(clock::monotonic_ms(), Ordering::Relaxed);
         self.body.frames_read.fetch_add(1, Ordering::Relaxed);
         self.done = !matches!(&frame, Some(Ok(frame)) if frame.is_data());
         Poll::Ready(frame)

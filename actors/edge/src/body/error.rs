@@ -18,6 +18,8 @@ pub(crate) enum BodyError {
     Idle,
     #[error("the body could not be compressed")]
     Encoder,
+    #[error("the body could not be read from its file")]
+    Spool,
     /// This reader is not the current one any more, for example because another attempt reads the body.
     #[error("another attempt took over")]
     Superseded,

@@ -6,13 +6,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Version;
+use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use skein_routing::headers::clean_trailers;
 use tokio::time::Sleep;
 
+use crate::body::buffered::BufferedBody;
 use crate::body::error::BodyError;
 use crate::client::context::RequestContext;
+use crate::protocol::grpc;
 use crate::proxy::response_source::{AttemptGuards, ResponseSource};
 use crate::shared::idle_timer::IdleTimer;
 
@@ -41,11 +43,41 @@ pub(crate) struct ResponseBody {
     content_length: Option<u64>,
     /// The request's record. `None` for an upgraded connection, whose tunnel has the record.
     context: Option<Box<RequestContext>>,
-    /// The timer for the app's `idle_timeout`, if the app sets one.
-    idle_timer: Option<Box<IdleTimer>>,
+    /// The app's `idle_timeout`, if the app sets one.
+    idle_timeout: Option<Box<IdleTimeout>>,
     delayed_error: Option<Box<DelayedError>>,
-    over_http2: bool,
+    protocol: ClientProtocol,
     _guards: AttemptGuards,
+}
+
+/// The protocol of the client, which decides how it learns of an error in the body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientProtocol {
+    /// The connection is closed.
+    Http1,
+    /// The stream is reset.
+    Http2,
+    /// Trailers end the call with a status. Clients would take a reset for `INTERNAL`, which they do not retry.
+    Grpc,
+}
+
+/// Limits the time in which no data moves in either direction.
+#[derive(Debug)]
+struct IdleTimeout {
+    timer: IdleTimer,
+    request_body: Option<BufferedBody>,
+}
+
+impl IdleTimeout {
+    /// As [`IdleTimer::exceeded_after_poll`].
+    fn exceeded_after_poll(&mut self, has_data: bool, cx: &mut Context<'_>) -> bool {
+        if !self.timer.exceeded_after_poll(has_data, cx) {
+            return false;
+        }
+        let Some(body) = &self.request_body else { return true };
+        self.timer.restart_from(body.time_since_last_frame());
+        self.timer.exceeded_after_poll(false, cx)
+    }
 }
 
 impl ResponseBody {
@@ -59,23 +91,37 @@ impl ResponseBody {
             source,
             content_length,
             context: Some(context),
-            idle_timer: None,
+            idle_timeout: None,
             delayed_error: None,
-            over_http2: false,
+            protocol: ClientProtocol::Http1,
             _guards: guards,
         }
     }
 
-    /// Sets the client's HTTP version.
-    pub(crate) fn with_version(mut self, version: Version) -> Self {
-        self.over_http2 = version == Version::HTTP_2;
+    pub(crate) fn with_protocol(mut self, protocol: ClientProtocol) -> Self {
+        self.protocol = protocol;
         self
     }
 
-    /// Sets the longest pause of the body, if there is a limit. The response ends with an error after it.
-    pub(crate) fn with_idle_timeout(mut self, limit: Option<Duration>) -> Self {
-        self.idle_timer = limit.map(|limit| Box::new(IdleTimer::new(limit)));
+    /// Sets the longest time in which neither this body nor that of the request moves, if there is a limit. The
+    /// response ends with an error after it.
+    pub(crate) fn with_idle_timeout(
+        mut self,
+        limit: Option<Duration>,
+        request_body: Option<BufferedBody>,
+    ) -> Self {
+        self.idle_timeout =
+            limit.map(|limit| Box::new(IdleTimeout { timer: IdleTimer::new(limit), request_body }));
         self
+    }
+
+    /// The trailers that end a gRPC call whose response has failed.
+    fn end_call(&self, error: BodyError) -> Frame<Bytes> {
+        let id = self.context.as_ref().map(|context| context.id.to_string()).unwrap_or_default();
+        let mut trailers = HeaderMap::new();
+        grpc::Status::Unavailable
+            .add_to(&mut trailers, &format!("{error} (request {id}; skein explain {id})"));
+        Frame::trailers(trailers)
     }
 
     /// An empty body without a request record.
@@ -85,9 +131,9 @@ impl ResponseBody {
             source,
             content_length: None,
             context: None,
-            idle_timer: None,
+            idle_timeout: None,
             delayed_error: None,
-            over_http2: false,
+            protocol: ClientProtocol::Http1,
             _guards: guards,
         }
     }
@@ -110,13 +156,18 @@ impl Body for ResponseBody {
             return Poll::Ready(Some(Err(delayed.error)));
         }
         let polled = this.source.poll_frame(cx);
-        if let Some(idle_timer) = &mut this.idle_timer
-            && idle_timer.exceeded_after_poll(polled.is_ready(), cx)
+        if let Some(idle_timeout) = &mut this.idle_timeout
+            && idle_timeout.exceeded_after_poll(polled.is_ready(), cx)
         {
             if let Some(context) = &mut this.context {
                 context.on_idle_timeout();
             }
-            return Poll::Ready(Some(Err(BodyError::Idle)));
+            let is_grpc = this.protocol == ClientProtocol::Grpc;
+            return Poll::Ready(Some(if is_grpc {
+                Ok(this.end_call(BodyError::Idle))
+            } else {
+                Err(BodyError::Idle)
+            }));
         }
         let mut frame = ready!(polled);
         let Some(context) = &mut this.context else { return Poll::Ready(frame) };
@@ -130,8 +181,12 @@ impl Body for ResponseBody {
                 }
                 (None, None) => {}
             },
+            Some(Err(error)) if this.protocol == ClientProtocol::Grpc => {
+                return Poll::Ready(Some(Ok(this.end_call(*error))));
+            }
             Some(Err(error)) => {
-                let timer = this.over_http2.then(|| Box::pin(tokio::time::sleep(HTTP2_DELAY)));
+                let is_http2 = this.protocol == ClientProtocol::Http2;
+                let timer = is_http2.then(|| Box::pin(tokio::time::sleep(HTTP2_DELAY)));
                 this.delayed_error = Some(Box::new(DelayedError { error: *error, since: None, timer }));
                 return Pin::new(this).poll_frame(cx);
             }
@@ -146,6 +201,8 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
+            // A call that fails ends with trailers, which must not contradict an announced length.
+            _ if self.protocol == ClientProtocol::Grpc => SizeHint::default(),
             ResponseSource::Own(bytes) => {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }

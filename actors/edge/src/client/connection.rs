@@ -13,6 +13,7 @@ use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::client_timeouts::{ClientTimeouts, Limits, Phase, TimedConnection};
 use crate::shared::drain::DrainGuard;
 use crate::shared::flush_signal::FlushSignal;
+use crate::shared::interim::InterimResponses;
 use crate::shared::metrics::{AppCounters, ClientConnection};
 
 /// The shared state of a client's connection.
@@ -27,6 +28,7 @@ pub(crate) struct Connection {
     pub(crate) last_response: Notify,
     pub(crate) timeouts: ClientTimeouts,
     pub(crate) flush_signal: FlushSignal,
+    pub(crate) interim: Arc<InterimResponses>,
     upgraded: AtomicBool,
     /// Whether a head repeated `Content-Length`.
     repeats_length: AtomicBool,
@@ -56,6 +58,7 @@ impl Connection {
             last_response: Notify::new(),
             timeouts: ClientTimeouts::default(),
             flush_signal: FlushSignal::default(),
+            interim: Arc::default(),
             upgraded: AtomicBool::new(false),
             repeats_length: AtomicBool::new(false),
             shared_headers: OnceLock::new(),

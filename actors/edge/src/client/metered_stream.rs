@@ -4,7 +4,9 @@
 //! - first returns the bytes that were read before hyper started,
 //! - alters a head that hyper would accept and the edge must refuse, so that hyper refuses it,
 //! - adds an error code and a line of help to the responses with which hyper refuses heads,
-//! - ends each line of trailers with CR LF, since hyper treats a single LF as part of the line.
+//! - ends each line of trailers with CR LF, since hyper treats a single LF as part of the line,
+//! - writes [interim responses](crate::shared::interim),
+//! - hides the end of the stream while a client that has [closed its direction](super::half_close) waits.
 
 use std::io;
 use std::pin::Pin;
@@ -16,6 +18,7 @@ use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::client::connection::Connection;
+use crate::client::half_close::{HalfClosed, PROBE};
 use crate::client::refused_head;
 use crate::protocol::head_scanner::{HeadFault, HeadScanner};
 use crate::shared::stream_wrapper::delegate_to_stream;
@@ -33,6 +36,15 @@ pub(crate) struct MeteredStream<S> {
     answered: u32,
     /// The rest of a response that replaces one of hyper.
     replacement: Bytes,
+    /// Whether hyper has written nothing since its last flush.
+    is_flushed: bool,
+    /// Whether hyper has written a part of the response to the current request.
+    has_responded: bool,
+    /// Bytes that are written before the next ones of hyper.
+    ahead: Bytes,
+    /// Whether the first byte of the next response was sent as the [`PROBE`].
+    has_probed: bool,
+    half_closed: Option<Box<HalfClosed>>,
 }
 
 /// A byte that is not allowed in a field name. hyper responds to such a head with status 400 and closes the
@@ -48,6 +60,11 @@ impl<S> MeteredStream<S> {
             heads: None,
             answered: 0,
             replacement: Bytes::new(),
+            is_flushed: true,
+            has_responded: false,
+            ahead: Bytes::new(),
+            has_probed: false,
+            half_closed: None,
         }
     }
 
@@ -98,8 +115,30 @@ impl<S> MeteredStream<S> {
             && !self.connection.is_upgraded()
     }
 
+    /// Whether the client has sent complete requests only, and waits for the response to the last one.
+    fn awaits_response(&self) -> bool {
+        // The scanner knows of a request before hyper has passed it on.
+        let is_unanswered = |heads: &HeadScanner| heads.complete_heads() != self.connection.timeouts.ended();
+        self.heads.as_ref().is_some_and(|heads| heads.is_between_messages() && is_unanswered(heads))
+            && !self.connection.is_upgraded()
+    }
+
+    /// Whether the next byte on the connection begins a response to the request with this number.
+    fn is_before_response(&self, request: u32) -> bool {
+        self.is_flushed && !self.has_responded && self.answered.wrapping_add(1) == request
+    }
+
+    /// Records that hyper writes bytes that begin with `first`.
+    fn begin_write(&mut self, first: &[u8]) {
+        self.is_flushed = false;
+        self.has_responded = self.has_responded || !first.starts_with(b"HTTP/1.1 100 ");
+    }
+
     /// Records the result of a write in the connection's counters.
-    fn record_write(&self, written: &Poll<io::Result<usize>>) {
+    fn record_write(&mut self, written: &Poll<io::Result<usize>>) {
+        if let Some(half_closed) = &mut self.half_closed {
+            half_closed.record_write();
+        }
         self.connection.record_write(match written {
             Poll::Pending => None,
             Poll::Ready(sent) => Some(sent.as_ref().copied().unwrap_or(0)),
@@ -112,6 +151,28 @@ impl<S: Stream> Stream for MeteredStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> MeteredStream<S> {
+    /// Writes what precedes the next bytes of hyper. Interim responses that would not precede their final response
+    /// directly, as with pipelining, are dropped.
+    fn poll_write_ahead(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        loop {
+            while !self.ahead.is_empty() {
+                let written = Pin::new(&mut self.stream).poll_write(cx, &self.ahead);
+                self.record_write(&written);
+                match ready!(written)? {
+                    0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                    length => self.ahead.advance(length),
+                }
+            }
+            match self.connection.interim.take() {
+                Some((request, responses)) if self.is_before_response(request) => {
+                    self.ahead = Bytes::from(responses);
+                    self.ahead.advance(if std::mem::take(&mut self.has_probed) { PROBE.len() } else { 0 });
+                }
+                Some(_) | None => return Poll::Ready(Ok(())),
+            }
+        }
+    }
+
     /// Writes a response of hyper with an explanation, and returns the length of the original once everything
     /// is written. Until then, hyper passes the same bytes again.
     fn poll_write_refusal(&mut self, cx: &mut Context<'_>, refusal: &[u8]) -> Poll<io::Result<usize>> {
@@ -131,7 +192,23 @@ impl<S: AsyncWrite + Unpin> MeteredStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
+impl<S: Stream> MeteredStream<S> {
+    /// Handles the end of the client's bytes. Completes when hyper may see it.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.awaits_response() {
+            self.half_closed = None;
+            return Poll::Ready(Ok(()));
+        }
+        let last_request = self.heads.as_ref().map_or(0, HeadScanner::complete_heads);
+        if self.half_closed.is_none() && self.is_before_response(last_request) {
+            // hyper flushes after each read, which writes the probe.
+            (self.ahead, self.has_probed) = ([&self.ahead, PROBE].concat().into(), true);
+        }
+        self.half_closed.get_or_insert_with(|| Box::new(HalfClosed::new())).poll_gone(&mut self.stream, cx)
+    }
+}
+
+impl<S: Stream> AsyncRead for MeteredStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -151,8 +228,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
             let received = buf.filled().len() - before;
             let accepted = self.check_heads(&mut buf.filled_mut()[before..])?;
             buf.set_filled(before + accepted);
+            if received == 0 {
+                return self.poll_end(cx);
+            }
             // An empty read would mean the end of the connection.
-            if accepted > 0 || received == 0 {
+            if accepted > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -164,6 +244,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         if self.is_refusing_head() {
             return self.poll_write_refusal(cx, buf);
         }
+        ready!(self.poll_write_ahead(cx))?;
+        self.begin_write(buf);
+        if std::mem::take(&mut self.has_probed) {
+            return Poll::Ready(Ok(PROBE.len()));
+        }
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.record_write(&written);
         written
@@ -174,10 +259,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_refusing_head() {
-            let refusal = bufs.iter().find(|buf| !buf.is_empty()).map_or(&[][..], |buf| &**buf);
-            return self.poll_write_refusal(cx, refusal);
+        let first = bufs.iter().find(|buf| !buf.is_empty()).map_or(&[][..], |buf| &**buf);
+        if self.is_refusing_head() || self.has_probed {
+            return self.poll_write(cx, first);
         }
+        ready!(self.poll_write_ahead(cx))?;
+        self.begin_write(first);
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.record_write(&written);
         written
@@ -189,8 +276,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes only after it has written its whole buffer.
+        ready!(self.poll_write_ahead(cx))?;
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        self.answered = self.connection.timeouts.ended();
+        let ended = self.connection.timeouts.ended();
+        // With pipelining, the flush that completes a response may include a part of the next one.
+        self.has_responded &= self.connection.timeouts.is_busy();
+        (self.answered, self.is_flushed) = (ended, true);
+        if self.half_closed.is_some() && !self.awaits_response() {
+            // hyper may see the end of the stream now.
+            self.half_closed = None;
+            cx.waker().wake_by_ref();
+        }
         self.connection.flush_signal.record_flush();
         Poll::Ready(Ok(()))
     }

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, UPGRADE};
@@ -25,12 +26,12 @@ use ulid::Ulid;
 
 use crate::body::buffered::BufferedBody;
 use crate::body::incoming_body::IncomingBody;
-use crate::client::body::ResponseBody;
+use crate::client::body::{ClientProtocol, ResponseBody};
 use crate::client::connection::Connection;
 use crate::client::context::RequestContext;
 use crate::client::tunnel::Tunnel;
 use crate::client::{challenge, config_wait};
-use crate::protocol::http_validation;
+use crate::protocol::{grpc, http_validation, validators};
 use crate::proxy::attempt::{MachineResponse, ProxiedRequest};
 use crate::proxy::reply::{AttemptSummary, Reply};
 use crate::proxy::request_headers::MachineHeaders;
@@ -148,8 +149,17 @@ fn respond(
     let (source, content_length) =
         encode::compress(state, &request.method, &mut request.headers, &mut head, source, may_compress);
     mark_last_response(connection, version, &mut head.headers);
-    let body = ResponseBody::new(source, content_length, context, guards).with_version(version);
-    let body = body.with_idle_timeout(options.and_then(HttpOptions::effective_idle_timeout));
+    let protocol = match version {
+        Version::HTTP_2 if grpc::is_grpc(&head.headers) => {
+            head.headers.remove(CONTENT_LENGTH);
+            ClientProtocol::Grpc
+        }
+        Version::HTTP_2 => ClientProtocol::Http2,
+        _ => ClientProtocol::Http1,
+    };
+    let body = ResponseBody::new(source, content_length, context, guards).with_protocol(protocol);
+    let body =
+        body.with_idle_timeout(options.and_then(HttpOptions::effective_idle_timeout), request.body.take());
     (Response::from_parts(head, body), None)
 }
 
@@ -339,8 +349,29 @@ fn prepare<'c>(
         .and_then(|host| replay_cache::key(settings, host, &target, headers.map()));
     let routing = begin_routing(connection, snapshot, destination.app, headers.map(), cache_key, context);
     context.routing = Some(routing);
-    let body = body.map(|(body, expects_continue)| buffer_body(body, expects_continue, version, context));
-    Ok(ProxiedRequest { addresses, method, target, headers, body, upgrade })
+    let options = settings.http_options.as_ref();
+    let is_stream = version == Version::HTTP_2
+        && options.is_some_and(|options| options.h2_backend)
+        && grpc::is_grpc(headers.map());
+    let body = body.map(|(body, expects_continue)| {
+        let timeout = body_timeout(&connection.state, options, is_stream);
+        buffer_body(body, expects_continue, (version, timeout), context)
+    });
+    let may_compress = options.and_then(|options| options.compress).unwrap_or(true);
+    let strengthens_tags = may_compress && validators::has_weak_precondition(headers.map());
+    let interim =
+        (version == Version::HTTP_11).then(|| connection.interim.sender(connection.timeouts.begun()));
+    Ok(ProxiedRequest {
+        addresses,
+        method,
+        target,
+        headers,
+        body,
+        upgrade,
+        is_stream,
+        strengthens_tags,
+        interim,
+    })
 }
 
 /// Records the app of the request in the metrics, the log and the trace.
@@ -424,19 +455,28 @@ fn begin_routing(
     routing
 }
 
+/// How long the client may send nothing of its body before there is a response. The messages of a gRPC stream may be
+/// far apart, so only the app limits its pauses.
+fn body_timeout(state: &ProxyState, options: Option<&HttpOptions>, is_stream: bool) -> Option<Duration> {
+    let idle_timeout = options.and_then(HttpOptions::effective_idle_timeout);
+    if is_stream { idle_timeout } else { idle_timeout.max(Some(state.config.body_timeout)) }
+}
+
 /// Starts to receive the client's body, which is buffered up to a limit for retries and replays.
 fn buffer_body(
     body: IncomingBody,
     expects_continue: bool,
-    version: Version,
+    (version, timeout): (Version, Option<Duration>),
     context: &RequestContext,
 ) -> BufferedBody {
     let state = &context.connection.state;
-    let body = BufferedBody::new(body, state.config.replay_buffer, Arc::clone(&state.replay_budget));
+    let body = BufferedBody::new(body, Arc::clone(&state.body_storage));
     if expects_continue {
         body.delay_continue();
     }
-    body.start_timeout(Arc::<Connection>::clone(&context.connection), version, state.config.body_timeout);
+    if let Some(timeout) = timeout {
+        body.start_timeout(Arc::<Connection>::clone(&context.connection), version, timeout);
+    }
     body
 }
 

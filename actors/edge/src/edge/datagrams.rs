@@ -107,6 +107,20 @@ impl Edge {
         self.0.udp.on_message(peer, message);
     }
 
+    /// Whether this edge has a socket that is bound to this public address and port itself.
+    pub fn receives_at(&self, public: SocketAddr) -> bool {
+        self.0.udp.is_bound_to(public)
+    }
+
+    /// Sends a datagram of a Machine to an address that is not its client yet. Datagrams that come from there to this
+    /// edge then go to the same Machine. The caller has checked that the Machine may send there.
+    ///
+    /// # Errors
+    /// If the public port is closed.
+    pub fn send_unasked(&self, datagram: &ServiceDatagram) -> io::Result<()> {
+        self.0.udp.send_unasked(datagram)
+    }
+
     /// Sends the response of a Machine of this node to a client of the edge of node `edge`.
     pub fn respond(&self, edge: NodeNumber, response: &ServiceDatagram) {
         self.0.udp.respond(edge, response);

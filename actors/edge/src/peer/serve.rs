@@ -2,10 +2,9 @@
 //! of a cluster. The worker handles them like those of the local edge.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{EXPECT, TRANSFER_ENCODING, UPGRADE};
+use http::header::{TRANSFER_ENCODING, UPGRADE};
 use http::{Request, StatusCode};
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
@@ -15,14 +14,13 @@ use skein_model::code::ErrorCode;
 use skein_model::wire::{Admitted, Frame, Preamble, Protocol, RequestHead, Reset, ResponseHead};
 use skein_model::{MachineId, NodeNumber, attr};
 use skein_routing::headers::TRACEPARENT;
-use tokio::sync::Notify;
 
 use crate::body::buffered::RequestBody;
 use crate::body::frames::{FrameBody, SendBodyError, send_body};
+use crate::peer::interim_frames::InterimFrames;
 use crate::peer::relay_stream::relay_stream;
 use crate::peer::{admission_request, tcp};
 use crate::proxy::attempt::{has_body, machine_span, note_status};
-use crate::proxy::expect;
 use crate::proxy::state::ProxyState;
 use crate::shared::drain::DrainGuard;
 use crate::shared::trace::Trace;
@@ -164,8 +162,7 @@ async fn exchange(
     sender: &mut FrameSender,
 ) -> Result<Option<(MachineBody, OnUpgrade, bool)>, SendBodyError> {
     let wants_upgrade = request.headers().contains_key(UPGRADE);
-    let mut continue_received =
-        request.headers().contains_key(EXPECT).then(|| notify_on_continue(&mut request));
+    let interim = InterimFrames::of(&mut request);
     let answered = {
         let mut answered = pin!(admitted.send(request, state.worker.tasks()));
         let mut delay = pin!(tokio::time::sleep(ADMITTED_DELAY));
@@ -176,17 +173,14 @@ async fn exchange(
                 // The edge has lost its client or given up the attempt. Returning closes the connection to
                 // the Machine.
                 error = sender.stopped() => return Err(SendBodyError::Stream(error)),
-                () = wait_for_continue(continue_received.as_deref()), if continue_received.is_some() => {
-                    continue_received = None;
-                    sender.send(Frame::Continue).await.map_err(SendBodyError::Stream)?;
-                }
+                () = interim.arrived() => {}
                 () = &mut delay, if admitted_frame.is_some() => {}
             }
-            if let Some(admitted_frame) = admitted_frame.take() {
-                sender.send(admitted_frame).await.map_err(SendBodyError::Stream)?;
-            }
+            let frames = admitted_frame.take().into_iter().chain(interim.take(&state.reader));
+            sender.send_all(frames).await.map_err(SendBodyError::Stream)?;
         }
     };
+    let earlier_frames = admitted_frame.into_iter().chain(interim.take(&state.reader));
     let (response, load) = match answered {
         Ok(answered) => answered,
         Err(SendFailure { code, reached_app, stale }) => {
@@ -210,19 +204,19 @@ async fn exchange(
         let head =
             ResponseHead { status: head.status.as_u16(), headers: head.headers, load, is_head_only: false };
         let frames = [Frame::ResponseHead(head), Frame::Upgraded];
-        sender.send_all(admitted_frame.into_iter().chain(frames)).await.map_err(SendBodyError::Stream)?;
+        sender.send_all(earlier_frames.chain(frames)).await.map_err(SendBodyError::Stream)?;
         return Ok(Some((body, upgrade, websocket)));
     }
     let is_head_only = body.is_end_stream();
     let head = ResponseHead { status: head.status.as_u16(), headers: head.headers, load, is_head_only };
     if is_head_only {
         let frames = [Frame::ResponseHead(head), Frame::Trailers(Vec::new())];
-        sender.send_all(admitted_frame.into_iter().chain(frames)).await.map_err(SendBodyError::Stream)?;
+        sender.send_all(earlier_frames.chain(frames)).await.map_err(SendBodyError::Stream)?;
         // An error means that the peer has closed the stream already.
         let _closed = sender.finish();
         return Ok(None);
     }
-    let first = admitted_frame.into_iter().chain([Frame::ResponseHead(head)]);
+    let first = earlier_frames.chain([Frame::ResponseHead(head)]);
     match send_body(first, body, sender).await {
         Err(SendBodyError::Body) => {
             if let Some(span) = span {
@@ -233,22 +227,6 @@ async fn exchange(
         result => result?,
     }
     Ok(None)
-}
-
-/// Returns a notification that fires when the Machine responds with `100 Continue`. The edge that sent the
-/// request has a timeout for this response.
-fn notify_on_continue(request: &mut Request<RequestBody>) -> Arc<Notify> {
-    let continue_received = Arc::new(Notify::new());
-    let notification = Arc::clone(&continue_received);
-    expect::on_continue(request, move || notification.notify_one());
-    continue_received
-}
-
-async fn wait_for_continue(continue_received: Option<&Notify>) {
-    match continue_received {
-        Some(continue_received) => continue_received.notified().await,
-        None => std::future::pending().await,
-    }
 }
 
 async fn reset(sender: &mut FrameSender, code: ErrorCode, reached_app: bool) -> Result<(), SendBodyError> {

@@ -8,9 +8,11 @@
 
 use http::header::{
     ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE,
-    CONTENT_TYPE, ETAG, VARY,
+    CONTENT_TYPE, VARY,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+
+use crate::protocol::validators;
 
 /// A body of known length is only compressed if it has at least this many bytes.
 pub const MIN_LENGTH: u64 = 1024;
@@ -70,59 +72,88 @@ pub fn negotiate<'a>(
         }
         return None;
     }
-    let short = length.is_some_and(|length| length < MIN_LENGTH);
-    if short
-        || !is_enabled
-        || *method == Method::HEAD
-        || !has_whole_body(status)
-        || !is_compressible(response)
+    if !is_enabled {
+        return None;
+    }
+    if status == StatusCode::NOT_MODIFIED {
+        describe_stored_response(request(), response);
+        return None;
+    }
+    // The length of a part, or of the empty body of a response to HEAD, says nothing about that of the whole.
+    let is_whole = *method != Method::HEAD && status != StatusCode::PARTIAL_CONTENT;
+    let length = if is_whole { length } else { whole_length(response) };
+    if !has_content(status) || length.is_some_and(|length| length < MIN_LENGTH) || !is_compressible(response)
     {
         return None;
     }
-    if no_transform(response) {
+    // These responses have the `Vary` of the whole one (RFC 9110 sections 9.3.2 and 15.3.7).
+    add_vary(response);
+    if !is_whole || response.contains_key(CONTENT_RANGE) {
         return None;
+    }
+    accepted_coding(request())
+}
+
+fn accepted_coding(request: &HeaderMap) -> Option<Coding> {
+    choose(request.get_all(ACCEPT_ENCODING).iter().map(HeaderValue::as_bytes))
+        .filter(|_| !no_transform(request))
+}
+
+/// Gives a 304 response the `ETag` and `Vary` that a 200 response would have (RFC 9110 section 15.4.5).
+///
+/// A 304 seldom names the type and length of the body, so the tag that the client has stored tells whether the body is
+/// compressed. In doubt it counts as compressed: a weak tag also refreshes a copy with a strong one, but not the
+/// reverse (RFC 9111 section 4.3.4).
+fn describe_stored_response(request: &HeaderMap, response: &mut HeaderMap) {
+    let accepts_coding = accepted_coding(request).is_some();
+    let is_never_compressed = no_transform(response)
+        || response.contains_key(CONTENT_TYPE) && !is_compressible(response)
+        || whole_length(response).is_some_and(|length| (1..MIN_LENGTH).contains(&length))
+        || accepts_coding && validators::has_strong_copy(request, response);
+    if is_never_compressed {
+        return;
     }
     add_vary(response);
-    let request = request();
-    if no_transform(request) {
-        return None;
+    if accepts_coding {
+        describe_compressed_body(response);
     }
-    choose(request.get_all(ACCEPT_ENCODING).iter().map(HeaderValue::as_bytes))
+}
+
+/// The length of the whole body according to the headers of a response that has only a part of it, or none.
+fn whole_length(response: &HeaderMap) -> Option<u64> {
+    let length = response.get(CONTENT_RANGE).or_else(|| response.get(CONTENT_LENGTH))?;
+    length.to_str().ok()?.rsplit('/').next()?.parse().ok()
 }
 
 /// Edits the response headers for a body that is compressed with `coding`.
 pub fn apply(response: &mut HeaderMap, coding: Coding) {
     response.insert(CONTENT_ENCODING, HeaderValue::from_static(coding.as_str()));
+    describe_compressed_body(response);
+}
+
+fn describe_compressed_body(response: &mut HeaderMap) {
     response.remove(CONTENT_LENGTH);
     // The compressed body does not support range requests.
     response.remove(ACCEPT_RANGES);
-    if let Some(tag) = response.get_mut(ETAG)
-        && tag.as_bytes().starts_with(b"\"")
-    {
-        let weak = [b"W/", tag.as_bytes()].concat();
-        if let Ok(weak) = HeaderValue::from_bytes(&weak) {
-            *tag = weak;
-        }
-    }
+    validators::weaken(response);
 }
 
-fn has_whole_body(status: StatusCode) -> bool {
-    !status.is_informational()
-        && !matches!(status, StatusCode::NO_CONTENT | StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED)
+fn has_content(status: StatusCode) -> bool {
+    !status.is_informational() && !matches!(status, StatusCode::NO_CONTENT | StatusCode::RESET_CONTENT)
 }
 
-/// Whether the response has a compressible media type and no header that describes the exact bytes of the
-/// body.
+/// Whether the response has a compressible media type, and no header that forbids a change or describes the exact
+/// bytes of the body.
 fn is_compressible(response: &HeaderMap) -> bool {
-    // `Content-Range`, and digests of the uncompressed bytes (RFC 9530 and its predecessors).
-    const BODY_SPECIFIC: [HeaderName; 5] = [
-        CONTENT_RANGE,
+    // Digests of the uncompressed bytes (RFC 9530 and its predecessors).
+    const BODY_SPECIFIC: [HeaderName; 4] = [
         HeaderName::from_static("content-digest"),
         HeaderName::from_static("repr-digest"),
         HeaderName::from_static("digest"),
         HeaderName::from_static("content-md5"),
     ];
     response.get(CONTENT_TYPE).is_some_and(|kind| is_compressible_type(kind.as_bytes()))
+        && !no_transform(response)
         && !BODY_SPECIFIC.iter().any(|name| response.contains_key(name))
 }
 

@@ -113,6 +113,12 @@ impl HeadScanner {
         self.upgrade_requested
     }
 
+    /// Whether the scanned bytes end with a complete message.
+    #[must_use]
+    pub fn is_between_messages(&self) -> bool {
+        self.state == ScanState::BeforeHead
+    }
+
     /// Scans the next bytes of the connection up to the first fault. The bytes may be split anywhere.
     pub fn scan(&mut self, bytes: &[u8]) -> Option<HeadFault> {
         let mut at = 0;

@@ -6,7 +6,7 @@ mod remote;
 use std::time::Instant;
 
 use http::header::TRANSFER_ENCODING;
-use http::{HeaderMap, Method, Request, Uri, response};
+use http::{HeaderMap, Method, Request, StatusCode, Uri, response};
 use hyper::upgrade::OnUpgrade;
 use skein_cluster::admission::AdmissionRequest;
 use skein_model::attr;
@@ -18,11 +18,13 @@ use skein_routing::retry::Failure;
 use skein_routing::routing::{AttemptTarget, Failed, Repeatable, Routing};
 
 use crate::body::buffered::{BufferedBody, BufferedBodyReader, RequestBody};
+use crate::protocol::validators;
 use crate::proxy::request_headers::MachineHeaders;
 use crate::proxy::response_source::{AttemptGuards, ResponseSource, UpgradedMachine};
 use crate::proxy::state::ProxyState;
 use crate::proxy::{expect, instruction};
 use crate::shared::client_addresses::ClientAddresses;
+use crate::shared::interim::InterimSender;
 use crate::shared::trace::Trace;
 use crate::worker::admission::{AdmittedRequest, log_refusal};
 
@@ -38,6 +40,12 @@ pub(crate) struct ProxiedRequest<'c> {
     pub(crate) body: Option<BufferedBody>,
     /// The client's connection, if the request asks for a protocol upgrade.
     pub(crate) upgrade: Option<OnUpgrade>,
+    /// Whether the request is a gRPC call, whose body may stay open until the client has a response.
+    pub(crate) is_stream: bool,
+    /// Whether the Machine gets the weak tags of `If-Match` as strong ones; see [`validators::strengthen`].
+    pub(crate) strengthens_tags: bool,
+    /// Takes interim responses for the client, if its protocol allows them.
+    pub(crate) interim: Option<InterimSender>,
 }
 
 /// The result of an attempt.
@@ -99,6 +107,14 @@ impl ProxiedRequest<'_> {
         }
     }
 
+    /// Whether a response with `status` makes the proxy send the request again, with `If-Match` as the client sent it.
+    /// An app may have weak tags of its own and compare them as text. It has changed nothing when it answers 412.
+    pub(crate) fn retries_with_weak_tags(&mut self, status: StatusCode) -> bool {
+        status == StatusCode::PRECONDITION_FAILED
+            && std::mem::take(&mut self.strengthens_tags)
+            && self.repeatable().is_replayable
+    }
+
     /// Records that a worker has admitted the request.
     fn on_admitted(&mut self, routing: &mut Routing<ProxyState>) {
         routing.on_admitted();
@@ -114,6 +130,9 @@ impl ProxiedRequest<'_> {
             Some(rewrite) => rewrite.headers(|| self.headers.take()),
             None => self.headers.take(),
         };
+        if self.strengthens_tags {
+            validators::strengthen(&mut headers);
+        }
         if let Some(context) = trace.and_then(Trace::header) {
             headers.insert(TRACEPARENT, context);
         }
@@ -167,9 +186,20 @@ impl ProxiedRequest<'_> {
         *request.uri_mut() = self.target(routing).clone();
         *request.headers_mut() = self.headers(routing, Some(&span));
         let machine = admitted.machine();
-        let expectation = self
-            .body_awaiting_continue()
-            .map(|body| expect::forward(body, &mut request, state.worker.tasks()));
+        let waiting_body = self.body_awaiting_continue();
+        let expectation = waiting_body.map(|body| expect::forward(body, &mut request, state.worker.tasks()));
+        let (allow_continue, interim) =
+            (waiting_body.map(BufferedBody::continue_callback), self.interim.clone());
+        if allow_continue.is_some() || interim.is_some() {
+            hyper::ext::on_informational(&mut request, move |response| {
+                match (response.status(), &allow_continue) {
+                    (StatusCode::CONTINUE, Some(allow_continue)) => allow_continue(),
+                    (status, _) => {
+                        interim.iter().for_each(|interim| interim.send(status, response.headers().clone()))
+                    }
+                }
+            });
+        }
         let result = admitted.send(request, state.worker.tasks()).await;
         drop(expectation);
         match result {

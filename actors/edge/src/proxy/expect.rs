@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use http::header::EXPECT;
-use http::{HeaderMap, HeaderValue, Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Request};
 use skein_supervise::boxed;
 use tokio_util::task::TaskTracker;
 
@@ -29,28 +29,17 @@ pub(crate) async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-/// Forwards the expectation to a Machine. The client may send its body after the Machine's `100 Continue` or
-/// after [`DECISION_TIMEOUT`], whichever comes first. Dropping the returned guard cancels the timeout.
+/// Forwards the expectation to a Machine, and lets the client send its body after [`DECISION_TIMEOUT`] at the latest.
+/// Dropping the returned guard cancels the timeout.
 pub(crate) fn forward(
     body: &BufferedBody,
     request: &mut Request<RequestBody>,
     tasks: &TaskTracker,
 ) -> AbortOnDrop {
     request.headers_mut().insert(EXPECT, CONTINUE);
-    on_continue(request, body.continue_callback());
     let allow_continue = body.continue_callback();
     AbortOnDrop(tasks.spawn(boxed(async move {
         tokio::time::sleep(DECISION_TIMEOUT).await;
         allow_continue();
     })))
-}
-
-/// Calls `callback` when the Machine responds with `100 Continue`. Never called for a Machine with
-/// `h2_backend`: hyper's HTTP/2 client ignores such responses.
-pub(crate) fn on_continue(request: &mut Request<RequestBody>, callback: impl Fn() + Send + Sync + 'static) {
-    hyper::ext::on_informational(request, move |response| {
-        if response.status() == StatusCode::CONTINUE {
-            callback();
-        }
-    });
 }

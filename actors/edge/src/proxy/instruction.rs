@@ -9,14 +9,18 @@ use skein_routing::replay;
 use skein_routing::replay::cache::cache_fields::CacheFields;
 use skein_routing::replay::{Form, MAX_INSTRUCTION};
 use skein_routing::routing::{BodyError, Client, Instruction, Routing, RoutingError};
+use tokio::time::{timeout, timeout_at};
 
-use crate::body::buffered::NotReplayable;
+use crate::body::buffered::{BufferedBody, NotReplayable};
 use crate::proxy::attempt::{MachineResponse, ProxiedRequest};
 use crate::proxy::replay_cache;
 use crate::proxy::response_source::ResponseSource;
 use crate::proxy::state::ProxyState;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a replay waits for the end of a gRPC request. A stream may not end before it has a response, so it is then
+/// replayed from its beginning, and goes on at the target.
+const STREAM_WAIT: Duration = Duration::from_millis(100);
 
 /// The form of the instruction in a response, if there is one. The header has precedence over the JSON body.
 pub(crate) fn form(head: &HeaderMap) -> Option<Form> {
@@ -52,7 +56,7 @@ async fn read_text(form: Form, response: Box<MachineResponse>) -> Result<Vec<u8>
     if head.headers.get(CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
         return Err(RoutingError::invalid_replay("an instruction must not be compressed"));
     }
-    let reading = tokio::time::timeout(BODY_TIMEOUT, read_json(&mut source)).await;
+    let reading = timeout(BODY_TIMEOUT, read_json(&mut source)).await;
     reading.unwrap_or_else(|_| Err(RoutingError::broken_replay()))
 }
 
@@ -79,26 +83,46 @@ pub(crate) async fn read_client_body(
 ) {
     let body_result = match &request.body {
         None => Ok(()),
-        Some(body) => match tokio::time::timeout_at(routing.deadline().into(), body.complete()).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(NotReplayable::Limit)) => {
-                let limit = state.config.replay_buffer;
-                Err(BodyError::TooLong(format!(
-                    "the limit is {limit} bytes (`replay_buffer_bytes` in the table `edge` of node.toml); raise it, or \
-                     send uploads to the right region with the header fly-prefer-region"
-                )))
-            }
-            Ok(Err(NotReplayable::Budget)) => {
-                let limit = "the node's budget for all such bodies is spent (budget); try again, or raise \
-                             `replay_budget_bytes` in the table `edge` of node.toml";
-                Err(BodyError::TooLong(limit.to_owned()))
-            }
-            Ok(Err(NotReplayable::Client)) | Err(_) => Err(BodyError::NotSent),
-        },
+        Some(body) if request.is_stream => {
+            timeout(STREAM_WAIT, complete(state, body)).await.unwrap_or(Ok(()))
+        }
+        // An operator who allows large uploads expects them to take long. The timeout of the body ends stalled ones.
+        Some(body) if state.config.replay_spool > 0 => complete(state, body).await,
+        Some(body) => timeout_at(routing.deadline().into(), complete(state, body))
+            .await
+            .unwrap_or(Err(BodyError::NotSent)),
     };
     let ProxiedRequest { headers, target, addresses, .. } = request;
     let (headers, port) = (headers.map(), addresses.public.port());
     let client = Client { headers, body: body_result, unix_us: clock::unix_us() };
     let key = |app: &AppView| replay_cache::key_for_app(app, port, target, headers);
     routing.on_body(client, key, &state.routing_inputs(snapshot, &state.estimates.load(), clock::now()));
+}
+
+/// Receives and keeps the rest of a body. The error names the limit that prevents this.
+async fn complete(state: &ProxyState, body: &BufferedBody) -> Result<(), BodyError> {
+    let text = match body.complete().await {
+        Ok(()) => return Ok(()),
+        Err(NotReplayable::Client) => return Err(BodyError::NotSent),
+        Err(NotReplayable::Limit) => {
+            let limit = state.body_storage.limit();
+            let (key, remedy) = match limit == state.config.replay_spool {
+                true => ("replay_spool_bytes", "raise it"),
+                false => ("replay_buffer_bytes", "set `replay_spool_bytes`"),
+            };
+            format!(
+                "the limit is {limit} bytes (`{key}` in the table `edge` of node.toml); {remedy}, or send uploads to \
+                 the right region with the header fly-prefer-region"
+            )
+        }
+        Err(NotReplayable::Budget) => {
+            "the node's budget for all such bodies is spent (budget); try again, or raise \
+                                       `replay_budget_bytes` in the table `edge` of node.toml"
+                .to_owned()
+        }
+        Err(NotReplayable::Disk) => {
+            "the node's disk has no room for it (disk); try again, or see the node's log".to_owned()
+        }
+    };
+    Err(BodyError::TooLong(text))
 }

@@ -10,6 +10,7 @@ use skein_model::code::ErrorCode;
 use skein_routing::headers;
 use skein_routing::headers::SKEIN_ERROR;
 
+use crate::protocol::grpc;
 use crate::protocol::http_validation::InvalidRequest;
 
 /// Seconds after which a client may retry (`Retry-After`).
@@ -67,7 +68,9 @@ impl Reply {
             (host, _) => host.to_owned(),
         };
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-        Self::Https(format!("https://{host}{port}{}", percent_encode(&target.to_string())))
+        // The URL of `OPTIONS *` has an empty path (RFC 9112 section 3.3).
+        let path = if target == "*" { String::new() } else { percent_encode(&target.to_string()) };
+        Self::Https(format!("https://{host}{port}{path}"))
     }
 
     pub(crate) fn status(&self) -> StatusCode {
@@ -166,6 +169,7 @@ impl Reply {
     }
 
     /// Builds the response. `request_headers` are the client's headers, whose `Accept` selects the format.
+    /// A gRPC call gets the text as its status.
     pub(crate) fn response(
         &self,
         request_headers: &HeaderMap,
@@ -177,7 +181,8 @@ impl Reply {
         let status = self.status();
         let code = self.code();
         let help = self.help();
-        let json = code.is_some() && wants_json(request_headers);
+        let is_grpc = version == Version::HTTP_2 && grpc::is_grpc(request_headers);
+        let json = code.is_some() && !is_grpc && wants_json(request_headers);
         let body = match (code, summary) {
             _ if matches!(self, Self::Challenge(_)) => help,
             (None, _) => format!("{help}\n"),
@@ -200,11 +205,9 @@ impl Reply {
                 format!("{code}: {help} (tried={attempts}; last={last}; {request})\n")
             }
         };
-        let kind = if json { "application/json" } else { "text/plain; charset=utf-8" };
-        let mut response = Response::new(Bytes::from(body));
-        *response.status_mut() = status;
+        let mut response =
+            if is_grpc { grpc_response(status, &body) } else { text_response(status, body, json) };
         let map = response.headers_mut();
-        map.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
         if let Some(code) = code {
             map.insert(SKEIN_ERROR, HeaderValue::from_static(code));
             map.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -238,6 +241,22 @@ impl Reply {
         }
         response
     }
+}
+
+fn text_response(status: StatusCode, body: String, is_json: bool) -> Response<Bytes> {
+    let kind = if is_json { "application/json" } else { "text/plain; charset=utf-8" };
+    let mut response = Response::new(Bytes::from(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+/// A response that consists only of the status of a gRPC call ("Trailers-Only").
+fn grpc_response(status: StatusCode, message: &str) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::new());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(grpc::MEDIA_TYPE));
+    grpc::Status::of(status).add_to(response.headers_mut(), message);
+    response
 }
 
 /// Percent-encodes the characters of a path and query that a URI may not contain (RFC 3986). The `http` crate
@@ -339,6 +358,7 @@ mod tests {
             "https://a.localhost/%7B%22a%22%7D%7C%252?q=%5E%C3%BC"
         );
         assert_eq!(to("", "/"), "https://[::1]/");
+        assert_eq!(to("a.localhost", "*"), "https://a.localhost");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use skein_model::wire::Route as InvalidatedRoute;
 use skein_model::{AppId, MachineId};
@@ -26,8 +27,13 @@ impl EdgeResources for ProxyState {
         self.queue.has_waiting(service, filter)
     }
 
-    fn join(&self, service: ServiceKey, filter: MachineFilter) -> Result<QueueGuard, QueueFull> {
-        self.queue.join(service, filter)
+    fn join(
+        &self,
+        service: ServiceKey,
+        filter: MachineFilter,
+        arrived_at: Instant,
+    ) -> Result<QueueGuard, QueueFull> {
+        self.queue.join(service, filter, arrived_at)
     }
 
     fn count_request(&self, app: AppId, now_ms: u64) {

@@ -12,6 +12,7 @@ use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, MachineConfig};
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::RefuseReason;
+use skein_routing::replay::Form;
 use skein_routing::retry::Failure;
 use skein_routing::routing::{AttemptTarget, Failed, Repeatable, Routing, RoutingError, Step};
 
@@ -88,8 +89,14 @@ pub(crate) async fn route(
                     // The client did not ask for an upgrade.
                     return Err(Reply::Code(ErrorCode::PU02, None));
                 }
-                let form = instruction::form(&response.head.headers).filter(|_| !is_upgraded);
+                // A 101 response has no body, so only its header can be an instruction.
+                let form = instruction::form(&response.head.headers)
+                    .filter(|form| !is_upgraded || *form == Form::Header);
                 let Some(form) = form else {
+                    if request.retries_with_weak_tags(response.head.status) {
+                        snapshot = state.reader.load();
+                        continue;
+                    }
                     routing.on_answer();
                     if let Some(body) = &request.body {
                         body.stop_buffering();

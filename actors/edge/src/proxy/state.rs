@@ -18,7 +18,7 @@ use skein_routing::explain::RequestRecords;
 use skein_routing::routing::{RoutingInputs, Timeouts};
 use tokio::sync::{Semaphore, watch};
 
-use crate::body::buffered::Budget;
+use crate::body::storage::BodyStorage;
 use crate::proxy::demand::Demands;
 use crate::proxy::replay_cache::{Edges, ReplayCache};
 use crate::shared::client_addresses::ClientAddresses;
@@ -43,8 +43,8 @@ pub(crate) struct ProxyState {
     pub(crate) backhaul: Backhaul,
     pub(crate) peers: Arc<Peers>,
     pub(crate) regions: Arc<Regions>,
-    /// The memory for request bodies that are kept for retries and replays.
-    pub(crate) replay_budget: Arc<Budget>,
+    /// The room for request bodies that are kept for retries and replays.
+    pub(crate) body_storage: Arc<BodyStorage>,
     /// The requests that wait for a Machine.
     pub(crate) queue: Arc<Queue>,
     pub(crate) estimates: Arc<SharedEstimates>,
@@ -105,7 +105,7 @@ impl ProxyState {
             challenge_queries: Semaphore::new(MAX_CHALLENGE_QUERIES),
             accepting: watch::Sender::new(!config.hold_clients),
             https_ports: ArcSwap::default(),
-            replay_budget: Arc::new(Budget::new(config.replay_budget)),
+            body_storage: Arc::new(BodyStorage::new(&config)),
             metrics: Metrics::default(),
             handshakes: HandshakeLimits::new(
                 config.tls_handshakes_per_client,

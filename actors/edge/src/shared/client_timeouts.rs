@@ -153,12 +153,12 @@ impl ClientTimeouts {
 
     /// Waits until a phase exceeds its limit without progress, and returns that phase.
     pub(crate) async fn until_overdue(&self, limits: Limits) -> Phase {
-        let Limits { body, write, .. } = limits;
+        let write = limits.write;
         let (mut last_progress, mut since) = (self.progress(), Instant::now());
         loop {
-            let idle = match self.app_idle_ms.load(Ordering::Relaxed) {
-                0 => limits.idle,
-                app_limit => Duration::from_millis(app_limit),
+            let (idle, body) = match Duration::from_millis(self.app_idle_ms.load(Ordering::Relaxed)) {
+                Duration::ZERO => (limits.idle, limits.body),
+                app_limit => (app_limit, app_limit.max(limits.body)),
             };
             let head = match (limits.head, self.app_head_ms.load(Ordering::Relaxed)) {
                 (None, _) => idle,
@@ -215,6 +215,16 @@ mod tests {
         assert_eq!(overdue(&timeouts).await, (Phase::Idle, 20));
         timeouts.set_app_limits(None);
         assert_eq!(overdue(&timeouts).await, (Phase::Idle, 60));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn longer_idle_timeout_of_the_app_extends_the_body_timeout() {
+        let timeouts = ClientTimeouts::default();
+        timeouts.set_app_limits(Some(&serde_json::from_str(r#"{"idle_timeout":600}"#).unwrap()));
+        timeouts.begin_request();
+        timeouts.begin_body();
+        timeouts.record_read(0);
+        assert_eq!(overdue(&timeouts).await, (Phase::Body, 600));
     }
 
     #[tokio::test(start_paused = true)]

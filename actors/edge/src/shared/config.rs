@@ -1,6 +1,7 @@
 //! The configuration of an edge and worker, with its defaults.
 
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,11 +25,15 @@ pub struct EdgeConfig {
     pub node_name: NodeName,
     /// The region of this node. Machines get it in the header `Fly-Region`.
     pub region: RegionCode,
-    /// The maximum number of bytes of one request's body that are buffered for a retry or replay: 1 MiB. A longer body
-    /// cannot be replayed.
+    /// The maximum number of bytes of one request's body that are buffered in memory for a retry or replay: 1 MiB.
+    /// A longer body cannot be replayed, unless [`Self::replay_spool`] allows it.
     pub replay_buffer: usize,
     /// The maximum number of bytes that all buffered bodies of this node use together: 256 MiB.
     pub replay_budget: usize,
+    /// The maximum number of bytes of one request's body that are kept in a file, if memory does not take them: 0.
+    pub replay_spool: u64,
+    /// The folder of these files. The system's temporary folder by default.
+    pub spool_dir: PathBuf,
     /// The bounds of the replay cache: 65,536 entries and 64 MiB.
     pub replay_cache: replay_cache::Bounds,
     /// The longest head of a request or response, in bytes: 64 KiB.
@@ -52,7 +57,7 @@ pub struct EdgeConfig {
     /// TLS handshakes per second for one server name at this edge: 2,000.
     pub tls_handshakes_per_name: NonZeroU32,
     /// How long a client may send nothing while the edge waits for the request's body, until there is a
-    /// response: 60 s.
+    /// response: 60 s. A longer `idle_timeout` of the app extends it, and it does not apply to gRPC streams.
     pub body_timeout: Duration,
     /// How long a client may read nothing while data waits to be sent: 300 s.
     pub write_timeout: Duration,
@@ -114,6 +119,8 @@ impl EdgeConfig {
             region,
             replay_buffer: 1 << 20,
             replay_budget: 256 << 20,
+            replay_spool: 0,
+            spool_dir: std::env::temp_dir(),
             replay_cache: replay_cache::Bounds::default(),
             max_head: 64 << 10,
             max_fields: 100,

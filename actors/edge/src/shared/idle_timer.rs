@@ -28,6 +28,13 @@ impl IdleTimer {
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.limit)));
         timer.as_mut().poll(cx) == Poll::Ready(())
     }
+
+    /// Counts the limit from data that arrived `ago`. Has no effect if the limit has passed since then.
+    pub(crate) fn restart_from(&mut self, ago: Duration) {
+        if ago < self.limit {
+            self.timer = Some(Box::pin(sleep(self.limit - ago)));
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Chooses the Machine of a flow, with the same routing as for requests. A flow never waits for a Machine: without
 //! one, the datagram is dropped, and the client sends it again.
 
+use std::cell::Cell;
+use std::time::Instant;
+
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::code::ErrorCode;
@@ -15,6 +18,7 @@ use skein_routing::queue::{MachineFilter, QueueFull, ServiceKey};
 use skein_routing::replay::client_selection::ClientSelection;
 use skein_routing::routing::{AttemptTarget, EdgeResources, QueuePlace, Routing, RoutingInputs, Start, Step};
 
+use crate::proxy::demand::Demands;
 use crate::proxy::state::ProxyState;
 use crate::shared::estimates::SharedEstimates;
 
@@ -45,9 +49,13 @@ impl ChoiceLimiter {
     }
 }
 
-/// The shared state of the routing of flows: no queues, retries or starts.
+/// The shared state of the routing of flows: no queues or retries, and nothing waits for a start.
 #[derive(Debug)]
-struct NoWaiting;
+struct NoWaiting<'a> {
+    demands: Option<&'a Demands>,
+    /// Whether the flow would have waited for a start.
+    needs_start: Cell<bool>,
+}
 
 /// A value that does not exist, because nothing waits.
 #[derive(Debug)]
@@ -69,7 +77,7 @@ impl Start for Never {
     }
 }
 
-impl EdgeResources for NoWaiting {
+impl EdgeResources for NoWaiting<'_> {
     type Place = Never;
     type Start = Never;
 
@@ -77,7 +85,7 @@ impl EdgeResources for NoWaiting {
         false
     }
 
-    fn join(&self, _: ServiceKey, _: MachineFilter) -> Result<Never, QueueFull> {
+    fn join(&self, _: ServiceKey, _: MachineFilter, _: Instant) -> Result<Never, QueueFull> {
         Err(QueueFull)
     }
 
@@ -88,12 +96,18 @@ impl EdgeResources for NoWaiting {
     }
 
     fn can_start(&self) -> bool {
-        false
+        self.demands.is_some()
     }
 
-    fn request_start(&self, _: AppId, _: u16, _: StartTarget) {}
+    fn request_start(&self, app: AppId, port: u16, target: StartTarget) {
+        if let Some(demands) = self.demands {
+            demands.request_start(app, port, target);
+        }
+    }
 
-    fn await_start(&self, _: AppId, _: u16, _: StartTarget) -> Option<Never> {
+    fn await_start(&self, app: AppId, port: u16, target: StartTarget) -> Option<Never> {
+        self.needs_start.set(true);
+        self.request_start(app, port, target);
         None
     }
 }
@@ -113,13 +127,14 @@ pub(super) fn choose(
     let (port, selection) = (PublicPort::Udp(port), ClientSelection::default());
     // Flows are not replayed, so the mark of the replay cache has no effect.
     let replay_mark = 0;
-    let mut routing = Routing::<NoWaiting>::new(app, port, selection, replay_mark, now, state.timeouts());
+    let mut routing = Routing::<NoWaiting<'_>>::new(app, port, selection, replay_mark, now, state.timeouts());
+    let shared = NoWaiting { demands: state.demands.as_ref(), needs_start: Cell::new(false) };
     let inputs = RoutingInputs {
         snapshot,
         proximity: &*state.peers,
         regions: &state.regions,
         estimates: &flows.load(),
-        shared: &NoWaiting,
+        shared: &shared,
         node: state.config.node,
         is_draining: state.worker.is_draining(),
         now,
@@ -128,6 +143,7 @@ pub(super) fn choose(
     let chosen = match routing.next(&inputs, &mut Entropy::default()) {
         Step::Attempt(target) if is_full(&target, flows) => Err(ErrorCode::PR04),
         Step::Attempt(target) => Ok(target),
+        Step::Fail(_) if shared.needs_start.get() => Err(ErrorCode::PR01),
         Step::Fail(stop) => Err(stop.code),
         // A request could succeed later, but a flow does not wait.
         Step::Wait(_) | Step::ReadBody => Err(ErrorCode::PR01),

@@ -11,11 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_cluster::backhaul::enlarge_buffers;
 use skein_cluster::clock;
-use skein_model::id::RequestId;
-use skein_model::snapshot::{AppView, Snapshot};
+use skein_model::id::{MachineId, RequestId};
+use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity as _;
 use skein_model::udp::{Direction, FLOW_METHOD, FlowKey, MAX_PAYLOAD, ServiceDatagram};
-use skein_model::{AppId, MachineId, NodeNumber};
 use skein_routing::explain::{MAX_PATH, RequestOutcome, RequestRecord, bounded};
 use skein_routing::routing::AttemptTarget;
 use socket2::SockRef;
@@ -29,6 +28,7 @@ use crate::udp::UdpServices;
 use crate::udp::choice::{self, CHOICE_INTERVAL_MS, Choice, ChoiceLimiter};
 use crate::udp::counters::DropReason;
 use crate::udp::flows::{Flows, Limits};
+use crate::udp::load::FlowActivity;
 
 /// The maximum number of flows of one public address and port that no Machine has answered yet. Further ones replace
 /// the flow that was idle for longest.
@@ -46,10 +46,11 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The socket of a public address and port.
 pub(super) struct PublicSocket {
     socket: UdpSocket,
-    /// The flows to which a response was sent, for the task that owns the table of flows.
-    answered_flows_sender: mpsc::Sender<FlowKey>,
+    pub(super) bound: SocketAddr,
+    /// The flows to which a Machine has sent a datagram, for the task that owns the table of flows.
+    answered_flows_sender: mpsc::Sender<(FlowKey, MachineId)>,
     /// Locked by [`UdpServices::receive`] while it runs.
-    answered_flows: Mutex<mpsc::Receiver<FlowKey>>,
+    answered_flows: Mutex<mpsc::Receiver<(FlowKey, MachineId)>>,
     flow_count: AtomicUsize,
 }
 
@@ -59,6 +60,7 @@ impl PublicSocket {
         enlarge_buffers(&socket);
         let (answered_flows_sender, answered_flows) = mpsc::channel(MAX_QUEUED_ANSWERED_FLOWS);
         Ok(Self {
+            bound: socket.local_addr()?,
             socket: UdpSocket::from_std(socket)?,
             answered_flows_sender,
             answered_flows: Mutex::new(answered_flows),
@@ -72,7 +74,7 @@ impl PublicSocket {
     /// [`io::ErrorKind::WouldBlock`] if the socket has no room; others if the client can't be reached.
     pub(super) fn send(&self, response: &ServiceDatagram) -> io::Result<()> {
         // If the queue is full, the next response of the flow tries again.
-        let _queued = self.answered_flows_sender.try_send(response.flow);
+        let _queued = self.answered_flows_sender.try_send((response.flow, response.machine));
         SockRef::from(&self.socket).send_to(&response.payload, &response.flow.client.into()).map(drop)
     }
 
@@ -83,14 +85,25 @@ impl PublicSocket {
 
 /// The Machine of a flow.
 struct Assignment {
-    app: AppId,
-    machine: MachineId,
-    node: NodeNumber,
+    machine: Arc<MachineView>,
     /// The version of the snapshot in which the Machine could serve the flow.
     version: u64,
     chosen_ms: u64,
-    /// Counts the flow towards the Machine's load.
-    _in_flight: InFlight,
+    activity: FlowActivity,
+    /// Counts the flow towards the Machine's load, while its activity says so.
+    in_flight: Option<InFlight>,
+}
+
+impl Assignment {
+    fn new(machine: Arc<MachineView>, snapshot: &Snapshot, now_ms: u64) -> Self {
+        Self {
+            machine,
+            version: snapshot.version,
+            chosen_ms: now_ms,
+            activity: FlowActivity::default(),
+            in_flight: None,
+        }
+    }
 }
 
 impl UdpServices {
@@ -111,14 +124,17 @@ impl UdpServices {
             tokio::select! {
                 () = closing.cancelled() => return Ok(()),
                 ready = socket.socket.readable() => ready?,
-                _ = cleanup.tick() => {}
+                _ = cleanup.tick() => {
+                    let now_ms = self.state.now_ms();
+                    flows.values_mut().for_each(|assignment| self.update_load(assignment, now_ms));
+                }
             }
             let now_ms = self.state.now_ms();
             for _ in 0..BATCH {
                 let received = socket.socket.try_recv_from(&mut buffer);
                 // Mark the answered flows first, so that a flood of new flows ends none of them.
-                while let Ok(flow) = answered_flows.try_recv() {
-                    flows.record_response(&flow, now_ms);
+                while let Ok((flow, machine)) = answered_flows.try_recv() {
+                    self.on_response(&mut flows, flow, machine, now_ms);
                 }
                 match received {
                     Ok((length, client)) => {
@@ -148,19 +164,22 @@ impl UdpServices {
     ) {
         self.counters.count_received();
         let snapshot = self.state.reader.load();
+        let send_by = |assignment: &mut Assignment| {
+            assignment.activity.record_datagram(now_ms);
+            self.update_load(assignment, now_ms);
+            (assignment.machine.record.id, assignment.machine.node)
+        };
         let (mut before, mut current) = (None, None);
         if let Some(assignment) = flows.record_datagram(&flow, now_ms) {
-            before = Some(assignment.machine);
-            if self.is_current(assignment, &snapshot, flow, now_ms) {
-                current = Some((assignment.machine, assignment.node));
-            }
+            before = Some(assignment.machine.record.id);
+            current = self.is_current(assignment, &snapshot, flow, now_ms).then(|| send_by(assignment));
         }
         let target = current.or_else(|| {
             // Remove the flow first, so that it does not count towards the hard limit of its Machine.
             flows.remove(&flow);
-            let assignment = choices.choose(now_ms, || self.assign(&snapshot, flow, now_ms))?;
-            let target = (assignment.machine, assignment.node);
-            if before.is_some_and(|before| before != assignment.machine) {
+            let mut assignment = choices.choose(now_ms, || self.assign(&snapshot, flow, now_ms))?;
+            let target = send_by(&mut assignment);
+            if before.is_some_and(|before| before != target.0) {
                 self.counters.count_moved();
             }
             if flows.insert(flow, assignment, now_ms) {
@@ -177,6 +196,37 @@ impl UdpServices {
         }
     }
 
+    /// Records a datagram that a Machine has sent to a client. If the flow is not known, as after a restart of the node,
+    /// it begins at this Machine.
+    fn on_response(&self, flows: &mut Flows<Assignment>, flow: FlowKey, machine: MachineId, now_ms: u64) {
+        if flows.record_datagram(&flow, now_ms).is_none() {
+            let snapshot = self.state.reader.load();
+            let app = snapshot.registry.app_of_address(flow.public.ip());
+            let Some(machine) = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app)
+            else {
+                return;
+            };
+            flows.insert(flow, Assignment::new(Arc::clone(machine), &snapshot, now_ms), now_ms);
+        }
+        if let Some(assignment) = flows.record_response(&flow, now_ms) {
+            assignment.activity.record_response(now_ms);
+            self.update_load(assignment, now_ms);
+        }
+    }
+
+    /// Begins or ends counting a flow towards the load of its Machine.
+    fn update_load(&self, assignment: &mut Assignment, now_ms: u64) {
+        if !assignment.activity.counts(now_ms) {
+            assignment.in_flight = None;
+        } else if assignment.in_flight.is_none() {
+            let mut in_flight =
+                self.estimates.record_sent(&assignment.machine, &self.state.reader.load(), now_ms);
+            // Count the flow as answered at once. Otherwise its end would count as a client that gave up waiting.
+            in_flight.record_response(in_flight.estimate().own_requests(), now_ms);
+            assignment.in_flight = Some(in_flight);
+        }
+    }
+
     /// Whether a flow stays at its Machine.
     fn is_current(
         &self,
@@ -188,14 +238,14 @@ impl UdpServices {
         if now_ms < assignment.chosen_ms + CHOICE_INTERVAL_MS {
             return true;
         }
-        if self.state.peers.suspect(assignment.node) {
+        if self.state.peers.suspect(assignment.machine.node) {
             return false;
         }
         if assignment.version == snapshot.version {
             return true;
         }
-        let Assignment { app, machine, node, .. } = *assignment;
-        let target = (app, machine, node);
+        let MachineView { record, node, .. } = &*assignment.machine;
+        let target = (record.app, record.id, *node);
         let is_usable = choice::is_usable(&self.state, snapshot, target, flow.public.port(), &self.estimates);
         if is_usable {
             assignment.version = snapshot.version;
@@ -208,18 +258,7 @@ impl UdpServices {
         let app = snapshot.registry.app_of_address(flow.public.ip())?;
         let app = snapshot.apps.get(&app)?;
         let choice = choice::choose(&self.state, snapshot, app, flow.public.port(), &self.estimates);
-        let machine = self.record(app, flow, choice)?.machine;
-        let mut in_flight = self.estimates.record_sent(&machine, snapshot, now_ms);
-        // Count the flow as answered at once. Otherwise its end would count as a client that gave up waiting.
-        in_flight.record_response(in_flight.estimate().own_requests(), now_ms);
-        Some(Assignment {
-            app: app.app.id,
-            machine: machine.record.id,
-            node: machine.node,
-            version: snapshot.version,
-            chosen_ms: now_ms,
-            _in_flight: in_flight,
-        })
+        Some(Assignment::new(self.record(app, flow, choice)?.machine, snapshot, now_ms))
     }
 
     /// Records the choice for `skein explain`, and returns the chosen Machine.

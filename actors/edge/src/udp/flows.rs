@@ -93,6 +93,10 @@ impl<T> Flows<T> {
         }
     }
 
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.answered.iter_mut().chain(self.unanswered.iter_mut()).map(|(_, flow)| &mut flow.value)
+    }
+
     /// The number of flows.
     pub(crate) fn len(&self) -> usize {
         self.answered.len() + self.unanswered.len()

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use skein_model::AppId;
 use skein_routing::queue::{
@@ -40,15 +41,16 @@ impl Queue {
         self.len() > 0 && self.lock().has_waiting(service, &filter())
     }
 
-    /// Adds a request at the end of a queue.
+    /// Adds a request to its queue, behind those that arrived before it.
     pub(crate) fn join(
         self: &Arc<Self>,
         service: ServiceKey,
         filter: MachineFilter,
+        arrived_at: Instant,
     ) -> Result<QueueGuard, QueueFull> {
         let wake = Arc::new(Notify::new());
         let mut queues = self.lock();
-        let ticket = queues.join(service, filter, Arc::clone(&wake))?;
+        let ticket = queues.join(service, filter, arrived_at, Arc::clone(&wake))?;
         self.waiting.store(queues.len(), Ordering::Relaxed);
         drop(queues);
         Ok(QueueGuard { queue: Arc::clone(self), service, ticket, wake })

@@ -134,7 +134,8 @@ async fn responses_that_must_not_be_compressed_are_unchanged() {
         let response = fetch("GET", target).await;
         assert_eq!(response.header("content-encoding"), coding, "{target}");
         assert!(response.body.starts_with(b"the quick") && response.body.len() >= 1023, "{target}");
-        assert!(response.header("content-length").is_some() && !varies_by_encoding(&response), "{target}");
+        assert!(response.header("content-length").is_some(), "{target}");
+        assert_eq!(varies_by_encoding(&response), target == "/part", "{target}");
     }
     let response = fetch("HEAD", "/").await;
     assert_eq!(
@@ -336,4 +337,34 @@ async fn response_beyond_the_compression_limit_is_sent_uncompressed() {
     eventually("no compression is in progress", || cluster.nodes[0].edge.counts().compressions == 0).await;
     let response = send(edge, request_accepting("GET", "gzip")).await;
     assert_eq!(response.header("content-encoding"), Some("gzip"));
+}
+
+/// The app compares tags as text. Its tag is strong, so that the proxy weakens it, or weak by itself.
+#[tokio::test]
+async fn tag_of_a_compressed_response_works_in_preconditions() {
+    for own_tag in ["\"v1\"", "W/\"v1\""] {
+        let server = Server::with_handler(move |received| {
+            let mut response = match (received.header("if-match"), received.header("if-none-match")) {
+                (Some(tag), _) => text(if tag == own_tag { 200 } else { 412 }, received.body.clone()),
+                (None, Some(_)) => text(304, ""),
+                (None, None) => text_response("text/plain", 2000),
+            };
+            response.headers_mut().insert("etag", own_tag.parse().unwrap());
+            response
+        })
+        .await;
+        let (_cluster, edge) = cluster(1, &server, HTTP).await;
+        let stored = send(edge, request_accepting("GET", "gzip")).await;
+        let send_with = async |method, condition: &'static str, tag: &str| {
+            let mut conditional = request_accepting(method, "gzip").map(|_| crate::backend::full("new"));
+            conditional.headers_mut().insert(condition, tag.parse().unwrap());
+            send(edge, conditional).await
+        };
+        let tag = stored.header("etag").unwrap();
+        let fresh = send_with("GET", "if-none-match", tag).await;
+        assert_eq!((fresh.status, fresh.header("etag"), varies_by_encoding(&fresh)), (304, Some(tag), true));
+        let written = send_with("PUT", "if-match", tag).await;
+        assert_eq!((written.status, written.text()), (200, "new"), "{own_tag}");
+        assert_eq!(send_with("PUT", "if-match", "W/\"v0\"").await.status, 412, "{own_tag}");
+    }
 }

@@ -22,14 +22,14 @@ use crate::http2::{connect, request};
 use crate::streaming::channel_body;
 use crate::trailers::{trailers, with_trailers};
 
-const H2C: &str = r#"{"internal_port":8080,"concurrency":{"type":"requests"},
+pub const H2C: &str = r#"{"internal_port":8080,"concurrency":{"type":"requests"},
     "ports":[{"port":80,"handlers":["http"],"http_options":{"h2_backend":true}}]}"#;
 
 type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// An HTTP/2 server that counts its connections.
-struct Http2Server {
-    address: SocketAddr,
+pub struct Http2Server {
+    pub address: SocketAddr,
     connections: Arc<AtomicUsize>,
     _tasks: JoinSet<()>,
 }
@@ -52,7 +52,7 @@ impl Http2Server {
         Self { address, connections, _tasks: tasks }
     }
 
-    async fn with_handler(
+    pub async fn with_handler(
         answer: impl Fn(Request<Incoming>) -> BoxFuture<Response<Body>> + Send + Sync + 'static,
     ) -> Self {
         let answer = Arc::new(answer);
@@ -74,7 +74,7 @@ impl Http2Server {
 
     /// A server built on the `h2` crate directly. `serve` receives the number of the connection,
     /// the number of the request, and the response handle; it returns whether to send GOAWAY.
-    async fn with_h2_responses(
+    pub async fn with_h2_responses(
         serve: impl Fn(usize, usize, h2::server::SendResponse<Bytes>) -> bool + Send + Sync + 'static,
     ) -> Self {
         let serve = Arc::new(serve);
@@ -109,7 +109,7 @@ async fn cluster(node: usize, address: SocketAddr) -> (TestCluster, SocketAddr) 
     (cluster, edge)
 }
 
-fn grpc(body: Body) -> Request<Body> {
+pub fn grpc(body: Body) -> Request<Body> {
     let mut request = request("POST", "/hello.Hello/Say", "").map(|_| body);
     request.headers_mut().insert("content-type", "application/grpc+proto".parse().unwrap());
     request.headers_mut().insert("te", "trailers".parse().unwrap());

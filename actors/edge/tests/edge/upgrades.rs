@@ -178,31 +178,37 @@ async fn upgrade_request_is_replayed() {
     }
 }
 
-/// The Machine has already switched the protocol, so the replay instruction in its 101 response is
-/// ignored.
+/// Published apps send a WebSocket to another Machine with a bare 101, which need not be a valid handshake.
 #[tokio::test]
-async fn replay_instruction_in_a_101_response_is_removed_and_ignored() {
-    for node in [0, 1] {
-        let server = Server::with_connections(|mut stream, _| {
+async fn replay_instruction_in_a_101_response_is_followed() {
+    for (node, handshake) in [(0, ""), (1, ""), (0, "connection: upgrade\r\nupgrade: websocket\r\n")] {
+        let first = Server::with_connections(move |mut stream, _| {
             Box::pin(async move {
                 read_head(&mut stream).await.unwrap();
-                let headers = "upgrade: websocket\r\nfly-replay: region=nrt\r\nfly-replay-cache: /*\r\ncontent-type: \
-                            application/vnd.fly.replay+json\r\n";
-                let answer = UPGRADE_RESPONSE.replace("upgrade: websocket\r\n", headers);
-                stream.write_all(&[answer.as_bytes(), FIRST_FRAME].concat()).await.unwrap();
-                let (mut reader, mut writer) = stream.split();
-                tokio::io::copy(&mut reader, &mut writer).await.unwrap();
+                let answer = format!(
+                    "HTTP/1.1 101 Switching Protocols\r\n{handshake}fly-replay: region=nrt\r\n\r\nlost"
+                );
+                stream.write_all(answer.as_bytes()).await.unwrap();
             })
         })
         .await;
-        let (_cluster, edge, _) = cluster(&["iad", "lhr"], node, server.address, HTTP).await;
-        let mut client = TcpStream::connect(edge).await.unwrap();
-        client.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
-        let head = read_head(&mut client).await.unwrap();
-        assert!(head.starts_with("HTTP/1.1 101 ") && !head.contains("fly-replay"), "node {node}: {head}");
-        expect_bytes(&mut client, FIRST_FRAME).await;
+        let second = echo().await;
+        let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
+        let app = cluster.app("hello");
+        let source = cluster.machine(node, app, first.address, HTTP);
+        cluster.machine(2, app, second.address, HTTP);
+        cluster.publish();
+        let mut client = open_upgraded(cluster.map_shared(node, 80).await).await;
         client.write_all(b"and on").await.unwrap();
         expect_bytes(&mut client, b"and on").await;
+        let mut client = TcpStream::connect(cluster.map_shared(1 - node, 80).await).await.unwrap();
+        let via_other_edge =
+            UPGRADE_REQUEST.replace("host: ", &format!("fly-force-instance-id: {source}\r\nhost: "));
+        client.write_all(via_other_edge.as_bytes()).await.unwrap();
+        assert!(read_head(&mut client).await.unwrap().contains("sec-websocket-accept"));
+        expect_bytes(&mut client, FIRST_FRAME).await;
+        assert_eq!(first.connections(), 2);
+        eventually("the slots of the first Machine are free", || cluster.in_flight(source) == 0).await;
     }
 }
 

@@ -51,6 +51,8 @@ struct Activity {
     busy: bool,
     /// The time since which it has accepted no request and had none in flight.
     quiet_since: Instant,
+    /// The number of datagrams of its UDP services, and when it last changed.
+    datagrams: (u32, Option<Instant>),
 }
 
 #[derive(Debug, Default)]
@@ -129,7 +131,9 @@ impl LocalAutostop {
         let is_interval_over = |since: Instant| now.saturating_duration_since(since) >= self.interval;
         let activity = self.with(|tracker| tracker.observe(local, now));
         MachineActivity {
-            in_flight: in_flight(local),
+            // The node does not know when a client of a UDP service has finished.
+            in_flight: in_flight(local)
+                + u32::from(activity.datagrams.1.is_some_and(|last| !is_interval_over(last))),
             settled: is_interval_over(local.since),
             quiet: is_interval_over(activity.quiet_since),
         }
@@ -158,7 +162,12 @@ impl ActivityTracker {
     fn observe(&mut self, local: &LocalMachine, now: Instant) -> Activity {
         let taken = local.slots.iter().fold(0, |sum: u32, slots| sum.wrapping_add(slots.total_acquired()));
         let busy = in_flight(local) > 0;
-        let fresh = Activity { taken, busy, quiet_since: now };
+        let udp_slots =
+            local.slots.iter().zip(&local.config.services).filter(|(_, service)| service.is_udp());
+        let datagrams = udp_slots.fold(0, |sum: u32, (slots, _)| sum.wrapping_add(slots.total_acquired()));
+        let before = self.machines.get(&local.id).map_or((0, None), |activity| activity.datagrams);
+        let datagrams = if before.0 == datagrams { before } else { (datagrams, Some(now)) };
+        let fresh = Activity { taken, busy, quiet_since: now, datagrams };
         let activity = self.machines.entry(local.id).or_insert(fresh);
         // A request that was in flight at the last observation may have ended just now.
         if activity.taken != taken || activity.busy || busy {

@@ -49,7 +49,7 @@ impl Plan {
             None if image == "skein/hello" || image == "flyio/hellofly" => {
                 (Program::Own, vec!["hello".to_owned()])
             }
-            None if image == "skein/command" || image.is_empty() => {
+            None if image == skein_model::machine::COMMAND_IMAGE || image.is_empty() => {
                 return Err(MachineError::Invalid(
                     "there is no command to run; give one after -- (init.exec in the API), or the image skein/hello"
                         .into(),

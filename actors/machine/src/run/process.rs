@@ -9,7 +9,7 @@ use std::sync::Arc;
 use skein_cluster::entropy::Entropy;
 use skein_cluster::{NamespaceSockets, OwnAddresses, Upstream};
 use skein_model::isolation::Isolation;
-use skein_model::machine::MachineConfig;
+use skein_model::machine::{COMMAND_IMAGE, DEPLOYMENT_KEY, MachineConfig};
 use skein_model::{NodeNumber, sixpn};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -275,6 +275,17 @@ fn stand_in_ip(node: NodeNumber) -> Ipv6Addr {
     Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, high, low)
 }
 
+/// The image of a Machine. A command gets the tag of the platform's builds, from which apps take the id of their
+/// deploy: Elixir nodes have it in their names.
+fn image_reference(stored: &StoredMachine) -> String {
+    let MachineConfig { image, metadata, .. } = &*stored.config;
+    if image != COMMAND_IMAGE {
+        return image.clone();
+    }
+    let deployment = metadata.get(DEPLOYMENT_KEY).cloned().unwrap_or_else(|| stored.version.to_string());
+    format!("{image}:deployment-{deployment}")
+}
+
 /// The [environment variables of the platform](https://fly.io/docs/machines/runtime-environment/).
 fn platform_variables(shared: &MachineHost, stored: &StoredMachine) -> Vec<(&'static str, String)> {
     let config = &stored.config;
@@ -289,7 +300,7 @@ fn platform_variables(shared: &MachineHost, stored: &StoredMachine) -> Vec<(&'st
         ("FLY_REGION", shared.config.region.to_string()),
         ("FLY_PUBLIC_IP", public_ip.to_string()),
         ("FLY_PRIVATE_IP", address.to_string()),
-        ("FLY_IMAGE_REF", config.image.clone()),
+        ("FLY_IMAGE_REF", image_reference(stored)),
         ("FLY_MACHINE_VERSION", stored.version.to_string()),
         ("FLY_PROCESS_GROUP", config.process_group().to_string()),
         ("FLY_VM_MEMORY_MB", memory.to_string()),

@@ -222,7 +222,7 @@ async fn process_has_its_identity_and_its_own_ports_in_the_environment() {
             ("FLY_ALLOC_ID=", id.to_string()),
             ("FLY_REGION=", "iad".to_owned()),
             ("FLY_PRIVATE_IP=", machine.private_ip.clone()),
-            ("FLY_IMAGE_REF=", "skein/command".to_owned()),
+            ("FLY_IMAGE_REF=", format!("skein/command:deployment-{}", machine.instance_id)),
             ("FLY_MACHINE_VERSION=", machine.instance_id.to_string()),
             ("FLY_PROCESS_GROUP=", "app".to_owned()),
             ("FLY_VM_MEMORY_MB=", "256".to_owned()),

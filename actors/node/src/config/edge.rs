@@ -1,6 +1,6 @@
 //! Table `edge` of `node.toml`: limits of the proxy. `docs/http.md` lists the keys.
 
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -75,6 +75,9 @@ pub struct EdgeLimits {
     /// [`EdgeConfig::replay_budget`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_budget_bytes: Option<NonZeroU32>,
+    /// [`EdgeConfig::replay_spool`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replay_spool_bytes: Option<NonZeroU64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_cache_max: Option<NonZeroU32>,
     /// The maximum memory of the replay cache, in bytes.
@@ -113,7 +116,7 @@ impl EdgeLimits {
         config
     }
 
-    /// The limits of `config`, with every key set.
+    /// The limits of `config`, with every key set that has a value.
     pub fn of(config: &EdgeConfig) -> Self {
         let mut limits = Self::default();
         limits.sync_with(&mut config.clone());
@@ -146,6 +149,8 @@ impl EdgeLimits {
         for (limit, field) in sizes {
             sync_limit(limit, field, |limit| limit.get() as usize, |field| u32::try_from(field).ok());
         }
+        config.replay_spool = self.replay_spool_bytes.map_or(config.replay_spool, NonZeroU64::get);
+        self.replay_spool_bytes = NonZeroU64::new(config.replay_spool);
         let times = [
             (&mut self.keep_alive_ms, &mut config.keep_alive),
             (&mut self.head_timeout_ms, &mut config.head_timeout),
@@ -302,6 +307,12 @@ mod tests {
                 row.unwrap_or_else(|| panic!("{key} is not in the table")).split(' ').next().unwrap();
             assert_eq!(number.replace(',', "").parse(), Ok(default), "{key}");
         }
+        let spooling =
+            load("region = \"iad\"\ndata_dir = \"/x\"\n[edge]\nreplay_spool_bytes = 5_000_000_000");
+        assert_eq!(
+            (spooling.unwrap().edge.apply(new()).replay_spool, new().replay_spool),
+            (5_000_000_000, 0)
+        );
         let unchanged = EdgeLimits::default().apply(new());
         assert_eq!(format!("{unchanged:?}"), format!("{:?}", new()));
         let wrong = |table: &str| {

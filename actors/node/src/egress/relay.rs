@@ -1,30 +1,32 @@
 //! Connections of Machines that leave from the addresses of another node. Both ends of the backhaul stream are here.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::backhaul::{FrameSender, FrameStream, raw_stream};
+use skein_cluster::backhaul::{FrameSender, FrameStream, OpenError, raw_stream};
 use skein_cluster::registry::Registry as _;
 use skein_model::code::ErrorCode;
 use skein_model::facts::{AddressPair, EgressPair};
 use skein_model::policy::Transport;
-use skein_model::wire::{Frame, Outbound, RefuseReason, Refused};
+use skein_model::wire::{Frame, Outbound, OutboundDatagrams, RefuseReason, Refused};
 use skein_model::{MachineId, NodeNumber, codec};
 use skein_splice::splice;
-use tokio::net::UdpSocket;
+use skein_wireguard::UdpFlow;
 
 use super::{Egress, OutsideConnection};
+use crate::outside_address;
+use crate::udp_flows::connected;
+use crate::udp_flows::nat::Owner;
+use crate::udp_flows::relayed::{self, Framing, RelayedFlow};
 
 /// The timeout for a stream to the other node.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait until this node knows that a Machine has one of its pairs.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A UDP flow ends after this time without a datagram. It is longer than that of the Machine's node, which ends first.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
-/// The largest payload of a UDP datagram, in bytes.
-const MAX_DATAGRAM: usize = 65_507;
+/// The format level from which nodes know `Open::Datagrams`.
+const DATAGRAMS_LEVEL: u32 = 3;
 
 impl Egress {
     /// Connects a Machine of this node from a pair of another node.
@@ -35,57 +37,54 @@ impl Egress {
         to: SocketAddr,
     ) -> io::Result<OutsideConnection> {
         let connection = Outbound { machine, transport: Transport::Tcp, to };
-        let (stream, source) = self.open_stream(pair, connection).await?;
+        let (stream, source) =
+            answered(self.backhaul.open_outbound(pair.node, connection, OPEN_TIMEOUT).await).await?;
+        let source = codec::decode(&source).map_err(io::Error::other)?;
         let (sender, receiver) = stream.split();
         Ok(OutsideConnection { source, stream: Box::new(raw_stream(sender, receiver)) })
     }
 
-    /// As [`Self::connect_remote`], by UDP. The returned socket is connected to one of this node, whose datagrams the
-    /// backhaul carries.
-    pub(super) async fn open_remote_udp(
+    /// Opens a UDP flow of a Machine of this node that leaves from `node`.
+    pub(crate) async fn open_remote_udp(
         &self,
-        machine: MachineId,
-        pair: &EgressPair,
-        to: SocketAddr,
-    ) -> io::Result<UdpSocket> {
-        let connection = Outbound { machine, transport: Transport::Udp, to };
-        let (stream, _) = self.open_stream(pair, connection).await?;
-        let any = (Ipv4Addr::LOCALHOST, 0);
-        let (near, far) = (UdpSocket::bind(any).await?, UdpSocket::bind(any).await?);
-        near.connect(far.local_addr()?).await?;
-        far.connect(near.local_addr()?).await?;
-        let shutdown = self.tasks.shutdown_token().clone();
-        self.tasks.spawn(async move {
-            if let Some(Err(error)) = shutdown.run_until_cancelled(relay_datagrams(stream, &far)).await {
-                tracing::debug!(%machine, %to, %error, "a UDP flow through another node ended");
-            }
-        });
-        Ok(near)
+        node: NodeNumber,
+        flow: OutboundDatagrams,
+    ) -> io::Result<Box<dyn UdpFlow>> {
+        let (opened, framing) = if self.registry.state().level() >= DATAGRAMS_LEVEL {
+            (self.backhaul.open_datagrams(node, flow, OPEN_TIMEOUT).await, Framing::Events)
+        } else if flow.is_service {
+            return Err(io::ErrorKind::Unsupported.into());
+        } else {
+            let connection = Outbound { machine: flow.machine, transport: Transport::Udp, to: flow.to };
+            (self.backhaul.open_outbound(node, connection, OPEN_TIMEOUT).await, Framing::Payloads)
+        };
+        Ok(Box::new(RelayedFlow(answered(opened).await?.0, framing)))
     }
 
-    /// Has the node of the pair open a connection. Returns the stream to it, and the source address.
-    async fn open_stream(
+    /// Opens a UDP flow for a Machine of the node `peer` from the Machine's pair.
+    pub(crate) async fn open_udp_for(
         &self,
-        pair: &EgressPair,
-        connection: Outbound,
-    ) -> io::Result<(FrameStream, SocketAddr)> {
-        let unreachable = |reason: String| {
-            let (Outbound { machine, to, .. }, node) = (connection, pair.node);
-            tracing::debug!(%machine, %to, %node, reason, "the node of a Machine's egress address opened no connection");
-            io::Error::new(io::ErrorKind::HostUnreachable, reason)
+        peer: NodeNumber,
+        flow: OutboundDatagrams,
+    ) -> io::Result<Box<dyn UdpFlow>> {
+        let pair = self.own_pair(peer, flow.machine).await.ok_or(io::ErrorKind::PermissionDenied)?;
+        self.open_udp_here(Some(pair), (Owner::Remote(flow.machine), flow.from), flow.to)
+    }
+
+    /// Answers the opening of a stream with `Open::Datagrams`, and carries its flow until it ends.
+    pub(crate) async fn serve_udp(
+        mut stream: FrameStream,
+        outer: io::Result<Box<dyn UdpFlow>>,
+    ) -> io::Result<()> {
+        let outer = match outer {
+            Ok(outer) => outer,
+            Err(error) => {
+                refuse(stream.send, reason(&error)).await;
+                return Err(error);
+            }
         };
-        let stream = self.backhaul.open_outbound(pair.node, connection, OPEN_TIMEOUT).await;
-        let mut stream = stream.map_err(|error| unreachable(error.to_string()))?;
-        match stream.recv.next().await.map_err(|error| unreachable(error.to_string()))? {
-            Some(Frame::Answer(Ok(source))) => {
-                let source = codec::decode(&source).map_err(|error| unreachable(error.to_string()))?;
-                Ok((stream, source))
-            }
-            Some(Frame::Refused(Refused { reason: RefuseReason::Connect(ErrorCode::PC01), .. })) => {
-                Err(io::ErrorKind::ConnectionRefused.into())
-            }
-            answer => Err(unreachable(format!("{answer:?}"))),
-        }
+        stream.send.send(Frame::Answer(Ok(Bytes::new()))).await.map_err(io::Error::other)?;
+        relayed::carry(stream, outer, Framing::Events).await
     }
 
     /// Opens a connection for a Machine of the node `peer`, and carries it until it ends.
@@ -117,6 +116,19 @@ impl Egress {
     }
 }
 
+/// Waits until the other node has opened the connection or flow. Returns the stream and the content of the answer.
+async fn answered(opened: Result<FrameStream, OpenError>) -> io::Result<(FrameStream, Bytes)> {
+    let unreachable = |reason: String| io::Error::new(io::ErrorKind::HostUnreachable, reason);
+    let mut stream = opened.map_err(|error| unreachable(error.to_string()))?;
+    match stream.recv.next().await.map_err(|error| unreachable(error.to_string()))? {
+        Some(Frame::Answer(Ok(answer))) => Ok((stream, answer)),
+        Some(Frame::Refused(Refused { reason: RefuseReason::Connect(ErrorCode::PC01), .. })) => {
+            Err(io::ErrorKind::ConnectionRefused.into())
+        }
+        answer => Err(unreachable(format!("the other node answered {answer:?}"))),
+    }
+}
+
 async fn carry_tcp(
     egress: &Egress,
     pair: AddressPair,
@@ -136,47 +148,28 @@ async fn carry_tcp(
     splice(raw_stream(sender, receiver), outside).await
 }
 
+/// Carries a flow below format level 3. Its opening does not name the Machine's socket, so it gets a port of its own.
 async fn carry_udp(
     egress: &Egress,
     pair: AddressPair,
     to: SocketAddr,
     mut stream: FrameStream,
 ) -> io::Result<()> {
-    let socket = match egress.open_udp_here(Some(pair), to).await {
-        Ok(socket) => socket,
+    let opening = async {
+        let to = outside_address::check(to)?;
+        connected::open(egress.source(Some(pair), to.ip())?, to).await
+    };
+    let outer = match opening.await {
+        Ok(outer) => outer,
         Err(error) => {
             refuse(stream.send, reason(&error)).await;
             return Ok(());
         }
     };
-    let answer = Frame::Answer(Ok(codec::encode(&socket.local_addr()?).into()));
-    stream.send.send(answer).await.map_err(io::Error::other)?;
-    relay_datagrams(stream, &socket).await
-}
-
-/// Carries datagrams between a stream and a socket until neither has sent one for [`IDLE_TIMEOUT`].
-async fn relay_datagrams(mut stream: FrameStream, socket: &UdpSocket) -> io::Result<()> {
-    loop {
-        tokio::select! {
-            frame = stream.recv.next() => match frame.map_err(io::Error::other)? {
-                Some(Frame::Data(payload)) => drop(socket.send(&payload).await?),
-                Some(_) | None => return Ok(()),
-            },
-            ready = socket.readable() => {
-                ready?;
-                let mut payload = Vec::with_capacity(MAX_DATAGRAM);
-                match socket.try_recv_buf(&mut payload) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                    received => {
-                        received?;
-                        let payload = Bytes::copy_from_slice(&payload);
-                        stream.send.send(Frame::Data(payload)).await.map_err(io::Error::other)?;
-                    }
-                }
-            }
-            () = tokio::time::sleep(IDLE_TIMEOUT) => return Ok(()),
-        }
-    }
+    // No release uses the port of this answer.
+    let source = SocketAddr::new(pair.source_for(to.ip()), 0);
+    stream.send.send(Frame::Answer(Ok(codec::encode(&source).into()))).await.map_err(io::Error::other)?;
+    relayed::carry(stream, outer, Framing::Payloads).await
 }
 
 async fn refuse(mut sender: FrameSender, reason: RefuseReason) {

@@ -173,6 +173,12 @@ pub(super) async fn serve(
         bootstrap::write_first_entries(registry, identity, config, backhaul.local_addr()).await?;
     }
     bootstrap::remove_marker(data_dir)?;
+    crate::operator_token::report_if_lost(data_dir, node.number);
+    let (token_registry, dir) = (registry.clone(), data_dir.clone());
+    supervised_task::add(root, "operator token", move |cancel| {
+        Box::pin(crate::operator_token::run(token_registry.clone(), dir.clone(), cancel))
+    })
+    .await?;
     serve_api(listeners.api, router, tasks)?;
 
     let api = format!("http://{}", node.record.borrow().api);

@@ -34,6 +34,7 @@ use crate::private::PrivateNetwork;
 use crate::socks::SocksSecrets;
 use crate::stall::Stall;
 use crate::trusted_roots::TrustedRoots;
+use crate::udp_flows::nat::Nat;
 use crate::{autostop, dns, secrets};
 
 /// The services of the node. No client and no other node can reach them yet.
@@ -72,7 +73,7 @@ impl Services {
             backhaul: backhaul.clone(),
             pool: config.egress_addresses.pairs().into(),
             isolation,
-            tasks: tasks.clone(),
+            nat: Nat::new(tasks.clone()),
         };
         egress.check_pool();
         let outside = OutsideConnector {
@@ -85,6 +86,7 @@ impl Services {
             local: local_reader.clone(),
             tasks: tasks.clone(),
             servers: Arc::default(),
+            has_public_ports: config.public_bind.is_some(),
         };
         let api_sockets = MachineApiSockets {
             roots: TrustedRoots::new(data_dir.join("api")),
@@ -154,6 +156,7 @@ impl Services {
                 tickets: Some(TicketSecret::from_bytes(identity.data_key().derive("skein TLS tickets"))),
                 certificates: Some(certificates),
                 hold_clients: true,
+                spool_dir: config.data_dir.clone(),
                 machine_network: Some(Arc::new(MachineDatagrams(private.router.clone()))),
                 ..config.edge.apply(EdgeConfig::new(number, name.clone(), *region))
             },

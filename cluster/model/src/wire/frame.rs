@@ -26,6 +26,7 @@ pub enum Frame {
     /// The first frame of a stream.
     Open(Open),
     RequestHead(RequestHead),
+    /// From format level 3 on, heads of interim responses may precede that of the final one.
     ResponseHead(ResponseHead),
     /// Bytes of a body.
     Data(Bytes),

@@ -31,6 +31,21 @@ pub enum Open {
     /// A terminal in a Machine of the receiving node, for a client of the sending node's API. The response is an
     /// `Answer` with a `Result<(), TerminalRefusal>`. After `Ok`, the rest of the stream is raw bytes.
     Terminal(Box<OpenTerminal>),
+    /// From format level 3 on, a UDP flow from a Machine to another computer. The response is `Refused`, or an empty
+    /// `Answer`. Then each datagram is one `Data`. Those for the Machine begin with two bytes: their sender's port, or 0
+    /// for the port of the flow. A later `Refused` is an ICMP error, after which the flow goes on.
+    Datagrams(Box<OutboundDatagrams>),
+}
+
+/// A UDP flow from a Machine to another computer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutboundDatagrams {
+    pub machine: MachineId,
+    /// The address of the Machine's socket.
+    pub from: SocketAddr,
+    pub to: SocketAddr,
+    /// Whether the flow leaves from the app's public address, and not from the Machine's static egress address.
+    pub is_service: bool,
 }
 
 /// A connection from a Machine to another computer.

@@ -140,7 +140,7 @@ fn traffic_starts_a_machine_unless_autostart_is_off() {
     };
     assert_eq!(autostart_of(""), (true, false, true));
     assert_eq!(autostart_of(r#","autostart":false"#), (false, false, false));
-    assert_eq!(autostart_of(r#","autostart":true,"protocol":"udp""#), (false, false, false));
+    assert_eq!(autostart_of(r#","autostart":true,"protocol":"udp""#), (false, false, true));
 }
 
 fn stopped_machine(id: u64, suspended: bool, start_ms: u32) -> StoppedMachine {
@@ -505,7 +505,7 @@ fn decide_after_refusals(
         [refusals(stopped, TemporaryRefusal::Stopped), refusals(unready, TemporaryRefusal::Unready)].concat();
     let refused: Vec<_> = refusers_available_soon.iter().map(|(machine, _)| *machine).collect();
     let request = WakeRequest {
-        port: 80,
+        port: 80.into(),
         constraint,
         refusers_available_soon: &refusers_available_soon,
         all_refusers: &refused,

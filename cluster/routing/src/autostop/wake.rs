@@ -10,6 +10,7 @@ use std::time::Duration;
 use skein_model::id::{MachineId, NodeNumber};
 use skein_model::machine::MachineState;
 use skein_model::region::{RegionCode, Regions};
+use skein_model::service::PublicPort;
 use skein_model::snapshot::{MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 use skein_model::wire::RefuseReason;
@@ -106,8 +107,7 @@ impl TemporaryRefusal {
 /// A request, and the refusals that it has met so far.
 #[derive(Debug, Clone, Copy)]
 pub struct WakeRequest<'a> {
-    /// The public port.
-    pub port: u16,
+    pub port: PublicPort,
     /// What the request asks for, and what it excludes.
     pub constraint: &'a Constraint,
     /// Machines that refused the request and may be able to serve soon. Gossip may not have reported their
@@ -236,7 +236,7 @@ pub fn decide_start(
     let mut order: Vec<(RegionCode, RegionState<'_>)> = region_states.into_iter().collect();
     order.sort_by_key(|(region, state)| (state.rank, state.rtt, *region));
     for (region, state) in &order {
-        let target = || start_target(*region, state, request.constraint);
+        let target = || start_target(*region, state, request);
         if state.running.is_empty() {
             let shortest_start = |machines: &[&MachineView]| {
                 machines.iter().map(|machine| start_duration_ms(machine.record.start_ms)).min()
@@ -281,9 +281,12 @@ pub fn decide_start(
 }
 
 /// Returns what to start in a region. The node that decides for the region starts no Machine while a running one has
-/// room. If the request cannot use the running Machines, the target is therefore a certain Machine.
-fn start_target(region: RegionCode, state: &RegionState<'_>, constraint: &Constraint) -> StartTarget {
-    let names_machine = constraint.machine.is_some() || (state.tried && state.running.is_empty());
+/// room. If the request cannot use the running Machines, the target is therefore a certain Machine. So it is for
+/// datagrams, whose load that node does not know.
+fn start_target(region: RegionCode, state: &RegionState<'_>, request: WakeRequest<'_>) -> StartTarget {
+    let names_machine = request.constraint.machine.is_some()
+        || matches!(request.port, PublicPort::Udp(_))
+        || (state.tried && state.running.is_empty());
     let quickest = state.stopped.iter().chain(&state.starting_up).min_by_key(|machine| {
         let suspended = machine.record.state == MachineState::Suspended;
         (!suspended, start_duration_ms(machine.record.start_ms), machine.record.id)

@@ -157,7 +157,7 @@ impl<S: EdgeResources> Routing<S> {
             return StartDecision::Nothing;
         }
         let request = WakeRequest {
-            port: self.arrival.port.number(),
+            port: self.arrival.port,
             constraint: &self.route.constraint,
             refusers_available_soon: &self.refusals.available_soon,
             all_refusers: &self.refusals.machines,

@@ -46,7 +46,7 @@ impl<S: EdgeResources> Routing<S> {
         Choice::Wait(Wait::Turn { until, or_snapshot_change: self.waiting.start.is_some() })
     }
 
-    /// Keeps the request's position in the queue, or adds the request at the end.
+    /// Keeps the request's position in the queue, or adds the request.
     fn enter_queue(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), QueueFull> {
         let (filter, now) = (self.machine_filter(), inputs.now);
         if let Some(queued) = &mut self.waiting.queued {
@@ -54,7 +54,7 @@ impl<S: EdgeResources> Routing<S> {
             queued.place.keep_waiting(filter);
             return Ok(());
         }
-        let place = inputs.shared.join(self.service(), filter)?;
+        let place = inputs.shared.join(self.service(), filter, self.arrival.began_at)?;
         let max_wait = if self.has_preferred_machine() {
             self.arrival.timeouts.queue.min(PREFERRED_START)
         } else {

@@ -207,6 +207,8 @@ impl<S: EdgeResources> Routing<S> {
                 return self.ended = Some(RoutingError::new(Cause::NotReplayed, ErrorCode::PU02));
             }
         };
+        // A large upload may have used up the time.
+        self.deadline = self.deadline.max(inputs.now + MIN_TIME);
         let mut rewrite =
             RequestRewrite::replayed(self.replay.count, &accepted.replay, accepted.form, src, headers);
         if accepted.refused.is_none() {

@@ -54,8 +54,13 @@ pub trait EdgeResources {
     /// Whether requests with the same `filter` are waiting, so that a new request must wait behind them.
     fn has_waiting(&self, service: ServiceKey, filter: impl FnOnce() -> MachineFilter) -> bool;
 
-    /// Adds a request at the end of a queue.
-    fn join(&self, service: ServiceKey, filter: MachineFilter) -> Result<Self::Place, QueueFull>;
+    /// Adds a request to a queue, behind those that arrived before it.
+    fn join(
+        &self,
+        service: ServiceKey,
+        filter: MachineFilter,
+        arrived_at: Instant,
+    ) -> Result<Self::Place, QueueFull>;
 
     /// Counts a request towards an app's retry budget.
     fn count_request(&self, app: AppId, now_ms: u64);

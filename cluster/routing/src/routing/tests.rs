@@ -58,7 +58,7 @@ impl EdgeResources for Edge {
     fn has_waiting(&self, _: ServiceKey, _: impl FnOnce() -> MachineFilter) -> bool {
         false
     }
-    fn join(&self, _: ServiceKey, _: MachineFilter) -> Result<OnlyRequest, QueueFull> {
+    fn join(&self, _: ServiceKey, _: MachineFilter, _: Instant) -> Result<OnlyRequest, QueueFull> {
         Ok(OnlyRequest)
     }
     fn count_request(&self, _: AppId, now_ms: u64) {

@@ -97,12 +97,13 @@ fn long_text_response_is_compressed_with_vary_header() {
 fn response_that_cannot_be_compressed_is_unchanged() {
     let text = ("content-type", "text/plain");
     for (method, status, head, length) in [
-        (Method::HEAD, 200, vec![text], None),
+        (Method::HEAD, 200, vec![text, ("content-length", "1023")], Some(0)),
         (Method::GET, 200, vec![text], Some(1023)),
         (Method::GET, 204, vec![text], None),
-        (Method::GET, 304, vec![text], None),
-        (Method::GET, 206, vec![text], None),
-        (Method::GET, 200, vec![text, ("content-range", "bytes 0-9/20")], None),
+        (Method::POST, 205, vec![text], None),
+        (Method::GET, 304, vec![("content-type", "image/png"), ("etag", "\"1\"")], Some(0)),
+        (Method::GET, 304, vec![("cache-control", "no-transform"), ("etag", "\"1\"")], Some(0)),
+        (Method::GET, 206, vec![text, ("content-range", "bytes 0-9/20")], Some(10)),
         (Method::GET, 200, vec![text, ("content-encoding", "gzip")], None),
         (Method::GET, 200, vec![text, ("content-encoding", "identity")], None),
         (Method::GET, 200, vec![text, ("cache-control", "private, No-Transform")], None),
@@ -119,6 +120,39 @@ fn response_that_cannot_be_compressed_is_unchanged() {
         let mut edited = map(&head);
         assert_eq!(negotiated(&method, status, &mut edited, length), None, "{method} {status} {head:?}");
         assert_eq!(edited, map(&head));
+    }
+}
+
+#[test]
+fn head_and_range_responses_vary_like_the_whole_response_but_are_not_compressed() {
+    for (method, status, length) in [
+        (Method::HEAD, 200, ("content-length", "2000")),
+        (Method::GET, 206, ("content-range", "bytes 0-9/2000")),
+        (Method::GET, 416, ("content-range", "bytes */2000")),
+    ] {
+        let mut head = map(&[("content-type", "text/plain"), length]);
+        assert_eq!(negotiated(&method, status, &mut head, None), None, "{method} {status}");
+        assert_eq!(head["vary"], "Accept-Encoding", "{method} {status}");
+    }
+}
+
+#[test]
+fn not_modified_has_the_tag_and_vary_of_the_stored_response() {
+    let (strong, weak, gzip) = ("\"1\"", "W/\"1\"", ("accept-encoding", "gzip"));
+    for (request, tag, varies) in [
+        (vec![gzip, ("if-none-match", weak)], weak, true),
+        (vec![gzip, ("if-none-match", "\"1\", W/\"1\"")], weak, true),
+        (vec![gzip, ("if-modified-since", "Sat, 01 Jan 2000 00:00:00 GMT")], weak, true),
+        (vec![("if-none-match", strong)], strong, true),
+        // The client accepts gzip and has the strong tag, so this body is not compressed.
+        (vec![gzip, ("if-none-match", strong)], strong, false),
+    ] {
+        let (mut head, request) = (map(&[("etag", strong)]), map(&request));
+        assert_eq!(
+            negotiate(&Method::GET, || &request, StatusCode::NOT_MODIFIED, &mut head, Some(0), true),
+            None
+        );
+        assert_eq!((head["etag"].to_str().unwrap(), head.contains_key("vary")), (tag, varies), "{request:?}");
     }
 }
 

@@ -24,6 +24,7 @@ use crate::body::frames::{FrameBody, SendBodyError, send_body};
 use crate::proxy::expect;
 use crate::proxy::response_source::{AbortOnDrop, AttemptGuards, ResponseSource, UpgradedMachine};
 use crate::proxy::state::ProxyState;
+use crate::shared::interim::is_interim;
 use crate::shared::trace::Trace;
 
 /// The path of an attempt to its Machine, and what is needed to judge its failures.
@@ -194,7 +195,14 @@ impl ProxiedRequest<'_> {
                     span.set(attr::ERROR_CODE, || retry::refused_code(&refusal).as_str());
                     return Err(refused_attempt(&refusal));
                 }
-                Ok(Some(Frame::ResponseHead(head))) if admitted => return Ok(head),
+                Ok(Some(Frame::ResponseHead(head))) if admitted => match StatusCode::from_u16(head.status) {
+                    Ok(status) if is_interim(status) => {
+                        if let Some(interim) = &self.interim {
+                            interim.send(status, head.headers);
+                        }
+                    }
+                    _ => return Ok(head),
+                },
                 Ok(Some(Frame::Reset(Reset { code, reached_app }))) => {
                     span.fail(code.as_str());
                     // If the request did not reach the app, the failure is not evidence against the Machine: an

@@ -28,7 +28,7 @@ pub enum KeyKind {
     NaclAuth,
     /// Ed25519.
     NaclSign,
-    /// Encryption. The API names the type `xaes256gcm`, but Skein encrypts with AES-256-GCM.
+    /// XAES-256-GCM, or plain AES-256-GCM for a key from before format level 3.
     Xaes256gcm,
 }
 
