@@ -1,29 +1,34 @@
 //! `skein deploy`: creates and updates an app's Machines according to its `fly.toml`.
 
 mod command;
+mod dockerfile;
 mod environment;
+mod image_paths;
 mod mounts;
 mod plan;
+mod project;
 mod release;
 mod start;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use fly_toml::AppConfig;
 use serde::Serialize;
 use skein_api_client::{CallError, Client, MachineList, name_app};
 use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
 use skein_api_types::machines::{CreateMachine, UNREACHABLE, UpdateMachine};
-use skein_app_config::machine_config;
-use skein_model::machine::{ImageRef, MachineConfig, MachineJson};
+use skein_cluster::clock;
+use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
 use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug};
 use tokio::task::JoinSet;
+use ulid::Ulid;
 
+use self::environment::environment_in;
 pub(crate) use self::environment::local_environment;
 use self::mounts::Volumes;
-use self::plan::{Action, Process, addresses_to_allocate, changes, check_addresses, check_regions, configs};
+use self::plan::{Action, addresses_to_allocate, changes, check_addresses, check_regions, configs};
+use self::project::{Project, Sources};
 use self::start::wait_until_started;
 pub(crate) use self::start::{wait_until_serving, wait_until_started_or_done};
 use super::ctx::Ctx;
@@ -133,22 +138,23 @@ pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<De
         (None, Some(name)) => name.parse()?,
         (None, None) => bail!("{} names no app; name one with -a", deploy.config.display()),
     };
-    let process = match (deploy.external, deploy.command) {
-        (Some(address), _) => Process::External(address),
-        (None, command) if command.is_empty() => own_command(&file)?,
-        (None, command) => Process::Command(command),
-    };
+    let folder = std::env::current_dir().context("find the current folder")?;
+    let sources = Sources { folder: &folder, config: &deploy.config, file: &file, command: &deploy.command };
+    let project =
+        if deploy.external.is_some() { Project::external(sources)? } else { Project::read(sources)? };
+    project.notes.iter().for_each(|note| out::note(note));
     // Everything that can be checked in advance is checked before the deploy changes anything.
-    let mut configs = configs(&file, &process)?;
-    let environment = local_environment(client).await?;
+    let mut configs = configs(&file, &project, deploy.external.as_deref())?;
+    let mut metadata = environment_in(client, &project.folder).await?;
+    let deployment = Ulid::from_parts(clock::unix_ms(), fastrand::u128(..));
+    metadata.insert(DEPLOYMENT_KEY.to_owned(), deployment.to_string());
     for config in configs.values_mut().filter(|config| !config.init.exec.is_empty()) {
-        config.metadata.extend(environment.clone());
+        config.metadata.extend(metadata.clone());
     }
-    if let Process::Command(command) = &process
-        && configs.values().all(|config| config.init.exec != *command)
+    if deploy.flycast
+        && let Some(warning) = plan::check_flycast(configs.values())?
     {
-        let file = deploy.config.display();
-        out::note(&format!("the command given is not used: {file} says what the app runs"));
+        out::note(warning);
     }
     let MachineList { machines: existing, unknown_nodes } = match machines::listing(client, &app).await {
         Err(CallError::Refused { status: 404, .. }) => MachineList::default(),
@@ -204,8 +210,10 @@ pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<De
         client.allocate_ip(&app, &AllocateIp { kind: kind.to_owned(), ..AllocateIp::default() }).await?;
     }
     release::destroy_leftovers(client, &app, &release_machines).await?;
-    if let Some(config) = configs.values().next() {
+    if let (Some(config), Some(command)) = (configs.values().next(), project.release_command) {
         let region = regions.first().and_then(Option::as_deref);
+        let mut config = release::config(config, command);
+        config.metadata.extend(metadata);
         release::run(client, &app, &file, config, region).await?;
     }
     let mut volumes = Volumes::new(client, &app, &file).await?;
@@ -241,28 +249,6 @@ pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<De
     let machines = machines::list(client, &app).await?;
     let ips = client.ips(&app).await?.ips;
     Ok(Deployed { app, machines, ips, skipped })
-}
-
-/// The command of an app if the command line gives none: that of the `fly.toml`, or else that of another file in the
-/// directory.
-fn own_command(file: &AppConfig) -> anyhow::Result<Process> {
-    let has_command = |group: &&str| {
-        let Some(MachineConfig { init, image, .. }) = machine_config(file, group) else { return true };
-        let has_words = [init.exec, init.entrypoint, init.cmd].iter().any(|words| !words.is_empty());
-        has_words || ImageRef::parse(&image).is_builtin()
-    };
-    if file.groups().iter().all(has_command) {
-        return Ok(Process::Configured);
-    }
-    let dockerfile = file.build.kept.get("dockerfile").and_then(|name| name.as_str());
-    let Some(found) = command::find(Path::new("."), dockerfile) else {
-        bail!(
-            "there is no command to run: give it after --, as in `skein deploy -- node server.js`, or in [processes]; no \
-             Dockerfile, Procfile or package.json here tells one that this computer has"
-        );
-    };
-    out::note(&format!("the app runs `{}`, as {} says", found.words.join(" "), found.file.display()));
-    Ok(Process::Command(found.words))
 }
 
 async fn ensure_app(client: &Client, app: &AppName, org: &OrgSlug) -> anyhow::Result<()> {

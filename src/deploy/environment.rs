@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use skein_api_client::Client;
@@ -14,18 +14,25 @@ use crate::out;
 /// Metadata that gives a process the current directory and `PATH` of the user who deploys it. Empty without the
 /// operator's token, because only operators may set these.
 pub(crate) async fn local_environment(client: &Client) -> anyhow::Result<BTreeMap<String, String>> {
+    environment_in(client, &std::env::current_dir().context("find the current folder")?).await
+}
+
+/// The same for a process that runs in `folder`.
+pub(super) async fn environment_in(
+    client: &Client,
+    folder: &Path,
+) -> anyhow::Result<BTreeMap<String, String>> {
     let StatusJson { operator, .. } = client.status().await?;
     if !operator {
         return Ok(BTreeMap::new());
     }
-    let folder = std::env::current_dir().context("find the current folder")?;
     let mut paths = vec![folder.join("node_modules/.bin")];
     paths.retain(|path| path.is_dir());
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     // Relative entries would point to other directories on the node.
     paths.extend(std::env::split_paths(&inherited).map(|path| std::path::absolute(&path).unwrap_or(path)));
     let path = std::env::join_paths(paths).context("read PATH")?;
-    let (metadata, warnings) = metadata(folder, path);
+    let (metadata, warnings) = metadata(folder.to_owned(), path);
     warnings.iter().for_each(|warning| out::note(warning));
     Ok(metadata)
 }

@@ -13,20 +13,13 @@ use skein_model::region::Regions;
 use skein_model::service::HandlerChain;
 use skein_model::{MachineId, NodeName, ProcessGroup, RegionCode};
 
+use super::project::Project;
+
 /// The metadata entry that marks the Machines that a deploy created. Deploys do not touch other Machines.
 const DEPLOY_MARKER: (&str, &str) = ("fly_platform_version", "v2");
 
 /// The configurations of Machines by process group.
 pub(super) type Configs = BTreeMap<ProcessGroup, MachineConfig>;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Process {
-    Configured,
-    /// This command, for process groups without a command in the file.
-    Command(Vec<String>),
-    /// No process: a server at this address already runs.
-    External(String),
-}
 
 /// One step of a deploy.
 #[derive(Debug, Clone, PartialEq)]
@@ -39,34 +32,32 @@ pub(super) enum Action {
     Destroy { id: MachineId, group: ProcessGroup },
 }
 
-/// Builds the configuration of the Machines in each process group.
+/// Builds the configuration of the Machines in each process group. With `external`, the address of a server that runs
+/// already, they have no process.
 ///
 /// # Errors
 /// When there is nothing to run, or the API would refuse a configuration.
-pub(super) fn configs(file: &AppConfig, process: &Process) -> anyhow::Result<Configs> {
+pub(super) fn configs(
+    file: &AppConfig,
+    project: &Project,
+    external: Option<&str>,
+) -> anyhow::Result<Configs> {
     let mut configs = Configs::new();
     for group in file.groups() {
         let mut config = machine_config(file, group).context("invariant: a group has a configuration")?;
         config.metadata.insert(DEPLOY_MARKER.0.to_owned(), DEPLOY_MARKER.1.to_owned());
-        let has_command = !config.init.exec.is_empty() || !config.init.cmd.is_empty();
-        match process {
-            Process::External(address) => {
-                config.metadata.insert(EXTERNAL_KEY.to_owned(), address.clone());
-                config.init = Init::default();
+        if let Some(address) = external {
+            config.metadata.insert(EXTERNAL_KEY.to_owned(), address.to_owned());
+            (config.init, config.image) = (Init::default(), String::new());
+        } else if let Some(command) = project.commands.get(group) {
+            if config.init.exec.is_empty() && config.init.cmd.is_empty() {
                 config.image = String::new();
             }
-            Process::Command(command) if !has_command => {
-                config.init.exec.clone_from(command);
-                config.image = String::new();
+            config.init = Init { exec: command.clone(), ..Init::default() };
+            config.env = project.env.clone().into_iter().chain(config.env).collect();
+            if let Some(signal) = &project.stop_signal {
+                config.stop_config.get_or_insert_default().signal = Some(signal.clone());
             }
-            Process::Configured | Process::Command(_) if has_command && config.init.exec.is_empty() => {
-                // Commands of processes are stored in `init.exec`: without an image, the only entry point is the one in
-                // the file.
-                let init = &mut config.init;
-                init.exec = std::mem::take(&mut init.entrypoint);
-                init.exec.append(&mut init.cmd);
-            }
-            Process::Configured | Process::Command(_) => {}
         }
         // The API makes the same check, but only after the app was created.
         skein_api_server::check_config(&config).with_context(|| format!("process group {group}"))?;
@@ -132,6 +123,28 @@ pub(super) fn private_addresses<'a>(
     } else {
         Vec::new()
     }
+}
+
+/// Checks the services of an app for Flycast, which carries no UDP. Returns a warning if some of them are left out.
+///
+/// # Errors
+/// When the app has only UDP ports.
+pub(super) fn check_flycast<'a>(
+    configs: impl Iterator<Item = &'a MachineConfig> + Clone,
+) -> anyhow::Result<Option<&'static str>> {
+    if !has_udp_ports(configs.clone()) {
+        return Ok(None);
+    }
+    if configs.flat_map(|config| &config.services).all(|service| service.is_udp() || service.ports.is_empty())
+    {
+        bail!(
+            "Flycast carries no UDP, and the app has no other ports; deploy without --flycast. Without [[services.ports]] \
+             the app stays private, and Machines reach it by its name in .internal"
+        );
+    }
+    Ok(Some(
+        "warning: Flycast carries no UDP; Machines reach the UDP services by the app's name in .internal",
+    ))
 }
 
 /// Whether any port redirects plain HTTP to HTTPS.

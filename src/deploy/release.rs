@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use fly_toml::{AppConfig, split_words};
+use fly_toml::AppConfig;
 use skein_api_client::{CallError, Client, Wait};
 use skein_api_types::machines::CreateMachine;
 use skein_model::AppName;
@@ -21,7 +21,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest single `wait` call, in seconds.
 const MAX_WAIT_SECONDS: u64 = 30;
 
-/// Runs the release command of a file, if it has one, with the configuration of the app's Machines.
+/// Runs the release command in a Machine with the configuration from [`config`].
 ///
 /// # Errors
 /// When the command fails or times out. Its Machine is removed in this case too.
@@ -29,13 +29,12 @@ pub(super) async fn run(
     client: &Client,
     app: &AppName,
     file: &AppConfig,
-    config: &MachineConfig,
+    config: MachineConfig,
     region: Option<&str>,
 ) -> anyhow::Result<()> {
-    let Some(line) = &file.deploy.release_command else { return Ok(()) };
     let timeout = file.deploy.release_command_timeout.map_or(DEFAULT_TIMEOUT, |timeout| timeout.0);
-    out::note(&format!("release command: {line}"));
-    let (region, config) = (region.map(str::to_owned), Some(release_config(config, line)?));
+    out::note(&format!("release command: {}", file.deploy.release_command.as_deref().unwrap_or_default()));
+    let (region, config) = (region.map(str::to_owned), Some(config));
     let request = CreateMachine { region, config, ..CreateMachine::default() };
     let machine =
         client.create_machine(app, &request).await.context("create the release command's Machine")?;
@@ -88,10 +87,10 @@ pub(super) async fn destroy_leftovers(
 }
 
 /// The configuration of the release command's Machine: that of the app's Machines without services, checks and volumes.
-fn release_config(config: &MachineConfig, line: &str) -> anyhow::Result<MachineConfig> {
+pub(super) fn config(config: &MachineConfig, command: Vec<String>) -> MachineConfig {
     let mut release = MachineConfig {
         image: String::new(),
-        init: Init { exec: split_words(line)?, ..Init::default() },
+        init: Init { exec: command, ..Init::default() },
         services: Vec::new(),
         checks: Default::default(),
         mounts: Vec::new(),
@@ -102,7 +101,7 @@ fn release_config(config: &MachineConfig, line: &str) -> anyhow::Result<MachineC
     release.metadata.insert(PROCESS_GROUP_KEY.to_owned(), RELEASE_GROUP.to_owned());
     // The command needs a process, also if the app is a server that runs already.
     release.metadata.remove(EXTERNAL_KEY);
-    Ok(release)
+    release
 }
 
 /// Waits until the Machine's process has ended; `None` when that times out.
@@ -141,7 +140,7 @@ mod tests {
             "metadata": {"fly_process_group": "app", "skein_external": "127.0.0.1:3000"},
         }))
         .unwrap();
-        let release = release_config(&config, "bin/rails db:migrate").unwrap();
+        let release = super::config(&config, vec!["bin/rails".into(), "db:migrate".into()]);
         assert_eq!(release.init.exec, ["bin/rails", "db:migrate"]);
         assert_eq!((release.env["A"].as_str(), release.env["RELEASE_COMMAND"].as_str()), ("b", "1"));
         assert!(release.services.is_empty() && release.mounts.is_empty());

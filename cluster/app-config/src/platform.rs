@@ -38,9 +38,9 @@ pub(super) fn check(setting: Setting<'_>) -> Option<Finding> {
         Setting::Replacement(_) => {
             Some(Finding::note("this has no effect in Skein: a deploy updates all Machines at once"))
         }
-        // `fly_toml` keeps the values of these keys as JSON. Of them, Skein uses only the mounts, and `dockerfile` of
-        // `[build]`, in which it looks for the app's command.
-        Setting::Kept("mounts" | "dockerfile") => None,
+        // `fly_toml` keeps the values of these keys as JSON. Of them, Skein uses only the mounts, and the keys of
+        // `[build]` with which it reads the Dockerfile.
+        Setting::Kept("mounts" | "dockerfile" | "args" | "build-target") => None,
         Setting::Kept(_) => Some(Finding::note("this is kept and has no effect in Skein")),
         Setting::KeptIn { section: "mounts", key } => check_mount_key(key),
         Setting::MovedTo(section) => {

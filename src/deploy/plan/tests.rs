@@ -9,8 +9,8 @@ use skein_model::machine::{ImageRef, MachineJson, MachineState};
 use skein_model::{MachineId, VersionId};
 
 use super::{
-    Action, Process, addresses_to_allocate, changes, check_addresses, check_regions, configs, failure_reason,
-    is_done, is_udp_without_ipv4, pending_check, private_addresses,
+    Action, Configs, Project, addresses_to_allocate, changes, check_addresses, check_flycast, check_regions,
+    configs, failure_reason, is_done, is_udp_without_ipv4, pending_check, private_addresses,
 };
 
 const HTTP: &str = "app = \"shop\"\nprimary_region = \"lhr\"\n[http_service]\ninternal_port = 3000\n";
@@ -23,8 +23,11 @@ fn file(text: &str) -> AppConfig {
     loaded.config.unwrap()
 }
 
-fn command() -> Process {
-    Process::Command(vec!["node".into(), "server.js".into()])
+fn configs_of(text: &str) -> Configs {
+    let file = file(text);
+    let commands =
+        file.groups().into_iter().map(|group| (group.to_owned(), vec!["node".to_owned()])).collect();
+    configs(&file, &Project { commands, ..Project::default() }, None).unwrap()
 }
 
 fn machine(id: u64, group: &str, region: &str) -> MachineJson {
@@ -70,28 +73,43 @@ fn in_regions(regions: &[&str]) -> Vec<Option<String>> {
 }
 
 #[test]
-fn command_applies_to_groups_without_one_and_is_stored_in_init_exec() {
-    let one = configs(&file(HTTP), &command()).unwrap();
-    assert_eq!(one[&"app".parse().unwrap()].init.exec, ["node", "server.js"]);
-    let two = configs(&file(GROUPS), &Process::Command(vec!["other".into()])).unwrap();
-    assert_eq!(two[&"worker".parse().unwrap()].init.exec, ["node", "work.js"]);
-    let external = configs(&file(HTTP), &Process::External("127.0.0.1:3000".into())).unwrap();
+fn command_is_stored_in_init_exec_and_the_file_replaces_variables_of_the_project() {
+    let project = Project {
+        commands: [("app".to_owned(), vec!["node".to_owned(), "server.js".to_owned()])].into(),
+        env: ["A", "B"].map(|name| (name.to_owned(), "image".to_owned())).into(),
+        stop_signal: Some("SIGQUIT".to_owned()),
+        ..Project::default()
+    };
+    let one = configs(&file(&format!("{HTTP}[env]\nB = \"file\"\n")), &project, None).unwrap();
+    let config = &one[&"app".parse().unwrap()];
+    assert_eq!(config.init.exec, ["node", "server.js"]);
+    assert_eq!((config.env["A"].as_str(), config.env["B"].as_str()), ("image", "file"));
+    assert_eq!(config.stop_config.as_ref().unwrap().signal, project.stop_signal);
+    let external = configs(&file(HTTP), &Project::default(), Some("127.0.0.1:3000")).unwrap();
     let external = &external[&"app".parse().unwrap()];
     assert_eq!(external.metadata["skein_external"], "127.0.0.1:3000");
     assert!(external.init.exec.is_empty());
 }
 
 #[test]
+fn flycast_is_refused_for_an_app_with_only_udp_ports() {
+    let udp = "[[services]]\ninternal_port = 53\nprotocol = \"udp\"\n[[services.ports]]\nport = 53\n";
+    let check = |text: &str| check_flycast(configs_of(text).values()).map_err(|error| error.to_string());
+    assert_eq!(check(HTTP), Ok(None));
+    assert!(check(&format!("{HTTP}{udp}")).unwrap().is_some());
+    assert!(check(&format!("app = \"shop\"\n{udp}")).unwrap_err().contains("Flycast carries no UDP"));
+}
+
+#[test]
 fn file_without_a_process_is_refused() {
-    let error = format!("{:#}", configs(&file(HTTP), &Process::Configured).unwrap_err());
+    let error = format!("{:#}", configs(&file(HTTP), &Project::default(), None).unwrap_err());
     assert!(error.contains("process group app") && error.contains("after --"), "{error}");
 }
 
 #[test]
 fn first_deploy_allocates_ipv6_and_the_ipv4_address_that_the_ports_need() {
-    let addresses = |text: &str, existing: &[IpJson]| {
-        addresses_to_allocate(configs(&file(text), &command()).unwrap().values(), existing)
-    };
+    let addresses =
+        |text: &str, existing: &[IpJson]| addresses_to_allocate(configs_of(text).values(), existing);
     assert_eq!(addresses(HTTP, &[]), ["v6", "shared_v4"]);
     assert_eq!(addresses("app = \"shop\"\n", &[]), [] as [&str; 0]);
     let tcp = "app = \"shop\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n[[services.ports]]\nport = 5432\nhandlers = [\"http\"]\n";
@@ -109,7 +127,7 @@ fn first_deploy_allocates_ipv6_and_the_ipv4_address_that_the_ports_need() {
     let udp = "app = \"shop\"\n[[services]]\ninternal_port = 53\nprotocol = \"udp\"\n[[services.ports]]\nport = 53\n";
     assert_eq!(addresses(udp, &[]), ["v6", "v4"]);
     let lacks_ipv4 = |text: &str, planned: &[&str]| {
-        let configs = configs(&file(text), &command()).unwrap();
+        let configs = configs_of(text);
         is_udp_without_ipv4(configs.values(), std::slice::from_ref(&existing), planned)
     };
     assert!(
@@ -121,14 +139,14 @@ fn first_deploy_allocates_ipv6_and_the_ipv4_address_that_the_ports_need() {
 
 #[test]
 fn private_deploy_allocates_one_private_address_for_apps_with_services() {
-    let addresses = |text: &str| private_addresses(configs(&file(text), &command()).unwrap().values(), &[]);
+    let addresses = |text: &str| private_addresses(configs_of(text).values(), &[]);
     assert_eq!(addresses(HTTP), ["private_v6"]);
     assert_eq!(addresses("app = \"shop\"\n"), [] as [&str; 0]);
 }
 
 #[test]
 fn first_deploy_creates_one_machine_per_group_and_region() {
-    let configs = configs(&file(GROUPS), &Process::Configured).unwrap();
+    let configs = configs_of(GROUPS);
     assert_eq!(
         describe(&changes(&configs, &[], &in_regions(&["iad", "lhr"]), false)),
         ["create web iad", "create web lhr", "create worker iad", "create worker lhr"]
@@ -138,7 +156,7 @@ fn first_deploy_creates_one_machine_per_group_and_region() {
 
 #[test]
 fn second_deploy_updates_machines_and_creates_missing_ones() {
-    let configs = configs(&file(HTTP), &command()).unwrap();
+    let configs = configs_of(HTTP);
     let existing = [machine(1, "app", "iad"), machine(2, "app", "lhr")];
     assert_eq!(
         describe(&changes(&configs, &existing, &in_regions(&["lhr"]), false)),
@@ -158,7 +176,7 @@ fn second_deploy_updates_machines_and_creates_missing_ones() {
 
 #[test]
 fn machines_of_removed_groups_are_destroyed_but_not_manual_ones() {
-    let configs = configs(&file(HTTP), &command()).unwrap();
+    let configs = configs_of(HTTP);
     let mut manual = machine(3, "old", "iad");
     manual.config.metadata.remove("fly_platform_version");
     let existing = [machine(1, "app", "lhr"), machine(2, "old", "iad"), manual];
@@ -206,7 +224,7 @@ fn error_for_a_failed_machine_gives_the_reason() {
 
 #[test]
 fn new_machine_needs_a_region_with_an_accepting_node() {
-    let configs = configs(&file(HTTP), &command()).unwrap();
+    let configs = configs_of(HTTP);
     let open = ["iad", "lhr"].map(|region| region.parse().unwrap()).into();
     let check = |regions: &[&str], existing: &[MachineJson]| {
         let regions: Vec<_> = regions.iter().map(|region| Some((*region).to_owned())).collect();
@@ -223,8 +241,7 @@ fn new_machine_needs_a_region_with_an_accepting_node() {
 
 #[test]
 fn configuration_is_validated_before_the_api_is_called() {
-    let external = Process::External("nowhere".into());
-    let error = format!("{:#}", configs(&file(HTTP), &external).unwrap_err());
+    let error = format!("{:#}", configs(&file(HTTP), &Project::default(), Some("nowhere")).unwrap_err());
     assert!(error.contains("process group app") && error.contains("host:port"), "{error}");
 }
 
@@ -236,7 +253,7 @@ fn port_that_no_address_leads_to_is_an_error() {
             "app = \"shop\"\n[[services]]\ninternal_port = 1\nprotocol = \"tcp\"\n\
              [[services.ports]]\nport = 5432\n{handlers}"
         );
-        configs(&file(&text), &command()).unwrap()
+        configs_of(&text)
     };
     let ip = |kind: &str| IpJson {
         ip: "203.0.113.1".parse().unwrap(),
@@ -261,7 +278,7 @@ fn port_that_no_address_leads_to_is_an_error() {
 
 #[test]
 fn machine_is_not_created_if_a_node_with_unknown_machines_may_have_it() {
-    let configs = configs(&file(GROUPS), &Process::Configured).unwrap();
+    let configs = configs_of(GROUPS);
     let is_allowed = |region: Option<&str>, is_default_region| {
         let actions = changes(&configs, &[], &[region.map(str::to_owned)], is_default_region);
         let (node, node_region) = ("lhr-1".parse().unwrap(), "lhr".parse().unwrap());
