@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::postgres;
 use crate::support::cluster::{allow_all_users, json_string};
 use crate::support::process::{program, run};
-use crate::support::{Cluster, TIMEOUT, eventually, skipped};
+use crate::support::{Cluster, TIMEOUT, skipped};
 use crate::wireguard::WireGuardClient;
 
 /// The user and group `nobody`: PostgreSQL refuses to run as root.
@@ -37,14 +37,16 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
     chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
     let (data, initdb, server) = (folder.join("data"), initdb.display(), server.display());
     let data = data.display();
-    // The Machine starts several times, and the database is created once.
+    // The Machine starts several times, and the database is created once. The second service is that of the manual.
     let script = format!(
         "test -e {data} || ({initdb} -D {data} -U app -A trust --no-sync && echo 'host all all all trust' >>{data}/pg_hba.conf); \
+         (until pg_isready -q -h localhost; do sleep 0.1; done; exec python3 -m http.server -d $(mktemp -d) 5500) & \
          exec {server} -D {data} -k {data} -c listen_addresses='*'"
     );
     let config = folder.join("fly.toml");
     let toml = "app = \"db\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
-                auto_start_machines = true\nauto_stop_machines = \"stop\"\n[[services.ports]]\nport = 5432\n";
+                auto_start_machines = true\nauto_stop_machines = \"stop\"\n[[services.ports]]\nport = 5432\n\
+                [[services]]\ninternal_port = 5500\nprotocol = \"tcp\"\n";
     fs::write(&config, toml).unwrap();
     let mut deploy = cluster.environment.command();
     deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "--flycast", "-c"]).arg(&config);
@@ -67,11 +69,8 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
         format!("{}{}", json_string(&output["stdout"]), json_string(&output["stderr"])).trim().to_owned()
     };
     let from_laptop = || laptop.run(&format!("{psql} -h $(dig +short @{dns} AAAA db.flycast)"));
-    eventually("the database answers", TIMEOUT, || {
-        let output = from_machine();
-        if output == "42" { Ok(()) } else { Err(output) }
-    });
-    for connect in [&from_machine as &dyn Fn() -> String, &from_laptop] {
+    assert_eq!(from_machine(), "42");
+    for connect in [&from_machine as &dyn Fn() -> String, &from_laptop].repeat(2) {
         cluster.skein(&["machines", "stop", &database]).expect_success();
         assert_eq!(connect(), "42", "the connection starts the Machine");
     }

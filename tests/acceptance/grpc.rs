@@ -1,5 +1,5 @@
 //! gRPC with `grpcio` (PyPI) as client and server: unary calls with trailers and statuses, and streams in
-//! both directions, through one and two nodes.
+//! both directions, through one and two nodes, and the statuses of the proxy's errors.
 
 use std::fs;
 use std::process::Command;
@@ -11,8 +11,11 @@ use crate::support::{Cluster, TIMEOUT, skipped};
 const SERVICE: &str = r#"
 app = "calls"
 primary_region = "lhr"
+[[restart]]
+policy = "never"
 [[services]]
 internal_port = 9090
+auto_start_machines = false
 [services.concurrency]
 type = "requests"
 [[services.ports]]
@@ -41,5 +44,17 @@ fn grpc_calls_and_streams_work_through_two_nodes() {
         let to = cluster.dedicated_endpoint("calls", edge).to_string();
         let out = run(Command::new(&python).arg(&client).args([&to, "lhr"]), TIMEOUT * 4).expect_success();
         assert!(out.starts_with("grpc ok"), "{edge}: {out}");
+    }
+
+    fs::write(config, format!("{SERVICE}idle_timeout = 5\n")).unwrap();
+    cluster.skein(&["deploy", "-c", config, "--", program, server]).expect_success();
+    let client = install::python_program("grpc_errors.py", cluster.environment.path());
+    let to = cluster.dedicated_endpoint("calls", "iad-1").to_string();
+    let out = run(Command::new(&python).arg(&client).arg(to), TIMEOUT * 4).expect_success();
+    for call in ["idle", "crash", "stopped"] {
+        // grpcio's own messages, for a status of HTTP or a reset stream, have no id of a request.
+        let is_of_proxy =
+            |line: &str| line.starts_with(&format!("{call} UNAVAILABLE")) && line.contains("-iad");
+        assert!(out.lines().any(is_of_proxy), "{call}: {out}");
     }
 }

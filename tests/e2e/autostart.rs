@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::support::cluster::{SKEIN, json_string};
 use crate::support::{Cluster, Reply, Request, SetOnDrop, TIMEOUT, eventually};
+use crate::udp::{ECHO, client, deploy_echo, responder};
 
 /// Deploys an app with these service settings and returns the id of its first Machine.
 fn deploy(cluster: &Cluster, name: &str, settings: &str, regions: &str) -> String {
@@ -164,4 +165,31 @@ fn requests_at_every_edge_wait_for_a_slow_machine_start() {
             assert_eq!(reply.status, 200, "{round}: {reply:?}");
         }
     }
+}
+
+#[test]
+fn datagrams_start_a_machine_and_keep_it_running() {
+    require!("python3");
+    let cluster = Cluster::up(&["--regions", "iad", "--isolation", "portable", "--no-demo"]);
+    let endpoint = deploy_echo(&cluster, "iad", "")[0];
+    let config = cluster.environment.path().join("echo/fly.toml");
+    let autostop = "auto_stop_machines = \"stop\"\nauto_start_machines = true\n[[services.ports]]";
+    std::fs::write(
+        &config,
+        std::fs::read_to_string(&config).unwrap().replace("[[services.ports]]", autostop),
+    )
+    .unwrap();
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--", "python3", "-c", ECHO]).expect_success();
+    let machine = || cluster.machines("echo").remove(0);
+    eventually("the idle Machine stops", TIMEOUT * 2, || {
+        Some(machine()).filter(|machine| machine["state"] != "stopped").map_or(Ok(()), Err)
+    });
+    responder(&client(endpoint));
+    let (started, since) = (machine(), crate::support::now());
+    // Five queries a second, for longer than two rounds of autostop in a testbed.
+    while crate::support::now() - since < std::time::Duration::from_secs(22) {
+        responder(&client(endpoint));
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
+    assert_eq!(machine()["events"], started["events"], "the Machine has not stopped");
 }

@@ -97,6 +97,32 @@ fn node_starts_when_files_that_it_can_recreate_are_damaged() {
 }
 
 #[test]
+fn lost_operator_token_is_replaced_only_on_request() {
+    let environment = TestEnvironment::new();
+    let folder = stopped_node(&environment);
+    let (data, file) = (folder.join("data"), folder.join("data/operator.token"));
+    Damage::Missing.apply(&file);
+    Node::start(&environment, &folder, BOOTSTRAP_LINE).stop();
+    let log = fs::read_to_string(folder.join("node.log")).unwrap();
+    assert!(!file.exists() && log.contains("skein node recover --operator-token"), "{log}");
+
+    let recover = |data: &Path| {
+        environment.run(&["node", "recover", "--operator-token", "--data-dir", data.to_str().unwrap()])
+    };
+    assert!(recover(&folder).refused().contains("there is no node"));
+    recover(&data).expect_success();
+    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    let token =
+        crate::support::eventually("a new token", crate::support::TIMEOUT, || fs::read_to_string(&file));
+    node.call(&token, "GET", "/v1/apps/kept").expect_success();
+    node.stop();
+    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    node.call(&token, "GET", "/v1/apps/kept").expect_success();
+    node.stop();
+    assert_eq!(fs::read_to_string(&file).unwrap(), token, "one request gives one token");
+}
+
+#[test]
 fn recover_discards_the_machines_of_a_damaged_store() {
     let environment = TestEnvironment::new();
     let folder = stopped_node(&environment);

@@ -222,3 +222,57 @@ fn machines_keep_running_while_their_node_restarts() {
     node.call_as_operator("DELETE", &format!("{path}?force=true"), Value::Null);
     node.stop();
 }
+
+/// Reports its variables, and needs some time to end after a signal.
+const GRACEFUL_APP: &str = "
+import os, signal, sys, time
+def end(number, _):
+    print('got', signal.Signals(number).name, flush=True); time.sleep(0.3); print('saved', flush=True); sys.exit(0)
+for number in signal.SIGINT, signal.SIGTERM: signal.signal(number, end)
+print('runs', os.environ['MODE'], os.environ['FLY_IMAGE_REF'], flush=True)
+while True: time.sleep(60)";
+
+#[test]
+fn app_behind_a_shell_gets_the_variables_and_the_stop_signal_of_its_dockerfile() {
+    require!("python3");
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
+    let folder = cluster.environment.path().join("project");
+    fs::create_dir(&folder).unwrap();
+    // `npm start` puts a shell of its own in front of the script.
+    let npm = "#!/usr/bin/env python3\nimport os; os.execv('/usr/bin/python3', ['npm start', '-c', \
+               'import subprocess; subprocess.run(\"python3 app.py; echo next\", shell=True)'])";
+    for (name, text) in [
+        ("fly.toml", "app = \"own\"\n[deploy]\nrelease_command = \"sh /app/release.sh\"\n"),
+        ("release.sh", "echo release in $MODE"),
+        ("app.py", GRACEFUL_APP),
+        ("npm", npm),
+    ] {
+        fs::write(folder.join(name), text).unwrap();
+        crate::support::cluster::allow_all_users(&folder.join(name));
+    }
+    let mut images = std::collections::BTreeSet::new();
+    for (signal, command) in [("SIGTERM", "A=1 python3 /app/app.py; echo next"), ("SIGINT", "./npm start")] {
+        let dockerfile =
+            format!("FROM a\nWORKDIR /app\nENV MODE=for-{signal}\nSTOPSIGNAL {signal}\nCMD {command}\n");
+        fs::write(folder.join("Dockerfile"), dockerfile).unwrap();
+        let deployed = skein_in(&cluster, &folder, &["deploy", "--regions", "iad,lhr"]);
+        assert!(deployed.stderr.contains(&format!("release in for-{signal}")), "{deployed:?}");
+        let lines_with = |text: &str| {
+            let logs = cluster.skein(&["logs", "-a", "own"]).expect_success();
+            logs.lines().filter_map(|line| Some(line.split_once(text)?.1.to_owned())).collect::<Vec<_>>()
+        };
+        let started = eventually("both Machines run", TIMEOUT, || {
+            let lines = lines_with(&format!("runs for-{signal} skein/command:deployment-"));
+            if lines.len() == 2 { Ok(lines) } else { Err(lines) }
+        });
+        assert!(
+            started[0] == started[1] && images.insert(started[0].clone()),
+            "one id per deploy: {started:?}"
+        );
+        for machine in cluster.machines("own") {
+            cluster.skein(&["machines", "stop", &json_string(&machine["id"])]).expect_success();
+        }
+        let counts = [&format!("got {signal}"), "saved", "next"].map(|text| lines_with(text).len());
+        assert_eq!(counts, [2, 2 * images.len(), 0], "{:?}", lines_with(""));
+    }
+}

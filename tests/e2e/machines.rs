@@ -352,6 +352,23 @@ fn secret_keys_sign_and_encrypt_without_being_shown() {
     assert_eq!(open(1).json(), json!({"plaintext": "aGVsbG8="}));
     assert_eq!(open(2).status, 400);
 
+    // The first vector of c2sp.org/XAES-256-GCM, after its nonce.
+    call("VECTOR", json!({"type": "xaes256gcm", "value": vec![1; 32]})).json();
+    let vector =
+        data_encoding::HEXLOWER.decode(b"ce546ef63c9cc60765923609b33a9a1974e96e52daf2fcf7075e2271").unwrap();
+    let ciphertext = [b"ABCDEFGHIJKLMNOPQRSTUVWX", vector.as_slice()].concat();
+    assert_eq!(
+        call("VECTOR/decrypt", json!({"ciphertext": ciphertext})).json()["plaintext"],
+        "WEFFUy0yNTYtR0NN"
+    );
+    let sealed = call("VECTOR/encrypt", json!({"plaintext": [1, 2]})).json();
+    assert_eq!(
+        sealed["ciphertext"].as_str().unwrap().len(),
+        (24 + 2 + 16) / 3 * 4,
+        "a nonce, the text and a tag"
+    );
+    cluster.api("DELETE", "/v1/apps/hello/secretkeys/VECTOR").expect_success();
+
     // Test case 1 of RFC 4231, section 4.2.
     call("SIGN", json!({"type": "hs256", "value": vec![11; 20]})).json();
     let signed = call("SIGN/sign", json!({"plaintext": "SGkgVGhlcmU="})).json();

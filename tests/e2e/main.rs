@@ -43,6 +43,7 @@ mod scenarios;
 mod secrets;
 mod server_network;
 mod sixpn;
+mod small_mtu;
 mod suspend_and_checks;
 mod tenants;
 mod tls;

@@ -354,3 +354,96 @@ fn public_clients_reach_no_socket_that_is_bound_to_the_private_address() {
     });
     assert_eq!(ask("5302"), "-\n-\n");
 }
+
+fn udp_service(port: u16) -> Value {
+    json!({"protocol": "udp", "internal_port": port, "ports": [{"port": port}]})
+}
+
+/// Notes each new sender with its word, and answers `hello`.
+const SUBSCRIBER_BY_UDP: &str = "
+sockets = [socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) for _ in range(2)]
+for s, port in zip(sockets, (6000, 6001)): s.bind(('::', port))
+note('listening'); seen = set()
+while True:
+    for s in select.select(sockets, [], [])[0]:
+        word, sender = s.recvfrom(99)
+        text = f'{s.getsockname()[1]} {word.decode()} from {sender[0].removeprefix(\"::ffff:\")} {sender[1]}'
+        if text not in seen: seen.add(text); note(text)
+        if word == b'ask': s.sendto(b'hello', sender)";
+
+/// Sends the content of the file `word` from its service's port to both hosts, and notes what it receives.
+const STREAMER: &str = "
+s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); s.bind(('::', 5100))
+while True:
+    word = open(os.environ['WORD'], 'rb').read()
+    for host in '::ffff:10.77.9.1', '::ffff:10.77.9.2', 'fd77:9::2':
+        for port in 6000, 6001: word and s.sendto(word, (host, port))
+    while select.select([s], [], [], 0.02)[0]: note('Machine got ' + s.recv(99).decode())";
+
+#[test]
+fn datagrams_from_the_port_of_a_service_leave_from_its_public_address_within_the_policies() {
+    require!(root);
+    let mut server = Server::start(60_000);
+    let program = server.with_notes(&SUBSCRIBER_BY_UDP.replace(" from {", " at the server from {"));
+    let _own_service = ChildGuard::start(command_in(&server.host, "python3").args(["-c", &program]));
+    let _other = server.start_on_other_host(SUBSCRIBER_BY_UDP);
+    server.wait_for("listening", 2);
+    let addresses = ["v4", "v6"].map(|kind| {
+        json_string(&server.call("POST", "/v1/apps/box/ip_assignments", &json!({"type": kind}))["ip"])
+    });
+    let rule = json!({"direction": "egress", "ports": [{"protocol": "udp", "port": 6001}]});
+    let policy = json!({"name": "jail", "selector": {"all": true}, "rules": [rule]});
+    server.call("POST", "/v1/apps/box/network_policies", &policy);
+    let word = server.path("word");
+    fs::write(&word, "first").unwrap();
+    server.create_machine(STREAMER, json!({"services": [udp_service(5100)], "env": {"WORD": word}}));
+    let mut expected = Vec::new();
+    for text in ["first", "restarted", "ask"] {
+        if text == "restarted" {
+            server.end_node("TERM");
+            server.start_node();
+        }
+        fs::write(server.path("next-word"), text).unwrap();
+        fs::rename(server.path("next-word"), &word).unwrap();
+        for address in &addresses {
+            expected.push(format!("6001 {text} from {address} 5100"));
+            server.wait_for(&expected[expected.len() - 1], 1);
+        }
+    }
+    server.wait_for("Machine got hello", 2);
+    let mut received: Vec<String> =
+        server.notes().into_iter().filter(|note| note.starts_with("600")).collect();
+    received.sort();
+    expected.sort();
+    assert_eq!(
+        received, expected,
+        "nothing comes from another address, passes the policy, or reaches the server"
+    );
+}
+
+/// Answers with the port that it sees, from the same socket or, like a TFTP server, from a new one.
+const MIRROR: &str = "
+sockets = [socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) for _ in range(3)]
+for s, port in zip(sockets, (6000, 6001, 6002)): s.bind(('::', port))
+note('listening')
+while True:
+    for s in select.select(sockets, [], [])[0]:
+        word, sender = s.recvfrom(99); (sockets[2] if word == b'tftp' else s).sendto(b'%d' % sender[1], sender)";
+
+const STUN_CLIENT: &str = "
+for family, host in (socket.AF_INET, '10.77.9.2'), (socket.AF_INET6, 'fd77:9::2'):
+    s = socket.socket(family, socket.SOCK_DGRAM)
+    def ask(word, port): s.sendto(word, (host, port)); seen, sender = s.recvfrom(99); return seen, sender[1]
+    answers = [ask(b'tftp', 6000), ask(b'stun', 6000), ask(b'stun', 6001)]
+    note(f'{len({seen for seen, _ in answers})} port, answers from {[port for _, port in answers]}')
+time.sleep(1000)";
+
+#[test]
+fn socket_of_a_machine_has_one_outer_port_and_hears_other_ports_of_its_destination() {
+    require!(root);
+    let server = Server::start(0);
+    let _other = server.start_on_other_host(MIRROR);
+    server.wait_for("listening", 1);
+    server.create_machine(STUN_CLIENT, json!({}));
+    server.wait_for("1 port, answers from [6002, 6000, 6001]", 2);
+}

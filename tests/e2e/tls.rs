@@ -136,3 +136,15 @@ fn imported_certificate_is_served_at_every_edge_until_removed() {
         );
     }
 }
+
+#[test]
+fn international_host_name_gets_the_form_that_browsers_send() {
+    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
+    cluster.skein(&["apps", "create", "books"]).expect_success();
+    let certs =
+        |command: &str, name: &str| cluster.skein_json(&["certs", command, name, "-a", "books", "--json"]);
+    assert_eq!(certs("add", "Bücher.example.")["hostname"], "xn--bcher-kva.example");
+    assert_eq!(certs("show", "bu\u{308}cher。example")["hostname"], "xn--bcher-kva.example");
+    let refused = cluster.skein(&["certs", "add", "bü cher.example", "-a", "books"]).refused();
+    assert!(refused.contains("host name"), "{refused}");
+}

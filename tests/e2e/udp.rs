@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns each datagram to its sender. If it begins with `who`, the Machine's id and the sender's address
 /// are added.
-const ECHO: &str = "import os, socket
+pub(crate) const ECHO: &str = "import os, socket
 port = os.environ.get('SKEIN_PORT_5000')
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 server.bind(('127.0.0.1', int(port)) if port else ('fly-global-services', 5000))
@@ -28,7 +28,7 @@ while True:
 
 /// Deploys the app `echo` in the regions, and returns its endpoints of all edges. `limits` is the table with the
 /// limits of its service.
-fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr> {
+pub(crate) fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr> {
     let folder = cluster.environment.path().join("echo");
     fs::create_dir_all(&folder).unwrap();
     let config = folder.join("fly.toml");
@@ -53,7 +53,7 @@ fn endpoints(cluster: &Cluster, options: &[&str]) -> Vec<SocketAddr> {
         .collect()
 }
 
-fn client(to: SocketAddr) -> UdpSocket {
+pub(crate) fn client(to: SocketAddr) -> UdpSocket {
     let own: SocketAddr = if to.is_ipv4() { "127.0.0.1:0" } else { "[::1]:0" }.parse().unwrap();
     let socket = UdpSocket::bind(own).unwrap();
     socket.connect(to).unwrap();
@@ -77,7 +77,7 @@ fn ask(client: &UdpSocket, payload: &[u8]) -> Vec<u8> {
 }
 
 /// The Machine that answers a client, and the address under which it sees the client.
-fn responder(client: &UdpSocket) -> (String, SocketAddr) {
+pub(crate) fn responder(client: &UdpSocket) -> (String, SocketAddr) {
     // No two questions are the same, so a late response does not answer a later question.
     static QUESTIONS: AtomicU32 = AtomicU32::new(0);
     let question = format!("who {}", QUESTIONS.fetch_add(1, Ordering::Relaxed));
@@ -90,6 +90,8 @@ fn responder(client: &UdpSocket) -> (String, SocketAddr) {
 fn clients_by_machine(clients: &[UdpSocket]) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for client in clients {
+        // With its second question, the client has a session, which counts as load.
+        responder(client);
         *counts.entry(responder(client).0).or_default() += 1;
     }
     counts
@@ -220,12 +222,27 @@ fn client_beyond_the_hard_limit_gets_no_response() {
     let endpoint =
         deploy_echo(&cluster, "iad", "[services.concurrency]\nsoft_limit = 1\nhard_limit = 2\n")[0];
     let [first, second, third] = [endpoint; 3].map(client);
-    assert_eq!(responder(&first).0, responder(&second).0);
+    for session in [&first, &second] {
+        assert_eq!(responder(session).0, responder(session).0);
+    }
     third.send(b"hello").unwrap();
     assert!(third.recv(&mut [0; 9]).is_err());
     let explained = cluster.skein(&["explain", &third.local_addr().unwrap().to_string()]).expect_success();
     assert!(explained.contains("no Machine can serve the client (PR04)"), "{explained}");
     responder(&first);
+}
+
+#[test]
+fn answered_queries_do_not_count_towards_the_hard_limit() {
+    require!("python3");
+    let cluster = Cluster::up(&["--regions", "iad", "--isolation", "portable"]);
+    let endpoint = deploy_echo(&cluster, "iad", "[services.concurrency]\nhard_limit = 2\n")[0];
+    responder(&client(endpoint));
+    for (number, client) in [endpoint; 50].map(client).iter().enumerate() {
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        client.send(b"one").unwrap();
+        assert_eq!(client.recv(&mut [0; 9]).ok(), Some(3), "query {number}");
+    }
 }
 
 #[test]

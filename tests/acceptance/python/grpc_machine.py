@@ -1,5 +1,6 @@
 """The Machine's app: a gRPC server without generated code, whose messages are plain bytes."""
 import os
+import time
 from concurrent import futures
 
 import grpc
@@ -9,6 +10,11 @@ def unary(request, context):
     if request == b"fail":
         context.abort(grpc.StatusCode.FAILED_PRECONDITION, "as asked: ä")
     return b"got " + request
+
+def crash(request, context):
+    yield b"first"
+    time.sleep(0.5)
+    os._exit(1)
 
 def count(request, context):
     for number in range(int(request)):
@@ -23,6 +29,7 @@ def chat(requests, context):
 
 METHODS = {
     "Unary": grpc.unary_unary_rpc_method_handler(unary),
+    "Crash": grpc.unary_stream_rpc_method_handler(crash),
     "Count": grpc.unary_stream_rpc_method_handler(count),
     "Total": grpc.stream_unary_rpc_method_handler(total),
     "Chat": grpc.stream_stream_rpc_method_handler(chat),
