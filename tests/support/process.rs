@@ -116,7 +116,10 @@ pub(crate) fn signal(pid: u32, name: &str) {
 
 /// Returns whether a process runs. A zombie does not count as running.
 pub(crate) fn alive(pid: u32) -> bool {
-    stat(pid).is_some_and(|(state, _)| state != 'Z' && state != 'X')
+    // The first thread of a killed process can be a zombie while the others still hold its sockets.
+    let has_threads =
+        || std::fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1);
+    stat(pid).is_some_and(|(state, _)| (state != 'Z' && state != 'X') || has_threads())
 }
 
 pub(crate) fn parent(pid: u32) -> Option<u32> {
