@@ -95,7 +95,7 @@ pub enum Action {
     /// The balancer made a decision.
     Decided(Box<RoutingDecision>),
     /// The request joined the end of the queue.
-    Joined(AppId, Constraint, MachineFilter),
+    Joined(AppId, Constraint, MachineFilter, Instant),
     BeganWait {
         /// Whether it is the first of its queue and therefore polls.
         first: bool,
@@ -218,7 +218,7 @@ impl EdgeResources for EdgeRecorder {
     ) -> Result<QueueGuard, QueueFull> {
         let place = self.edge.queue.join(service, filter.clone(), arrived_at, self.request)?;
         let constraint = self.progress.borrow().constraint.clone();
-        self.actions.borrow_mut().push(Action::Joined(service.0, constraint, filter));
+        self.actions.borrow_mut().push(Action::Joined(service.0, constraint, filter, arrived_at));
         Ok(place)
     }
 

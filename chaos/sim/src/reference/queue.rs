@@ -1,5 +1,7 @@
 //! The reference model of the edges' queues.
 
+use std::time::Instant;
+
 use skein_model::{AppId, NodeNumber};
 use skein_routing::balance::Constraint;
 use skein_routing::queue::MachineFilter;
@@ -15,6 +17,7 @@ pub(super) struct Waiter {
     pub(super) constraint: Constraint,
     filter: MachineFilter,
     is_trying: bool,
+    arrived_at: Instant,
     pub(super) since: Micros,
     /// The time since which the request has been the first in its queue, if it is the first.
     pub(super) first_since: Option<Micros>,
@@ -42,19 +45,25 @@ impl Queues {
         (at_edge.clone().filter(|waiter| waiter.app == app).count(), at_edge.count())
     }
 
-    /// Adds a request to the end of its queue.
+    /// Adds a request to its queue, behind those that arrived at the edge before it.
     pub fn record_join(
         &mut self,
         now: Micros,
         edge: NodeNumber,
         request: u64,
         app: AppId,
-        (constraint, filter): (Constraint, MachineFilter),
+        (constraint, filter, arrived_at): (Constraint, MachineFilter, Instant),
     ) {
-        let ahead = self.0.iter().any(|waiter| waiter.is_for(edge, app, &filter));
+        let index = self.0.partition_point(|waiter| waiter.arrived_at <= arrived_at);
+        let ahead = self.0[..index].iter().any(|waiter| waiter.is_for(edge, app, &filter));
+        let behind = self.0[index..].iter_mut().filter(|waiter| waiter.is_for(edge, app, &filter));
+        behind.for_each(|waiter| waiter.first_since = None);
         let first_since = (!ahead).then_some(now);
         let (is_trying, since) = (false, now);
-        self.0.push(Waiter { edge, request, app, constraint, filter, is_trying, since, first_since });
+        self.0.insert(
+            index,
+            Waiter { edge, request, app, constraint, filter, is_trying, arrived_at, since, first_since },
+        );
     }
 
     /// Records that a woken request tries again from its place in the queue. Returns an earlier request in

@@ -155,7 +155,16 @@ fn any_machine() -> (Constraint, MachineFilter) {
 #[test]
 fn earlier_waiting_request_is_tried_first() {
     let (mut reference, app) = (reference(), AppId(Ulid(1)));
-    let mut join = |request, edge| reference.queues.record_join(at(60), edge, request, app, any_machine());
+    let ((constraint, filter), arrived_at) = (any_machine(), tokio::time::Instant::now().into_std());
+    let mut join = |request, edge| {
+        reference.queues.record_join(
+            at(60),
+            edge,
+            request,
+            app,
+            (constraint.clone(), filter.clone(), arrived_at),
+        );
+    };
     join(1, EDGE);
     join(2, EDGE);
     join(3, NodeNumber(2));

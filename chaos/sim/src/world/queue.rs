@@ -25,8 +25,8 @@ impl World {
                 let verdict = invariants::decision_follows_rules(&decided, &self.regions);
                 self.check(verdict);
             }
-            Action::Joined(app, constraint, filter) => {
-                self.reference.queues.record_join(now, edge, request, app, (constraint, filter))
+            Action::Joined(app, constraint, filter, arrived_at) => {
+                self.reference.queues.record_join(now, edge, request, app, (constraint, filter, arrived_at))
             }
             Action::BeganWait { first, until, filter } => {
                 self.reference.queues.record_wait(now, edge, request, filter);
