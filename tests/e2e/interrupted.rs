@@ -28,11 +28,18 @@ fn hanging_or_interrupted_release_command_changes_nothing() {
         cluster.machines("hello").iter().map(|machine| machine["instance_id"].clone()).collect()
     };
     let before = versions();
+    // The list can show the release command's Machine for a moment after it was destroyed.
+    let expect_old_versions = || {
+        eventually("only the old Machine is listed", TIMEOUT, || {
+            let listed = versions();
+            if listed == before { Ok(()) } else { Err(listed) }
+        });
+    };
     let file = write_config(cluster.environment.path(), "sleep 1000");
     let deploy = ["deploy", "-c", &file, "--", "sleep", "1000"];
     let output = cluster.skein(&deploy).refused();
     assert!(output.contains("ended after 2 s") && output.contains("release_command_timeout"), "{output}");
-    assert_eq!(versions(), before);
+    expect_old_versions();
 
     let mut skein = cluster.environment.command();
     skein.args(["--cluster", cluster.name()]).args(deploy).stdout(Stdio::null()).stderr(Stdio::null());
@@ -48,7 +55,7 @@ fn hanging_or_interrupted_release_command_changes_nothing() {
     write_config(cluster.environment.path(), "sh -c 'echo no; exit 1'");
     let output = cluster.skein(&deploy).refused();
     assert!(output.contains(&release_machine), "only one release command runs at a time: {output}");
-    assert_eq!(versions(), before);
+    expect_old_versions();
     cluster.get("hello", "iad-1", "/");
 }
 
