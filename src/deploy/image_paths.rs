@@ -64,7 +64,7 @@ impl ImagePaths {
         paths
     }
 
-    /// Lets the app run in the project's folder, whatever the image's working directory is.
+    /// Lets the app run in the project's folder instead of the folder that is copied to `WORKDIR`.
     pub(super) fn run_in_project(&mut self) {
         self.folder.clone_from(&self.context);
     }

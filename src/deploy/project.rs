@@ -19,7 +19,7 @@ use crate::text;
 
 /// The size limit of a Dockerfile, a `Procfile` and a `package.json`.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// Variables that describe this computer and its user, whatever the image says.
+/// Variables that describe this computer and its user. `ENV` does not replace them.
 const COMPUTER_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
 /// What the Machines of a deploy run.

@@ -1,4 +1,4 @@
-//! Replaces a lost operator's token. Whoever can write to a node's data directory has the node's keys, and may
+//! Replaces a lost operator's token. A user who can write to a node's data directory has the node's keys, and may
 //! therefore ask for one.
 
 use std::path::{Path, PathBuf};
