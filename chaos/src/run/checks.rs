@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use skein_api_client::CallError;
 use skein_model::AppName;
-use skein_model::invariants::Violation;
+use skein_model::invariants::{Verdict, Violation};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::resources::{self, NodeResources};
 use super::state::RunState;
@@ -17,6 +18,10 @@ use crate::record::Writes;
 use crate::scenario::{Load, Scenario};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long resources may stay in use after the load. A burst of requests leaves idle connections to Machines, which a
+/// node closes after 4 s.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const RELEASE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Compares the writes that each app executed with those that it acknowledged. Returns the sum of all apps, or `None`
 /// if no app was asked, or if one does not list its writes. `explain` returns the record of a request as text.
@@ -104,9 +109,43 @@ pub(super) async fn check_resources(
 ) -> Result<(), RunError> {
     // The nodes are listed again, since a restarted node has another process.
     let cluster = context.client.with_timeout(TIMEOUT).testbed().await?;
-    let after = resources::read(&cluster.nodes)?;
-    for verdict in resources::compare(before, &after, &state.nodes_with_same_machine_count()) {
+    let same_machine_count = state.nodes_with_same_machine_count();
+    let compare = || Ok(resources::compare(before, &resources::read(&cluster.nodes)?, &same_machine_count));
+    for verdict in after_release(compare).await? {
         state.check(at, verdict);
     }
     Ok(())
+}
+
+/// Repeats a comparison until it finds no leak, or [`RELEASE_TIMEOUT`] has passed.
+async fn after_release(
+    compare: impl Fn() -> Result<Vec<Verdict>, RunError>,
+) -> Result<Vec<Verdict>, RunError> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let verdicts = compare()?;
+        if verdicts.iter().all(Result::is_ok) || Instant::now() >= deadline {
+            return Ok(verdicts);
+        }
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_model::invariants::{Resources, nothing_leaks};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connections_are_no_leak_but_files_that_stay_open_are() {
+        for (open_for, leaks) in [(Duration::from_secs(8), false), (Duration::from_secs(3600), true)] {
+            let (closed_at, none) = (Instant::now() + open_for, Resources::default());
+            let compare = || {
+                let after = Resources { descriptors: u32::from(Instant::now() < closed_at), ..none };
+                Ok(vec![nothing_leaks("lhr-1", none, after, none)])
+            };
+            assert_eq!(after_release(compare).await.unwrap()[0].is_err(), leaks, "{open_for:?}");
+        }
+    }
 }
