@@ -1,6 +1,7 @@
 //! `skein certs`: manages an app's host names and their certificates.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Subcommand;
@@ -12,11 +13,16 @@ use skein_api_types::certificates::{
 use skein_model::AppName;
 use skein_model::domain::Reason;
 use skein_model::id::quote_wildcard;
+use tokio::time::Instant;
 
 use super::app_arg::AppArg;
 use super::ctx::Ctx;
 use super::out::{self, Confirmed, Table};
 use super::text;
+
+/// How long a deploy waits for the first certificate of its app.
+const ORDER_TIME: Duration = Duration::from_secs(60);
+const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The subcommands of `skein certs`.
 #[derive(Debug, Subcommand)]
@@ -164,6 +170,38 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
     }
 }
 
+/// Waits for the certificate of an app's own name, if one is being ordered, and tells the user how that went.
+pub(crate) async fn await_own(client: &Client, app: &AppName) -> anyhow::Result<()> {
+    let (host, deadline) =
+        (format!("{app}.{}", client.status().await?.base_domain), Instant::now() + ORDER_TIME);
+    let mut has_waited = false;
+    while let Some(detail) =
+        client.certificate(app, &host).optional().await?.filter(|detail| detail.acme_requested)
+    {
+        let check = format!("`skein certs check {host} -a {app}`");
+        if detail.configured {
+            if has_waited {
+                out::note(&format!("{host} has its certificate"));
+                // Every edge has it then.
+                client.barrier().await?;
+            }
+            break;
+        } else if let Some(error) = detail.validation_errors.first() {
+            out::note(&format!(
+                "{host} has no certificate yet: {}\n  next: {}, then {check}",
+                error.message, error.remediation
+            ));
+            break;
+        } else if Instant::now() > deadline {
+            out::note(&format!("the certificate of {host} is still being ordered; see {check}"));
+            break;
+        }
+        has_waited = true;
+        tokio::time::sleep(ORDER_INTERVAL).await;
+    }
+    Ok(())
+}
+
 /// Lists an app's host names. Reads all pages.
 async fn list(client: &Client, app: &AppName) -> anyhow::Result<Vec<CertificateSummary>> {
     let (mut names, mut cursor) = (Vec::new(), String::new());
@@ -261,7 +299,11 @@ fn records_table(detail: &CertificateDetail) -> Table {
         row(host, "A", &ip.to_string(), "traffic");
     }
     for ip in &dns.aaaa {
-        row(host, "AAAA", &ip.to_string(), "traffic, ownership");
+        row(host, "AAAA", &ip.to_string(), if dns.shared { "traffic" } else { "traffic, ownership" });
+    }
+    if *host == dns.cname {
+        // The app's own name needs no proof, and can't be an alias of itself.
+        return table;
     }
     row(host, "CNAME", &dns.cname, "instead of A and AAAA");
     let challenge = &dns.acme_challenge;
@@ -272,7 +314,11 @@ fn records_table(detail: &CertificateDetail) -> Table {
         &dns.ownership.name,
         "TXT",
         &dns.ownership.app_value,
-        "ownership: behind a CDN, imported certificates",
+        if dns.shared {
+            "ownership: needed without the CNAME record"
+        } else {
+            "ownership: behind a CDN, imported certificates"
+        },
     );
     table
 }

@@ -1,7 +1,8 @@
 //! The global options and environment of a command, and the cluster that they select.
 //!
-//! The cluster is the first of these that is set: `--cluster NAME`; `SKEIN_API_URL` with `SKEIN_API_TOKEN`;
-//! `FLY_FLAPS_BASE_URL` with `FLY_API_TOKEN`. If none is set, it is the only running testbed.
+//! The cluster is the first of these that is set: `--context NAME`; `--cluster NAME`; `SKEIN_API_URL` with
+//! `SKEIN_API_TOKEN`; `FLY_FLAPS_BASE_URL` with `FLY_API_TOKEN`. If none is set, it is the only running testbed. Only
+//! while no testbed runs is it the current context, so that a command for a testbed does not reach servers.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -13,6 +14,9 @@ use skein_api_client::{Client, Target};
 use skein_api_types::ClusterJson;
 use skein_testbed::ClusterName;
 
+use crate::contexts::{Context, Contexts, is_this_computer};
+use crate::out;
+
 /// The global options and environment, which every command gets.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ctx {
@@ -20,6 +24,8 @@ pub(crate) struct Ctx {
     pub json: bool,
     /// The testbed that `--cluster` names.
     pub cluster: Option<String>,
+    /// The context that `--context` names.
+    pub context: Option<String>,
     /// The settings from environment variables.
     pub environment: Environment,
 }
@@ -29,6 +35,7 @@ pub(crate) struct Ctx {
 pub(crate) struct Environment {
     pub skein_home: Option<OsString>,
     pub xdg_state_home: Option<OsString>,
+    pub xdg_config_home: Option<OsString>,
     pub home: Option<OsString>,
     /// `SKEIN_API_URL`, else `FLY_FLAPS_BASE_URL`.
     pub url: Option<String>,
@@ -45,6 +52,7 @@ impl Environment {
         Self {
             skein_home: non_empty("SKEIN_HOME"),
             xdg_state_home: non_empty("XDG_STATE_HOME"),
+            xdg_config_home: non_empty("XDG_CONFIG_HOME"),
             home: non_empty("HOME"),
             url: text("SKEIN_API_URL").or_else(|| text("FLY_FLAPS_BASE_URL")),
             token: text("SKEIN_API_TOKEN").or_else(|| text("FLY_API_TOKEN")),
@@ -71,6 +79,37 @@ impl Ctx {
         Ok(Path::new(home).join(".local/state/skein"))
     }
 
+    /// The directory for the user's contexts and keys of backups; `None` if no variable names one.
+    pub(crate) fn config_root(&self) -> Option<PathBuf> {
+        let Environment { skein_home, xdg_config_home, home, .. } = &self.environment;
+        let below = |dir: &Option<OsString>, path| dir.as_ref().map(|dir| Path::new(dir).join(path));
+        skein_home
+            .clone()
+            .map(PathBuf::from)
+            .or(below(xdg_config_home, "skein"))
+            .or(below(home, ".config/skein"))
+    }
+
+    /// The context that the command applies to, with its name; `None` if another rule chooses the cluster.
+    ///
+    /// # Errors
+    /// When the file of contexts can't be read, or lacks the one that `--context` names.
+    pub(crate) fn chosen_context(&self) -> anyhow::Result<Option<(String, Context)>> {
+        let is_other = || {
+            anyhow::Ok(
+                self.cluster.is_some()
+                    || self.environment.url.is_some()
+                    || !running(&self.state_root()?)?.is_empty(),
+            )
+        };
+        if self.context.is_none() && is_other()? {
+            return Ok(None);
+        }
+        let contexts = Contexts::load(self.config_root().as_deref())?;
+        let name = self.context.as_ref().or(contexts.current.as_ref());
+        name.map(|name| Ok((name.clone(), contexts.get(name)?.clone()))).transpose()
+    }
+
     /// The name of the testbed to start or stop: the name in `argument`, else `--cluster`, else "default".
     ///
     /// # Errors
@@ -87,6 +126,9 @@ impl Ctx {
     /// # Errors
     /// When no testbed runs, or several run and none was named.
     pub(crate) fn testbed(&self) -> anyhow::Result<ClusterJson> {
+        if self.context.is_some() {
+            bail!("this command is for a cluster of `skein up`, which is no context");
+        }
         let root = self.state_root()?;
         let running = running(&root)?;
         let name = match (&self.cluster, running.as_slice()) {
@@ -110,6 +152,10 @@ impl Ctx {
     /// # Errors
     /// As [`Ctx::testbed`], or when a URL is set without a token.
     pub(crate) fn target(&self) -> anyhow::Result<Target> {
+        if let Some((name, context)) = self.chosen_context()? {
+            out::set_target(format!("context {name}"));
+            return Ok(context.target());
+        }
         if self.cluster.is_none()
             && let Some(url) = &self.environment.url
         {
@@ -123,6 +169,9 @@ impl Ctx {
             let token = token.with_context(|| format!(
                 "set SKEIN_API_TOKEN to a token for {url}; the operator's is in operator.token of the first node's \
                  data_dir, and `skein node recover --operator-token` replaces a lost one"))?;
+            if !uri.as_ref().and_then(http::Uri::host).is_some_and(is_this_computer) {
+                out::set_target(url.trim().to_owned());
+            }
             return Ok(Target::new(url, token));
         }
         let testbed = self.testbed()?;
@@ -134,7 +183,7 @@ impl Ctx {
     /// # Errors
     /// As [`Ctx::target`].
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
-        Ok(Client::new(self.target()?)?)
+        Ok(Client::new(self.target()?)?.announcing(out::announce_target))
     }
 
     /// As [`Ctx::client`], but `None` when no cluster was named and none is running.
@@ -142,7 +191,7 @@ impl Ctx {
     /// # Errors
     /// As [`Ctx::target`].
     pub(crate) fn client_if_running(&self) -> anyhow::Result<Option<Client>> {
-        let is_named = self.cluster.is_some() || self.environment.url.is_some();
+        let is_named = self.context.is_some() || self.cluster.is_some() || self.environment.url.is_some();
         if !is_named && running(&self.state_root()?)?.is_empty() {
             return Ok(None);
         }
@@ -197,7 +246,12 @@ mod tests {
     }
 
     fn ctx(pairs: &[(&str, &str)], cluster: Option<&str>) -> Ctx {
-        Ctx { json: false, cluster: cluster.map(str::to_owned), environment: environment(pairs) }
+        Ctx {
+            context: None,
+            json: false,
+            cluster: cluster.map(str::to_owned),
+            environment: environment(pairs),
+        }
     }
 
     fn testbed(root: &Path, name: &str) -> Flock<File> {

@@ -23,6 +23,7 @@ use skein_api_types::NodeJson;
 use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
 use skein_api_types::releases::{Change, Options, Strategy, Target};
 use skein_cluster::clock;
+use skein_model::facts::is_placeholder;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
 use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug};
 use skein_releases::plan::{Stage, forward};
@@ -179,6 +180,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         (None, deploy_unrecorded(client, &app, expected(&contents)?, &existing.machines).await?)
     };
     client.barrier().await?;
+    crate::certs::await_own(client, &app).await?;
     egress::warn(client, &app, file.deploy.strategy.as_deref()).await?;
     let (machines, ips) = (machines::list(client, &app).await?, client.ips(&app).await?.ips);
     let node_of = |id| machines.iter().find(|machine| machine.id == id)?.node.clone();
@@ -299,6 +301,9 @@ async fn report(client: &Client, deployed: &Deployed) -> anyhow::Result<()> {
     if let Some(web) = Web::of(client, app).await?
         && let Some(first) = web.endpoints.first()
     {
+        if !web.is_local() && first.public_bind.is_some() && is_placeholder(first.public) {
+            out::note("\nthese addresses are placeholders: clients use the addresses of the servers");
+        }
         out::note(&format!("\ntry it: {}", web.url(first)));
     }
     Ok(())

@@ -159,7 +159,7 @@ async fn run_verb(
     Ok(())
 }
 
-fn wait(client: &Client, app: &AppName, id: &str, state: MachineState) -> Call<()> {
+pub(crate) fn wait(client: &Client, app: &AppName, id: &str, state: MachineState) -> Call<()> {
     client.wait(app, &id, Wait { states: &[state], timeout: STATE_TIMEOUT, ..Wait::default() }).ignore_body()
 }
 

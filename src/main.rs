@@ -1,16 +1,18 @@
 //! The program `skein` and its command line: parses arguments, calls the API and prints results.
 //!
 //! Commands reach a cluster only through its API. The exceptions are `up`, `down` and `chaos run`, which start and stop
-//! testbeds, `node run`, which runs a node in this process, and `node recover`, which changes the files of a stopped
+//! testbeds, `server`, which sets servers up through SSH, `node run`, which runs a node in this process, and `node recover`, which changes the files of a stopped
 //! node.
 
 mod app_arg;
 mod apps;
+mod backup;
 mod certs;
 mod chaos;
 mod checks;
 mod config;
 mod console;
+mod contexts;
 mod ctx;
 mod deploy;
 mod dig;
@@ -22,6 +24,8 @@ mod explain;
 mod generate;
 mod images;
 mod ips;
+mod keys;
+mod login;
 mod logs;
 mod machines;
 mod networks;
@@ -29,6 +33,7 @@ mod node;
 mod open;
 mod orgs;
 mod out;
+mod period;
 mod policies;
 mod printable;
 mod progress;
@@ -39,6 +44,7 @@ mod restart;
 mod runtime;
 mod scale;
 mod secrets;
+mod server;
 mod services;
 mod signals;
 mod snapshot;
@@ -68,6 +74,9 @@ struct Cli {
     /// The testbed to use when several run
     #[arg(long, global = true, value_name = "NAME")]
     cluster: Option<String>,
+    /// The cluster on servers to use, also while a testbed runs
+    #[arg(long, global = true, value_name = "NAME", conflicts_with = "cluster")]
+    context: Option<String>,
     /// Prints the result as JSON
     #[arg(long, global = true)]
     json: bool,
@@ -81,6 +90,25 @@ enum Verb {
     Up(Box<up::UpArgs>),
     /// Ends a cluster on this computer
     Down(down::DownArgs),
+    /// Sets up and upgrades servers through SSH: init, add, upgrade
+    #[command(subcommand, visible_alias = "servers")]
+    Server(Box<server::ServerCommand>),
+    /// Adds a cluster on servers as the current context
+    Login(login::LoginArgs),
+    /// Removes a context
+    Logout {
+        /// The context [default: the current one]
+        name: Option<String>,
+    },
+    /// Clusters that you have logged in to: list, use, ca, dashboard
+    #[command(subcommand, visible_alias = "contexts")]
+    Context(login::ContextCommand),
+    /// Backups of the cluster: setup, create, list, restore
+    #[command(subcommand, visible_alias = "backups")]
+    Backup(backup::BackupCommand),
+    /// The cluster's own keys: rotate
+    #[command(subcommand)]
+    Keys(keys::KeysCommand),
     /// Deploys an app from its fly.toml
     Deploy(Box<deploy::DeployArgs>),
     /// Lists the releases of an app, or deploys one again: rollback
@@ -128,7 +156,7 @@ enum Verb {
     /// Apps: create, list, restart, destroy
     #[command(subcommand, visible_alias = "app")]
     Apps(apps::AppsCommand),
-    /// Organizations: create, list, cross-network-replays, replay-sources
+    /// Organizations: create, list, delete, cross-network-replays, replay-sources
     #[command(subcommand, visible_alias = "org")]
     Orgs(orgs::OrgsCommand),
     /// API tokens: create, list, revoke
@@ -152,7 +180,7 @@ enum Verb {
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Nodes: run, list, token, drain, undrain, remove, limits, actors, restart, recover
+    /// Nodes: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Reads a fly.toml, or an app's variables: validate, show, env
@@ -184,12 +212,13 @@ fn main() -> ExitCode {
     // stay small.
     match std::env::args_os().nth(1).as_deref().and_then(|verb| verb.to_str()) {
         Some("machine-init") => return skein_machine::machine_init_main(),
+        Some(server::HELPER_SUBCOMMAND) => return server::helper_main(),
         Some("hello") => return skein_hello::main(),
         Some(skein_machine::terminal::SUBCOMMAND) => return skein_machine::terminal::main(),
         Some(skein_testbed::REMOVE_SUBCOMMAND) => return down::remove_nodes(),
         _ => {}
     }
-    let Cli { cluster, json, verb } = match Cli::try_parse() {
+    let Cli { cluster, context, json, verb } = match Cli::try_parse() {
         Ok(cli) => cli,
         // Help and versions are no errors.
         Err(error) if error.use_stderr() && runs_scenarios(std::env::args_os()) => {
@@ -199,7 +228,7 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
-    let ctx = Ctx { json, cluster, environment: Environment::read(|name| std::env::var_os(name)) };
+    let ctx = Ctx { json, cluster, context, environment: Environment::read(|name| std::env::var_os(name)) };
     match run(verb, &ctx) {
         Ok(code) => code,
         Err(error) => {
@@ -218,6 +247,11 @@ fn runs_scenarios(args: impl Iterator<Item = OsString>) -> bool {
 fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
     let success = |()| ExitCode::SUCCESS;
     let (runtime, command): (_, runtime::Command<'_>) = match verb {
+        Verb::Up(_) | Verb::Down(_) | Verb::Chaos(_) if ctx.context.is_some() => {
+            anyhow::bail!("this command is for clusters of `skein up`, and --context names one on servers")
+        }
+        Verb::Logout { name } => return login::log_out(name, ctx).map(success),
+        Verb::Context(command) => return login::context(command, ctx).map(success),
         Verb::Regions => return regions::run(ctx).map(success),
         Verb::Version => return print_version(ctx).map(success),
         Verb::Config(config::ConfigCommand::Env { app }) => {
@@ -253,7 +287,12 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
             (runtime::single_thread()?, Box::pin(machines::exec(args, ctx)))
         }
         Verb::Chaos(args) => (runtime::multi_thread()?, Box::pin(chaos::run(args, ctx, steps::INTERPRETER))),
+        Verb::Server(_) | Verb::Login(_) => {
+            (runtime::single_thread()?, Box::pin(async move { call(verb, ctx).await.map(success) }))
+        }
         Verb::Deploy(_)
+        | Verb::Backup(_)
+        | Verb::Keys(_)
         | Verb::Logs(_)
         | Verb::Open(_)
         | Verb::Proxy(_)
@@ -278,9 +317,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
         | Verb::Policies(_)
         | Verb::Wireguard(_)
         | Verb::Certs(_)
-        | Verb::Node(_) => {
-            (runtime::single_thread()?, Box::pin(async move { call(verb, ctx).await.map(success) }))
-        }
+        | Verb::Node(_) => (runtime::single_thread()?, Box::pin(call_with_current_nodes(verb, ctx))),
     };
     runtime.block_on(command)
 }
@@ -303,10 +340,28 @@ fn print_version(ctx: &Ctx) -> anyhow::Result<()> {
     }
 }
 
-/// Runs the commands that only call the API.
+/// Runs a command, after the context has learned which nodes its cluster has and which of them answers.
+async fn call_with_current_nodes(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
+    let refreshed = login::refresh_nodes(ctx, matches!(verb, Verb::Node(_) | Verb::Status(_))).await;
+    // If both fail, the cause is the same, and the command's error is the better one.
+    call(verb, ctx).await?;
+    if let Err(error) = refreshed {
+        out::note(&format!("warning: the context's list of nodes is not updated: {error:#}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs the commands that call the API and print its answers.
 async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
     match verb {
         Verb::Deploy(args) => deploy::run(*args, ctx).await,
+        Verb::Server(command) => server::run(*command, ctx).await,
+        Verb::Login(args) if args.place.contains("://") && !args.place.starts_with("ssh://") => {
+            login::with_token(args, ctx).await
+        }
+        Verb::Login(args) => server::log_in(&args.place, args.name, ctx).await,
+        Verb::Backup(command) => backup::run(command, ctx).await,
+        Verb::Keys(command) => keys::run(command, ctx).await,
         Verb::Logs(args) => logs::run(args, ctx).await,
         Verb::Open(args) => open::run(args, ctx).await,
         Verb::Proxy(args) => proxy::run(args, ctx).await,
@@ -337,6 +392,8 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         Verb::Node(command) => node::run(command, ctx).await,
         Verb::Up(_)
         | Verb::Down(_)
+        | Verb::Logout { .. }
+        | Verb::Context(_)
         | Verb::Config(_)
         | Verb::Regions
         | Verb::Doctor

@@ -1,6 +1,8 @@
 //! `skein node`: manages the nodes of a cluster, and runs a node.
 
 mod actors;
+mod check;
+mod move_volumes;
 mod recover;
 mod remove;
 mod token;
@@ -29,6 +31,8 @@ pub(crate) enum NodeCommand {
     /// Lists nodes
     #[command(visible_alias = "ls")]
     List,
+    /// Tests every pair of nodes for reachability, path MTU and clock difference, and says what to change
+    Check,
     /// Creates a token with which nodes join the cluster, and prints it once; or manages these tokens: list, revoke
     Token(token::TokenArgs),
     /// Stops routing new requests to a node and waits for those in flight; its process keeps running
@@ -45,6 +49,12 @@ pub(crate) enum NodeCommand {
     Remove {
         /// The node
         name: NodeName,
+        /// First moves its volumes, with their Machines, to other nodes of its region
+        #[arg(long)]
+        move_volumes: bool,
+        /// Moves them to this node instead
+        #[arg(long, value_name = "NODE", requires = "move_volumes")]
+        to: Option<NodeName>,
         #[command(flatten)]
         confirmed: Confirmed,
     },
@@ -127,7 +137,9 @@ impl RunArgs {
         table.extend(self.name.map(|name| ("name".to_owned(), name.to_string().into())));
         table.extend(self.public.map(|ip| ("public_bind".to_owned(), ip.to_string().into())));
         table.extend(self.join.map(|token| ("join".to_owned(), token.into())));
-        Ok(table.try_into()?)
+        let config: NodeConfig = table.try_into()?;
+        config.check_addresses()?;
+        Ok(config)
     }
 }
 
@@ -155,7 +167,10 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
             out::note(&format!("{name} takes requests again"));
             Ok(())
         }
-        NodeCommand::Remove { name, confirmed } => remove::run(&client, &name, confirmed).await,
+        NodeCommand::Check => check::run(&client, ctx).await,
+        NodeCommand::Remove { name, move_volumes, to, confirmed } => {
+            remove::run(&client, &name, (move_volumes, to), confirmed).await
+        }
         NodeCommand::Limits { name } => {
             let limits = client.node_limits(&name).await?;
             let limits: toml::Table = serde_json::from_value(limits).context("read the limits")?;

@@ -95,7 +95,7 @@ impl Web {
     }
 
     /// Whether the host name only resolves to this computer, as all names below `.localhost` do.
-    fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.host.ends_with(".localhost")
     }
 

@@ -9,7 +9,7 @@ use skein_api_types::CreateOrg;
 use skein_model::OrgSlug;
 
 use super::ctx::Ctx;
-use super::out::{self, Table};
+use super::out::{self, Confirmed, Table};
 
 /// The subcommands of `skein orgs`.
 #[derive(Debug, Subcommand)]
@@ -22,6 +22,14 @@ pub(crate) enum OrgsCommand {
     /// Lists organizations
     #[command(visible_alias = "ls")]
     List,
+    /// Deletes an organization that has no apps, with its tokens, networks and WireGuard peers
+    #[command(visible_aliases = ["destroy", "remove"])]
+    Delete {
+        /// The organization
+        name: OrgSlug,
+        #[command(flatten)]
+        confirmed: Confirmed,
+    },
     /// Replays between an organization's networks: status, enable, disable
     #[command(subcommand)]
     CrossNetworkReplays(cross_network::CrossNetworkCommand),
@@ -44,6 +52,16 @@ pub(crate) async fn run(command: OrgsCommand, ctx: &Ctx) -> anyhow::Result<()> {
                 "organization {0} was created; next: `skein apps create NAME -o {0}`",
                 org.slug
             ));
+            Ok(())
+        }
+        OrgsCommand::Delete { name, confirmed } => {
+            if confirmed.confirm_irreversible(&format!(
+                "{name} is deleted with its tokens, networks and WireGuard peers."
+            ))? {
+                client.delete_org(&name).await?;
+                client.barrier().await?;
+                out::note(&format!("organization {name} is deleted"));
+            }
             Ok(())
         }
         OrgsCommand::List => {

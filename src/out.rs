@@ -3,8 +3,8 @@
 //! other programs.
 
 use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, Once, OnceLock, PoisonError};
 
 use anyhow::Context as _;
 use serde::Serialize;
@@ -101,6 +101,21 @@ pub(crate) fn announce(message: &str) {
     writeln!(io::stderr().lock(), "{}", printable(message, Colours::Keep)).unwrap_or_default();
 }
 
+/// The servers that the command applies to, until they were announced.
+static TARGET: Mutex<Option<String>> = Mutex::new(None);
+
+/// Sets what [`announce_target`] writes. Only the first call has an effect.
+pub(crate) fn set_target(target: String) {
+    static FIRST: Once = Once::new();
+    FIRST.call_once(|| *TARGET.lock().unwrap_or_else(PoisonError::into_inner) = Some(target));
+}
+
+/// Tells the user once that the command is about to change something on servers, and on which.
+pub(crate) fn announce_target() {
+    let target = TARGET.lock().unwrap_or_else(PoisonError::into_inner).take();
+    target.iter().for_each(|target| announce(&format!("target: {target}")));
+}
+
 /// Writes an error with its causes, one line each.
 pub(crate) fn error(error: &anyhow::Error) {
     announce(&format!("error: {}", error_with_causes(error)));
@@ -120,11 +135,20 @@ impl Confirmed {
     /// # Errors
     /// When the user's answer can't be read.
     pub(crate) fn confirm(self, consequence: &str) -> anyhow::Result<bool> {
+        announce_target();
         let (input, output) = (io::stdin(), io::stderr());
         if self.yes || !input.is_terminal() || !output.is_terminal() {
             return Ok(true);
         }
         ask(consequence, &mut input.lock(), &mut output.lock()).context("ask for confirmation")
+    }
+
+    /// Offers a further step at a terminal. Scripts, and users who passed `--yes`, go on without it.
+    ///
+    /// # Errors
+    /// When the user's answer can't be read.
+    pub(crate) fn offer(self, step: &str) -> anyhow::Result<bool> {
+        Ok(!self.yes && io::stdin().is_terminal() && io::stderr().is_terminal() && self.confirm(step)?)
     }
 
     /// Asks for confirmation of a step that can't be undone. Scripts must pass `--yes`.
@@ -134,6 +158,7 @@ impl Confirmed {
     pub(crate) fn confirm_irreversible(self, consequence: &str) -> anyhow::Result<bool> {
         let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
         if !self.yes && !can_ask {
+            announce_target();
             anyhow::bail!("{consequence} Repeat the command with --yes to confirm");
         }
         self.confirm(consequence)

@@ -46,6 +46,7 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         let next = source.remedy(hostname, app);
         out::note(&format!("the certificate of {hostname} (app {app}) ends on {expires_at}; {next}"));
     }
+    status.backup_trouble.iter().for_each(|trouble| out::note(&format!("backups: {trouble}")));
     Ok(())
 }
 
@@ -61,7 +62,7 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
             node.trouble
                 .as_ref()
                 .map_or_else(|| node.registry.clone(), |trouble| format!("{}: {trouble}", node.registry)),
-            format!("http://{}", node.api),
+            node.api_tls.map_or_else(|| format!("http://{}", node.api), |api| format!("https://{api}")),
         ]);
     }
     table
@@ -115,6 +116,7 @@ mod tests {
             trouble: None,
             machines: 2,
             rtt_ms: 0.04,
+            api_tls: None,
             api: "127.0.0.1:9".parse().unwrap(),
         };
         assert_eq!(state(&node(false, true, true)), "dead");

@@ -23,6 +23,8 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
             bail!("it does not act on a running cluster, or not for its effect there")
         }
         Verb::Deploy(_)
+        | Verb::Backup(_)
+        | Verb::Keys(_)
         | Verb::Secrets(_)
         | Verb::Volumes(_)
         | Verb::Images(_)
@@ -41,6 +43,10 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
         Verb::Chaos(_) => bail!("faults are written as [[fault]]"),
         Verb::Up(_)
         | Verb::Down(_)
+        | Verb::Server(_)
+        | Verb::Login(_)
+        | Verb::Logout { .. }
+        | Verb::Context(_)
         | Verb::Logs(_)
         | Verb::Open(_)
         | Verb::Proxy(_)

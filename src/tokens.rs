@@ -3,10 +3,11 @@
 use anyhow::bail;
 use clap::Subcommand;
 use skein_api_types::CreateToken;
-use skein_model::{OrgSlug, TokenId};
+use skein_model::{AppName, OrgSlug, TokenId};
 
 use super::ctx::Ctx;
 use super::out::{self, Table};
+use super::period;
 
 /// The subcommands of `skein tokens`.
 #[derive(Debug, Subcommand)]
@@ -14,11 +15,17 @@ pub(crate) enum TokensCommand {
     /// Creates a token and prints it. It can't be shown again
     Create {
         /// The organization that the token gives access to
-        #[arg(short, long, required_unless_present = "operator", conflicts_with = "operator")]
+        #[arg(short, long, required_unless_present_any = ["operator", "app"], conflicts_with = "operator")]
         org: Option<OrgSlug>,
         /// Gives access to the whole cluster
         #[arg(long)]
         operator: bool,
+        /// Gives access to this app only, as a job of CI needs it
+        #[arg(short, long, conflicts_with = "operator")]
+        app: Option<AppName>,
+        /// How long the token is valid, such as 12h or 90d [default: until it is revoked]
+        #[arg(short = 'x', long, value_name = "TIME", value_parser = period::seconds)]
+        expiry: Option<u64>,
         /// Gives read access only
         #[arg(long)]
         read_only: bool,
@@ -39,8 +46,9 @@ pub(crate) enum TokensCommand {
 pub(crate) async fn run(command: TokensCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
     match command {
-        TokensCommand::Create { org, operator: _, read_only, name } => {
-            let token = client.create_token(&CreateToken { org, read_only, name }).await?;
+        TokensCommand::Create { org, operator: _, app, expiry, read_only, name } => {
+            let token =
+                client.create_token(&CreateToken { org, read_only, name, app, ttl_seconds: expiry }).await?;
             client.barrier().await?;
             if ctx.json {
                 return out::json(&token);
@@ -53,11 +61,20 @@ pub(crate) async fn run(command: TokensCommand, ctx: &Ctx) -> anyhow::Result<()>
             if ctx.json {
                 return out::json(&tokens);
             }
-            let mut table = Table::new(&["ID", "NAME", "ORG", "MAY", "CREATED"]);
+            let mut table = Table::new(&["ID", "NAME", "ORG", "MAY", "CREATED", "APP", "EXPIRES"]);
             for token in tokens {
                 let org = token.org.map_or_else(|| "(cluster)".to_owned(), |org| org.to_string());
                 let may = if token.read_only { "read" } else { "write" };
-                table.row([token.id, token.name, org, may.to_owned(), token.created_at]);
+                let (app, expires) = (token.app.map(|app| app.to_string()), token.expires_at);
+                table.row([
+                    token.id,
+                    token.name,
+                    org,
+                    may.to_owned(),
+                    token.created_at,
+                    app.unwrap_or_default(),
+                    expires.unwrap_or_default(),
+                ]);
             }
             table.print()
         }

@@ -69,6 +69,9 @@ pub(crate) async fn run(args: TopArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
 /// Chooses the cluster for as long as the program runs. Otherwise, the view could change to another cluster when this
 /// one ends. Also returns the name or the address of the cluster.
 fn pin(ctx: &Ctx) -> anyhow::Result<(Ctx, String)> {
+    if let Some((name, _)) = ctx.chosen_context()? {
+        return Ok((Ctx { context: Some(name.clone()), ..ctx.clone() }, name));
+    }
     if ctx.cluster.is_none() && ctx.environment.url.is_some() {
         return Ok((ctx.clone(), ctx.target()?.url));
     }

@@ -127,7 +127,7 @@ pub(crate) enum Latency {
     None,
 }
 
-fn directory(text: &str) -> Result<String, String> {
+pub(crate) fn directory(text: &str) -> Result<String, String> {
     let https = text.starts_with("https://").then(|| text.to_owned());
     https.ok_or_else(|| "a URL that begins with https:// is needed".into())
 }

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::volumes::{CreateVolume, VolumeJson};
-use skein_model::{MachineId, SnapshotId, VolumeId, VolumeName};
+use skein_model::{MachineId, NodeName, SnapshotId, VolumeId, VolumeName};
 
 use super::app_arg::AppArg;
 use super::ctx::Ctx;
@@ -25,20 +25,29 @@ pub(crate) enum VolumesCommand {
         /// The region [default: chosen by Skein]
         #[arg(short, long)]
         region: Option<String>,
+        /// The node, instead of a region
+        #[arg(long, conflicts_with = "region")]
+        node: Option<NodeName>,
         /// The size in GB, which is reported but not enforced
         #[arg(short, long, default_value_t = 1)]
         size: u32,
-        /// Restores the files of this snapshot, on the snapshot's node
-        #[arg(long, value_name = "ID", conflicts_with = "region")]
+        /// Restores the files of this snapshot, by default on the snapshot's node
+        #[arg(long, value_name = "ID")]
         snapshot_id: Option<SnapshotId>,
     },
-    /// Creates a volume with the files of another volume, on the same node
+    /// Creates a volume with the files of another volume
     Fork {
         /// The id of the volume to copy
         id: VolumeId,
         /// The name of the new volume [default: the name of the copied one]
         #[arg(short, long)]
         name: Option<VolumeName>,
+        /// The region of the new volume [default: that of the copied one]
+        #[arg(short, long)]
+        region: Option<String>,
+        /// Its node, instead of a region
+        #[arg(long, conflicts_with = "region")]
+        node: Option<NodeName>,
         #[command(flatten)]
         app: AppArg,
     },
@@ -101,21 +110,29 @@ impl From<VolumeJson> for VolumeRow {
 pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
     match command {
-        VolumesCommand::Create { name, app, region, size, snapshot_id } => {
+        VolumesCommand::Create { name, app, region, node, size, snapshot_id } => {
             let (name, snapshot_id) = (name.to_string(), snapshot_id.map(|id| id.to_string()));
-            let request =
-                CreateVolume { name, region, size_gb: Some(size), snapshot_id, ..CreateVolume::default() };
+            let request = CreateVolume {
+                name,
+                region,
+                node,
+                size_gb: Some(size),
+                snapshot_id,
+                ..CreateVolume::default()
+            };
             let volume = VolumeRow::from(client.create_volume(&app.name()?, &request).await?);
             client.barrier().await?;
             if ctx.json { out::json(&volume) } else { table(&[volume]).print() }
         }
-        VolumesCommand::Fork { id, name, app } => {
+        VolumesCommand::Fork { id, name, region, node, app } => {
             let app = app.name()?;
             let volume = client.volume(&app, &id).await?;
             let request = CreateVolume {
                 name: name.unwrap_or(volume.name).to_string(),
                 size_gb: Some(volume.size_gb),
                 source_volume_id: Some(id.to_string()),
+                region,
+                node,
                 ..CreateVolume::default()
             };
             let fork = VolumeRow::from(client.create_volume(&app, &request).await?);

@@ -15,6 +15,7 @@ use skein_cluster::entropy;
 use skein_model::{NetworkName, OrgSlug, PeerName, sixpn};
 use skein_wireguard::MeshSecret;
 
+use super::contexts::is_this_computer;
 use super::ctx::Ctx;
 use super::out::{self, Table};
 
@@ -190,6 +191,14 @@ async fn create(
     let peer = client.create_peer(org, &body).await?;
     let name = &peer.name;
     let writing = async {
+        let is_remote =
+            client.url().parse::<http::Uri>().is_ok_and(|url| !url.host().is_some_and(is_this_computer));
+        if let Some(endpoint) = peer.endpoint.filter(|endpoint| is_remote && endpoint.ip().is_loopback()) {
+            let node = &peer.node;
+            anyhow::bail!(
+                "{node} takes WireGuard clients only at {endpoint}; set `wireguard_bind` in its node.toml"
+            );
+        }
         client.barrier().await?;
         target.write(&peer, &configuration(&peer, &secret, gateways)?, ctx.json)
     };

@@ -130,9 +130,10 @@ impl Backhaul {
         tasks.spawn_on(stop_delivery.clone().run_until_cancelled_owned(deliver), cores.first());
 
         let transport = Arc::new(endpoint::transport(&config));
-        let mut server = quinn::ServerConfig::with_crypto(tls::server(&identity)?);
+        let known_nodes = Arc::new(ArcSwap::from_pointee(BTreeSet::from([identity.key_hash()])));
+        let mut server = quinn::ServerConfig::with_crypto(tls::server(&identity, &known_nodes)?);
         server.transport_config(Arc::new(endpoint::unverified_transport(&config))).migration(false);
-        let mut client = quinn::ClientConfig::new(tls::client(&identity)?);
+        let mut client = quinn::ClientConfig::new(tls::client(&identity, &known_nodes)?);
         client.transport_config(transport);
         let quinn_runtime = Arc::new(endpoint::CoreRuntime { cores: cores.clone(), tasks: tasks.clone() });
         let endpoint = Endpoint::new_with_abstract_socket(
@@ -155,6 +156,7 @@ impl Backhaul {
             addresses: ArcSwap::default(),
             peers_lock: Mutex::new(()),
             fenced: ArcSwap::default(),
+            known_nodes,
             removal_refusals: watch::Sender::new(0),
             handlers: OnceLock::new(),
             serving: watch::channel(false).0,
@@ -219,6 +221,9 @@ impl Backhaul {
             }
         }
         shared.peers.store(Arc::new(table));
+        // A removed node passes the handshake, so that it can be told of its removal.
+        let keys = peers.values().map(|peer| peer.key_hash).chain([shared.identity.key_hash()]);
+        shared.known_nodes.store(Arc::new(keys.chain(shared.fenced.load().iter().copied()).collect()));
         shared.addresses.store(Arc::new(peers.values().map(|peer| canonical(peer.addr)).collect()));
         let addresses: BTreeMap<_, _> = peers.iter().map(|(number, peer)| (*number, peer.addr)).collect();
         shared.links.set_addresses(addresses);
@@ -233,6 +238,14 @@ impl Backhaul {
         self.0.fenced.store(Arc::clone(&keys));
         for peer in self.0.peers.load_full().values() {
             peer.close_where(REMOVED, |conn| keys.contains(&conn.key_hash));
+        }
+    }
+
+    /// Closes the connections of peers that the registry does not list. After the authority was replaced, they have to
+    /// show a certificate of the new one.
+    pub fn close_unregistered(&self) {
+        for peer in self.0.peers.load_full().values().filter(|peer| !peer.is_registered()) {
+            peer.close_where(close_codes::NOT_A_MEMBER, |_| true);
         }
     }
 

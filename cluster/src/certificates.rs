@@ -7,8 +7,8 @@
 //! use the same roots and can sign without a connection to other nodes.
 
 mod acme;
-mod authority;
-mod import;
+pub(crate) mod authority;
+pub(crate) mod import;
 mod store;
 
 use std::sync::Arc;
@@ -48,6 +48,8 @@ pub struct LocalCertificates {
 }
 
 struct IssuedCertificate {
+    /// The authority that has signed it, if it is cached by its name.
+    issuer: Option<Arc<AppAuthority>>,
     key: Arc<CertifiedKey>,
     not_after_ms: u64,
 }
@@ -77,16 +79,19 @@ impl LocalCertificates {
     /// # Errors
     /// [`RootError`] if the cluster's root cannot be used.
     pub fn of(&self, facts: &Facts, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
-        if let Some(cached) = self.cached.load().get(name).filter(|cached| cached.is_fresh()) {
-            return Ok(Some(Arc::clone(&cached.key)));
-        }
         let is_local = || facts.settings().is_some_and(|settings| is_local(&settings.base_domain));
         let authority = match name.ends_with(FLYCAST_SUFFIX) {
             true => facts.private_authority(),
             false => facts.app_authority().filter(|_| is_local()),
         };
         let Some(authority) = authority else { return Ok(None) };
-        let issued = Arc::new(self.load_key(self.root(authority)?.1.certify(name)?)?);
+        let is_current =
+            |cached: &&Arc<IssuedCertificate>| cached.is_fresh() && cached.issuer.as_ref() == Some(authority);
+        if let Some(cached) = self.cached.load().get(name).filter(is_current) {
+            return Ok(Some(Arc::clone(&cached.key)));
+        }
+        let issued = self.load_key(self.root(authority)?.1.certify(name)?)?;
+        let issued = Arc::new(IssuedCertificate { issuer: Some(Arc::clone(authority)), ..issued });
         self.cached.rcu(|cached| {
             let cached = if cached.len() < MAX_CACHED { OrdMap::clone(cached) } else { OrdMap::new() };
             cached.update(name.to_owned(), Arc::clone(&issued))
@@ -130,7 +135,7 @@ impl LocalCertificates {
         let ServerCertificate { certificate, key, not_after_ms } = issued;
         let key =
             CertifiedKey::from_der(vec![certificate], key, &self.provider).map_err(authority::not_made)?;
-        Ok(IssuedCertificate { key: Arc::new(key), not_after_ms })
+        Ok(IssuedCertificate { issuer: None, key: Arc::new(key), not_after_ms })
     }
 }
 

@@ -7,16 +7,23 @@
 mod authority;
 mod data_key;
 mod files;
+mod renewal;
 
 use std::path::Path;
+use std::sync::Arc;
 
-pub use authority::{Authority, AuthorityError, NodeKey, PeerIdentity, UnreadableCertificate, expires_at_ms};
+use arc_swap::ArcSwap;
+pub use authority::{
+    Authority, AuthorityError, NodeKey, PeerIdentity, UnreadableCertificate, cluster_id, expires_at_ms,
+    is_due_for_renewal,
+};
 pub use data_key::{DataKey, OpenError};
 pub use files::IdentityFileError;
 use ring::digest;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use skein_model::wire::JoinReply;
+use skein_model::wire::{ClusterKeys, JoinReply};
 use skein_model::{NodeName, NodeNumber, codec};
 
 const KEY_FILE: &str = "node.key";
@@ -43,6 +50,11 @@ pub fn certificate_pem(certificate: &[u8]) -> String {
     files::pem("CERTIFICATE", certificate)
 }
 
+/// Decodes the first certificate of a PEM text.
+pub fn certificate_from_pem(pem: &str) -> Option<CertificateDer<'static>> {
+    rustls_pki_types::pem::PemObject::from_pem_slice(pem.as_bytes()).ok()
+}
+
 /// Why a node has no usable identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
@@ -65,7 +77,7 @@ pub enum IdentityError {
 }
 
 /// The content of the identity file. The node's key is in a file of its own.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     number: NodeNumber,
     name: NodeName,
@@ -80,10 +92,17 @@ struct Stored {
 // Lets `codec` encode and decode `Stored`. The string names the format in error messages.
 skein_model::formats! { Stored: "identity", }
 
-/// A node's identity. It is immutable and shared by all tasks that authenticate as the node.
+/// A node's identity, shared by all tasks that authenticate as the node. Its number, name and key never change. Its
+/// certificate, its authority and the data key change in `renewal.rs`.
 pub struct Identity {
+    /// As it was at the start. `certified` has the current certificates.
     stored: Stored,
     key: NodeKey,
+    certified: ArcSwap<CertifiedKey>,
+    /// The keys that the node had first and those that it was offered since, or none.
+    known_keys: ArcSwap<Vec<ClusterKeys>>,
+    /// Held while the files change.
+    writing: std::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for Identity {
@@ -108,9 +127,27 @@ impl Identity {
             file: KEY_FILE,
             reason: "it is missing, but the node has an identity".into(),
         })?;
-        let identity = Self { stored, key };
-        identity.check().map_err(|reason| IdentityError::Damaged { file: IDENTITY_FILE, reason })?;
+        let identity = Self::new(stored, key)
+            .map_err(|reason| IdentityError::Damaged { file: IDENTITY_FILE, reason })?;
+        identity.load_known_keys(data_dir)?;
         Ok(Some(identity))
+    }
+
+    /// Checks that the certificate belongs to the node, its key and its authority.
+    fn new(stored: Stored, key: NodeKey) -> Result<Self, String> {
+        let Stored { certificate, authority_certificate, number, .. } = &stored;
+        let peer =
+            PeerIdentity::verify(certificate, authority_certificate).map_err(|error| error.to_string())?;
+        if peer.number != *number {
+            return Err(format!("it names node {}, not {number}", peer.number));
+        }
+        if peer.key_hash != key.hash() {
+            return Err("it is for another key".into());
+        }
+        let certified =
+            key.with_chain(certificate, authority_certificate).map_err(|error| error.to_string())?;
+        let certified = ArcSwap::from_pointee(certified);
+        Ok(Self { stored, key, certified, known_keys: ArcSwap::default(), writing: Default::default() })
     }
 
     /// Creates a cluster: generates the authority, the data key and the identity of node 1, and
@@ -125,17 +162,15 @@ impl Identity {
         let key = NodeKey::load_or_create(data_dir)?;
         let number = NodeNumber(1);
         let certificate = authority.sign(&key.certificate_request()?, number)?;
-        let identity = Self {
-            stored: Stored {
-                number,
-                name,
-                certificate,
-                authority_certificate: authority.certificate().to_vec(),
-                sealed_authority_key: Some(authority.seal(&data_key)),
-                data_key,
-            },
-            key,
+        let stored = Stored {
+            number,
+            name,
+            certificate,
+            authority_certificate: authority.certificate().to_vec(),
+            sealed_authority_key: Some(authority.seal(&data_key)),
+            data_key,
         };
+        let identity = Self::new(stored, key).map_err(IdentityError::Mismatch)?;
         identity.save(data_dir)?;
         Ok(identity)
     }
@@ -147,19 +182,15 @@ impl Identity {
     pub fn from_reply(key: NodeKey, reply: &JoinReply) -> Result<Self, IdentityError> {
         let data_key = <[u8; 32]>::try_from(reply.data_key.as_slice())
             .map_err(|_| IdentityError::Mismatch(format!("a data key of {} bytes", reply.data_key.len())))?;
-        let identity = Self {
-            stored: Stored {
-                number: reply.number,
-                name: reply.name.clone(),
-                certificate: reply.certificate.clone(),
-                authority_certificate: reply.authority.clone(),
-                data_key: DataKey::from_bytes(data_key),
-                sealed_authority_key: None,
-            },
-            key,
+        let stored = Stored {
+            number: reply.number,
+            name: reply.name.clone(),
+            certificate: reply.certificate.clone(),
+            authority_certificate: reply.authority.clone(),
+            data_key: DataKey::from_bytes(data_key),
+            sealed_authority_key: None,
         };
-        identity.check().map_err(IdentityError::Mismatch)?;
-        Ok(identity)
+        Self::new(stored, key).map_err(IdentityError::Mismatch)
     }
 
     /// Issues an identity without a join and without a data directory, for tests and tools that
@@ -177,28 +208,22 @@ impl Identity {
             name,
             certificate,
             authority_certificate: authority.certificate().to_vec(),
-            data_key: data_key.clone(),
+            data_key: data_key.only_current(),
             sealed_authority_key: None,
         };
-        Ok(Self { stored, key })
+        Self::new(stored, key).map_err(IdentityError::Mismatch)
     }
 
     /// Writes the identity into `data_dir`, readable only by its owner.
     pub fn save(&self, data_dir: &Path) -> Result<(), IdentityError> {
         self.key.save(data_dir)?;
-        Ok(files::write(data_dir, IDENTITY_FILE, &codec::encode(&self.stored))?)
+        Ok(files::write(data_dir, IDENTITY_FILE, &codec::encode(&self.current()))?)
     }
 
-    fn check(&self) -> Result<(), String> {
-        let peer = PeerIdentity::verify(&self.stored.certificate, self.authority_certificate())
-            .map_err(|error| error.to_string())?;
-        if peer.number != self.stored.number {
-            return Err(format!("it names node {}, not {}", peer.number, self.stored.number));
-        }
-        if peer.key_hash != self.key.hash() {
-            return Err("it is for another key".into());
-        }
-        Ok(())
+    fn current(&self) -> Stored {
+        let certified = self.certified_key();
+        let [certificate, authority_certificate] = [0, 1].map(|index| certified.cert[index].to_vec());
+        Stored { certificate, authority_certificate, ..self.stored.clone() }
     }
 
     pub fn number(&self) -> NodeNumber {
@@ -216,16 +241,25 @@ impl Identity {
     }
 
     pub fn certificate(&self) -> CertificateDer<'static> {
-        CertificateDer::from(self.stored.certificate.clone())
+        self.certified.load().cert[0].clone()
     }
 
-    pub fn authority_certificate(&self) -> &[u8] {
-        &self.stored.authority_certificate
+    pub fn authority_certificate(&self) -> CertificateDer<'static> {
+        self.certified.load().cert[1].clone()
+    }
+
+    pub(crate) fn certified_key(&self) -> Arc<CertifiedKey> {
+        self.certified.load_full()
+    }
+
+    /// The id of the cluster in gossip. It stays when the authority is replaced.
+    pub fn cluster_id(&self) -> ulid::Ulid {
+        cluster_id(&self.authority_certificate())
     }
 
     /// Returns the SHA-256 of the authority's certificate. Join tokens contain it.
     pub fn authority_sha256(&self) -> [u8; 32] {
-        sha256(&self.stored.authority_certificate)
+        sha256(&self.authority_certificate())
     }
 
     /// Returns the key that encrypts the secrets in the registry.

@@ -4,7 +4,7 @@
 //! The join uses a QUIC connection with its own ALPN protocol and one stream: the new node sends
 //! its request, and the member answers with the certificate or the reason for the refusal.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, TransportConfig, TransportErrorCode};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
 use rustls::server::ParsedCertificate;
 use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skein_model::wire::{JOIN_ALPNS, JoinRefusal, JoinReply, JoinRequest};
 use skein_model::{NodeName, Random as _, RegionCode, codec};
 
-use crate::backhaul::tls::{provider, unusable};
+use crate::backhaul::tls::{provider, unusable, verifies_tls13_signatures};
 use crate::backhaul::{Counters, JOIN_ENDED, JoinPolicy, TlsError};
 use crate::entropy::Entropy;
 use crate::identity::{Identity, IdentityError, NodeKey, sha256};
@@ -50,7 +50,7 @@ pub struct JoinArgs {
     /// The requested name. If `None`, the cluster generates a name.
     pub name: Option<NodeName>,
     pub region: RegionCode,
-    /// The address on which the node's backhaul listens.
+    /// The address at which other nodes reach the node's backhaul.
     pub backhaul: SocketAddr,
 }
 
@@ -73,12 +73,57 @@ pub enum JoinError {
     /// for each member.
     #[error("no member of the cluster could be asked to join: {}", .0.join("; "))]
     Unreachable(Vec<String>),
+    /// The node and the members have addresses of different versions of IP.
+    #[error(transparent)]
+    Family(#[from] OtherFamily),
     /// The reply or a stored file does not match this node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// TLS could not be set up.
     #[error(transparent)]
     Tls(#[from] TlsError),
+}
+
+/// A node and a member can't connect, because one has an IPv4 address and the other an IPv6 address.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the new node has the address {own} and the cluster's nodes have addresses such as {member}, but all nodes must use \
+     the same version of IP with each other; give it an address of that version (`advertise`, `backhaul_bind`). \
+     Clients can still use both versions"
+)]
+pub struct OtherFamily {
+    own: IpAddr,
+    member: IpAddr,
+}
+
+/// Checks that a new node has the version of IP of some member.
+///
+/// # Errors
+/// [`OtherFamily`].
+pub fn check_family(own: IpAddr, members: &[SocketAddr]) -> Result<(), OtherFamily> {
+    let is_v4 = |ip: IpAddr| ip.to_canonical().is_ipv4();
+    match members.first() {
+        Some(member) if members.iter().all(|member| is_v4(member.ip()) != is_v4(own)) => {
+            Err(OtherFamily { own, member: member.ip() })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Connects from a new port to the backhaul of a member, so that no earlier traffic has opened a firewall.
+///
+/// # Errors
+/// Why no member of the cluster with this authority has answered.
+pub fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> BoxFuture<'static, Result<(), String>> {
+    Box::pin(async move {
+        let config = client_config(authority_sha256).map_err(|error| error.to_string())?;
+        let (endpoint, connection) = connect(member, config).await?;
+        connection
+            .inspect(|connection| connection.close(JOIN_ENDED, b""))
+            .ok_or("it has too many connections now")?;
+        endpoint.wait_idle().await;
+        Ok(())
+    })
 }
 
 /// Joins a cluster. Asks the members in the token one after the other and stores the identity from
@@ -122,6 +167,7 @@ async fn join_within(
     retries: &Retries,
 ) -> Result<(Identity, JoinReply), JoinError> {
     let token: JoinTokenText = token.parse()?;
+    check_family(args.backhaul.ip(), &token.seeds)?;
     let key = NodeKey::load_or_create(&args.data_dir)?;
     let (id, secret) = token.credentials();
     let request = JoinRequest {
@@ -193,7 +239,11 @@ async fn ask_seeds(
 
 type Answer = Result<JoinReply, JoinRefusal>;
 
-async fn ask(seed: SocketAddr, config: quinn::ClientConfig, request: &JoinRequest) -> Result<Answer, String> {
+/// The connection is `None` if the member has too many.
+async fn connect(
+    seed: SocketAddr,
+    config: quinn::ClientConfig,
+) -> Result<(Endpoint, Option<Connection>), String> {
     let bind_address: SocketAddr = match seed {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -201,14 +251,21 @@ async fn ask(seed: SocketAddr, config: quinn::ClientConfig, request: &JoinReques
     let endpoint = Endpoint::client(bind_address).map_err(|error| error.to_string())?;
     let connecting = endpoint.connect_with(config, seed, "join.skein").map_err(|error| error.to_string())?;
     let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
-        Ok(Ok(connection)) => connection,
+        Ok(Ok(connection)) => Some(connection),
         Ok(Err(ConnectionError::ConnectionClosed(close)))
             if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
         {
-            return Ok(Err(JoinRefusal::NotNow(format!("{seed} has too many connections now"))));
+            None
         }
         Ok(Err(error)) => return Err(error.to_string()),
         Err(_) => return Err(format!("no answer in {} s", HANDSHAKE_TIMEOUT.as_secs())),
+    };
+    Ok((endpoint, connection))
+}
+
+async fn ask(seed: SocketAddr, config: quinn::ClientConfig, request: &JoinRequest) -> Result<Answer, String> {
+    let (endpoint, Some(connection)) = connect(seed, config).await? else {
+        return Ok(Err(JoinRefusal::NotNow(format!("{seed} has too many connections now"))));
     };
     let answer = exchange(&connection, request).await;
     connection.close(JOIN_ENDED, b"");
@@ -352,28 +409,7 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("QUIC has no TLS 1.2".into()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
+    verifies_tls13_signatures!();
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ impl MeshSocket {
         self.0.try_send(&Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None })
     }
 
-    /// Calls `handle` for each received datagram until the socket fails.
+    /// Calls `handle` for each received datagram until the socket fails. Answers [probes](crate::echo) itself.
     pub async fn receive(&self, mut handle: impl FnMut(SocketAddr, &[u8])) -> io::Result<()> {
         let mut buffer = vec![0; RECEIVE_BUFFER];
         loop {
@@ -60,7 +60,11 @@ impl MeshSocket {
             poll_fn(|cx| self.0.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut meta)).await?;
             let [RecvMeta { addr, len, stride, .. }] = meta;
             for datagram in buffer[..len].chunks(stride.max(1)) {
-                handle(addr, datagram);
+                match crate::echo::answer(datagram) {
+                    // The sender repeats a probe whose answer is lost.
+                    Some(answer) => self.send(addr, &answer).unwrap_or_default(),
+                    None => handle(addr, datagram),
+                }
             }
         }
     }

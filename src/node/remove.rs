@@ -7,20 +7,38 @@ use skein_api_client::Client;
 use skein_api_types::SeenMachineJson;
 use skein_model::NodeName;
 
+use super::move_volumes;
 use crate::out::{self, Confirmed};
 
 /// Removes the node with exactly this name, after showing which Machines are lost with it.
-pub(super) async fn run(client: &Client, name: &NodeName, confirmed: Confirmed) -> anyhow::Result<()> {
+pub(super) async fn run(
+    client: &Client,
+    name: &NodeName,
+    (move_volumes, to): (bool, Option<NodeName>),
+    confirmed: Confirmed,
+) -> anyhow::Result<()> {
     let nodes = client.nodes().await?;
     let Some(node) = nodes.iter().find(|node| node.name == *name) else {
         let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         bail!("there is no node {name}; the nodes are {}", known.join(", "));
     };
+    let mut volumes = move_volumes::volumes_on(client, name).await?;
+    let names: Vec<String> =
+        volumes.iter().map(|volume| format!("{} of {}", volume.id, volume.app_name)).collect();
+    let offer = format!(
+        "{name} has the volumes {}. They can move to another node first, which restarts their Machines.",
+        names.join(", ")
+    );
+    if !volumes.is_empty() && (move_volumes || (node.alive && confirmed.offer(&offer)?)) {
+        move_volumes::run(client, node, &nodes, to.as_ref(), &std::mem::take(&mut volumes)).await?;
+    }
+    let advice =
+        if volumes.is_empty() || !node.alive { "" } else { " --move-volumes would move them first." };
     let mut machines = client.seen_machines().await?;
-    machines.retain(|machine| machine.node == node.number);
+    machines.retain(|machine| machine.node == node.number && !machine.state.is_final());
     let lost = describe_lost_machines(&machines);
     if !confirmed.confirm_irreversible(&format!(
-        "{name} leaves the cluster for good{lost}. The volumes on it are lost."
+        "{name} leaves the cluster for good{lost}. The volumes on it are lost.{advice}"
     ))? {
         return Ok(());
     }

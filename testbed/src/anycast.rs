@@ -329,6 +329,7 @@ mod tests {
             trouble: None,
             machines: 1,
             rtt_ms: 0.0,
+            api_tls: None,
             api: (Ipv4Addr::LOCALHOST, 1).into(),
         };
         (reporter.parse().unwrap(), ["iad-1", "lhr-1", "nrt-1"].map(node).into())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use skein_cluster::clock::unix_ms;
+use skein_cluster::identity::{Identity, expires_at_ms};
 
 use crate::support::cluster::{COMMAND_TIMEOUT, SKEIN, TestEnvironment, json_string};
 use crate::support::process::run;
@@ -65,4 +66,27 @@ fn requests_waiting_for_a_start_survive_wall_clock_changes() {
         }
         set_offset(0);
     }
+}
+
+#[test]
+fn nodes_renew_their_certificates_and_work_after_the_first_ones_have_expired() {
+    let Some(library) = library() else {
+        return skipped("changes of the clock", "libfaketime is not installed");
+    };
+    let environment = TestEnvironment::new();
+    let clock = environment.path().join("clock");
+    std::fs::write(&clock, "+0\n").unwrap();
+    let cluster = up(&library, &clock, environment);
+
+    std::fs::write(&clock, "+11y\n").unwrap();
+
+    for node in cluster.node_names() {
+        crate::support::eventually("the certificate is renewed", TIMEOUT, || {
+            let identity = Identity::load(&cluster.data_dir(&node)).unwrap().unwrap();
+            let years = (expires_at_ms(&identity.certificate()).unwrap() - unix_ms()) / 31_536_000_000;
+            if years >= 20 { Ok(()) } else { Err(years) }
+        });
+    }
+    cluster.skein(&["node", "restart", "iad-2"]).expect_success();
+    cluster.skein(&["node", "check"]).expect_success();
 }

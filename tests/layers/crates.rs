@@ -20,6 +20,7 @@ const LAYERS: &[&[&str]] = &[
     &["skein-releases", "skein-testbed"],
     &["skein-chaos", "skein-images", "skein-telemetry"],
     &["skein-certs", "skein-dns", "skein-edge", "skein-machine", "skein-wireguard"],
+    &["skein-backups"],
     &["skein-node"],
     &["skein-api-server"],
     &["skein", "skein-bench", "skein-bench-core", "skein-sim"],
@@ -63,6 +64,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
     ("hickory-resolver", &["skein-certs", "skein-dns"], "only these crates ask name servers"),
     ("hickory-server", &["skein-dns"], "only one crate reads and writes packets of DNS"),
     ("instant-acme", &["skein-certs"], "only one crate orders certificates"),
+    ("object_store", &["skein-backups"], "only one crate writes to stores of backups"),
     ("openraft", &["skein-storage"], "its types stay behind skein-storage's own, so it can be replaced"),
     ("quinn", &["skein-cluster"], "all traffic between nodes passes the backhaul, which can simulate faults"),
     ("redb", &["skein-storage"], "only one crate decides what is stored durably"),
@@ -71,6 +73,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
         &[
             "skein",
             "skein-api-client",
+            "skein-backups",
             "skein-bench",
             "skein-certs",
             "skein-chaos",
@@ -81,7 +84,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
             "skein-node",
             "skein-telemetry",
         ],
-        "edges, nodes, health checks, certificate orders, pulls, benchmarks and the load of scenarios use TLS",
+        "edges, nodes, health checks, certificate orders, pulls, backups, benchmarks and the load of scenarios use TLS",
     ),
     (
         "ractor",

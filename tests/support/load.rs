@@ -51,7 +51,7 @@ pub(crate) fn run_with_load() {
 /// Waits for the shares that the tests of this program usually need.
 pub(crate) fn run_beside_others() {
     take(match env!("CARGO_CRATE_NAME") {
-        "soak" => LOAD,
+        "soak" | "servers" => LOAD,
         "acceptance" => 2,
         _ => 1,
     });

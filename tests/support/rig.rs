@@ -158,6 +158,15 @@ impl Computer {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{script}: {error}: {text}"))
     }
 
+    /// Repeats a script until it succeeds, and returns its output.
+    #[track_caller]
+    pub(crate) fn until(&self, script: &str) -> String {
+        eventually(script, TIMEOUT, || {
+            let result = self.sh(script);
+            if result.status.success() { Ok(result.stdout) } else { Err(result) }
+        })
+    }
+
     /// Starts a command that outlives the call. Its output goes to `/var/log/NAME`, and its id to `/run/NAME.pid`.
     pub(crate) fn daemon(&self, name: &str, command: &str) {
         self.sh(&format!("setsid {command} >> /var/log/{name} 2>&1 & echo $! > /run/{name}.pid"))

@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
 use axum::response::Response;
+use skein_cluster::clock;
 use skein_model::AppId;
 use skein_node::FromPeer;
 use skein_storage::registry::{Outdated, Trouble};
@@ -53,6 +54,8 @@ pub(super) struct Rule {
     pub(super) reads: bool,
     /// Whether the operator can call the route also on a node that can't trust its registry.
     pub(super) repairs: bool,
+    /// Whether a token that is limited to one app can call the route. Its handler must reveal no other app.
+    pub(super) serves_one_app: bool,
 }
 
 /// Middleware that runs the handler only while the route's rule admits the caller, and passes the [`Caller`] and the
@@ -197,7 +200,7 @@ impl Grant {
             sleep(CHECK_INTERVAL).await;
             let acts_for_app =
                 caller.machine_app.is_some() || state.facts().app(AppId(caller.token.0)).is_some();
-            if !acts_for_app && state.facts().token(caller.token).is_none() {
+            if !acts_for_app && state.facts().valid_token(caller.token, clock::unix_ms()).is_none() {
                 sleep(REVOCATION_GRACE).await;
                 return ApiError::unauthenticated();
             }
@@ -225,6 +228,9 @@ impl Rule {
                  create -o ORGANIZATION`, and send it to http://_api.internal:4280",
             ));
         }
+        if caller.only_app.is_some() && !self.serves_one_app {
+            return Err(ApiError::forbidden("this token is limited to one app; use one made without --app"));
+        }
         if caller.read_only && !self.reads && !method.is_safe() {
             return Err(ApiError::forbidden("this token may only read; use one made without --read-only"));
         }
@@ -249,7 +255,7 @@ mod tests {
         [(Scope::Cluster, None), (org, None), (org, Some(AppId(Ulid(2))))].map(|(scope, machine_app)| {
             call.is_admitted_despite(
                 doubt,
-                &Caller { scope, read_only: false, token: TokenId(Ulid(3)), machine_app },
+                &Caller { scope, read_only: false, token: TokenId(Ulid(3)), only_app: None, machine_app },
             )
         })
     }
@@ -267,7 +273,7 @@ mod tests {
 
     #[test]
     fn node_in_doubt_admits_no_organization_and_the_operator_only_to_look_and_repair() {
-        let rule = Rule { access: Access::Machine, reads: false, repairs: false };
+        let rule = Rule { serves_one_app: false, access: Access::Machine, reads: false, repairs: false };
         let change = Call { rule, is_safe: false, from_peer: false };
         let (read, forwarded) = (Call { is_safe: true, ..change }, Call { from_peer: true, ..change });
         let repair = Call { rule: Rule { repairs: true, ..rule }, ..change };

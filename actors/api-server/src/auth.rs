@@ -25,6 +25,8 @@ pub(crate) struct Caller {
     pub(crate) token: TokenId,
     /// Set when the caller is a program in a Machine: the only app that it can access.
     pub(crate) machine_app: Option<AppId>,
+    /// Set for a token that is limited to one app.
+    pub(crate) only_app: Option<AppId>,
 }
 
 impl Caller {
@@ -39,7 +41,13 @@ impl Caller {
                 .ok_or_else(ApiError::unauthenticated)?
                 .org;
             let scope = if token.is_operator { Scope::Cluster } else { Scope::Org(org) };
-            return Ok(Self { scope, read_only: false, token: TokenId(token.app.0), machine_app: None });
+            return Ok(Self {
+                scope,
+                read_only: false,
+                token: TokenId(token.app.0),
+                machine_app: None,
+                only_app: None,
+            });
         }
         let machine_app =
             bearer(headers).and_then(|text| machine_token::app(data_key, text, clock::unix_ms()));
@@ -51,6 +59,7 @@ impl Caller {
                     read_only: false,
                     token: TokenId(app.0),
                     machine_app: Some(app),
+                    only_app: None,
                 })
             }
             None => Self::from_api_token(&facts, headers),
@@ -65,15 +74,27 @@ impl Caller {
         if !presented.has_hash(&stored.hash) {
             return Err(ApiError::unauthenticated());
         }
-        Ok(Self { scope: stored.scope, read_only: stored.read_only, token: stored.id, machine_app: None })
+        state.valid_token(stored.id, clock::unix_ms()).ok_or_else(ApiError::unauthenticated)?;
+        let only_app = state.token_limits(stored.id).app;
+        Ok(Self {
+            scope: stored.scope,
+            read_only: stored.read_only,
+            token: stored.id,
+            machine_app: None,
+            only_app,
+        })
     }
 
     /// Whether the caller can access everything of an organization.
     pub(crate) fn can_access_org(&self, org: OrgId) -> bool {
         match self.scope {
             Scope::Cluster => true,
-            Scope::Org(own) => own == org && self.machine_app.is_none(),
+            Scope::Org(own) => own == org && self.machine_app.is_none() && self.only_app.is_none(),
         }
+    }
+
+    pub(crate) fn can_access_app(&self, app: &App) -> bool {
+        self.can_access_org(app.org) || self.machine_app.or(self.only_app) == Some(app.id)
     }
 
     /// Whether the token is valid for the whole cluster.
@@ -112,11 +133,12 @@ impl Caller {
     /// name from a free one.
     pub(crate) fn app<'a>(&self, state: &'a Facts, name: &str) -> Result<&'a App, ApiError> {
         let app = state.app_by_name(name).ok_or_else(|| ApiError::not_found("app"))?;
-        if self.can_access_org(app.org) || self.machine_app == Some(app.id) {
+        if self.can_access_app(app) {
             return Ok(app);
         }
         Err(ApiError::forbidden(match self.machine_app {
             Some(_) => "without a token, a program in a Machine reaches its own app only",
+            None if self.only_app.is_some() => "this token is limited to another app",
             None => "this app belongs to another organization",
         }))
     }

@@ -20,7 +20,7 @@ const MAX_ERROR_BYTES: usize = 64 << 10;
 pub(super) fn routes() -> Vec<Route> {
     use Access::Token;
     vec![
-        get("/v2/", Token, async || ok(&json!({}))),
+        get("/v2/", Token, async || ok(&json!({}))).serves_one_app(),
         get("/v2/{app}/blobs/{digest}", Token, blobs::read),
         post("/v2/{app}/blobs/uploads/", Token, blobs::begin),
         get("/v2/{app}/blobs/uploads/{upload}", Token, blobs::status),

@@ -5,6 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use skein_api_types::ErrorJson;
 use skein_api_types::address_check::AddressMismatch;
+use skein_backups::BackupError;
 use skein_images::ImageError;
 use skein_machine::MachineError;
 use skein_model::facts::Refusal;
@@ -83,6 +84,17 @@ impl ApiError {
     }
 }
 
+impl From<BackupError> for ApiError {
+    fn from(error: BackupError) -> Self {
+        let status = match error {
+            BackupError::Invalid(_) | BackupError::Damaged(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            BackupError::NotFound(_) => StatusCode::NOT_FOUND,
+            BackupError::Store { .. } | BackupError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let text = refusal.to_string();
@@ -108,6 +120,9 @@ impl From<Refusal> for ApiError {
             | Refusal::EgressCannotMove(_)
             | Refusal::SecretKindDiffers(_)
             | Refusal::ImageInUse
+            | Refusal::OrgHasApps(_)
+            | Refusal::ClusterInUse(_)
+            | Refusal::KeysOutdated
             | Refusal::ReleaseUnderWay(_)
             | Refusal::KeyTaken => Self::conflict(text),
             Refusal::NotInitialized => Self::unavailable(text),

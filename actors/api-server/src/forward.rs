@@ -153,6 +153,25 @@ pub(crate) async fn ask(
     codec::decode(&answer).map_err(|error| no_answer(error.to_string()))
 }
 
+/// Has the node `to` answer a call with this body. Returns `None` if this node has to answer it.
+///
+/// # Errors
+/// As [`ask`].
+pub(crate) async fn unless_here(
+    state: &ApiState,
+    to: Option<NodeNumber>,
+    parts: &Parts,
+    (body, timeout): (&impl serde::Serialize, Duration),
+) -> Result<Option<Response>, ApiError> {
+    let Some(to) = to.filter(|to| *to != state.node().number && !parts.headers.contains_key(FORWARDED))
+    else {
+        return Ok(None);
+    };
+    let body = serde_json::to_vec(body).map_err(|error| ApiError::internal(error.to_string()))?;
+    let call = call(state, &parts.headers, parts.method.as_str(), parts.uri.path(), body.into());
+    ask(state, to, call, timeout).await.map(response).map(Some)
+}
+
 /// Sends a call that changes something to a node, and stops waiting for the response when gossip finds the node dead.
 ///
 /// # Errors

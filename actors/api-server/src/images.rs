@@ -98,8 +98,10 @@ impl<'a> ImageRequest<'a> {
             || host.is_some_and(|host| host.eq_ignore_ascii_case(registry))
             || registry.parse().is_ok_and(|address: std::net::SocketAddr| {
                 apis.any(|node| {
-                    address.port() == node.api.port()
-                        && [node.api.ip(), node.backhaul.ip()].contains(&address.ip())
+                    let with_tls = snapshot.registry.entrance(node.number).and_then(|entrance| entrance.api);
+                    with_tls == Some(address)
+                        || (address.port() == node.api.port()
+                            && [node.api.ip(), node.backhaul.ip()].contains(&address.ip()))
                 })
             })
     }

@@ -175,7 +175,50 @@ async fn begin(
         description,
     };
     let release = record::begin(&state, app, draft, &target, &machines).await?;
+    if let Err(error) = order_own_certificate(&state, &facts, app, &target).await {
+        tracing::warn!(app = %app.name, error = error.message, "the app gets no certificate by itself");
+    }
     Ok(ok(&json(&facts, &release)?))
+}
+
+/// Orders a certificate for `<app>.<base domain>` if this release is the first with TLS at a public address. So one that
+/// the user has removed stays away. `before` are the facts without the release.
+async fn order_own_certificate(
+    state: &ApiState,
+    before: &Facts,
+    app: &App,
+    target: &Target,
+) -> Result<(), ApiError> {
+    let has_tls = |target: &Target| {
+        let services = target.groups.values().flat_map(|group| &group.config.services);
+        services
+            .flat_map(|service| &service.ports)
+            .any(|port| port.handlers.iter().any(|name| name.ends_with("tls")))
+    };
+    let Some(settings) = before.settings().filter(|_| state.node().config.acme.app_certificates) else {
+        return Ok(());
+    };
+    let had_tls = before
+        .current_release(app.id)
+        .map(|current| read_target(current))
+        .transpose()?
+        .as_ref()
+        .is_some_and(has_tls);
+    let name = format!("{}.{}", app.name, settings.base_domain);
+    if had_tls
+        || !has_tls(target)
+        || before.addresses_of(app.id).is_empty()
+        || before.hostname(&name).is_some()
+    {
+        return Ok(());
+    }
+    let name = name
+        .parse()
+        .map_err(|error: skein_model::id::InvalidId| ApiError::unprocessable(error.to_string()))?;
+    state
+        .propose(Command::ClaimHostname { app: app.id, name, acme: true, proof: None, from: None })
+        .await
+        .map(drop)
 }
 
 /// The description of a change, and the release from which it starts.

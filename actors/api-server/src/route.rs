@@ -42,6 +42,12 @@ impl Route {
         self
     }
 
+    /// Permits tokens that are limited to one app, for a route whose path names no app.
+    pub(super) fn serves_one_app(mut self) -> Self {
+        self.rule.serves_one_app = true;
+        self
+    }
+
     /// Forwards each call to the node of the Machine in the path. The handler gets the Machine as `TargetMachine`.
     pub(super) fn at_owner(self) -> Self {
         Self { at_owner: true, ..self }
@@ -81,7 +87,7 @@ macro_rules! method {
         where
             H: Handler<T, ApiState, Future = BoxedResponse>,
         {
-            let rule = Rule { access, reads: false, repairs: false };
+            let rule = Rule { access, reads: false, repairs: false, serves_one_app: path.contains("{app}") };
             let handler = AnyHandler(Arc::new(move |request, state| handler.clone().call(request, state)));
             Route { method: $method, path, rule, at_owner: false, handler: routing::$name(handler) }
         }

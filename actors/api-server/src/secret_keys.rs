@@ -14,6 +14,7 @@ use data_encoding::BASE64;
 use serde::de::value::{Error as NameError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skein_cluster::clock;
+use skein_cluster::sealed::secret_key_context as context;
 use skein_model::facts::{Command, KeyKind, Secret};
 use skein_model::{AppId, SecretName};
 
@@ -78,11 +79,6 @@ struct KeyJson {
     updated_at: String,
     /// Only set in the response to a change.
     version: Option<u64>,
-}
-
-/// The associated data of a key's encryption, so that it cannot be decrypted under another name or as a variable.
-fn context(app: AppId, name: &SecretName) -> String {
-    format!("secret key {app} {name}")
 }
 
 /// Decrypts a stored key.

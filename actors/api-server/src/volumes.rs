@@ -17,6 +17,7 @@ use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, Facts, Volume};
 use skein_model::{NodeNumber, VolumeId};
 use snapshots::Source;
+pub(super) use snapshots::run_to_completion;
 
 use self::lookup::{FOLDER, find, volume_json};
 use super::auth::Caller;
@@ -103,6 +104,8 @@ async fn create(
         .map_err(|error: skein_model::id::InvalidId| ApiError::bad_request(error.to_string()))?;
     let node = node_for_new_volume(&state, &facts, &body, source.as_ref())?;
     if source.is_some() && node != state.node().number {
+        // The receiver must not choose another node.
+        let body = CreateVolume { node: facts.node(node).map(|node| node.name.clone()), ..body };
         let body = serde_json::to_vec(&body).map_err(|error| ApiError::internal(error.to_string()))?;
         let call = forward::call(&state, &headers, "POST", uri.path(), body.into());
         return forward::ask(&state, node, call, VOLUME_COPY_TIMEOUT).await.map(forward::response);
@@ -120,7 +123,7 @@ async fn create(
     };
     let Some(source) = source else { return put_volume(&state, volume).await };
     let copy_state = state.clone();
-    snapshots::run_to_completion(&state, async move {
+    run_to_completion(&state, async move {
         let copy = source.copy(&copy_state, caller, &volume).await?;
         register_copy(&copy_state, volume, copy).await
     })
@@ -142,8 +145,8 @@ async fn register_copy(state: &ApiState, volume: Volume, copy: VolumeCopy) -> Re
     response
 }
 
-/// Chooses the node for a new volume: the node of the files that are copied to it, else the requested node, else a
-/// node in the requested region.
+/// Chooses the node for a new volume: the requested node, else the node of the files that are copied to it unless another
+/// region is requested, else a node in the requested region.
 fn node_for_new_volume(
     state: &ApiState,
     facts: &Facts,
@@ -158,23 +161,19 @@ fn node_for_new_volume(
         None => None,
     };
     let region = body.region.as_deref().filter(|region| !region.is_empty());
-    let Some(source) = source else {
-        if let Some(requested_node) = requested_node {
-            return Ok(requested_node);
-        }
-        let own = [state.node().region];
-        return Ok(choose_node(&state.node().reader.load(), &state.node().regions, region, &own)?);
-    };
-    let number = source.node(facts)?;
-    let node = facts.node(number).ok_or_else(|| ApiError::not_found("node"))?;
-    let is_other_region = region.is_some_and(|region| !region.eq_ignore_ascii_case(node.region.as_str()));
-    if is_other_region || requested_node.is_some_and(|requested_node| requested_node != number) {
-        return Err(ApiError::unprocessable(format!(
-            "the files are on {} in {}, and are not copied to other nodes; leave out region and node",
-            node.name, node.region
-        )));
+    let of_source =
+        source.map(|source| source.node(facts)).transpose()?.and_then(|number| facts.node(number));
+    let of_source = of_source
+        .filter(|node| region.is_none_or(|region| region.eq_ignore_ascii_case(node.region.as_str())));
+    match requested_node.or(of_source.map(|node| node.number)) {
+        Some(node) => Ok(node),
+        None => Ok(choose_node(
+            &state.node().reader.load(),
+            &state.node().regions,
+            region,
+            &[state.node().region],
+        )?),
     }
-    Ok(number)
 }
 
 async fn put_volume(state: &ApiState, volume: Volume) -> Result<Response, ApiError> {
@@ -264,7 +263,7 @@ async fn destroy(
     let unused = state.node().machines.lock_unused_volume(&volume.id).await?;
     let task_state = state.clone();
     // A client that disconnects must not release the lock while the registry decides.
-    snapshots::run_to_completion(&state, async move {
+    run_to_completion(&state, async move {
         let _unused = unused;
         put_volume(&task_state, Volume { is_destroyed: true, ..Volume::clone(&volume) }).await
     })

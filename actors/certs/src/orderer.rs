@@ -12,6 +12,7 @@ use std::time::Duration;
 use skein_cluster::certificates::CertificateRequest;
 use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::DataKey;
+use skein_cluster::sealed::acme_account_context as context;
 use skein_cluster::{BoxFuture, clock};
 use skein_model::domain::due::{DueHost, Need};
 use skein_model::domain::{Configured, ExpectedRecords, Reason, Records, Trouble, due};
@@ -443,11 +444,6 @@ impl Orderer {
         tracing::info!(directory, "the cluster has a new account at a certificate authority");
         Ok(authority)
     }
-}
-
-/// Returns the encryption context that binds an account's credentials to their authority.
-fn context(directory: &str) -> String {
-    format!("skein acme account {directory}")
 }
 
 fn retry_later(trouble: Trouble) -> OrderFailure {

@@ -1,49 +1,23 @@
-//! Fetches blobs from other nodes, in parts, at a rate that leaves no queue on the link.
+//! Fetches blobs from other nodes.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::{BoxFuture, clock};
+use skein_cluster::BoxFuture;
+use skein_cluster::bulk::{PART_BYTES, Parts};
 use skein_model::image::{Blob, Digest};
 use skein_model::wire::Query;
 use skein_model::{AppId, NodeNumber};
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::blobs::PartialBlob;
 use crate::error::ImageError;
 use crate::handle::Images;
 use crate::progress::Progress;
 
-const PART_BYTES: u64 = 64 << 10;
-const PART_TIMEOUT: Duration = Duration::from_secs(30);
 /// A transfer ends after this many rounds through all nodes without a further byte.
 const MAX_IDLE_ROUNDS: u32 = 3;
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
-
-/// How many parts are asked for at once. Like LEDBAT (RFC 6817), it grows while answers are about as quick as the
-/// quickest one, and shrinks when they wait in a queue.
-#[derive(Debug)]
-struct Window {
-    parts: usize,
-    quickest: Duration,
-}
-
-impl Window {
-    const MAX_PARTS: usize = 128;
-    const TOLERATED_DELAY: Duration = Duration::from_millis(15);
-
-    fn new() -> Self {
-        Self { parts: 1, quickest: Duration::MAX }
-    }
-
-    fn on_answer(&mut self, took: Duration) {
-        self.quickest = self.quickest.min(took);
-        let has_waited = took - self.quickest > Self::TOLERATED_DELAY;
-        self.parts = if has_waited { self.parts - 1 } else { self.parts + 1 }.clamp(1, Self::MAX_PARTS);
-    }
-}
 
 impl Images {
     /// Answers [`Query::Blob`].
@@ -131,45 +105,12 @@ impl Images {
         partial: &mut PartialBlob,
         report: &(dyn Fn(u64) + Sync),
     ) -> Result<(), ImageError> {
-        let (mut window, mut asked, mut next) = (Window::new(), VecDeque::new(), partial.offset());
-        loop {
-            while next < size && asked.len() < window.parts {
-                let (backhaul, length) = (self.0.config.backhaul.clone(), PART_BYTES.min(size - next));
-                let query = Query::Blob { digest, offset: next, length: length as u32 };
-                asked.push_back(AbortOnDropHandle::new(self.0.tasks.spawn(async move {
-                    let began = clock::now();
-                    let answer = backhaul.ask(node, query, PART_TIMEOUT).await;
-                    answer.map(|bytes| (bytes, clock::now() - began))
-                })));
-                next += length;
-            }
-            let Some(answer) = asked.pop_front() else { return Ok(()) };
-            let (bytes, took) = answer.await?.map_err(|error| ImageError::Unavailable(error.to_string()))?;
-            window.on_answer(took);
-            partial.append(&bytes).await?;
+        let query = move |offset, length| Query::Blob { digest, offset, length };
+        let mut parts = Parts::new(self.0.config.backhaul.clone(), node, partial.offset()..size, query);
+        while let Some(part) = parts.next().await {
+            partial.append(&part.map_err(|error| ImageError::Unavailable(error.to_string()))?).await?;
             report(partial.offset());
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The window on a link with this round trip that carries one part in `per_part`.
-    fn settled(round_trip: Duration, per_part: Duration) -> usize {
-        let mut window = Window::new();
-        for _ in 0..1_000 {
-            window.on_answer((round_trip + per_part).max(per_part * window.parts as u32));
-        }
-        window.parts
-    }
-
-    #[test]
-    fn window_fills_a_long_link_and_leaves_no_queue_on_a_slow_one() {
-        let ms = Duration::from_millis;
-        assert_eq!(settled(ms(150), ms(1)), Window::MAX_PARTS);
-        assert!((15..=18).contains(&settled(ms(150), ms(10))));
-        assert!(settled(ms(1), ms(50)) <= 2);
+        Ok(())
     }
 }

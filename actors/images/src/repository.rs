@@ -37,6 +37,21 @@ impl Images {
         })
     }
 
+    /// Begins to store a blob from a backup; `None` if this node has it, which `org` may use from then on.
+    ///
+    /// # Errors
+    /// When the node's disk fails.
+    pub fn restore_blob(&self, org: OrgId, blob: Blob) -> Result<Option<PartialBlob>, ImageError> {
+        let (store, name) = (&self.0.store, format!("restored-{}", blob.digest.hex()));
+        if store.has(&blob) {
+            store.grant(org, blob.digest)?;
+            return Ok(None);
+        }
+        // An earlier attempt may have left a part.
+        store.partial(&name)?.discard()?;
+        Ok(Some(store.partial(&name)?))
+    }
+
     /// The bytes of an image's manifest.
     pub fn manifest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<Vec<u8>, ImageError>> {
         Box::pin(async move {

@@ -47,7 +47,9 @@ pub use error::MachineError;
 pub use init::machine_init_main;
 pub use life::signal_number;
 pub use log::{KEPT_BYTES, KEPT_LINES, LogLine};
-pub use machines::{MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy, VolumeSnapshot, WaitFor};
+pub use machines::{
+    ExportedMachine, MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy, VolumeSnapshot, WaitFor,
+};
 pub use processes::commands::{
     CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT, MAX_TIMEOUT as MAX_EXEC_TIMEOUT,
 };

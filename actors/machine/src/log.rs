@@ -1,4 +1,4 @@
-//! The output of Machines. The newest lines stay in memory; the node's log gets all lines up to a limit per
+//! The output of Machines. The newest lines stay in memory and in a file; the node's log gets all lines up to a limit per
 //! second.
 
 use std::collections::VecDeque;
@@ -13,6 +13,7 @@ use self::exit_reason::StderrTail;
 use crate::protocol::Output;
 
 mod exit_reason;
+pub(crate) mod files;
 
 /// Lines kept in memory per Machine.
 pub const KEPT_LINES: usize = 1_000;
@@ -40,6 +41,8 @@ pub(crate) struct MachineLog {
     pub(crate) machine: MachineId,
     region: RegionCode,
     lines: Mutex<Lines>,
+    /// The number of the last line in the file.
+    saved: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +108,7 @@ fn next_number() -> u64 {
 
 impl MachineLog {
     pub(crate) fn new(app: AppName, machine: MachineId, region: RegionCode) -> Self {
-        Self { app, machine, region, lines: Mutex::default() }
+        Self { app, machine, region, lines: Mutex::default(), saved: AtomicU64::new(0) }
     }
 
     /// The lines in memory after the one with that number, oldest first.

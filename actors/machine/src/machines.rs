@@ -3,6 +3,7 @@
 mod calls;
 mod copies;
 mod create;
+mod export;
 mod handle;
 mod images;
 mod origin;
@@ -14,6 +15,7 @@ mod volumes;
 mod wait;
 
 pub use self::copies::VolumeCopy;
+pub use self::export::ExportedMachine;
 pub use self::handle::Machines;
 pub use self::snapshots::{MAX_SNAPSHOTS, VolumeSnapshot};
 pub use self::volumes::UnusedVolume;

@@ -4,6 +4,7 @@ mod app_ports;
 mod dns;
 mod edge;
 mod egress;
+mod reach;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
@@ -48,13 +49,26 @@ pub struct NodeConfig {
     /// The address that the API listens on. Default `127.0.0.1:0`: any free port.
     #[serde(default = "loopback")]
     pub api_bind: SocketAddr,
+    /// The address at which the API is also served with TLS. None by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_tls_bind: Option<SocketAddr>,
+    /// A host name of the API. Clients that ask for it get the certificate that the cluster has for it, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_tls_name: Option<HostName>,
+    /// The address at which others reach this server, if it is not that of `backhaul_bind` and `wireguard_bind`, as behind
+    /// 1:1 NAT. The ports are the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<IpAddr>,
+    /// The addresses at which clients reach this server, for DNS records. By default the one that other nodes use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_addresses: Vec<IpAddr>,
     /// The address that the backhaul listens on, and that other nodes connect to. Default `127.0.0.1:0`: any free port,
     /// which is kept across restarts.
-    #[serde(default = "loopback", deserialize_with = "specific_address")]
+    #[serde(default = "loopback")]
     pub backhaul_bind: SocketAddr,
     /// The address that receives packets from other nodes' Machines and from WireGuard peers. Default `127.0.0.1:0`: any
     /// free port, which is kept across restarts.
-    #[serde(default = "loopback", deserialize_with = "specific_address")]
+    #[serde(default = "loopback")]
     pub wireguard_bind: SocketAddr,
     /// The address on which the edge accepts clients' connections to public addresses: an address of this computer, or
     /// `0.0.0.0` or `::` for all. Absent by default, as in a testbed, where `skein endpoint` prints the local addresses
@@ -93,6 +107,9 @@ pub struct NodeConfig {
     /// or over HTTP when the path is `/v1/traces`. Each collector gets every span. When absent, no spans are exported.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "one_or_more")]
     pub otlp: Vec<String>,
+    /// Whether the collectors also get the output of Machines. Default `true`.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub otlp_logs: bool,
     /// The share of requests that are traced, 0 to 1. When absent, up to 50 requests a second are all traced, and 1 %
     /// of the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -191,6 +208,9 @@ pub struct Acme {
     /// Name servers that resolve host names, as address and port; those of the computer by default.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
+    /// Whether an app gets a certificate for `<app>.<base domain>` when it is first deployed with a public port for TLS.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub app_certificates: bool,
 }
 
 /// A secret in the configuration. Its `Debug` output hides the value.
@@ -277,20 +297,6 @@ where
     texts.iter().map(network).collect()
 }
 
-/// Deserializes an address that this node tells to other nodes. `0.0.0.0` and `::` are refused.
-fn specific_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
-    let address = SocketAddr::deserialize(deserializer)?;
-    if !address.ip().to_canonical().is_unspecified() {
-        return Ok(address);
-    }
-    Err(serde::de::Error::custom(format!(
-        "other nodes connect to exactly this address, so it can't be {}: write the address of this server, such as \
-         \"192.0.2.10:{}\"",
-        address.ip(),
-        address.port()
-    )))
-}
-
 fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
@@ -344,6 +350,7 @@ impl NodeConfig {
             "{}: `edge.max_head_bytes` is at least 8192",
             path.display()
         );
+        config.check_addresses().with_context(|| path.display().to_string())?;
         config.dns.check().with_context(|| path.display().to_string())?;
         let directory = config.acme.directory.as_deref().unwrap_or("https://");
         anyhow::ensure!(

@@ -67,16 +67,16 @@ fn days_if_expiring(expires_at_ms: u64, now_ms: u64) -> Option<u64> {
 /// Logs warnings about this node's certificate and about the authority that signed the certificates of all nodes.
 fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
     let ends = |certificate: &[u8]| days_if_expiring(expires_at_ms(certificate)?, now_ms);
-    if let Some(ends_in_days) = ends(identity.authority_certificate()) {
+    if let Some(ends_in_days) = ends(&identity.authority_certificate()) {
         tracing::error!(
             ends_in_days,
-            "the cluster's certificate authority expires: after that, nodes cannot connect to each other; create a new cluster"
+            "the cluster's certificate authority expires: after that, nodes cannot connect to each other; replace it with `skein keys rotate`"
         );
     } else if let Some(ends_in_days) = ends(&identity.certificate()) {
         tracing::error!(
             ends_in_days,
-            "this node's certificate expires: after that, other nodes refuse its connections; let it join \
-             again, with `skein node token` and an empty data directory"
+            "this node's certificate expires: after that, other nodes refuse its connections; the node renews it by \
+             itself, so check its clock, and its log for the reason"
         );
     }
 }
@@ -191,7 +191,7 @@ mod tests {
         let years =
             |certificate: &[u8]| (expires_at_ms(certificate).unwrap() - clock::unix_ms()) / (365 * DAY);
         assert_eq!(
-            (years(&identity.certificate()), years(identity.authority_certificate())),
+            (years(&identity.certificate()), years(&identity.authority_certificate())),
             (9, 29),
             "whole years that remain"
         );

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use skein_backups::Backups;
 use skein_cluster::backhaul::{Backhaul, Peers};
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::identity::Identity;
@@ -27,7 +28,7 @@ use tokio::time::Instant;
 use super::activity::ActivityFeed;
 use super::actor_tree::ActorTree;
 use super::autostop::Autostop;
-use super::config::AppPorts;
+use super::config::{AppPorts, NodeConfig};
 use super::egress::Egress;
 use super::faults::InjectedFaults;
 use super::links::LinkRules;
@@ -48,6 +49,9 @@ pub struct NodeHandle {
     pub registry: RaftRegistry,
     pub machines: Machines,
     pub images: Images,
+    pub backups: Backups,
+    /// The settings, with `data_dir` as an absolute path.
+    pub config: Arc<NodeConfig>,
     /// Connections to other nodes.
     pub backhaul: Backhaul,
     /// Round-trip times and failure suspicion of the other nodes.

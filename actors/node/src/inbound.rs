@@ -4,9 +4,9 @@ use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Request};
-use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::{FrameStream, Inbound};
 use skein_cluster::barrier::{self, wait_until_seen};
+use skein_cluster::{BoxFuture, clock};
 use skein_model::facts::NEWEST_LEVEL;
 use skein_model::id::InvalidId;
 use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundDatagrams, Preamble, Query};
@@ -18,8 +18,8 @@ use tower::ServiceExt as _;
 
 use super::egress::Egress;
 use super::handle::NodeHandle;
-use super::terminals;
 use super::udp_flows::service;
+use super::{keys, terminals};
 
 /// Marks a call that another node has sent over the backhaul. A client can't set this.
 #[derive(Debug, Clone, Copy)]
@@ -92,6 +92,13 @@ impl Inbound for NodeInbound {
                     this.node.images.answer_blob(digest, offset, length).await
                 }
                 Query::Images(query) => this.node.images.answer(peer, &query).await,
+                Query::Backups(request) => Ok(this.node.backups.answer(&request).await),
+                Query::Archive { name, offset, length } => {
+                    this.node.backups.answer_part(name, offset, length).await
+                }
+                Query::OfferKeys(offered) => keys::answer(&this.node, peer, Some(offered)).await,
+                Query::Keys => keys::answer(&this.node, peer, None).await,
+                Query::Clock => Ok(Bytes::copy_from_slice(&clock::unix_us().to_be_bytes())),
                 Query::EgressOffer => Ok(codec::encode(&this.node.egress.offer()).into()),
                 Query::Level => Ok(codec::encode(&NEWEST_LEVEL).into()),
                 Query::StopIdle { machine, suspend } => this.node.autostop.stop_idle(machine, suspend).await,

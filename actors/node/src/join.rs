@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use skein_cluster::backhaul::JoinPolicy;
 use skein_cluster::identity::{Authority, DataKey};
+use skein_cluster::join::check_family;
 use skein_cluster::{BoxFuture, clock, token};
 use skein_model::facts::{Command, Outcome, Refusal};
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest};
@@ -50,6 +51,7 @@ impl Admission {
         let key = Authority::request_key_hash(&request.csr).map_err(final_refusal)?;
         let unknown = || JoinRefusal::NotNow("this node does not know its cluster yet".to_owned());
         let settings = self.registry.state().settings().cloned().ok_or_else(unknown)?;
+        let own = request.backhaul.ip();
         let command = Command::AddNode {
             token,
             secret_hash,
@@ -59,8 +61,12 @@ impl Admission {
             backhaul: request.backhaul,
         };
         self.check(&command).await?;
-        let authority = Authority::open(&settings.authority, &settings.authority_key, &self.data_key)
-            .map_err(final_refusal)?;
+        let members: Vec<SocketAddr> = self.registry.state().nodes().map(|node| node.backhaul).collect();
+        check_family(own, &members).map_err(final_refusal)?;
+        // The key is read once, so that it fits the authority even while the cluster replaces both.
+        let data_key = self.data_key.only_current();
+        let authority = Authority::open(&settings.authority, &settings.authority_key, &data_key)
+            .map_err(|error| JoinRefusal::NotNow(error.to_string()))?;
         let (number, name) = match self.registry.propose(command).await.map_err(join_refusal)? {
             (Outcome::Node(number, name), _) => (number, name),
             (other, _) => return Err(final_refusal(format!("the registry answered {other:?} to a join"))),
@@ -73,7 +79,7 @@ impl Admission {
             name,
             certificate,
             authority: settings.authority.clone(),
-            data_key: self.data_key.expose().to_vec(),
+            data_key: data_key.expose().to_vec(),
             peers: others.map(|node| (node.number, node.backhaul)).collect(),
         })
     }

@@ -16,13 +16,15 @@ use crate::{OPERATOR_TOKEN, TokenText, files};
 
 /// An empty file with which `skein node recover --operator-token` asks for a token.
 const REQUEST: &str = "operator.token.wanted";
+/// The name of the tokens that nodes write to a file.
+pub const OPERATOR_TOKEN_NAME: &str = "operator";
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A new operator's token, and its entry for the registry.
 pub(crate) fn generate() -> (TokenText, Token) {
     let created_ms = clock::unix_ms();
     let text = TokenText::generate(TokenId::generate(created_ms, &mut Entropy::default()));
-    let (id, hash, name) = (text.id, text.hash(), "operator".into());
+    let (id, hash, name) = (text.id, text.hash(), OPERATOR_TOKEN_NAME.into());
     (text, Token { id, hash, scope: Scope::Cluster, read_only: false, name, created_ms })
 }
 

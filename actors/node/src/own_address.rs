@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use skein_cluster::{Backhaul, DuplicateProcess};
-use skein_model::facts::Command;
+use skein_model::facts::{Command, Entrance, Facts, OPERATIONS_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeName, NodeNumber, codec};
 use skein_storage::registry::{RaftRegistry, Registry as _};
+use tokio_util::sync::CancellationToken;
 
 /// The pause before a failed update of the registry is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,11 +25,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 pub(super) async fn check_no_duplicate(
     registry: &RaftRegistry,
     backhaul: &Backhaul,
-    number: NodeNumber,
+    (number, own): (NodeNumber, SocketAddr),
     name: &NodeName,
 ) -> anyhow::Result<()> {
     let registered = registry.state().node(number).map(|node| node.backhaul);
-    match registered.filter(|registered| *registered != backhaul.local_addr()) {
+    match registered.filter(|registered| *registered != own) {
         Some(other_address) if backhaul.find_duplicate(other_address).await.is_some() => anyhow::bail!(
             "the node {name} runs already: a process with its identity answers at {other_address}; a copy of its data \
              directory is no node of its own: give this one an empty directory and `--join`, or end the other first"
@@ -42,16 +43,45 @@ pub(super) async fn check_no_duplicate(
 ///
 /// This detects copies that could not reach each other when the later one started. A process whose registered address
 /// differs from its own contacts that address. Only the older process ends, so the two never both end.
-pub(super) async fn run(registry: RaftRegistry, backhaul: Backhaul, number: NodeNumber) -> SocketAddr {
+pub(super) async fn run(
+    registry: RaftRegistry,
+    backhaul: Backhaul,
+    number: NodeNumber,
+    own: SocketAddr,
+) -> SocketAddr {
     tokio::select! {
-        other_address = update_registry(&registry, &backhaul, number) => other_address,
-        other_address = poll_other_nodes(&registry, &backhaul, number) => other_address,
+        other_address = update_registry(&registry, &backhaul, number, own) => other_address,
+        other_address = poll_other_nodes(&registry, &backhaul, number, own) => other_address,
     }
 }
 
+/// Keeps in the registry where clients reach this node, until cancelled. A node that they can't reach has no entry.
+pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance, cancel: CancellationToken) {
+    let is_due = |facts: &Facts| {
+        let is_empty = entrance.addresses.is_empty() && entrance.api.or(entrance.wireguard).is_none();
+        let is_known = facts.entrance(entrance.node).map_or(is_empty, |known| **known == entrance);
+        !is_known && facts.level() >= OPERATIONS_LEVEL && facts.node(entrance.node).is_some()
+    };
+    let publishing = async {
+        let mut states = registry.watch();
+        while states.wait_for(|(_, facts)| is_due(facts)).await.is_ok() {
+            if let Err(error) = registry.propose(Command::SetEntrance { entrance: entrance.clone() }).await {
+                tracing::warn!(%error, "this node's addresses for clients were not stored in the registry");
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        pending::<()>().await;
+    };
+    cancel.run_until_cancelled(publishing).await;
+}
+
 /// Asks the other nodes in turn, because a copy with this node's identity may keep registry updates from arriving here.
-async fn poll_other_nodes(registry: &RaftRegistry, backhaul: &Backhaul, number: NodeNumber) -> SocketAddr {
-    let own = backhaul.local_addr();
+async fn poll_other_nodes(
+    registry: &RaftRegistry,
+    backhaul: &Backhaul,
+    number: NodeNumber,
+    own: SocketAddr,
+) -> SocketAddr {
     let mut last = number;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -70,8 +100,12 @@ async fn poll_other_nodes(registry: &RaftRegistry, backhaul: &Backhaul, number: 
     }
 }
 
-async fn update_registry(registry: &RaftRegistry, backhaul: &Backhaul, number: NodeNumber) -> SocketAddr {
-    let own = backhaul.local_addr();
+async fn update_registry(
+    registry: &RaftRegistry,
+    backhaul: &Backhaul,
+    number: NodeNumber,
+    own: SocketAddr,
+) -> SocketAddr {
     let mut states = registry.watch();
     // [`check_no_duplicate`] has just checked the address.
     let mut is_checked = true;

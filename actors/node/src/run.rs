@@ -58,13 +58,14 @@ pub async fn run(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
     let sockets = Sockets::bind(&prepared.config, prepared.last_ports)?;
     let ports = sockets.ports()?;
 
-    let found = bootstrap::obtain_identity(&prepared.config, sockets.backhaul.local_addr()?).await?;
+    let address = prepared.config.advertised(sockets.backhaul.local_addr()?);
+    let found = bootstrap::obtain_identity(&prepared.config, address).await?;
     let telemetry = prepared.start_telemetry(&found)?;
     if let Err(error) = raised {
         tracing::warn!(%error, "the limit of open files can't be raised");
     }
     let store = prepared.open_machines(found.fresh)?;
-    let Sockets { api, backhaul, dns, wireguard, socks } = sockets;
+    let Sockets { api, api_tls, backhaul, dns, wireguard, socks } = sockets;
     let cluster = Cluster::join(&prepared, found, backhaul).await?;
     files::write(&prepared.data_dir.join("ports.json"), &ports)?;
 
@@ -74,7 +75,7 @@ pub async fn run(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
     let services =
         Services::start(&prepared, &cluster, (store, wireguard, socks_port), &reader, &tasks).await?;
 
-    let listeners = serve::Listeners { api, dns, socks };
+    let listeners = serve::Listeners { api, api_tls, dns, socks };
     let node =
         serve::serve(&prepared, &cluster, services, listeners, (publisher, reader), &tasks, router).await?;
 

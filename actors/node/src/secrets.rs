@@ -3,13 +3,8 @@
 use std::collections::BTreeMap;
 
 use skein_cluster::identity::DataKey;
+pub use skein_cluster::sealed::secret_context as context;
 use skein_model::facts::Secret;
-use skein_model::{AppId, SecretName};
-
-/// The associated data of a secret's encryption, so that it cannot be decrypted under another name.
-pub fn context(app: AppId, name: &SecretName) -> String {
-    format!("secret {app} {name}")
-}
 
 /// Decrypts the secrets of an app as environment variables. A secret that can't be decrypted is left out and logged by
 /// name.

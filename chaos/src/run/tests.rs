@@ -42,6 +42,7 @@ fn healthy_cluster(at_ms: u64) -> Observation {
             trouble: None,
             machines: 1,
             rtt_ms: 10.0,
+            api_tls: None,
             api: "127.0.0.1:1".parse().unwrap(),
         })
         .collect();

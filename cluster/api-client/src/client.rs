@@ -6,27 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, UPGRADE};
+use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, UPGRADE, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, request};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
+use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skein_api_types::STREAM_PROTOCOL;
 
 use crate::call::{Call, Exchange};
 use crate::error::{CallError, FailedCall, TlsError, TransportError};
+use crate::nodes::Nodes;
 
 /// The default timeout of a call. It is longer than the greatest timeout that a call can ask the API for.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The ends of the paths at which a POST request changes nothing.
+const POSTS_THAT_READ: [&str; 4] = ["/barrier", "/endpoints", "/check", "/backups/search"];
 
 /// The body of a POST or PUT request that needs no data.
 pub(crate) const EMPTY: &[u8] = b"{}";
@@ -40,6 +41,10 @@ pub struct Target {
     /// The base URL, such as `http://host:port`, without a trailing slash.
     pub url: String,
     pub token: String,
+    /// The URLs of further nodes, which get the calls while the first one is down.
+    pub others: Vec<String>,
+    /// The only authorities that TLS trusts, as PEM. By default, those are the public ones.
+    pub authority: Option<String>,
 }
 
 impl Target {
@@ -47,7 +52,7 @@ impl Target {
     pub fn new(url: &str, token: &str) -> Self {
         let url = url.trim().trim_end_matches('/');
         let url = url.strip_suffix("/v1").unwrap_or(url).trim_end_matches('/');
-        Self { url: url.to_owned(), token: token.trim().to_owned() }
+        Self { url: url.to_owned(), token: token.trim().to_owned(), others: Vec::new(), authority: None }
     }
 }
 
@@ -56,8 +61,10 @@ impl Target {
 /// Proxies from the environment are not used, because clusters are usually on the same computer or network.
 #[derive(Debug, Clone)]
 pub struct Client {
-    http: Arc<legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>>,
+    nodes: Nodes,
     target: Target,
+    /// Called before each request that can change something.
+    before_change: Option<fn()>,
     timeout: Duration,
     is_internal: bool,
     in_process: Option<InProcess>,
@@ -98,6 +105,12 @@ impl Client {
     /// # Errors
     /// When the URL has HTTPS and the certificates that `SSL_CERT_FILE` names can't be read.
     pub fn new(target: Target) -> Result<Self, TlsError> {
+        if let Some(pem) = &target.authority {
+            let mut roots = RootCertStore::empty();
+            let (added, _) =
+                roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+            return if added == 0 { Err(TlsError::NoAuthority) } else { Ok(Self::trusting(roots, target)) };
+        }
         let is_plain = target.url.parse::<Uri>().is_ok_and(|url| url.scheme_str() == Some("http"));
         let file = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty() && !is_plain);
         Ok(Self::trusting(trusted_roots(file.as_ref().map(Path::new))?, target))
@@ -110,20 +123,34 @@ impl Client {
     }
 
     fn trusting(roots: RootCertStore, target: Target) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let tls = tls.expect("invariant: ring supports the default versions of TLS");
-        let tls = tls.with_root_certificates(roots).with_no_client_auth();
-        let connector = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls);
-        let connector = connector.https_or_http().enable_http1().build();
-        let http = Arc::new(legacy::Client::builder(TokioExecutor::new()).build(connector));
-        Self { http, target, timeout: CALL_TIMEOUT, is_internal: false, in_process: None }
+        let nodes = Nodes::new(roots, [&target.url].into_iter().chain(&target.others).cloned().collect());
+        Self {
+            nodes,
+            target,
+            before_change: None,
+            timeout: CALL_TIMEOUT,
+            is_internal: false,
+            in_process: None,
+        }
+    }
+
+    /// Returns a client that calls `announce` before each request that can change something.
+    #[must_use]
+    pub fn announcing(self, announce: fn()) -> Self {
+        Self { before_change: Some(announce), ..self }
+    }
+
+    /// The URL of the node that gets the calls now.
+    pub fn url(&self) -> &str {
+        self.nodes.url()
     }
 
     /// Returns a client for another node, with the same token.
     #[must_use]
     pub fn at(&self, url: &str) -> Self {
-        Self { target: Target::new(url, &self.target.token), ..self.clone() }
+        let target =
+            Target { authority: self.target.authority.clone(), ..Target::new(url, &self.target.token) };
+        Self { nodes: self.nodes.only(&target.url), target, ..self.clone() }
     }
 
     /// Returns a client whose calls fail after `timeout`.
@@ -169,7 +196,7 @@ impl Client {
                     Box::pin(async move { handler(request?).await.map_err(TransportError::InProcess) })
                 }
                 None => {
-                    let response = self.start(request, body);
+                    let response = self.nodes.send(request, Bytes::copy_from_slice(body));
                     Box::pin(async { collect(response.await?).await })
                 }
             };
@@ -211,7 +238,7 @@ impl Client {
         expected: StatusCode,
     ) -> Result<Response<Incoming>, CallError> {
         let unreachable = |source| CallError::Unreachable { source, call: self.describe(path) };
-        let response = self.start(request, b"").await.map_err(unreachable)?;
+        let response = self.nodes.send(request, Bytes::new()).await.map_err(unreachable)?;
         if response.status() == expected {
             return Ok(response);
         }
@@ -219,25 +246,24 @@ impl Client {
     }
 
     fn request(&self, method: Method, path: &str) -> request::Builder {
-        let Target { url, token } = &self.target;
+        let changes = !method.is_safe()
+            && !POSTS_THAT_READ
+                .iter()
+                .any(|read| path.split('?').next().is_some_and(|path| path.ends_with(read)));
+        if let Some(announce) = self.before_change.filter(|_| changes) {
+            announce();
+        }
         Request::builder()
             .method(method)
-            .uri(format!("{url}{path}"))
-            .header(AUTHORIZATION, format!("Bearer {token}"))
-    }
-
-    fn start(
-        &self,
-        request: request::Builder,
-        body: &[u8],
-    ) -> Pin<Box<dyn Future<Output = Result<Response<Incoming>, TransportError>> + Send>> {
-        let (http, request) = (Arc::clone(&self.http), request.body(Full::new(Bytes::copy_from_slice(body))));
-        Box::pin(async move { Ok(http.request(request?).await?) })
+            .uri(path)
+            .header(AUTHORIZATION, format!("Bearer {}", self.target.token))
+            .header(USER_AGENT, concat!("skein/", env!("CARGO_PKG_VERSION")))
     }
 
     fn describe(&self, path: &str) -> Box<FailedCall> {
-        let (api, path) = (self.target.url.clone(), path.to_owned());
-        Box::new(FailedCall { api, path, is_internal: self.is_internal, body: String::new() })
+        let (api, path, is_pinned) =
+            (self.url().to_owned(), path.to_owned(), self.target.authority.is_some());
+        Box::new(FailedCall { api, path, is_internal: self.is_internal, is_pinned, body: String::new() })
     }
 }
 

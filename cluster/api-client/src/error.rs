@@ -28,6 +28,8 @@ pub struct FailedCall {
     pub(crate) path: String,
     /// Whether a testbed made the call to one of its nodes. The error then names the URL and gives no advice.
     pub(crate) is_internal: bool,
+    /// Whether the client trusts only the authority of one cluster on servers.
+    pub(crate) is_pinned: bool,
     /// The beginning of a refusal's body.
     pub(crate) body: String,
 }
@@ -36,10 +38,24 @@ impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (Self::Refused { call, .. } | Self::Unreachable { call, .. } | Self::Unreadable { call, .. }) =
             self;
-        let FailedCall { api, path, is_internal, body } = &**call;
+        let FailedCall { api, path, is_internal, is_pinned, body } = &**call;
         match (self, is_internal) {
             (Self::Refused { status, error, .. }, false) => write!(f, "{error}{}", hint(*status, error)),
             (Self::Refused { status, .. }, true) => write!(f, "{api}{path} answered {status}: {body}"),
+            (Self::Unreachable { source, .. }, false)
+                if ErrorChain(source).to_string().contains("certificate") =>
+            {
+                write!(
+                    f,
+                    "the certificate of {api} is not trusted; a new cluster, and one with new keys, needs a new `skein login`"
+                )
+            }
+            (Self::Unreachable { .. }, false) if *is_pinned => {
+                write!(
+                    f,
+                    "no node answers, such as that at {api}; do the servers run, and is that port open?"
+                )
+            }
             (Self::Unreachable { .. }, false) => {
                 write!(f, "no answer from {api}; is the cluster running? `skein up` starts one")
             }
@@ -57,7 +73,9 @@ fn hint(status: u16, error: &str) -> &'static str {
     match status {
         // A testbed accepts only the operator's token, so its message needs no hint about tokens.
         401 if error.contains("the operator's token") => "",
-        401 => "; the token is wrong or was revoked: see `skein tokens create -o ORG`, or SKEIN_API_TOKEN",
+        401 => {
+            "; the token is wrong, has expired or was revoked: see `skein tokens create -o ORG`, or SKEIN_API_TOKEN"
+        }
         _ => "",
     }
 }
@@ -66,7 +84,7 @@ impl CallError {
     /// Reads an error response of the API.
     pub(crate) fn refused(status: u16, body: &[u8], mut call: Box<FailedCall>) -> Self {
         call.body = String::from_utf8_lossy(body).chars().take(MAX_QUOTED).collect();
-        let FailedCall { api, path, is_internal, body: quoted } = &*call;
+        let FailedCall { api, path, is_internal, body: quoted, .. } = &*call;
         let error = match serde_json::from_slice::<ErrorJson>(body) {
             Ok(json) => json.error,
             Err(_) if *is_internal => format!("{api}{path} answered {status}: {quoted}"),
@@ -128,9 +146,11 @@ pub enum TransportError {
     Late(Duration),
 }
 
-/// Why the certificates in the file that `SSL_CERT_FILE` names can't be used.
+/// Why the certificates that a client should trust can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
+    #[error("the authority is no certificate in PEM format, as `skein context ca` prints it")]
+    NoAuthority,
     /// The file can't be read, or is not PEM.
     #[error("read the certificates of SSL_CERT_FILE, {}", .0.display())]
     Unreadable(PathBuf, #[source] rustls::pki_types::pem::Error),

@@ -8,7 +8,9 @@ mod client;
 mod error;
 mod images;
 mod machines_api;
+mod nodes;
 mod releases;
+mod servers;
 mod skein_api;
 
 pub use call::{Call, escape};

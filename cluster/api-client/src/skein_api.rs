@@ -156,6 +156,10 @@ impl Client {
         self.get("/skein/v1/orgs")
     }
 
+    pub fn delete_org(&self, org: &OrgSlug) -> Call<()> {
+        self.send(Method::DELETE, &path!("/skein/v1/orgs/{}", org), b"").done()
+    }
+
     pub fn create_org(&self, request: &CreateOrg) -> Call<OrgJson> {
         self.post("/skein/v1/orgs", request)
     }

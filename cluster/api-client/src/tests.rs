@@ -12,7 +12,10 @@ fn refusal(status: u16, body: &[u8]) -> CallError {
 #[test]
 fn base_url_may_end_with_a_slash_or_v1() {
     for url in ["http://a:1", "http://a:1/", "http://a:1/v1", " http://a:1/v1/ "] {
-        assert_eq!(Target::new(url, " t\n"), Target { url: "http://a:1".into(), token: "t".into() });
+        assert_eq!(
+            Target::new(url, " t\n"),
+            Target { url: "http://a:1".into(), token: "t".into(), others: vec![], authority: None }
+        );
     }
 }
 
@@ -79,6 +82,7 @@ fn error_of_an_internal_call_names_the_url_and_the_status() {
             api: "http://a:1".into(),
             path: "/ready".into(),
             is_internal: true,
+            is_pinned: false,
             body: String::new(),
         };
         CallError::refused(503, body.as_bytes(), Box::new(call))
@@ -112,5 +116,36 @@ async fn creation_of_a_volume_waits_for_the_copy_of_its_files() {
         let error = client.create_volume(&"shop".parse().unwrap(), &request).await.unwrap_err();
         assert!(matches!(error, CallError::Unreachable { .. }), "{error}");
         assert_eq!(begun.elapsed() > VOLUME_COPY_TIMEOUT, copies, "{body}");
+    }
+}
+
+#[tokio::test]
+async fn call_goes_to_the_next_node_unless_the_first_may_have_carried_it_out() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (down, breaking, working) = (bind().await, bind().await, bind().await);
+    let [down_url, breaking_url, working_url] =
+        [&down, &breaking, &working].map(|node| format!("http://{}", node.local_addr().unwrap()));
+    drop(down);
+    let serve = async |node: tokio::net::TcpListener, answer: &[u8]| loop {
+        let (mut connection, _) = node.accept().await.unwrap();
+        assert!(connection.read(&mut [0; 4_096]).await.unwrap() > 0);
+        connection.write_all(answer).await.unwrap();
+    };
+    let client = |first: &str| {
+        Client::new(Target { others: vec![working_url.clone()], ..Target::new(first, "t") }).unwrap()
+    };
+    let calls = async {
+        let after_refusal = client(&down_url);
+        after_refusal.barrier().await.unwrap();
+        assert_eq!(after_refusal.url(), working_url);
+        client(&breaking_url).get::<()>("/ready").await.unwrap();
+        client(&breaking_url).barrier().await.unwrap_err();
+    };
+    tokio::select! {
+        () = calls => {}
+        () = serve(breaking, b"") => {}
+        () = serve(working, b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n") => {}
     }
 }

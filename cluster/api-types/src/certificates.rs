@@ -145,6 +145,9 @@ pub struct DnsRequirements {
     pub cname: String,
     pub acme_challenge: AcmeChallenge,
     pub ownership: Ownership,
+    /// Whether the addresses are shared with other apps, and so do not prove ownership. An extension of Skein.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 /// The delegation for DNS-01: `name` has to be a CNAME of `target`. `target` is empty if the host name is too

@@ -5,6 +5,7 @@ pub mod activity;
 pub mod actors;
 pub mod address_check;
 pub mod apps;
+pub mod backups;
 pub mod certificates;
 pub mod egress;
 pub mod events;
@@ -14,6 +15,7 @@ pub mod machines;
 pub mod private;
 pub mod releases;
 pub mod secrets;
+pub mod servers;
 pub mod trace;
 pub mod volumes;
 
@@ -112,6 +114,9 @@ pub struct NodeJson {
     pub rtt_ms: f64,
     /// The address of the node's API. The port is 0 if it is unknown.
     pub api: SocketAddr,
+    /// The address at which clients reach the API with TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_tls: Option<SocketAddr>,
 }
 
 impl NodeJson {
@@ -153,6 +158,9 @@ pub struct StatusJson {
     /// The id of the node's computer, if the cluster has no other.
     #[serde(default)]
     pub computer: Option<String>,
+    /// What is wrong with the cluster's backups. Only the operator gets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_trouble: Option<String>,
 }
 
 /// A Machine, as the snapshot of the answering node has it.
@@ -263,6 +271,12 @@ pub struct TokenJson {
     pub read_only: bool,
     /// When the token was created (RFC 3339).
     pub created_at: String,
+    /// When the token expires (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
+    /// The only app that the token gives access to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app: Option<AppName>,
     /// The secret, which is shown once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -304,6 +318,12 @@ pub struct CreateToken {
     /// Whether the token only allows reading.
     pub read_only: bool,
     pub name: String,
+    /// The only app that the token gives access to. The token belongs to the app's organization.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<AppName>,
+    /// How long the token is valid, in seconds; at least 1. It never outlives the token that creates it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_seconds: Option<u64>,
 }
 
 /// The request that creates a join token.

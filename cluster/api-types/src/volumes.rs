@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skein_model::{MachineId, NodeName, RegionCode, SnapshotId, VolumeId, VolumeName};
 
-pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// A volume. The members that depend on its node are absent after that node was removed.
 #[derive(Debug, Clone, Serialize, Deserialize)]

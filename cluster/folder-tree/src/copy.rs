@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{DirBuilder, File};
 use std::io::{Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -14,6 +15,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::in_place::{LinkCounts, resolve};
+use crate::metadata::Properties;
 use crate::walk::{Cursor, Entry, Step, at, open_handle, open_parent, walk};
 use crate::{metadata, remove, sync_names};
 
@@ -32,7 +34,8 @@ pub struct UnfinishedCopy {
     /// The folder with the temporary name. `syncfs` reports the failures of all writes since it was opened.
     staging: File,
     to: PathBuf,
-    original: File,
+    /// Those of the copied folder itself.
+    properties: Properties,
 }
 
 /// The entries of the folder with the temporary name: the copy, and a link to each file that has further names.
@@ -53,27 +56,50 @@ pub fn copy(from: &Path, to: &Path, is_cancelled: impl Fn() -> bool) -> io::Resu
     if !original.metadata()?.is_dir() {
         return Err(at(&from, &io::ErrorKind::NotADirectory.into()));
     }
-    let path = unfinished_name(to);
-    let create = |path: &Path| {
-        DirBuilder::new()
-            .mode(0o700)
-            .create(path)
-            .and_then(|()| File::open(path))
-            .map_err(|error| at(path, &error))
-    };
-    let staging = create(&path)?;
-    let mut copier = Copier {
-        cursor: Cursor::new(create(&path.join(TREE))?),
-        depth: 0,
-        links: create(&path.join(LINKS))?,
-        link_counts: LinkCounts::default(),
-        is_cancelled: &is_cancelled,
-    };
+    let Staging { folder, cursor, links } = Staging::create(to)?;
+    let mut copier =
+        Copier { cursor, depth: 0, links, link_counts: LinkCounts::default(), is_cancelled: &is_cancelled };
     walk(&from, |step| copier.copy(step))?;
-    Ok(UnfinishedCopy { staging, to: to.to_owned(), original })
+    Ok(UnfinishedCopy::new(folder, to, Properties::read(&original)?))
+}
+
+/// The folder with the temporary name, and its entries.
+pub(crate) struct Staging {
+    pub(crate) folder: File,
+    pub(crate) cursor: Cursor,
+    pub(crate) links: File,
+}
+
+impl Staging {
+    pub(crate) fn create(to: &Path) -> io::Result<Self> {
+        let path = unfinished_name(to);
+        let create = |path: &Path| {
+            DirBuilder::new()
+                .mode(0o700)
+                .create(path)
+                .and_then(|()| File::open(path))
+                .map_err(|error| at(path, &error))
+        };
+        let folder = create(&path)?;
+        Ok(Self { folder, cursor: Cursor::new(create(&path.join(TREE))?), links: create(&path.join(LINKS))? })
+    }
+}
+
+/// The next range of a file with data, from `position` on and of at most [`CHUNK`] bytes; `None` if only a hole is left.
+pub(crate) fn next_data(file: &File, position: u64) -> io::Result<Option<Range<u64>>> {
+    let start = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(position)) {
+        Err(Errno::NXIO) => return Ok(None),
+        start => start?,
+    };
+    let hole = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(start))?;
+    Ok(Some(start..hole.clamp(start + 1, start + CHUNK)))
 }
 
 impl UnfinishedCopy {
+    pub(crate) fn new(staging: File, to: &Path, properties: Properties) -> Self {
+        Self { staging, to: to.to_owned(), properties }
+    }
+
     /// Writes the copy to the disk, and gives it its name. It survives a power loss once this has returned.
     ///
     /// # Errors
@@ -87,7 +113,7 @@ impl UnfinishedCopy {
             let tree = File::open(path.join(TREE))?;
             fs::rename(path.join(TREE), &self.to)?;
             // After the rename, for which a user other than root needs the right to write to the folder.
-            metadata::copy(&self.original, &tree)?;
+            self.properties.apply(&tree)?;
             tree.sync_all()?;
             fs::remove_dir(&path)
         };
@@ -184,13 +210,8 @@ impl Copier<'_> {
         let mut position = 0;
         while position < length {
             self.check_cancelled()?;
-            let start = match rustix::fs::seek(from, rustix::fs::SeekFrom::Data(position)) {
-                // Only a hole is left.
-                Err(Errno::NXIO) => break,
-                start => start?,
-            };
-            let hole = rustix::fs::seek(from, rustix::fs::SeekFrom::Hole(start))?;
-            position = hole.clamp(start + 1, start + CHUNK);
+            let Some(Range { start, end }) = next_data(from, position)? else { break };
+            position = end;
             from.seek(SeekFrom::Start(start))?;
             to.seek(SeekFrom::Start(start))?;
             io::copy(&mut from.take(position - start), &mut to)?;

@@ -1,4 +1,4 @@
-//! Copies, measures and removes folders that another user can change at the same time.
+//! Copies, packs, measures and removes folders that another user can change at the same time.
 //!
 //! The caller's path has to be trusted, but nothing below it. Each entry is opened by its name in a folder that
 //! is open already, links are never followed, and all further work uses the descriptor. The depth of a tree is
@@ -8,12 +8,14 @@
 //!
 //! All functions block, and need `/proc`. An error names the entry at which it occurred.
 
+mod archive;
 mod copy;
 mod in_place;
 mod metadata;
 mod root;
 mod walk;
 
+pub use archive::{pack, unpack};
 pub use copy::{UnfinishedCopy, copy, unfinished_name};
 pub use in_place::{change_owner, remove, size, sync_names};
 pub use root::{Owner, Root};

@@ -16,57 +16,81 @@ use crate::walk::proc_path;
 /// The set-user-id and set-group-id bits.
 const SET_ID_BITS: u32 = 0o6000;
 /// Linux's limit for the list of a file's extended attributes, and for each value, in bytes.
-const MAX_ATTRIBUTE: usize = 64 << 10;
+pub(crate) const MAX_ATTRIBUTE: usize = 64 << 10;
 
 /// Changes the owner of an open file. For a symbolic link, that is the link itself.
 pub(crate) fn set_owner(handle: &File, uid: u32, gid: u32) -> io::Result<()> {
     Ok(chownat(handle, "", Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::EMPTY_PATH)?)
 }
 
+/// The owner, mode, times and extended attributes of a file.
+#[derive(Debug)]
+pub(crate) struct Properties {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// With the bits for the type of the file.
+    pub(crate) mode: u32,
+    pub(crate) times: Timestamps,
+    /// Names and values. They include access control lists.
+    pub(crate) attributes: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
 /// Copies the metadata of a file whose content is copied already. A write clears the set-user-id bit and the
 /// capabilities of the original, so in this order they never apply to content that was written meanwhile.
 pub(crate) fn copy(from: &File, to: &File) -> io::Result<()> {
-    let original = from.metadata()?;
-    let mode = match set_owner(to, original.uid(), original.gid()) {
-        Ok(()) => original.mode(),
-        // Without the right to give files away, the copy stays this user's, and must not run as this user.
-        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::PERM | Errno::INVAL)) => {
-            original.mode() & !SET_ID_BITS
-        }
-        Err(error) => return Err(error),
-    };
-    if !original.is_symlink() {
-        // After the owner, whose change clears capabilities and the set-user-id bit.
-        copy_attributes(&proc_path(from), &proc_path(to))?;
-        fs::set_permissions(proc_path(to), Permissions::from_mode(mode & 0o7777))?;
-    }
-    let times = Timestamps {
-        last_access: Timespec { tv_sec: original.atime(), tv_nsec: original.atime_nsec() as _ },
-        last_modification: Timespec { tv_sec: original.mtime(), tv_nsec: original.mtime_nsec() as _ },
-    };
-    // The path in `/proc` leads to the open file and no further, even if that is a symbolic link.
-    Ok(utimensat(rustix::fs::CWD, proc_path(to), &times, AtFlags::empty())?)
+    Properties::read(from)?.apply(to)
 }
 
-/// Copies extended attributes, which include access control lists.
-fn copy_attributes(from: &Path, to: &Path) -> io::Result<()> {
-    match listxattr_query(from) {
-        Ok(0) | Err(Errno::NOTSUP) => return Ok(()),
+impl Properties {
+    pub(crate) fn read(file: &File) -> io::Result<Self> {
+        let metadata = file.metadata()?;
+        let times = Timestamps {
+            last_access: Timespec { tv_sec: metadata.atime(), tv_nsec: metadata.atime_nsec() as _ },
+            last_modification: Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() as _ },
+        };
+        let attributes = if metadata.is_symlink() { Vec::new() } else { read_attributes(&proc_path(file))? };
+        Ok(Self { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode(), times, attributes })
+    }
+
+    pub(crate) fn apply(&self, to: &File) -> io::Result<()> {
+        let mode = match set_owner(to, self.uid, self.gid) {
+            Ok(()) => self.mode,
+            // Without the right to give files away, the copy stays this user's, and must not run as this user.
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::PERM | Errno::INVAL)) => {
+                self.mode & !SET_ID_BITS
+            }
+            Err(error) => return Err(error),
+        };
+        if !to.metadata()?.is_symlink() {
+            // After the owner, whose change clears capabilities and the set-user-id bit.
+            for (name, value) in &self.attributes {
+                match setxattr(proc_path(to), name.as_slice(), value, XattrFlags::empty()) {
+                    // Labels of security modules and capabilities can only be set with privileges.
+                    Err(Errno::PERM | Errno::ACCESS | Errno::NOTSUP) if name.starts_with(b"security.") => {}
+                    result => result?,
+                }
+            }
+            fs::set_permissions(proc_path(to), Permissions::from_mode(mode & 0o7777))?;
+        }
+        // The path in `/proc` leads to the open file and no further, even if that is a symbolic link.
+        Ok(utimensat(rustix::fs::CWD, proc_path(to), &self.times, AtFlags::empty())?)
+    }
+}
+
+fn read_attributes(file: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    match listxattr_query(file) {
+        Ok(0) | Err(Errno::NOTSUP) => return Ok(Vec::new()),
         result => result?,
     };
     let (mut names, mut value) = (vec![0u8; MAX_ATTRIBUTE], vec![0u8; MAX_ATTRIBUTE]);
-    let length = listxattr(from, &mut names[..])?;
+    let length = listxattr(file, &mut names[..])?;
     let mut names: Vec<&[u8]> =
         names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
     // An access control list can take away the right to write the other attributes.
     names.sort_by_key(|name| name.starts_with(b"system."));
-    for name in names {
-        let length = getxattr(from, name, &mut value[..])?;
-        match setxattr(to, name, &value[..length], XattrFlags::empty()) {
-            // Labels of security modules and capabilities can only be set with privileges.
-            Err(Errno::PERM | Errno::ACCESS | Errno::NOTSUP) if name.starts_with(b"security.") => {}
-            result => result?,
-        }
-    }
-    Ok(())
+    let with_value = |name: &[u8]| {
+        let length = getxattr(file, name, &mut value[..])?;
+        Ok((name.to_vec(), value[..length].to_vec()))
+    };
+    names.into_iter().map(with_value).collect()
 }

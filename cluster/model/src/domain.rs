@@ -69,7 +69,7 @@ impl ExpectedRecords {
         Some(Self {
             bare: bare.unwrap_or(name).to_owned(),
             wildcard: bare.is_some(),
-            addresses: facts.addresses_of(app.id).iter().map(|address| (address.ip, address.kind)).collect(),
+            addresses: facts.dns_addresses(app.id),
             cname: format!("{}.{}", app.name, settings.base_domain),
             acme_challenge: facts.acme_target(hostname),
             ownership: [format!("app-{}", app.id), format!("org-{}", app.org)],
@@ -122,7 +122,11 @@ impl ExpectedRecords {
         if self.has_ownership_text(records) {
             return Some(Proof::Text);
         }
-        if records.addresses.iter().any(|ip| self.proves_ownership(ip)) {
+        // Without an IPv6 address of its own, the app is known only by its name.
+        let is_alias = !self.wildcard
+            && self.addresses.iter().all(|(_, kind)| *kind != AddressKind::V6)
+            && records.cname.iter().any(|target| same_name(target, &self.cname));
+        if is_alias || records.addresses.iter().any(|ip| self.proves_ownership(ip)) {
             return Some(Proof::Address);
         }
         self.is_delegated(records).then_some(Proof::Delegation)

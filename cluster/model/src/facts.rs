@@ -9,15 +9,18 @@
 mod apply;
 mod apps;
 mod authority;
+mod backups;
 mod certificates;
 mod challenges;
 mod command;
 mod deferred;
 mod domains;
 mod egress;
+mod entrances;
 mod fact;
 mod flycast;
 mod images;
+mod keys;
 mod level;
 mod nodes;
 mod peers;
@@ -34,8 +37,9 @@ mod types;
 mod volumes;
 
 pub use command::{Command, Outcome, Proposal, Refusal};
+pub use entrances::is_placeholder;
 pub use fact::{Fact, FactKey};
-pub use level::{IMAGES_LEVEL, NEWEST_LEVEL, RELEASES_LEVEL, TENANCY_LEVEL};
+pub use level::{IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL, TENANCY_LEVEL};
 pub use replay_settings::ReplayDenied;
 pub use tables::Facts;
 pub use types::addresses::{
@@ -51,6 +55,7 @@ pub use types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, ChallengeKind, Duty, EXPIRY_WARNING_MS, HostnameEntry,
     Issuance, Lease, MAX_HOSTNAMES, Ownership, Source,
 };
+pub use types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
 pub use types::releases::{
     DueRestart, KEPT_RELEASES, MAX_RELEASE_BYTES, MAX_RELEASE_LINES, Release, ReleaseProgress, ReleaseStatus,
     ReleasedMachine,

@@ -22,5 +22,5 @@ pub use head::{RequestHead, ResponseHead};
 pub use invalidation::{Invalidation, Route, SessionKey};
 pub use join::{JOIN_ALPNS, JoinRefusal, JoinReply, JoinRequest};
 pub use open::{Open, OpenTerminal, Outbound, OutboundDatagrams, RelayedQuery, TerminalRefusal};
-pub use query::{ApiAnswer, ApiCall, EgressOffer, FreeSlot, NodeVersions, Query, RelayPolicy};
+pub use query::{ApiAnswer, ApiCall, ClusterKeys, EgressOffer, FreeSlot, NodeVersions, Query, RelayPolicy};
 pub use request::{Admitted, Preamble, Protocol, RefuseReason, Refused, Reset, Target};

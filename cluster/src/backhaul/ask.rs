@@ -261,12 +261,13 @@ fn priority(query: &Query) -> i32 {
     const SMALL: usize = 64 << 10;
     match query {
         Query::Registry(message) if message.len() > SMALL => -1,
-        Query::Blob { .. } => -2,
+        Query::Blob { .. } | Query::Archive { .. } => -2,
         Query::Registry(_)
         | Query::Ping
         | Query::Version
         | Query::ListenAddress
         | Query::Level
+        | Query::Clock
         | Query::Barrier(_)
         | Query::SlotFree(_)
         | Query::Demand { .. }
@@ -279,6 +280,9 @@ fn priority(query: &Query) -> i32 {
         | Query::InvalidateReplays(_)
         | Query::EgressOffer
         | Query::Images(_)
+        | Query::Backups(_)
+        | Query::OfferKeys(_)
+        | Query::Keys
         | Query::Activity => 0,
     }
 }

@@ -55,6 +55,7 @@ pub(super) struct BackhaulParts {
     pub(super) peers_lock: Mutex<()>,
     /// The SHA-256 of the public keys of removed nodes.
     pub(super) fenced: ArcSwap<BTreeSet<[u8; 32]>>,
+    pub(super) known_nodes: super::tls::KnownNodes,
     /// The number of times in a row that members refused this node because it was removed.
     pub(super) removal_refusals: watch::Sender<u32>,
     pub(super) handlers: OnceLock<Handlers>,

@@ -21,7 +21,7 @@ const ROOT_YEARS: i64 = 30;
 const SERVER_DAYS: i64 = 30;
 /// The encryption context of the root's key. It prevents another encrypted secret from being
 /// accepted in its place.
-const CONTEXT: &str = "skein client authority key";
+pub(crate) const CONTEXT: &str = "skein client authority key";
 
 /// Why a root, a certificate or a certificate request could not be made or used. Input from clients never
 /// causes it.

@@ -132,7 +132,7 @@ pub fn import(
 
 /// Returns the encryption context of a host's private key. It prevents another encrypted secret
 /// from being accepted in its place.
-pub(super) fn key_context(host: &HostName) -> String {
+pub(crate) fn key_context(host: &HostName) -> String {
     format!("skein certificate key {host}")
 }
 

@@ -7,10 +7,13 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
 };
+use rustls::crypto::ring::default_provider;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use skein_model::NodeNumber;
 use time::{Duration, OffsetDateTime};
+use ulid::Ulid;
 use x509_parser::extensions::GeneralName;
 
 use super::{AUTHORITY_CONTEXT, DataKey, IdentityError, KEY_FILE, certificate_name, files, sha256};
@@ -20,6 +23,8 @@ use crate::clock;
 const AUTHORITY_YEARS: i64 = 30;
 /// The lifetime of a node's certificate.
 const NODE_YEARS: i64 = 10;
+/// The lifetime of a certificate of the API. Apple's systems refuse more than 825 days.
+const API_YEARS: i64 = 1;
 
 /// Why an operation of the authority or of a node's key failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,8 +69,21 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError::NotMade`] if the key or certificate cannot be generated.
     pub fn generate() -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(not_made)?;
+        Self::from_params(params(AUTHORITY_YEARS, "Skein authority")?)
+    }
+
+    /// Generates the authority that replaces the one with this certificate. It has the same [`cluster_id`].
+    ///
+    /// # Errors
+    /// As [`Self::generate`].
+    pub fn succeed(previous: &[u8]) -> Result<Self, AuthorityError> {
         let mut params = params(AUTHORITY_YEARS, "Skein authority")?;
+        params.distinguished_name.push(DnType::OrganizationalUnitName, cluster_id(previous).to_string());
+        Self::from_params(params)
+    }
+
+    fn from_params(mut params: CertificateParams) -> Result<Self, AuthorityError> {
+        let key = KeyPair::generate().map_err(not_made)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(not_made)?.der().clone();
@@ -110,6 +128,10 @@ impl Authority {
             .map_err(invalid)?;
         let name = certificate_name(number);
         let mut params = params(NODE_YEARS, &name)?;
+        // A node that renews its certificate with a clock that is ahead must not get one that begins in the future.
+        if let Ok((_, authority)) = x509_parser::parse_x509_certificate(&self.certificate) {
+            params.not_before = params.not_before.min(authority.validity().not_before.to_datetime());
+        }
         params.subject_alt_names = vec![SanType::DnsName(name.try_into().map_err(not_made)?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
@@ -117,6 +139,21 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(not_made)?;
         Ok(certificate.der().to_vec())
+    }
+
+    /// Issues a key and a certificate for the API at these addresses and host names. The certificate names no node, so
+    /// the backhaul refuses it.
+    ///
+    /// # Errors
+    /// [`AuthorityError::NotMade`] for a name that certificates can't have.
+    pub fn certify_api(&self, names: Vec<String>) -> Result<CertifiedKey, AuthorityError> {
+        let (key, mut params) = (NodeKey::generate()?, params(API_YEARS, "Skein API")?);
+        params.subject_alt_names = CertificateParams::new(names).map_err(not_made)?.subject_alt_names;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&key.0, &self.issuer).map_err(not_made)?;
+        key.with_chain(certificate.der(), &self.certificate)
     }
 
     /// Returns the SHA-256 of the public key in a certificate request. The registry stores it for
@@ -129,6 +166,16 @@ impl Authority {
             .map_err(|error| AuthorityError::Request(error.to_string()))?;
         Ok(sha256(&request.public_key.subject_public_key_info()))
     }
+}
+
+/// The id of the cluster that has the authority with this certificate. It is a part of the hash of the cluster's first
+/// authority, which later authorities have in their names.
+pub fn cluster_id(authority: &[u8]) -> Ulid {
+    let inherited = x509_parser::parse_x509_certificate(authority).ok().and_then(|(_, authority)| {
+        authority.subject().iter_organizational_unit().next()?.as_str().ok()?.parse().ok()
+    });
+    inherited
+        .unwrap_or_else(|| Ulid::from_bytes(sha256(authority).first_chunk().copied().unwrap_or_default()))
 }
 
 fn params(years: i64, name: &str) -> Result<CertificateParams, AuthorityError> {
@@ -203,6 +250,17 @@ impl NodeKey {
         sha256(&self.0.subject_public_key_info())
     }
 
+    /// The key for TLS, with its certificate and that of the authority. A client that knows only the hash of the
+    /// authority's certificate needs the certificate itself.
+    pub(super) fn with_chain(
+        &self,
+        certificate: &[u8],
+        authority: &[u8],
+    ) -> Result<CertifiedKey, AuthorityError> {
+        let chain = [certificate, authority].map(|der| CertificateDer::from(der.to_vec()));
+        CertifiedKey::from_der(chain.into(), self.private(), &default_provider()).map_err(not_made)
+    }
+
     pub(crate) fn private(&self) -> PrivateKeyDer<'static> {
         PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.0.serialized_der().to_vec()))
     }
@@ -263,6 +321,13 @@ fn parse(certificate: &[u8]) -> Result<(Option<NodeNumber>, [u8; 32]), Unreadabl
 pub fn expires_at_ms(certificate: &[u8]) -> Option<u64> {
     let (_, x509) = x509_parser::parse_x509_certificate(certificate).ok()?;
     u64::try_from(x509.validity().not_after.timestamp()).ok()?.checked_mul(1000)
+}
+
+/// Whether less than a third of the lifetime of a certificate for a node or for the API is left.
+pub fn is_due_for_renewal(certificate: &[u8], now_ms: u64) -> bool {
+    let is_of_node = PeerIdentity::of_verified(certificate).is_ok();
+    let third_ms = (if is_of_node { NODE_YEARS } else { API_YEARS }) as u64 * 365 * 24 * 3_600_000 / 3;
+    expires_at_ms(certificate).is_none_or(|end_ms| end_ms.saturating_sub(now_ms) < third_ms)
 }
 
 fn number_of(name: &str) -> Option<NodeNumber> {

@@ -31,12 +31,12 @@ fn authority_opens_only_with_the_data_key() {
     let dir = tempfile::tempdir().unwrap();
     let founder = Identity::create_cluster(dir.path(), name("iad-1")).unwrap();
     let sealed = founder.sealed_authority_key().unwrap();
-    let authority = Authority::open(founder.authority_certificate(), sealed, founder.data_key()).unwrap();
+    let authority = Authority::open(&founder.authority_certificate(), sealed, founder.data_key()).unwrap();
     let member = Identity::issue(&authority, founder.data_key(), NodeNumber(2), name("lhr-1")).unwrap();
-    let peer = PeerIdentity::verify(&member.certificate(), founder.authority_certificate()).unwrap();
+    let peer = PeerIdentity::verify(&member.certificate(), &founder.authority_certificate()).unwrap();
     assert_eq!(peer, PeerIdentity { number: NodeNumber(2), key_hash: member.key_hash() });
 
-    let error = Authority::open(founder.authority_certificate(), sealed, &DataKey::generate()).unwrap_err();
+    let error = Authority::open(&founder.authority_certificate(), sealed, &DataKey::generate()).unwrap_err();
     assert_eq!(error, AuthorityError::Decrypt(OpenError));
     let other = Authority::generate().unwrap();
     let mixed = Authority::open(other.certificate(), sealed, founder.data_key()).unwrap_err();

@@ -76,7 +76,7 @@ impl JoinPolicy for TestPolicy {
             let founder = &self.founder;
             let sealed = founder.sealed_authority_key().unwrap();
             let authority =
-                Authority::open(founder.authority_certificate(), sealed, founder.data_key()).unwrap();
+                Authority::open(&founder.authority_certificate(), sealed, founder.data_key()).unwrap();
             Ok(JoinReply {
                 number: NodeNumber(2),
                 name: request.name.clone().unwrap_or_else(|| "iad-2".parse().unwrap()),

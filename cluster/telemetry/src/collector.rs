@@ -63,6 +63,13 @@ impl Collector {
         Ok(Self { url, transport, headers: HeaderMap::new(), timeout: TIMEOUT, roots: Vec::new() })
     }
 
+    /// The same collector, with the path for logs instead of that for traces.
+    pub(super) fn for_logs(&self) -> Self {
+        let url =
+            self.url.to_string().strip_suffix(TRACES).and_then(|base| format!("{base}/v1/logs").parse().ok());
+        Self { url: url.unwrap_or_else(|| self.url.clone()), ..self.clone() }
+    }
+
     /// The scheme, host and port of the collector, for the log. The rest of the URL may hold a secret.
     pub(super) fn origin(&self) -> String {
         let (scheme, host) = (self.url.scheme_str().unwrap_or_default(), self.url.host().unwrap_or_default());

@@ -20,6 +20,10 @@ pub(super) struct Environment {
     pub(super) is_disabled: bool,
     /// A collector in addition to the configured ones.
     pub(super) collector: Option<Collector>,
+    /// The same for the output of Machines.
+    pub(super) log_collector: Option<Collector>,
+    /// `OTEL_LOGS_EXPORTER=none`: no collector gets that output.
+    pub(super) are_logs_disabled: bool,
     /// Resource attributes, `service.name` included.
     pub(super) resource: Vec<(String, String)>,
     /// Which requests are traced.
@@ -38,7 +42,11 @@ impl Environment {
         let get =
             |name: &str| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
         let mut warnings = Vec::new();
-        let collector = collector(&get, &mut warnings);
+        let mut log_warnings = Vec::new();
+        let log_collector = collector(&get, "LOGS", &mut log_warnings);
+        let collector = collector(&get, "TRACES", &mut warnings);
+        log_warnings.retain(|warning| !warnings.contains(warning));
+        warnings.extend(log_warnings);
         let attributes = "OTEL_RESOURCE_ATTRIBUTES";
         let mut resource = pairs(attributes, &get(attributes).unwrap_or_default(), &mut warnings);
         if let Some(name) = get("OTEL_SERVICE_NAME") {
@@ -48,6 +56,9 @@ impl Environment {
         Self {
             is_disabled: is_disabled(&get, &mut warnings),
             collector,
+            log_collector,
+            are_logs_disabled: get("OTEL_LOGS_EXPORTER")
+                .is_some_and(|name| name.eq_ignore_ascii_case("none")),
             resource,
             sampling: sampling(&get, &mut warnings),
             warnings,
@@ -71,12 +82,12 @@ fn is_disabled(get: Get<'_>, warnings: &mut Vec<String>) -> bool {
     is_disabled
 }
 
-fn collector(get: Get<'_>, warnings: &mut Vec<String>) -> Option<Collector> {
-    // Variables for traces take precedence over those for all signals.
+fn collector(get: Get<'_>, signal: &str, warnings: &mut Vec<String>) -> Option<Collector> {
+    // Variables for one signal take precedence over those for all signals.
     let variable = |name: &str| {
-        let (of_traces, of_all) =
-            (format!("OTEL_EXPORTER_OTLP_TRACES_{name}"), format!("OTEL_EXPORTER_OTLP_{name}"));
-        get(&of_traces).map(|text| (of_traces, text)).or_else(|| get(&of_all).map(|text| (of_all, text)))
+        let (of_signal, of_all) =
+            (format!("OTEL_EXPORTER_OTLP_{signal}_{name}"), format!("OTEL_EXPORTER_OTLP_{name}"));
+        get(&of_signal).map(|text| (of_signal, text)).or_else(|| get(&of_all).map(|text| (of_all, text)))
     };
     let (name, text) = variable("ENDPOINT")?;
     let address = url(&text).inspect_err(|error| warnings.push(format!("{name}: {error}"))).ok()?;
@@ -93,8 +104,9 @@ fn collector(get: Get<'_>, warnings: &mut Vec<String>) -> Option<Collector> {
     let with_base_url = Collector::with_base_url(address.clone(), transport)
         .inspect_err(|error| warnings.push(format!("{name}: {error}")))
         .ok()?;
-    // The URL for traces is used without changes.
-    let url = if name.contains("TRACES") { address } else { with_base_url.url.clone() };
+    let with_base_url = if signal == "LOGS" { with_base_url.for_logs() } else { with_base_url };
+    // The URL for one signal is used without changes.
+    let url = if name.contains(signal) { address } else { with_base_url.url.clone() };
     let headers = variable("HEADERS").map(|(name, text)| headers(&name, &text, warnings)).unwrap_or_default();
     let timeout = variable("TIMEOUT").and_then(|(name, text)| match text.parse() {
         Ok(ms) => Some(Duration::from_millis(ms)),

@@ -29,14 +29,16 @@ use rustls::pki_types::TrustAnchor;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 
 use super::collector::{Collector, Transport};
 use super::failure_log::{FailureLog, LoggedExporter};
+use super::machine_logs::MachineLogs;
 
 /// How long a span may wait for the rest of its batch.
-const BATCH_DELAY: Duration = Duration::from_millis(200);
+pub(super) const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Spans per batch, which take about 40 KB.
 const BATCH_SPANS: usize = 64;
 /// Spans in the queue of a collector. Further spans are dropped, and the exporter counts them. The size covers ten
@@ -51,6 +53,7 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct Export {
     pub(super) provider: SdkTracerProvider,
+    pub(super) logs: MachineLogs,
     _running: oneshot::Sender<()>,
 }
 
@@ -59,7 +62,11 @@ impl Export {
     ///
     /// # Errors
     /// If an exporter or its thread cannot be started.
-    pub(super) fn start(collectors: Vec<Collector>, resource: Resource) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        collectors: Vec<Collector>,
+        for_logs: Vec<Collector>,
+        resource: Resource,
+    ) -> anyhow::Result<Self> {
         let (provider_sender, provider_receiver) = mpsc::channel();
         let (running, ended) = oneshot::channel::<()>();
         let serve = move || {
@@ -69,7 +76,12 @@ impl Export {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(provider_sender.send(Err(error.into()))),
             };
-            let provider = runtime.block_on(async { provider(collectors, resource) });
+            let mut tasks = JoinSet::new();
+            let provider = runtime.block_on(async {
+                let (logs, exporters) = MachineLogs::new(for_logs, &resource)?;
+                tasks.extend(exporters);
+                anyhow::Ok((provider(collectors, resource)?, logs))
+            });
             // `start` waits for this message, so sending it cannot fail.
             drop(provider_sender.send(provider));
             // The loop ends when the sender is dropped.
@@ -79,8 +91,8 @@ impl Export {
             .name("telemetry".to_owned())
             .spawn(serve)
             .context("start a thread for traces")?;
-        let provider = provider_receiver.recv().context("the thread for traces ended")??;
-        Ok(Self { provider, _running: running })
+        let (provider, logs) = provider_receiver.recv().context("the thread for traces ended")??;
+        Ok(Self { provider, logs, _running: running })
     }
 }
 
@@ -102,8 +114,8 @@ fn provider(collectors: Vec<Collector>, resource: Resource) -> anyhow::Result<Sd
 }
 
 fn exporter(collector: Collector) -> anyhow::Result<LoggedExporter<SpanExporter>> {
-    let log = Arc::new(FailureLog::new(collector.origin()));
-    let Collector { url, transport, headers, timeout, roots } = collector;
+    let log = Arc::new(FailureLog::new(collector.origin(), "spans"));
+    let Collector { url, transport, headers, timeout, roots } = collector.clone();
     let protocol = match transport {
         Transport::Grpc => {
             let channel =
@@ -120,15 +132,14 @@ fn exporter(collector: Collector) -> anyhow::Result<LoggedExporter<SpanExporter>
         Transport::Http => Protocol::HttpBinary,
         Transport::HttpJson => Protocol::HttpJson,
     };
-    let client = Client::builder(TokioExecutor::new()).build(connector(false, roots)?);
-    let sender = Sender { client, headers, timeout, runtime: Handle::current(), log: Arc::clone(&log) };
+    let sender = Sender::new(&collector, Arc::clone(&log))?;
     let exporter = SpanExporter::builder().with_http().with_http_client(sender).with_protocol(protocol);
     let exporter = exporter.with_endpoint(url.to_string()).with_timeout(timeout).build()?;
     Ok(LoggedExporter::new(exporter, log))
 }
 
 /// Connects by HTTP or HTTPS. Trusts these root certificates, or the public ones if there are none.
-fn connector(
+pub(super) fn connector(
     http2: bool,
     mut roots: Vec<TrustAnchor<'static>>,
 ) -> anyhow::Result<HttpsConnector<HttpConnector>> {
@@ -145,7 +156,7 @@ fn connector(
 
 /// The HTTP/1.1 client of an exporter.
 #[derive(Debug)]
-struct Sender {
+pub(super) struct Sender {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     headers: HeaderMap,
     timeout: Duration,
@@ -164,7 +175,18 @@ impl HttpClient for Sender {
 }
 
 impl Sender {
-    async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    pub(super) fn new(collector: &Collector, log: Arc<FailureLog>) -> anyhow::Result<Self> {
+        let client = Client::builder(TokioExecutor::new()).build(connector(false, collector.roots.clone())?);
+        Ok(Self {
+            client,
+            headers: collector.headers.clone(),
+            timeout: collector.timeout,
+            runtime: Handle::current(),
+            log,
+        })
+    }
+
+    pub(super) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let (mut head, body) = request.into_parts();
         // Removes headers from the library's environment variables: only the content type and the collector's own
         // headers are sent.

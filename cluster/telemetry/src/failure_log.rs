@@ -1,4 +1,4 @@
-//! Logs when spans cannot be sent to a collector, and when they can be sent again.
+//! Logs when spans or log lines cannot be sent to a collector, and when they can be sent again.
 
 use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ impl<E> LoggedExporter<E> {
 impl<E: SpanExporter> SpanExporter for LoggedExporter<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.exporter.export(batch).await;
-        self.log.add(&result);
+        self.log.add(result.as_ref().err().map(ToString::to_string));
         result
     }
 
@@ -49,6 +49,8 @@ impl<E: SpanExporter> SpanExporter for LoggedExporter<E> {
 pub(super) struct FailureLog {
     /// The collector's scheme, host and port.
     collector: String,
+    /// What is sent, in the plural.
+    what: &'static str,
     state: Mutex<LastFailure>,
 }
 
@@ -79,8 +81,8 @@ impl LastFailure {
 }
 
 impl FailureLog {
-    pub(super) fn new(collector: String) -> Self {
-        Self { collector, state: Mutex::default() }
+    pub(super) fn new(collector: String, what: &'static str) -> Self {
+        Self { collector, what, state: Mutex::default() }
     }
 
     /// Stores the error of the last request over HTTP, `None` if there was a response.
@@ -94,18 +96,18 @@ impl FailureLog {
     }
 
     /// Logs the result of an export if it is due.
-    fn add(&self, result: &OTelSdkResult) {
+    pub(super) fn add(&self, error: Option<String>) {
         let mut state = self.lock();
-        let is_due = state.is_due(result.is_err(), clock::monotonic_ms());
+        let is_due = state.is_due(error.is_some(), clock::monotonic_ms());
         let cause = state.cause.take();
         drop(state);
-        match result {
-            Ok(()) if is_due => tracing::info!(collector = %self.collector, "spans can be sent again"),
-            Err(error) if is_due => {
-                let cause = cause.unwrap_or_else(|| error.to_string());
-                tracing::warn!(collector = %self.collector, %cause, "spans can't be sent and are lost");
+        match error {
+            None if is_due => tracing::info!(collector = %self.collector, "{} can be sent again", self.what),
+            Some(error) if is_due => {
+                let cause = cause.unwrap_or(error);
+                tracing::warn!(collector = %self.collector, %cause, "{} can't be sent and are lost", self.what);
             }
-            Ok(()) | Err(_) => {}
+            None | Some(_) => {}
         }
     }
 

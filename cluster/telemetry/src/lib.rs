@@ -2,6 +2,7 @@
 //!
 //! Logs go to standard error, as text or JSON. Spans with the target [`skein_model::attr::SPAN_TARGET`] go to OTLP
 //! collectors. The proxy creates such spans only for sampled requests, so other requests have no tracing overhead.
+//! The output of Machines goes to the same collectors.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -23,6 +24,7 @@ mod collector;
 mod environment;
 mod export;
 mod failure_log;
+mod machine_logs;
 
 use collector::Collector;
 pub use collector::collector_url;
@@ -63,6 +65,8 @@ pub struct TelemetryConfig {
     /// Addresses of collectors, in addition to the one from OpenTelemetry's environment variables. OTLP over HTTP at
     /// port 4318 and for paths that end in `/v1/traces`, otherwise over gRPC.
     pub otlp: Vec<String>,
+    /// Whether the collectors get the output of Machines.
+    pub otlp_logs: bool,
 }
 
 /// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans.
@@ -78,7 +82,14 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     let environment = Environment::of_process();
     let export = export(config, &environment)?;
     let spans = export.as_ref().map(|export| spans(&export.provider));
-    tracing_subscriber::registry().with(logs).with(spans).try_init().context("install the subscriber")?;
+    let of_machines = Targets::new().with_target(machine_logs::TARGET, tracing::Level::INFO);
+    let output = export.as_ref().map(|export| export.logs.clone().with_filter(of_machines));
+    tracing_subscriber::registry()
+        .with(logs)
+        .with(spans)
+        .with(output)
+        .try_init()
+        .context("install the subscriber")?;
     environment.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     Ok(Telemetry(export))
 }
@@ -152,11 +163,13 @@ fn export(config: &TelemetryConfig, environment: &Environment) -> anyhow::Result
     let configured = config.otlp.iter().map(|url| Collector::parse(url));
     let mut collectors =
         configured.collect::<Result<Vec<_>, _>>().map_err(|error| anyhow::anyhow!("`otlp`: {error}"))?;
+    let for_logs = collectors.iter().map(Collector::for_logs).chain(environment.log_collector.clone());
+    let for_logs: Vec<_> = for_logs.filter(|_| config.otlp_logs && !environment.are_logs_disabled).collect();
     collectors.extend(environment.collector.clone());
-    if environment.is_disabled || collectors.is_empty() {
+    if environment.is_disabled || (collectors.is_empty() && for_logs.is_empty()) {
         return Ok(None);
     }
-    Export::start(collectors, resource(config, environment)).map(Some)
+    Export::start(collectors, for_logs, resource(config, environment)).map(Some)
 }
 
 impl Telemetry {

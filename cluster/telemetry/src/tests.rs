@@ -7,6 +7,7 @@ fn config(log: &str) -> TelemetryConfig {
     TelemetryConfig {
         log: log.into(),
         log_format: LogFormat::Text,
+        otlp_logs: true,
         node: "iad-1".into(),
         region: "iad".into(),
         otlp: Vec::new(),
@@ -160,4 +161,44 @@ async fn headers_are_sent_only_to_their_collector() {
     let [other, own] = [&requests[0], &requests[1]].map(|requests| requests.lock().unwrap().clone());
     assert!(own.contains("x-secret: hush") && own.contains("edge-of-mine"), "{own}");
     assert!(other.starts_with("POST /v1/traces") && !other.contains("hush"), "{other}");
+}
+
+#[tokio::test]
+async fn output_of_machines_reaches_a_collector_with_its_origin() {
+    use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
+    use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = TelemetryConfig {
+        otlp: vec![format!("http://{}/v1/traces", listener.local_addr().unwrap())],
+        ..config("info")
+    };
+    let export = super::export(&config, &Environment::default()).unwrap().unwrap();
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(export.logs.clone()), || {
+        tracing::info!(target: "machine", app = %"shop", machine = %"3d8d", region = %"iad", stream = "stderr", "a \"line\"");
+    });
+
+    let (mut request, mut head) =
+        (tokio::io::BufReader::new(listener.accept().await.unwrap().0), String::new());
+    while !head.ends_with("\r\n\r\n") {
+        assert!(request.read_line(&mut head).await.unwrap() > 0);
+    }
+    assert!(head.starts_with("POST /v1/logs "), "{head}");
+    let mut body =
+        vec![
+            0;
+            head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap().parse().unwrap()
+        ];
+    request.read_exact(&mut body).await.unwrap();
+    let logs = <ExportLogsServiceRequest as prost::Message>::decode(body.as_slice()).unwrap();
+    let record = serde_json::to_value(&logs.resource_logs[0].scope_logs[0].log_records[0]).unwrap();
+    assert_eq!(record["body"]["stringValue"], "a \"line\"");
+    let attributes = record["attributes"].as_array().unwrap().iter();
+    let attributes: Vec<_> = attributes
+        .map(|pair| [&pair["key"], &pair["value"]["stringValue"]].map(|text| text.as_str().unwrap()))
+        .collect();
+    assert_eq!(
+        attributes,
+        [[attr::APP, "shop"], [attr::MACHINE, "3d8d"], [attr::REGION, "iad"], ["log.iostream", "stderr"]]
+    );
 }

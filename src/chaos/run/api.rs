@@ -173,8 +173,12 @@ async fn start(State(state): State<Scenarios>, body: Result<Json<StartJson>, Jso
         return refusal(StatusCode::CONFLICT, "a scenario is running on this cluster; wait until it ends");
     };
     let args = RunArgs { scenario, app, ..RunArgs::default() };
-    let ctx =
-        Ctx { json: false, cluster: Some(cluster.name.clone()), environment: state.environment.clone() };
+    let ctx = Ctx {
+        context: None,
+        json: false,
+        cluster: Some(cluster.name.clone()),
+        environment: state.environment.clone(),
+    };
     let (mut display, interpreter) = (state.latest.clone(), state.interpreter);
     // A thread of its own: the load must not delay the testbed's API, which the run observes.
     let spawned = std::thread::Builder::new().name("scenario".into()).spawn(move || {

@@ -211,6 +211,7 @@ impl RunContext<'_> {
     /// Runs the commands of scenarios in this process.
     pub(super) fn runner(&self, cluster: &ClusterJson) -> Runner {
         let ctx = Ctx {
+            context: None,
             json: false,
             cluster: Some(cluster.name.clone()),
             environment: self.ctx.environment.clone(),

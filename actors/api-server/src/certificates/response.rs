@@ -9,7 +9,7 @@ use skein_api_types::certificates::{
 use skein_cluster::certificates::{KeyKind, describe};
 use skein_cluster::clock;
 use skein_model::domain::{Configured, ExpectedRecords, Records};
-use skein_model::facts::{App, Certificate, Facts, HostnameEntry, Issuance, Source};
+use skein_model::facts::{AddressKind, App, Certificate, Facts, HostnameEntry, Issuance, Source};
 
 /// The status of a host name. `certificates` may include some that must not be served.
 pub(super) fn status(facts: &Facts, certificates: &[&Certificate], now_ms: u64) -> &'static str {
@@ -66,8 +66,10 @@ pub(super) fn summary(facts: &Facts, hostname: &HostnameEntry, now_ms: u64) -> C
 pub(super) fn detail(facts: &Facts, app: &App, hostname: &HostnameEntry, now_ms: u64) -> CertificateDetail {
     let certificates = certificates_of(facts, hostname);
     let status = status(facts, &certificates, now_ms);
-    let addresses = facts.addresses_of(app.id);
-    let (a, aaaa) = addresses.iter().map(|address| address.ip).partition(IpAddr::is_ipv4);
+    let addresses = facts.dns_addresses(app.id);
+    let (a, aaaa) = addresses.iter().map(|(ip, _)| *ip).partition(IpAddr::is_ipv4);
+    let is_proven = facts.needs_no_proof(hostname.name.as_str())
+        || addresses.iter().any(|(_, kind)| *kind == AddressKind::V6);
     let base = facts.settings().map(|settings| settings.base_domain.clone()).unwrap_or_default();
     let bare = hostname.name.as_str().trim_start_matches("*.");
     let issuance = facts.issuance(hostname.name.as_str());
@@ -85,6 +87,7 @@ pub(super) fn detail(facts: &Facts, app: &App, hostname: &HostnameEntry, now_ms:
         dns_requirements: DnsRequirements {
             a,
             aaaa,
+            shared: !is_proven && !addresses.is_empty(),
             cname: format!("{}.{base}", app.name),
             acme_challenge: AcmeChallenge {
                 name: format!("_acme-challenge.{bare}"),

@@ -1,7 +1,7 @@
 //! Calls every route as every kind of caller, on a node that the test starts.
 
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -32,10 +32,12 @@ enum CallerKind {
     Stranger,
     Machine,
     Neighbour,
+    OwnApp,
+    OtherApp,
 }
 
 /// The columns of the table.
-const ALL_CALLERS: [CallerKind; 7] = [
+const ALL_CALLERS: [CallerKind; 9] = [
     CallerKind::Nobody,
     CallerKind::Operator,
     CallerKind::Organization,
@@ -43,16 +45,20 @@ const ALL_CALLERS: [CallerKind; 7] = [
     CallerKind::Stranger,
     CallerKind::Machine,
     CallerKind::Neighbour,
+    CallerKind::OwnApp,
+    CallerKind::OtherApp,
 ];
 
 /// A node with the organizations `shop`, which has the apps `kiosk` and `desk`, and `zoo`.
 struct TestNode {
     api: String,
-    identity: Identity,
+    data_dir: PathBuf,
     operator_token: String,
     org_token: String,
     read_only_token: String,
     other_org_token: String,
+    /// The tokens that are limited to an app, by its name.
+    app_tokens: std::collections::BTreeMap<String, String>,
     kiosk: AppId,
     /// A Machine of `kiosk`.
     machine: String,
@@ -98,11 +104,12 @@ impl TestNode {
         };
         let mut node = Self {
             api: bound["api"].as_str().unwrap().to_owned(),
-            identity: Identity::load(data_dir).unwrap().unwrap(),
+            data_dir: data_dir.to_owned(),
             operator_token: std::fs::read_to_string(data_dir.join(OPERATOR_TOKEN)).unwrap(),
             org_token: String::new(),
             read_only_token: String::new(),
             other_org_token: String::new(),
+            app_tokens: Default::default(),
             kiosk: AppId(ulid::Ulid(0)),
             machine: String::new(),
             desk: AppId(ulid::Ulid(0)),
@@ -140,7 +147,9 @@ impl TestNode {
 
     fn token(&self, caller: CallerKind) -> Option<String> {
         let of_machine = |app| {
-            let token = machine_token::token(self.identity.data_key(), app, clock::unix_ms());
+            // One of the routes replaces the key.
+            let identity = Identity::load(&self.data_dir).unwrap().unwrap();
+            let token = machine_token::token(identity.data_key(), app, clock::unix_ms());
             Some(token.to_str().unwrap().to_owned())
         };
         let text = match caller {
@@ -149,6 +158,8 @@ impl TestNode {
             CallerKind::Organization => &self.org_token,
             CallerKind::Reader => &self.read_only_token,
             CallerKind::Stranger => &self.other_org_token,
+            CallerKind::OwnApp => &self.app_tokens["kiosk"],
+            CallerKind::OtherApp => &self.app_tokens["desk"],
             CallerKind::Machine => return of_machine(self.kiosk),
             CallerKind::Neighbour => return of_machine(self.desk),
         };
@@ -162,8 +173,10 @@ impl TestNode {
         response.json()
     }
 
-    async fn create_app(&self, name: &str) -> AppId {
+    async fn create_app(&mut self, name: &str) -> AppId {
         let app = self.create("/v1/apps", json!({ "name": name, "org_slug": "shop" })).await;
+        let token = self.create("/skein/v1/tokens", json!({ "app": name })).await;
+        self.app_tokens.insert(name.to_owned(), token["token"].as_str().unwrap().to_owned());
         app["id"].as_str().unwrap().parse().unwrap()
     }
 
@@ -291,6 +304,8 @@ async fn terminal_is_open_only_to_the_machines_organization_and_operators(node: 
         (CallerKind::Operator, 426),
         (CallerKind::Organization, 426),
         (CallerKind::Stranger, 404),
+        (CallerKind::OwnApp, 426),
+        (CallerKind::OtherApp, 404),
         (CallerKind::Reader, 403),
         (CallerKind::Neighbour, 403),
         (CallerKind::Nobody, 401),
@@ -365,8 +380,9 @@ async fn responses_match_the_table(node: &mut TestNode) {
             let answer = node.call(&route, caller).await;
             let entry = answer.table_entry();
             // `/metrics` names all apps and is open to every client on the node's computer.
-            let is_outsider =
-                [CallerKind::Stranger, CallerKind::Neighbour].contains(&caller) && route.path != "/metrics";
+            let is_outsider = [CallerKind::Stranger, CallerKind::Neighbour, CallerKind::OtherApp]
+                .contains(&caller)
+                && route.path != "/metrics";
             assert!(
                 !is_outsider || !answer.reveals("kiosk"),
                 "the response of {route} reveals the app to {caller:?}: {}",

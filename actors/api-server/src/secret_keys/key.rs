@@ -41,13 +41,13 @@ impl Cipher {
         if !self.is_xaes {
             return Ok(self.key.seal(data, plain));
         }
-        xaes::seal(self.key.expose(), &entropy::secret(), data, plain)
+        xaes::seal(&self.key.expose(), &entropy::secret(), data, plain)
             .map_err(|_| ApiError::internal("encryption failed"))
     }
 
     /// Decrypts both formats, because a user can set the value of an older key again.
     pub(super) fn open(&self, data: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        xaes::open(self.key.expose(), data, sealed).ok().or_else(|| self.key.open(data, sealed).ok())
+        xaes::open(&self.key.expose(), data, sealed).ok().or_else(|| self.key.open(data, sealed).ok())
     }
 }
 

@@ -11,7 +11,7 @@ use skein_api_types::{
 use skein_cluster::clock;
 use skein_cluster::entropy::{self, Entropy};
 use skein_cluster::token::JoinTokenText;
-use skein_model::facts::{Command, Facts, JoinToken, Org, Scope, Token};
+use skein_model::facts::{Command, Facts, JoinToken, Org, Scope, Token, TokenLimits};
 use skein_model::{NodeNumber, OrgId, TokenId};
 use skein_node::TokenText;
 
@@ -45,12 +45,25 @@ pub(super) async fn create_org(
     Ok(json(StatusCode::CREATED, &OrgJson { slug, name, id: id.to_string() }))
 }
 
+pub(super) async fn delete_org(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(org): Path<String>,
+) -> Result<Response, ApiError> {
+    let id = caller.org(&state.facts(), Some(&org))?.id;
+    state.propose(Command::DeleteOrg { id }).await?;
+    Ok(no_content())
+}
+
 fn token_json(facts: &Facts, token: &Token) -> TokenJson {
     let org = match token.scope {
         Scope::Cluster => None,
         Scope::Org(org) => facts.org(org).map(|org| org.slug.clone()),
     };
+    let limits = facts.token_limits(token.id);
     TokenJson {
+        expires_at: limits.expires_ms.map(clock::rfc3339),
+        app: limits.app.and_then(|app| facts.app(app)).map(|app| app.name.clone()),
         id: token.id.to_string(),
         name: token.name.clone(),
         org,
@@ -79,18 +92,35 @@ pub(super) async fn create_token(
     caller: Caller,
     JsonBody(body): JsonBody<CreateToken>,
 ) -> Result<Response, ApiError> {
-    let scope = match body.org {
-        Some(slug) => Scope::Org(caller.org(&state.facts(), Some(slug.as_str()))?.id),
-        None => {
-            caller.require_operator()?;
-            Scope::Cluster
+    let facts = state.facts();
+    let app = body.app.as_ref().map(|app| caller.accessible_app(&facts, app.as_str())).transpose()?;
+    let org = body.org.map(|slug| caller.org(&facts, Some(slug.as_str())).map(|org| org.id)).transpose()?;
+    let scope = match (org, app) {
+        (Some(org), Some(app)) if org != app.org => {
+            return Err(ApiError::bad_request(format!(
+                "{} belongs to another organization; leave org out",
+                app.name
+            )));
         }
+        (_, Some(app)) => Scope::Org(app.org),
+        (Some(org), None) => Scope::Org(org),
+        (None, None) => caller.require_operator().map(|()| Scope::Cluster)?,
     };
+    if body.ttl_seconds == Some(0) {
+        return Err(ApiError::bad_request("ttl_seconds must be at least 1"));
+    }
     let created_ms = clock::unix_ms();
+    let wanted_ms = body.ttl_seconds.map(|seconds| created_ms.saturating_add(seconds.saturating_mul(1_000)));
+    let expires_ms = wanted_ms.into_iter().chain(facts.token_limits(caller.token).expires_ms).min();
     let text = TokenText::generate(TokenId::generate(created_ms, &mut Entropy::default()));
     let name = body.name.chars().take(80).collect();
     let token = Token { id: text.id, hash: text.hash(), scope, read_only: body.read_only, name, created_ms };
-    state.propose(Command::CreateToken { token: token.clone() }).await?;
+    let limits = TokenLimits { token: token.id, expires_ms, app: app.map(|app| app.id) };
+    let command = match limits.expires_ms.is_some() || limits.app.is_some() {
+        true => Command::CreateLimitedToken { token: token.clone(), limits },
+        false => Command::CreateToken { token: token.clone() },
+    };
+    state.propose(command).await?;
     let created = TokenJson { token: Some(text.to_string()), ..token_json(&state.facts(), &token) };
     Ok(json(StatusCode::CREATED, &created))
 }
@@ -198,8 +228,13 @@ mod tests {
     #[test]
     fn caller_can_manage_tokens_of_its_own_scope() {
         let [one, two] = [1, 2].map(|id| Scope::Org(OrgId(ulid::Ulid(id))));
-        let caller =
-            |scope| Caller { scope, read_only: false, token: TokenId(ulid::Ulid(9)), machine_app: None };
+        let caller = |scope| Caller {
+            scope,
+            read_only: false,
+            token: TokenId(ulid::Ulid(9)),
+            machine_app: None,
+            only_app: None,
+        };
         for scope in [one, two, Scope::Cluster] {
             assert!(can_manage(&caller(Scope::Cluster), &token(scope)));
         }

@@ -330,7 +330,13 @@ mod tests {
 
     #[test]
     fn record_is_visible_to_the_apps_organization_or_else_the_operator() {
-        let caller = |scope| Caller { scope, read_only: true, token: TokenId(Ulid(9)), machine_app: None };
+        let caller = |scope| Caller {
+            scope,
+            read_only: true,
+            token: TokenId(Ulid(9)),
+            machine_app: None,
+            only_app: None,
+        };
         let [one, two] = [OrgId(Ulid(1)), OrgId(Ulid(2))];
         for org in [Some(one), Some(two), None] {
             assert!(can_see_record(&caller(Scope::Cluster), &record(org)));

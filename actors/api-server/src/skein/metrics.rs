@@ -65,6 +65,10 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     let help = "Time since this node was last known to have all changes of the registry.";
     let age = node.registry.current_ago().map(|ago| (vec![], ago.as_secs_f64()));
     families.gauges("skein_registry_age_seconds", help, age);
+    let plan = node.registry.state().backup_plan().cloned();
+    let help = "1 while the last backup of the cluster has failed or has gaps, or the next one is overdue.";
+    let has_trouble = plan.is_some_and(|plan| skein_backups::trouble(&plan, clock::unix_ms()).is_some());
+    families.gauges("skein_backup_failing", help, [(vec![], f64::from(has_trouble))]);
     let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
     let help = "1 while the update of this node's view of the cluster is stuck.";
     families.gauges("skein_view_stale", help, [(vec![], f64::from(is_stale))]);
@@ -79,7 +83,8 @@ fn add_backhaul(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_backhaul_refused_connections", help, [(vec![], counts.refused_connections)]);
     let help = "Attempts to connect to another node that failed.";
     families.counters("skein_backhaul_failed_dials", help, [(vec![], counts.failed_dials)]);
-    let ends_ms = [node.identity.authority_certificate(), &node.identity.certificate()].map(expires_at_ms);
+    let ends_ms =
+        [node.identity.authority_certificate(), node.identity.certificate()].map(|der| expires_at_ms(&der));
     let remaining = ends_ms
         .into_iter()
         .flatten()

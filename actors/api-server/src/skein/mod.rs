@@ -1,6 +1,7 @@
 //! `/skein/v1`, the calls that Skein adds to the Machines API, `/metrics`, `/ready` and the files of the dashboard.
 
 mod accounts;
+mod backups;
 mod dig;
 mod egress;
 mod endpoints;
@@ -12,6 +13,7 @@ mod metrics;
 mod nodes;
 mod private;
 mod replay_settings;
+mod servers;
 mod snapshot;
 mod streams;
 mod view;
@@ -29,19 +31,19 @@ pub(super) fn routes() -> Vec<Route> {
         get("/dashboard/{file}", Everyone, skein_dashboard::file),
         get("/metrics", Loopback, metrics::metrics),
         get("/ready", Everyone, view::ready),
-        get("/skein/v1/status", Token, view::status),
-        get("/skein/v1/authority", Token, view::authority),
-        get("/skein/v1/machines", Token, view::machines),
+        get("/skein/v1/status", Token, view::status).serves_one_app(),
+        get("/skein/v1/authority", Token, view::authority).serves_one_app(),
+        get("/skein/v1/machines", Token, view::machines).serves_one_app(),
         get("/skein/v1/events", Token, events::events),
         get("/skein/v1/requests", Token, events::requests),
         get("/skein/v1/snapshot", Token, snapshot::snapshot),
         get("/skein/v1/explain/{request}", Token, explain::explain),
-        get("/skein/v1/logs", Token, logs::logs),
+        get("/skein/v1/logs", Token, logs::logs).serves_one_app(),
         post("/skein/v1/connect", Token, streams::connect),
-        post("/skein/v1/machines/{machine}/terminal", Token, streams::terminal),
-        post("/skein/v1/barrier", Token, view::barrier).reads().repairs(),
+        post("/skein/v1/machines/{machine}/terminal", Token, streams::terminal).serves_one_app(),
+        post("/skein/v1/barrier", Token, view::barrier).reads().repairs().serves_one_app(),
         get("/skein/v1/dig", Token, dig::dig),
-        post("/skein/v1/endpoints", Token, endpoints::endpoints).reads(),
+        post("/skein/v1/endpoints", Token, endpoints::endpoints).reads().serves_one_app(),
         get("/skein/v1/apps/{app}/egress_ips", Token, egress::list),
         post("/skein/v1/apps/{app}/egress_ips", Token, egress::allocate),
         delete("/skein/v1/apps/{app}/egress_ips/{ip}", Token, egress::release),
@@ -49,6 +51,7 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/apps/{app}/machines/{machine}/egress_check", Token, egress::check).at_owner(),
         get("/skein/v1/orgs", Token, accounts::orgs),
         post("/skein/v1/orgs", Operator, accounts::create_org),
+        delete("/skein/v1/orgs/{org}", Operator, accounts::delete_org),
         get("/skein/v1/orgs/{org}/cross_network_replays", Token, replay_settings::cross_network),
         put("/skein/v1/orgs/{org}/cross_network_replays", Token, replay_settings::set_cross_network),
         get("/skein/v1/orgs/{org}/replay_sources", Token, replay_settings::sources),
@@ -65,12 +68,22 @@ pub(super) fn routes() -> Vec<Route> {
         get("/skein/v1/join_tokens", Operator, accounts::join_tokens),
         post("/skein/v1/join_tokens", Operator, accounts::create_join_token),
         delete("/skein/v1/join_tokens/{token}", Operator, accounts::revoke_join_token),
-        get("/skein/v1/nodes", Token, view::nodes),
+        get("/skein/v1/nodes", Token, view::nodes).serves_one_app(),
         delete("/skein/v1/nodes/{node}", Operator, nodes::remove),
         post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain).repairs(),
         post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain).repairs(),
         get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
         get("/skein/v1/nodes/{node}/actors", Operator, nodes::actors).repairs(),
+        post("/skein/v1/nodes/{node}/check", Operator, servers::check).reads().repairs(),
+        post("/skein/v1/nodes/{node}/probe", Operator, servers::probe),
+        post("/skein/v1/server_settings", Operator, servers::settings),
+        post("/skein/v1/keys/rotate", Operator, servers::rotate_keys),
+        get("/skein/v1/backups", Operator, backups::list),
+        post("/skein/v1/backups", Operator, backups::create),
+        get("/skein/v1/backups/plan", Operator, backups::plan),
+        put("/skein/v1/backups/plan", Operator, backups::set_plan),
+        post("/skein/v1/backups/search", Operator, backups::search),
+        post("/skein/v1/backups/restore", Operator, backups::restore),
         get("/skein/v1/links", Operator, faults::links).repairs(),
         put("/skein/v1/links", Operator, faults::set_links).repairs(),
         get("/skein/v1/faults", Operator, faults::faults).repairs(),

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use skein_api_types::actors::ActorTreeJson;
 use skein_cluster::clock;
+use skein_model::NodeNumber;
 use skein_model::facts::Command;
 use skein_model::wire::ApiAnswer;
 use skein_node::config::EdgeLimits;
@@ -23,6 +24,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the other nodes to learn that a node drains or is removed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
+pub(super) fn number_of(state: &ApiState, name: &str) -> Result<NodeNumber, ApiError> {
+    let facts = state.facts();
+    let found = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
+    found.ok_or_else(|| silence::no_node(name, facts.nodes().map(|node| &node.name)))
+}
+
 /// Forwards the call to the node `name`, with the caller's credentials. Returns `None` if `name` is this
 /// node.
 async fn forward_to_node(state: &ApiState, name: &str, parts: &Parts) -> Result<Option<Response>, ApiError> {
@@ -31,9 +38,7 @@ async fn forward_to_node(state: &ApiState, name: &str, parts: &Parts) -> Result<
 
 /// As [`forward_to_node`], but returns the other node's answer as it was received.
 async fn ask_node(state: &ApiState, name: &str, parts: &Parts) -> Result<Option<ApiAnswer>, ApiError> {
-    let facts = state.facts();
-    let to = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
-    let to = to.ok_or_else(|| silence::no_node(name, facts.nodes().map(|node| &node.name)))?;
+    let to = number_of(state, name)?;
     if to == state.node().number {
         return Ok(None);
     }
@@ -93,8 +98,7 @@ pub(super) async fn remove(
     parts: Parts,
 ) -> Result<Response, ApiError> {
     let (facts, this_node) = (state.facts(), state.node());
-    let number = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
-    let number = number.ok_or_else(|| silence::no_node(&name, facts.nodes().map(|node| &node.name)))?;
+    let number = number_of(&state, &name)?;
     if forwarded && number == this_node.number {
         this_node.registry.hand_over().await?;
         return Ok(ok_true());

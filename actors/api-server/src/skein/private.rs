@@ -1,5 +1,7 @@
 //! Private networks of organizations and their WireGuard peers.
 
+use std::net::SocketAddr;
+
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -8,7 +10,7 @@ use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
 use skein_cluster::clock;
 use skein_model::facts::{Command, Facts, NewPeer, Outcome, Peer};
 use skein_model::snapshot::Snapshot;
-use skein_model::{NetworkName, PeerName, sixpn};
+use skein_model::{NetworkName, NodeNumber, PeerName, sixpn};
 
 use crate::ApiState;
 use crate::auth::Caller;
@@ -39,6 +41,11 @@ pub(super) async fn networks(
     Ok(ok(&networks.collect::<Vec<_>>()))
 }
 
+/// The address at which users' computers reach a node. Other nodes use `between_nodes`.
+fn gateway_address(facts: &Facts, node: NodeNumber, between_nodes: SocketAddr) -> SocketAddr {
+    facts.entrance(node).and_then(|entrance| entrance.wireguard).unwrap_or(between_nodes)
+}
+
 fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson> {
     let gateway = facts.node(peer.node)?;
     let end = snapshot.nodes.get(&peer.node).and_then(|node| node.record.wireguard);
@@ -49,7 +56,7 @@ fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson
         region: gateway.region,
         address: peer.address(),
         public_key: BASE64.encode(&peer.key),
-        endpoint: end.map(|end| end.at),
+        endpoint: end.map(|end| gateway_address(facts, peer.node, end.at)),
         gateway_key: end.map(|end| BASE64.encode(&end.key)),
         created_at: clock::rfc3339(peer.created_ms),
     })
@@ -59,9 +66,10 @@ fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson
 pub(super) async fn gateways(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let (facts, snapshot) = (state.facts(), state.node().reader.load());
     let gateways = snapshot.nodes.iter().filter(|(_, node)| node.alive).filter_map(|(number, node)| {
-        let (end, facts) = (node.record.wireguard?, facts.node(*number)?);
+        let end = node.record.wireguard?;
+        let (endpoint, facts) = (gateway_address(&facts, *number, end.at), facts.node(*number)?);
         let (node, region, key) = (facts.name.clone(), facts.region, BASE64.encode(&end.key));
-        Some(GatewayJson { node, region, endpoint: end.at, key })
+        Some(GatewayJson { node, region, endpoint, key })
     });
     Ok(ok(&gateways.collect::<Vec<_>>()))
 }

@@ -32,14 +32,14 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         facts.settings().map(|settings| (settings.cluster.to_string(), settings.base_domain.clone()));
     let (cluster, base_domain) = settings.unwrap_or_default();
     let expiring =
-        facts.expiring_certificates(clock::unix_ms()).filter(|(app, _)| caller.can_access_org(app.org));
+        facts.expiring_certificates(clock::unix_ms()).filter(|(app, _)| caller.can_access_app(app));
     let expiring = expiring.map(|(app, certificate)| ExpiringJson {
         hostname: certificate.host.to_string(),
         app: app.name.to_string(),
         source: certificate.source,
         expires_at: clock::rfc3339(certificate.not_after_ms),
     });
-    let own = node.backhaul.local_addr().ip();
+    let own = node.record.borrow().backhaul.ip();
     let is_here = |other: &Arc<Node>| other.backhaul.ip().is_loopback() || other.backhaul.ip() == own;
     ok(&StatusJson {
         node: node.name.clone(),
@@ -57,6 +57,10 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         image_architecture: (facts.level() >= IMAGES_LEVEL).then(|| own_architecture().to_owned()),
         has_releases: facts.level() >= RELEASES_LEVEL,
         computer: computer::id().filter(|_| facts.nodes().all(is_here)),
+        backup_trouble: facts
+            .backup_plan()
+            .filter(|_| caller.is_operator())
+            .and_then(|plan| skein_backups::trouble(plan, clock::unix_ms())),
     })
 }
 
@@ -129,6 +133,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             rtt_ms: state.node().peers.rtt(number).as_secs_f64() * 1e3,
             // Port 0 means an unknown API address.
             api: view.map_or_else(|| SocketAddr::new(node.backhaul.ip(), 0), |view| view.record.api),
+            api_tls: facts.entrance(number).and_then(|entrance| entrance.api),
         }
     });
     ok(&nodes.collect::<Vec<_>>())
@@ -151,7 +156,7 @@ pub(super) async fn machines(
     let visible_machines =
         machines.filter(|machine| selected.is_none_or(|id| machine.record.id == id)).filter_map(|machine| {
             let app = facts.app(machine.record.app);
-            let is_visible = app.map_or(caller.is_operator(), |app| caller.can_access_org(app.org));
+            let is_visible = app.map_or(caller.is_operator(), |app| caller.can_access_app(app));
             is_visible.then(|| SeenMachineJson {
                 id: machine.record.id,
                 app: app.map(|app| app.name.clone()),

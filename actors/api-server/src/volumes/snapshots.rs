@@ -1,6 +1,6 @@
 //! Snapshots of volumes, and new volumes with the files of a snapshot or of another volume.
 //!
-//! The snapshots of a volume are on the same node as the volume. Files are not copied between nodes.
+//! The snapshots of a volume are on the same node as the volume. A new volume on another node gets an archive of the files.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -10,9 +10,10 @@ use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
 use bytes::Bytes;
 use skein_api_types::volumes::{VOLUME_COPY_TIMEOUT, VolumeSnapshotJson};
+use skein_backups::Original;
 use skein_cluster::clock;
 use skein_machine::{VolumeCopy, VolumeSnapshot};
-use skein_model::facts::{Facts, Volume};
+use skein_model::facts::{Facts, OPERATIONS_LEVEL, Volume};
 use skein_model::{NodeNumber, SnapshotId, VolumeId};
 
 use super::lookup::find;
@@ -89,7 +90,7 @@ async fn forward_to_node(
 }
 
 /// Runs a future to its end even if the client disconnects.
-pub(super) async fn run_to_completion<T: Send + 'static>(
+pub(crate) async fn run_to_completion<T: Send + 'static>(
     state: &ApiState,
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -138,7 +139,7 @@ impl Source {
         }
     }
 
-    /// Copies the files, which must be on this node, to a new volume.
+    /// Copies the files to a new volume of this node.
     ///
     /// # Errors
     /// 404 when the caller cannot access the app that the files belong to.
@@ -152,7 +153,16 @@ impl Source {
         let facts = state.facts();
         let can_access =
             |app| facts.app(app).is_some_and(|app| caller.accessible_app(&facts, app.name.as_str()).is_ok());
+        let (node, backups) = (self.node(&facts)?, &state.node().backups);
+        let is_remote = node != state.node().number;
+        if is_remote && facts.level() < OPERATIONS_LEVEL {
+            return Err(ApiError::not_supported("until every node is upgraded, a copy to another node"));
+        }
         match self {
+            Self::Snapshot(id) if is_remote => {
+                let apps = facts.apps().filter(|app| caller.can_access_app(app)).map(|app| app.id).collect();
+                Ok(backups.copy_from(node, Original::Snapshot(id, apps), &to.id).await?)
+            }
             Self::Snapshot(id) => {
                 let found = machines.snapshot(&id).await?.filter(|snapshot| can_access(snapshot.app));
                 found.ok_or_else(|| ApiError::not_found("snapshot"))?;
@@ -161,7 +171,10 @@ impl Source {
             Self::Volume(id) => {
                 let found = facts.volume(&id).filter(|volume| can_access(volume.app));
                 found.ok_or_else(|| ApiError::not_found("source volume"))?;
-                Ok(machines.fork_volume(&id, &to.id).await?)
+                match is_remote {
+                    true => Ok(backups.copy_from(node, Original::Volume(id), &to.id).await?),
+                    false => Ok(machines.fork_volume(&id, &to.id).await?),
+                }
             }
         }
     }

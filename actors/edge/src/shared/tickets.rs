@@ -2,12 +2,13 @@
 //! under a key that is derived from the cluster's secret and a period of six hours, so edges store and
 //! exchange nothing. A ticket is valid only for the app that it was issued for: a resumed session presents no
 //! certificate, so an attacker who can redirect a client's connection could otherwise redirect it to another
-//! app. Keys are never discarded: with the cluster's secret, tickets of any age can be decrypted, which
+//! app. Until the cluster's keys are replaced, none is discarded: with its secret, tickets of any age can be decrypted, which
 //! exposes recorded TLS 1.2 sessions, but not TLS 1.3 sessions with their fresh key exchange.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use rustls::server::ProducesTickets;
+use skein_cluster::identity::DataKey;
 use skein_cluster::{clock, entropy};
 use skein_model::AppId;
 
@@ -16,7 +17,7 @@ const EPOCH_MS: u64 = 6 * 3600 * 1000;
 
 /// The secret from which the ticket keys are derived. All edges use the same one. `Debug` does not reveal it.
 #[derive(Clone)]
-pub struct TicketSecret([u8; 32]);
+pub struct TicketSecret(DataKey);
 
 impl std::fmt::Debug for TicketSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -25,13 +26,13 @@ impl std::fmt::Debug for TicketSecret {
 }
 
 impl TicketSecret {
-    /// Creates the secret from bytes that must have no other use.
-    pub fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
+    /// The secret is derived from the data key, and changes with it.
+    pub fn new(data_key: DataKey) -> Self {
+        Self(data_key)
     }
 
     fn key(&self, epoch: u32) -> LessSafeKey {
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, &self.0.derive("skein TLS tickets"));
         let key = hmac::sign(&secret, &epoch.to_be_bytes());
         LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("invariant: 32 bytes"))
     }
@@ -112,7 +113,7 @@ mod tests {
     const NOW: u64 = 1_000 * EPOCH_MS;
 
     fn secret(byte: u8) -> TicketSecret {
-        TicketSecret::from_bytes([byte; 32])
+        TicketSecret::new([byte; 32].into())
     }
 
     fn app(id: u128) -> AppId {

@@ -38,7 +38,7 @@ async fn tls_session_resumes_at_every_edge_of_the_cluster() {
     let (mut cluster, authority) = cluster_with_certificates(&["iad", "lhr", "nrt"], |config| {
         // The third edge has the ticket secret of another cluster.
         let secret = if config.region.as_str() == "nrt" { 2 } else { 1 };
-        config.tickets = Some(TicketSecret::from_bytes([secret; 32]));
+        config.tickets = Some(TicketSecret::new([secret; 32].into()));
     });
     let mut dedicated_addresses = Vec::new();
     for name in ["hello", "other"] {
@@ -79,7 +79,7 @@ async fn tls_session_resumes_at_every_edge_of_the_cluster() {
 async fn tls_session_of_one_app_is_not_resumed_by_another_app() {
     let server = Server::echoing().await;
     let (mut cluster, authority) = cluster_with_certificates(&["iad"], |config| {
-        config.tickets = Some(TicketSecret::from_bytes([1; 32]));
+        config.tickets = Some(TicketSecret::new([1; 32].into()));
     });
     let (hello, other) = (cluster.app("hello"), cluster.app("other"));
     cluster.machine(0, hello, server.address, TLS_SERVICE);

@@ -3,7 +3,8 @@
 //! The processes of the Machine that has a volume are paused while its files are read, so that a copy shows
 //! one point in time. They run again while the copy is written to the disk.
 
-use std::path::Path;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 
 use skein_model::{SnapshotId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
@@ -63,19 +64,50 @@ impl Machines {
     /// # Errors
     /// [`MachineError`], also if the files of the snapshot are missing.
     pub async fn restore_snapshot(&self, id: &SnapshotId, to: &VolumeId) -> Result<VolumeCopy, MachineError> {
-        let (from, folder) = (self.shared.snapshots.join(id.as_str()), self.shared.volumes.join(to.as_str()));
         let restore = async {
-            let _lock = self.shared.snapshot_locks.lock(id.to_string()).await;
-            if !tokio::fs::try_exists(&from).await.map_err(copy_error)? {
-                return Err(MachineError::Precondition(format!(
-                    "the files of snapshot {id} are missing: its node has no folder {}; put a copy there, or use \
-                     another snapshot",
-                    from.display()
-                )));
-            }
-            files::copy(&from, &folder, &CancellationToken::new(), ()).await.map_err(copy_error)
+            let (from, _lock) = self.lock_snapshot(id).await?;
+            files::copy(&from, &self.volume_folder(to), &CancellationToken::new(), ())
+                .await
+                .map_err(copy_error)
         };
         self.fill_new_volume(to, restore).await
+    }
+
+    /// The folder of a snapshot, which stays until the guard is dropped.
+    ///
+    /// # Errors
+    /// [`MachineError`], also if the files of the snapshot are missing.
+    pub async fn lock_snapshot(
+        &self,
+        id: &SnapshotId,
+    ) -> Result<(PathBuf, OwnedMutexGuard<()>), MachineError> {
+        let (folder, lock) =
+            (self.shared.snapshots.join(id.as_str()), self.shared.snapshot_locks.lock(id.to_string()).await);
+        if !tokio::fs::try_exists(&folder).await.map_err(copy_error)? {
+            return Err(MachineError::Precondition(format!(
+                "the files of snapshot {id} are missing: its node has no folder {}; put a copy there, or use \
+                 another snapshot",
+                folder.display()
+            )));
+        }
+        Ok((folder, lock))
+    }
+
+    /// Creates the folder of a new volume from the output of [`folder_tree::pack`]. It is on the disk when this returns.
+    ///
+    /// # Errors
+    /// [`MachineError`].
+    pub async fn unpack_volume(
+        &self,
+        archive: Box<dyn Read + Send>,
+        to: &VolumeId,
+    ) -> Result<VolumeCopy, MachineError> {
+        let folder = self.volume_folder(to);
+        self.fill_new_volume(to, async { files::unpack(archive, &folder).await.map_err(copy_error) }).await
+    }
+
+    fn volume_folder(&self, id: &VolumeId) -> PathBuf {
+        self.shared.volumes.join(id.as_str())
     }
 
     /// Copies the files of a volume of this node to the folder of a new volume. They are on the disk when this
@@ -84,7 +116,7 @@ impl Machines {
     /// # Errors
     /// [`MachineError`], also if the files of the volume are missing.
     pub async fn fork_volume(&self, from: &VolumeId, to: &VolumeId) -> Result<VolumeCopy, MachineError> {
-        self.fill_new_volume(to, self.copy_volume(from, &self.shared.volumes.join(to.as_str()))).await
+        self.fill_new_volume(to, self.copy_volume(from, &self.volume_folder(to))).await
     }
 
     async fn fill_new_volume(
@@ -102,8 +134,11 @@ impl Machines {
         Err(error)
     }
 
-    /// Copies the files of a volume while no process changes them. After an error, the caller has to remove `to`.
-    pub(super) async fn copy_volume(&self, volume: &VolumeId, to: &Path) -> Result<(), MachineError> {
+    /// Copies the files of a volume while no process changes them.
+    ///
+    /// # Errors
+    /// [`MachineError`]. The caller has to remove `to` then.
+    pub async fn copy_volume(&self, volume: &VolumeId, to: &Path) -> Result<(), MachineError> {
         let (shared, from) = (&self.shared, self.shared.volumes.join(volume.as_str()));
         let lock = shared.volume_locks.lock(volume.to_string()).await;
         // The volume may have been destroyed while this waited for the lock.

@@ -57,6 +57,12 @@ impl Machines {
             events: Default::default(),
             adopt: None,
         };
+        self.store_and_add(stored).await?;
+        self.get(id)
+    }
+
+    pub(super) async fn store_and_add(&self, stored: StoredMachine) -> Result<(), MachineError> {
+        let id = stored.id;
         let unavailable =
             |error: String| MachineError::Unavailable(format!("the node could not store it: {error}"));
         let row = stored.row().map_err(|error| unavailable(error.to_string()))?;
@@ -69,7 +75,7 @@ impl Machines {
             }
             return Err(refusal);
         }
-        self.get(id)
+        Ok(())
     }
 }
 

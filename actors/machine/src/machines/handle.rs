@@ -45,6 +45,9 @@ impl Machines {
     pub(super) async fn add(&self, stored: StoredMachine) -> Result<(), MachineError> {
         let id = stored.id;
         let log = MachineLog::new(stored.app_name.clone(), id, self.shared.config.region);
+        if let Err(error) = self.shared.log_files.restore(&log).await {
+            tracing::warn!(machine = %id, %error, "the earlier output of a Machine can't be read");
+        }
         let view =
             MachineStatus { stored, healthy: true, checks: Vec::new(), error: None, has_more_rights: false };
         let entry = Arc::new(Entry {

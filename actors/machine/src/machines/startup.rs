@@ -10,6 +10,7 @@ use super::handle::Machines;
 use super::volumes;
 use crate::config::{MachinesConfig, StartError};
 use crate::life::{MAX_KILL_TIMEOUT, TERM_WAIT};
+use crate::log::files::SAVE_INTERVAL;
 use crate::processes::orphans;
 use crate::state::host::MachineHost;
 use crate::state::load;
@@ -60,7 +61,28 @@ impl Machines {
                 tracing::error!(machine = key, error, "a stored Machine could not be restored");
             }
         }
+        let (this, shutdown) = (machines.clone(), machines.tasks.shutdown_token().clone());
+        machines.tasks.spawn(async move {
+            let mut has_failed = false;
+            while shutdown.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some() {
+                let error = this.save_logs().await.err();
+                if let Some(error) = error.as_ref().filter(|_| !has_failed) {
+                    tracing::warn!(%error, "the output of Machines is not stored, and would not outlast a restart");
+                }
+                has_failed = error.is_some();
+            }
+        });
         Ok(machines)
+    }
+
+    /// Writes the newest output of all Machines to the disk.
+    ///
+    /// # Errors
+    /// When a file can't be written, or the disk is nearly full.
+    pub async fn save_logs(&self) -> std::io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        let logs: Vec<_> = shared.table.entries().values().map(|entry| Arc::clone(&entry.log)).collect();
+        tokio::task::spawn_blocking(move || shared.log_files.save(&logs)).await?
     }
 
     /// Stops all Machines as [`Self::stop_all`] does, and ends their actors.

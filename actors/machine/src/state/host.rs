@@ -14,6 +14,7 @@ use super::table::MachineTable;
 use crate::config::{MachinesConfig, StartError};
 use crate::error::MachineError;
 use crate::faults::FaultTable;
+use crate::log::files::LogFiles;
 use crate::processes::spawner::Spawner;
 use crate::volumes::mounted::MountedVolumes;
 use crate::volumes::{SNAPSHOTS, VOLUMES};
@@ -44,6 +45,7 @@ pub(crate) struct MachineHost {
     /// A Machine is locked here while a command is started in it, and while it is paused for a copy. A command
     /// that starts during a pause would not be paused.
     pub(crate) command_locks: Locks<MachineId>,
+    pub(crate) log_files: LogFiles,
     pub(crate) mounted: MountedVolumes,
     pub(crate) faults: FaultTable,
     last_number: Mutex<u32>,
@@ -68,6 +70,7 @@ impl MachineHost {
             snapshot_locks: Locks::default(),
             update_locks: Locks::default(),
             command_locks: Locks::default(),
+            log_files: LogFiles::new(config.data_dir.join("logs")),
             mounted: MountedVolumes::default(),
             faults: FaultTable::default(),
             last_number: Mutex::new(last_number),

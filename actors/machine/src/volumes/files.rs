@@ -35,6 +35,18 @@ pub(crate) async fn copy(
     .await
 }
 
+/// Unpacks an archive as a folder, in place of one that an earlier attempt has left. It is on the disk when this returns.
+/// After an error, the caller has to [`remove`] it.
+pub(crate) async fn unpack(mut archive: Box<dyn io::Read + Send>, to: &Path) -> io::Result<()> {
+    remove(to).await?;
+    let to = to.to_owned();
+    blocking(move || {
+        to.parent().map_or(Ok(()), fs::create_dir_all)?;
+        folder_tree::unpack(&mut archive, &to)?.finish()
+    })
+    .await
+}
+
 /// Creates an empty folder, which is on the disk when this returns. One that exists is left as it is.
 pub(crate) async fn create(folder: &Path) -> io::Result<()> {
     let folder = folder.to_owned();

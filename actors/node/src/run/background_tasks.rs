@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
 use crate::{
-    authority, deferred, egress, expiry, format_level, orphans, propagate, supervised_task, volume_cleanup,
+    authority, deferred, egress, expiry, format_level, keys, orphans, propagate, supervised_task,
+    volume_cleanup,
 };
 
 /// Starts the tasks that react to changes of the registry, gossip and the Machines.
@@ -44,6 +45,10 @@ pub(super) async fn start(
         Box::pin(expiry::run(this.registry.clone(), Arc::clone(&this.identity), cancel))
     })
     .await?;
+    let this = node.clone();
+    supervised_task::add(root, "keys", move |cancel| Box::pin(keys::run(this.clone(), cancel))).await?;
+    let backups = node.backups.clone();
+    supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
     let this = node.clone();
     supervised_task::add(root, "records of Machines", move |cancel| {
         Box::pin(propagate::machines(this.machines.clone(), this.gossip.clone(), cancel))

@@ -82,13 +82,12 @@ impl Cluster {
         // A start of an older release, which wrote no marker file, may have been interrupted as well.
         let is_restored = registry.outdated() == Some(Outdated::Restored);
         let is_founder = config.bootstrap && !is_restored && (fresh || registry.state().settings().is_none());
-        own_address::check_no_duplicate(&registry, &backhaul, number, identity.name()).await?;
+        let address = config.advertised(backhaul.local_addr());
+        own_address::check_no_duplicate(&registry, &backhaul, (number, address), identity.name()).await?;
         // The generation changes only after the checks above, so a second process on this directory is refused before
         // it changes anything.
         let generation = next_generation(&data_dir.join("generation.json"))?;
-        let cluster =
-            ulid::Ulid::from_bytes(identity.authority_sha256().first_chunk().copied().unwrap_or_default());
-        let mut gossip_config = GossipConfig::new(number, generation, cluster);
+        let mut gossip_config = GossipConfig::new(number, generation, identity.cluster_id());
         if number.0 > SMALL_CLUSTER {
             gossip_config.tick *= 2;
         }

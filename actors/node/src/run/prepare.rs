@@ -63,6 +63,7 @@ impl Prepared {
             node: name.to_string(),
             region: region.to_string(),
             otlp: config.otlp.clone(),
+            otlp_logs: config.otlp_logs,
         })?;
         tracing::info!(node = %name, %number, %region, descriptors = descriptors::limit(), "node starts");
         if self.released {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use axum::serve::ListenerExt as _;
 use skein_api_types::RunningNodeJson;
+use skein_backups::{Backups, BackupsConfig};
 use skein_cluster::configs;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_cluster::gossip::Membership as _;
 use skein_cluster::publish::PublishStatus;
 use skein_cluster::{SnapshotPublisher, SnapshotReader, publish};
-use skein_model::key::NodeRecord;
+use skein_model::key::{NodeRecord, WireGuardEndpoint};
 use skein_storage::config_cache::ConfigCache;
 use skein_storage::registry::Registry as _;
 use skein_supervise::TaskGroup;
@@ -24,6 +25,7 @@ use super::services::Services;
 use crate::activity::ActivityFeed;
 use crate::actor_tree::ActorTree;
 use crate::catch_up::CatchUp;
+use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
 use crate::inbound::NodeInbound;
 use crate::join::Admission;
@@ -31,7 +33,8 @@ use crate::mappings::Mappings;
 use crate::outside_network::NodeServers;
 use crate::socks::Socks;
 use crate::{
-    activity, autostop, bootstrap, certificates, dns, files, health, propagate, public, supervised_task,
+    activity, api_tls, autostop, bootstrap, certificates, dns, files, health, own_address, propagate, public,
+    supervised_task,
 };
 
 /// The length of the queue of fetched configurations for the snapshot.
@@ -49,6 +52,7 @@ pub type ApiRouter = fn(NodeHandle) -> (axum::Router, Vec<(&'static str, ApiTask
 /// The sockets that are served in this phase.
 pub(super) struct Listeners {
     pub(super) api: TcpListener,
+    pub(super) api_tls: Option<TcpListener>,
     pub(super) dns: dns::BoundSockets,
     pub(super) socks: TcpListener,
 }
@@ -80,13 +84,14 @@ pub(super) async fn serve(
     let (dns, dns_server) = dns;
     let (number, name) = (identity.number(), identity.name().clone());
     let dns_addr = listeners.dns.local_addr()?;
-    let wireguard = private.endpoint;
+    let wireguard = WireGuardEndpoint { at: config.advertised(private.endpoint.at), ..private.endpoint };
+    let address = config.advertised(backhaul.local_addr());
 
     let record = NodeRecord {
         number,
         name: name.clone(),
         region: *region,
-        backhaul: backhaul.local_addr(),
+        backhaul: address,
         api: listeners.api.local_addr()?,
         draining: false,
         build: env!("CARGO_PKG_VERSION").to_owned(),
@@ -109,7 +114,19 @@ pub(super) async fn serve(
         ("wireguard", private.router.supervisor()),
         ("machines", machines.supervisor()),
     ]);
+    let backups = Backups::new(BackupsConfig {
+        node: number,
+        folder: data_dir.join("archives"),
+        data_key: identity.data_key().clone(),
+        registry: registry.clone(),
+        backhaul: backhaul.clone(),
+        reader: reader.clone(),
+        machines: machines.clone(),
+        images: images.clone(),
+    });
     let node = NodeHandle {
+        config: Arc::new(NodeConfig { data_dir: data_dir.clone(), ..config.clone() }),
+        backups,
         name: name.clone(),
         number,
         region: *region,
@@ -186,7 +203,7 @@ pub(super) async fn serve(
     })
     .await?;
     if cluster.is_founder {
-        bootstrap::write_first_entries(registry, identity, config, backhaul.local_addr()).await?;
+        bootstrap::write_first_entries(registry, identity, config, address).await?;
     }
     bootstrap::remove_marker(data_dir)?;
     crate::operator_token::report_if_lost(data_dir, node.number);
@@ -198,6 +215,19 @@ pub(super) async fn serve(
     for (name, task) in api_tasks {
         supervised_task::add(root, name, move |cancel| task(cancel)).await?;
     }
+    let entrance = config.entrance(
+        number,
+        listeners.api_tls.as_ref().map(TcpListener::local_addr).transpose()?,
+        wireguard.at.port(),
+    );
+    if let Some(listener) = listeners.api_tls {
+        api_tls::serve(listener, router.clone(), &node, &entrance, tasks)?;
+    }
+    let entrance_registry = registry.clone();
+    supervised_task::add(root, "addresses for clients", move |cancel| {
+        Box::pin(own_address::publish_entrance(entrance_registry.clone(), entrance.clone(), cancel))
+    })
+    .await?;
     serve_api(listeners.api, router, tasks)?;
 
     let api = format!("http://{}", node.record.borrow().api);

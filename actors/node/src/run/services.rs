@@ -100,7 +100,8 @@ impl Services {
             data_key: identity.data_key().clone(),
             servers: Arc::clone(&outside.servers),
         };
-        let socks_secrets = SocksSecrets::new(identity.data_key());
+        // Machines that outlive a restart keep these secrets, which are of use only on this server.
+        let socks_secrets = SocksSecrets::new(&identity.data_key().only_first());
         let proxy_secrets = socks_secrets.clone();
         let private =
             PrivateNetwork::new(wireguard, identity, cluster.table.clone(), outside.clone(), tasks).await?;
@@ -172,7 +173,7 @@ impl Services {
                     .unwrap_or_default(),
                 cores: cluster.cores.handles(),
                 proxy_protocol_from: config.proxy_protocol_from.clone(),
-                tickets: Some(TicketSecret::from_bytes(identity.data_key().derive("skein TLS tickets"))),
+                tickets: Some(TicketSecret::new(identity.data_key().clone())),
                 certificates: Some(certificates),
                 hold_clients: true,
                 spool_dir: config.data_dir.clone(),

@@ -40,9 +40,10 @@ impl ShutdownCause {
         node: &NodeHandle,
         root: &ActorRef<SupervisorMessage>,
     ) -> anyhow::Result<Self> {
+        let own = node.record.borrow().backhaul;
         let mut cause = tokio::select! {
             cause = wait_for_signal(config.exit_with_stdin) => cause?,
-            address = own_address::run(node.registry.clone(), node.backhaul.clone(), node.number) => {
+            address = own_address::run(node.registry.clone(), node.backhaul.clone(), node.number, own) => {
                 Self::Replaced(address)
             }
             () = node.until_removed() => Self::Removed,
@@ -166,4 +167,7 @@ pub(super) async fn stop(
     node.gossip.shutdown().await;
     node.registry.shutdown().await;
     node.backhaul.close(STOP_TIMEOUT).await;
+    if let Err(error) = node.machines.save_logs().await {
+        tracing::warn!(%error, "the last output of Machines is lost");
+    }
 }

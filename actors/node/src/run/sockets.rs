@@ -24,6 +24,7 @@ pub(super) struct Ports {
 /// The sockets, bound and not served yet.
 pub(super) struct Sockets {
     pub(super) api: TcpListener,
+    pub(super) api_tls: Option<TcpListener>,
     pub(super) backhaul: UdpSocket,
     pub(super) dns: dns::BoundSockets,
     pub(super) wireguard: UdpSocket,
@@ -36,6 +37,7 @@ impl Sockets {
     pub(super) fn bind(config: &NodeConfig, last: Ports) -> anyhow::Result<Self> {
         Ok(Self {
             api: bind_api(config.api_bind, last.api)?,
+            api_tls: config.api_tls_bind.map(bind_api_tls).transpose()?,
             backhaul: bind_backhaul(config.backhaul_bind, last.backhaul)?,
             dns: dns::BoundSockets::new(&config.dns, last.dns)?,
             wireguard: private::bind(config.wireguard_bind, last.wireguard)?,
@@ -71,6 +73,16 @@ fn bind_api(address: SocketAddr, last_port: u16) -> anyhow::Result<TcpListener> 
             "the API can't listen on {address}; is the port in use? Set `api_bind` (`--api`) to another address, or to port 0"
         )
     })
+}
+
+fn bind_api_tls(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let listener = TcpListener::bind(address).with_context(|| {
+        format!(
+            "the API can't listen on {address}; is the port in use? Set `api_tls_bind` to another address"
+        )
+    })?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
 }
 
 /// Binds the SOCKS proxy for Machines to loopback, on the port of the last run if that is free.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::command::{Command, Outcome, Proposal, Refusal};
-use super::fact::FactKey;
+use super::fact::{Fact, FactKey};
 use super::nodes::NewNode;
 use super::tables::Facts;
 
@@ -166,6 +166,18 @@ impl Facts {
                 self.report_machines((*app, *number, *node), machines, changed)
             }
             Command::SetDueRestart { restart, is_due } => self.set_due_restart(*restart, *is_due, changed),
+            Command::SetEntrance { entrance } => self.set_entrance(entrance, changed),
+            Command::CreateLimitedToken { token, limits } => {
+                self.create_limited_token(token, *limits, changed)
+            }
+            Command::DeleteOrg { id } => self.delete_org(*id, changed),
+            Command::PutBackupPlan { plan } => Ok(self.put(Fact::BackupPlan(plan.clone()), changed)),
+            Command::RecordBackup { failure } => self.record_backup(failure.as_deref(), now_ms, changed),
+            Command::BeginRestore { backup } => self.begin_restore(backup, changed),
+            Command::Restore { facts } => self.restore(facts, changed),
+            Command::EndRestore => Ok(self.end_restore(changed)),
+            Command::ReplaceAuthorities { authorities } => self.replace_authorities(authorities, changed),
+            Command::Reseal { facts } => Ok(self.reseal(facts, changed)),
         }
     }
 }

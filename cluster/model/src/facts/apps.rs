@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
 use super::tables::Facts;
-use super::types::cluster::{App, Network, Org, Settings, Token};
+use super::types::cluster::{App, Network, Org, Scope, Settings, Token};
 use crate::id::{AppId, AppName, NetworkId, NetworkName, OrgId, OrgSlug};
 
 impl Facts {
@@ -90,6 +90,40 @@ impl Facts {
         Ok(Outcome::Org(id))
     }
 
+    pub(super) fn delete_org(
+        &mut self,
+        id: OrgId,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(app) = self.apps().find(|app| app.org == id) {
+            return Err(Refusal::OrgHasApps(app.name.clone()));
+        }
+        let before = self.clone();
+        for token in before.tokens().filter(|token| token.scope == Scope::Org(id)) {
+            self.revoke_token(token.id, changed)?;
+        }
+        for peer in before.peers().filter(|peer| peer.org == id) {
+            self.remove_peer(id, &peer.name, changed)?;
+        }
+        for org in before.replay_settings.keys() {
+            self.remove_replay_sources(*org, &BTreeSet::from([id]), changed)?;
+        }
+        for network in before.networks().filter(|network| network.org == id) {
+            // Apps of other organizations can have addresses in it.
+            for key in before.flycast.keys().filter(|(other, _)| *other == network.id) {
+                self.flycast.remove(key);
+                changed.insert(FactKey::Flycast(key.0, key.1));
+            }
+            self.networks.remove(&network.id);
+            changed.insert(FactKey::Network(network.id));
+        }
+        changed.extend(self.replay_settings.remove(&id).map(|_| FactKey::ReplaySettings(id)));
+        changed.extend(self.former_tenants.remove(&id).map(FactKey::FormerTenant));
+        self.orgs.remove(&id).ok_or_else(|| Refusal::NotFound("organization".into()))?;
+        changed.insert(FactKey::Org(id));
+        Ok(Outcome::Done)
+    }
+
     pub(super) fn create_app(
         &mut self,
         id: AppId,
@@ -129,6 +163,7 @@ impl Facts {
         self.release_flycast_of(id, changed);
         self.remove_policies_of(id, changed);
         self.release_egress_of(id, changed);
+        self.revoke_tokens_of(id, changed)?;
         changed.insert(FactKey::App(id));
         let addresses: Vec<_> = self.addresses.keys().filter(|(_, app)| *app == id).copied().collect();
         for key in addresses {

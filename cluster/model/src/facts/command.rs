@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
+use super::fact::Fact;
 use super::types::addresses::{
     Address, AddressKind, AddressPair, EgressPair, FlycastAddress, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS,
     MAX_FLYCAST, NewPeer, Peer, Pools,
@@ -18,6 +19,7 @@ use super::types::cluster::{App, JoinToken, Settings, Token};
 use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Issuance, Lease, MAX_HOSTNAMES, Source,
 };
+use super::types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
 use super::types::releases::{DueRestart, Release, ReleaseProgress, ReleasedMachine};
 use crate::domain::Proof;
 use crate::id::{
@@ -360,6 +362,43 @@ pub enum Command {
         restart: DueRestart,
         is_due: bool,
     },
+    SetEntrance {
+        entrance: Entrance,
+    },
+    CreateLimitedToken {
+        token: Token,
+        limits: TokenLimits,
+    },
+    /// Removes an organization that has no apps, with its networks, tokens and WireGuard peers.
+    DeleteOrg {
+        id: OrgId,
+    },
+    PutBackupPlan {
+        plan: BackupPlan,
+    },
+    /// Records the end of a backup, and why it is not complete.
+    RecordBackup {
+        failure: Option<String>,
+    },
+    /// Makes room for the facts of a backup, unless the cluster has anything to lose. It does nothing if the restore of
+    /// this backup has begun already.
+    BeginRestore {
+        backup: String,
+    },
+    /// Adds or replaces facts during a restore.
+    Restore {
+        facts: Vec<Fact>,
+    },
+    EndRestore,
+    /// Replaces the cluster's authorities, and revokes all join tokens.
+    ReplaceAuthorities {
+        authorities: NewAuthorities,
+    },
+    /// Replaces the first fact of each pair by the second, which is encrypted with another key. A fact that has changed
+    /// in the meantime stays.
+    Reseal {
+        facts: Vec<(Fact, Fact)>,
+    },
 }
 
 crate::formats! { Command: "command", }
@@ -484,4 +523,12 @@ pub enum Refusal {
     ImageInUse,
     #[error("release v{0} of this app is under way, or has just ended; try again after it")]
     ReleaseUnderWay(u32),
+    #[error("the organization still has the app {0}; destroy its apps first, with `skein apps destroy {0}`")]
+    OrgHasApps(AppName),
+    #[error(
+        "this cluster has the app {0}, which a restore would replace; restore into a new cluster, or destroy the app"
+    )]
+    ClusterInUse(AppName),
+    #[error("the nodes or the keys of the cluster have changed in the meantime; try again")]
+    KeysOutdated,
 }

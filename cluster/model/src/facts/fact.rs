@@ -13,6 +13,7 @@ use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, Lease, Ownership,
     Source,
 };
+use super::types::operations::{BackupPlan, Entrance, TokenLimits};
 use super::types::releases::{DueRestart, Release};
 use crate::id::{
     AppId, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName, TokenId,
@@ -63,6 +64,10 @@ pub enum FactKey {
     Image(AppId, Digest),
     Release(AppId, u32),
     DueRestart(AppId, NodeNumber),
+    Entrance(NodeNumber),
+    TokenLimits(TokenId),
+    BackupPlan,
+    Restoring,
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -113,6 +118,11 @@ pub enum Fact {
     Image(Image),
     Release(Release),
     DueRestart(DueRestart),
+    Entrance(Entrance),
+    TokenLimits(TokenLimits),
+    BackupPlan(BackupPlan),
+    /// The backup whose restore has begun and not ended.
+    Restoring(String),
 }
 
 crate::formats! {
@@ -164,6 +174,10 @@ impl Fact {
             Self::Image(image) => FactKey::Image(image.app, image.digest),
             Self::Release(release) => FactKey::Release(release.app, release.number),
             Self::DueRestart(restart) => FactKey::DueRestart(restart.app, restart.node),
+            Self::Entrance(entrance) => FactKey::Entrance(entrance.node),
+            Self::TokenLimits(limits) => FactKey::TokenLimits(limits.token),
+            Self::BackupPlan(_) => FactKey::BackupPlan,
+            Self::Restoring(_) => FactKey::Restoring,
         }
     }
 }

@@ -20,6 +20,8 @@ pub const NEWEST_LEVEL: u32 = 3;
 pub const IMAGES_LEVEL: u32 = 3;
 /// The level from which the registry has releases, and nodes start standby and scheduled Machines.
 pub const RELEASES_LEVEL: u32 = 3;
+/// The level from which a cluster has backups, replaces its keys, and limits tokens.
+pub const OPERATIONS_LEVEL: u32 = 3;
 
 impl Command {
     /// The lowest level at which the registry accepts this kind of command.
@@ -86,6 +88,16 @@ impl Command {
             | Self::HandOverRelease { .. }
             | Self::ReportMachines { .. }
             | Self::SetDueRestart { .. } => RELEASES_LEVEL,
+            Self::SetEntrance { .. }
+            | Self::CreateLimitedToken { .. }
+            | Self::DeleteOrg { .. }
+            | Self::PutBackupPlan { .. }
+            | Self::RecordBackup { .. }
+            | Self::BeginRestore { .. }
+            | Self::Restore { .. }
+            | Self::EndRestore
+            | Self::ReplaceAuthorities { .. }
+            | Self::Reseal { .. } => OPERATIONS_LEVEL,
         }
     }
 }

@@ -104,6 +104,7 @@ impl Facts {
         self.remove_image_roles_of(number, changed);
         self.remove_due_restarts_if(|restart| restart.node == number, changed);
         self.unassign_egress_on_node(number, changed);
+        changed.extend(self.entrances.remove(&number).map(|_| FactKey::Entrance(number)));
         changed.extend([FactKey::Node(number), FactKey::Fenced(node.key)]);
         Ok(Outcome::Done)
     }

@@ -1,7 +1,9 @@
 //! Converts between the tables and the single facts that are stored and sent in snapshots.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::command::Outcome;
 use super::fact::{Fact, FactKey};
 use super::tables::Facts;
 
@@ -54,6 +56,10 @@ impl Facts {
             }
             FactKey::Release(app, number) => Fact::Release(self.app_release(*app, *number)?.as_ref().clone()),
             FactKey::DueRestart(app, node) => Fact::DueRestart(*self.due_restarts.get(&(*app, *node))?),
+            FactKey::Entrance(node) => Fact::Entrance(self.entrances.get(node)?.as_ref().clone()),
+            FactKey::TokenLimits(id) => Fact::TokenLimits(*self.token_limits.get(id)?),
+            FactKey::BackupPlan => Fact::BackupPlan(self.backup_plan.as_deref()?.clone()),
+            FactKey::Restoring => Fact::Restoring(self.restoring.clone()?),
             FactKey::Image(app, digest) => Fact::Image(self.image(*app, *digest)?.as_ref().clone()),
             FactKey::Volume(id) => Fact::Volume(self.volumes.get(id)?.as_ref().clone()),
             FactKey::Flycast(network, number) => {
@@ -104,6 +110,9 @@ impl Facts {
         keys.extend(self.nodes.keys().map(|number| FactKey::Node(*number)));
         keys.extend(self.fenced.iter().map(|key| FactKey::Fenced(*key)));
         keys.extend(self.tokens.keys().map(|id| FactKey::Token(*id)));
+        keys.extend(self.token_limits.keys().map(|id| FactKey::TokenLimits(*id)));
+        keys.extend(self.entrances.keys().map(|node| FactKey::Entrance(*node)));
+        keys.extend([FactKey::BackupPlan, FactKey::Restoring]);
         keys.extend(self.join_tokens.keys().map(|id| FactKey::JoinToken(*id)));
         keys.extend(self.outcome_order.values().map(|request| FactKey::Answered(*request)));
         keys.iter().filter_map(|key| self.fact(key)).collect()
@@ -112,86 +121,99 @@ impl Facts {
     /// Builds the state from `facts`, which can be in any order.
     pub fn from_facts(facts: impl IntoIterator<Item = Fact>) -> Self {
         let mut state = Self::default();
-        for fact in facts {
-            match fact {
-                Fact::Settings(settings) => state.set_settings(settings),
-                Fact::AppAuthority(authority) => state.app_authority = Some(Arc::new(authority)),
-                Fact::Counters(counters) => state.counters = counters,
-                Fact::Pools(pools) => state.pools = Some(Arc::new(pools)),
-                Fact::Org(org) => drop(state.orgs.insert(org.id, Arc::new(org))),
-                Fact::ReplaySettings(settings) => {
-                    state.replay_settings.insert(settings.org, Arc::new(settings));
-                }
-                Fact::Network(network) => drop(state.networks.insert(network.id, Arc::new(network))),
-                Fact::App(app) => {
-                    state.apps_by_name.insert(app.name.clone(), app.id);
-                    state.apps.insert(app.id, Arc::new(app));
-                }
-                Fact::Address(address) => {
-                    state.addresses.insert((address.ip, address.app), Arc::new(address));
-                }
-                Fact::Hostname(hostname) => {
-                    state.hostnames.insert(hostname.name.clone(), Arc::new(hostname));
-                }
-                Fact::Certificate(certificate) => state.certificates.put(certificate),
-                Fact::Challenge(challenge) => {
-                    state.challenges.insert(challenge.host.clone(), Arc::new(challenge));
-                }
-                Fact::Ownership(ownership) => {
-                    state.ownerships.insert(ownership.host.clone(), Arc::new(ownership));
-                }
-                Fact::Issuance(issuance) => {
-                    state.issuances.insert(issuance.host.clone(), Arc::new(issuance));
-                }
-                Fact::Lease(lease) => drop(state.leases.insert(lease.duty, lease)),
-                Fact::AcmeAccount(account) => {
-                    state.acme_accounts.insert(account.directory.clone(), Arc::new(account));
-                }
-                Fact::Peer(peer) => {
-                    state.peers.insert((peer.org, peer.name.clone()), Arc::new(peer));
-                }
-                Fact::LastPeer(last) => state.last_peer = last,
-                Fact::Level(level) => state.level = level,
-                Fact::Deferred(deferred) => {
-                    state.deferred.insert(deferred.machine, Arc::new(deferred));
-                }
-                Fact::Secret(secret) => {
-                    state.secrets.insert((secret.app, secret.name.clone()), Arc::new(secret));
-                }
-                Fact::OperatorSecrets(secrets) => {
-                    drop(state.operator_secrets.insert(secrets.app, Arc::new(secrets)))
-                }
-                Fact::FormerTenant(org) => drop(state.former_tenants.insert(org)),
-                Fact::Release(release) => {
-                    drop(state.releases.insert((release.app, release.number), Arc::new(release)))
-                }
-                Fact::DueRestart(restart) => {
-                    state.due_restarts.insert((restart.app, restart.node), restart);
-                }
-                Fact::Image(image) => drop(state.images.insert((image.app, image.digest), Arc::new(image))),
-                Fact::Volume(volume) => drop(state.volumes.insert(volume.id.clone(), Arc::new(volume))),
-                Fact::Flycast(address) => {
-                    state.flycast.insert((address.network, address.number), Arc::new(address));
-                }
-                Fact::PrivateAuthority(authority) => state.private_authority = Some(Arc::new(authority)),
-                Fact::Policy(policy) => {
-                    state.policies.insert((policy.app, policy.id), Arc::new(policy));
-                }
-                Fact::LastFlycast(last) => state.last_flycast = last,
-                Fact::Egress(pair) => drop(state.egress.insert(pair.addresses.v4, Arc::new(pair))),
-                Fact::EgressAssignment(assignment) => {
-                    state.egress_assignments.insert(assignment.machine, assignment);
-                }
-                Fact::Node(node) => drop(state.nodes.insert(node.number, Arc::new(node))),
-                Fact::Fenced(key) => drop(state.fenced.insert(key)),
-                Fact::Token(token) => drop(state.tokens.insert(token.id, Arc::new(token))),
-                Fact::JoinToken(token) => drop(state.join_tokens.insert(token.id, Arc::new(token))),
-                Fact::Answered(request, position, outcome) => {
-                    state.outcomes.insert(request, (position, outcome));
-                    state.outcome_order.insert(position, request);
-                }
+        facts.into_iter().for_each(|fact| state.insert(fact));
+        state
+    }
+
+    /// Adds or replaces a fact, without any check.
+    pub(super) fn put(&mut self, fact: Fact, changed: &mut BTreeSet<FactKey>) -> Outcome {
+        changed.insert(fact.key());
+        self.insert(fact);
+        Outcome::Done
+    }
+
+    fn insert(&mut self, fact: Fact) {
+        match fact {
+            Fact::Settings(settings) => self.set_settings(settings),
+            Fact::AppAuthority(authority) => self.app_authority = Some(Arc::new(authority)),
+            Fact::Counters(counters) => self.counters = counters,
+            Fact::Pools(pools) => self.pools = Some(Arc::new(pools)),
+            Fact::Org(org) => drop(self.orgs.insert(org.id, Arc::new(org))),
+            Fact::ReplaySettings(settings) => {
+                self.replay_settings.insert(settings.org, Arc::new(settings));
+            }
+            Fact::Network(network) => drop(self.networks.insert(network.id, Arc::new(network))),
+            Fact::App(app) => {
+                self.apps_by_name.insert(app.name.clone(), app.id);
+                self.apps.insert(app.id, Arc::new(app));
+            }
+            Fact::Address(address) => {
+                self.addresses.insert((address.ip, address.app), Arc::new(address));
+            }
+            Fact::Hostname(hostname) => {
+                self.hostnames.insert(hostname.name.clone(), Arc::new(hostname));
+            }
+            Fact::Certificate(certificate) => self.certificates.put(certificate),
+            Fact::Challenge(challenge) => {
+                self.challenges.insert(challenge.host.clone(), Arc::new(challenge));
+            }
+            Fact::Ownership(ownership) => {
+                self.ownerships.insert(ownership.host.clone(), Arc::new(ownership));
+            }
+            Fact::Issuance(issuance) => {
+                self.issuances.insert(issuance.host.clone(), Arc::new(issuance));
+            }
+            Fact::Lease(lease) => drop(self.leases.insert(lease.duty, lease)),
+            Fact::AcmeAccount(account) => {
+                self.acme_accounts.insert(account.directory.clone(), Arc::new(account));
+            }
+            Fact::Peer(peer) => {
+                self.peers.insert((peer.org, peer.name.clone()), Arc::new(peer));
+            }
+            Fact::LastPeer(last) => self.last_peer = last,
+            Fact::Level(level) => self.level = level,
+            Fact::Deferred(deferred) => {
+                self.deferred.insert(deferred.machine, Arc::new(deferred));
+            }
+            Fact::Secret(secret) => {
+                self.secrets.insert((secret.app, secret.name.clone()), Arc::new(secret));
+            }
+            Fact::OperatorSecrets(secrets) => {
+                drop(self.operator_secrets.insert(secrets.app, Arc::new(secrets)))
+            }
+            Fact::FormerTenant(org) => drop(self.former_tenants.insert(org)),
+            Fact::Release(release) => {
+                drop(self.releases.insert((release.app, release.number), Arc::new(release)))
+            }
+            Fact::DueRestart(restart) => {
+                self.due_restarts.insert((restart.app, restart.node), restart);
+            }
+            Fact::Image(image) => drop(self.images.insert((image.app, image.digest), Arc::new(image))),
+            Fact::Volume(volume) => drop(self.volumes.insert(volume.id.clone(), Arc::new(volume))),
+            Fact::Flycast(address) => {
+                self.flycast.insert((address.network, address.number), Arc::new(address));
+            }
+            Fact::PrivateAuthority(authority) => self.private_authority = Some(Arc::new(authority)),
+            Fact::Policy(policy) => {
+                self.policies.insert((policy.app, policy.id), Arc::new(policy));
+            }
+            Fact::LastFlycast(last) => self.last_flycast = last,
+            Fact::Egress(pair) => drop(self.egress.insert(pair.addresses.v4, Arc::new(pair))),
+            Fact::EgressAssignment(assignment) => {
+                self.egress_assignments.insert(assignment.machine, assignment);
+            }
+            Fact::Entrance(entrance) => drop(self.entrances.insert(entrance.node, Arc::new(entrance))),
+            Fact::TokenLimits(limits) => drop(self.token_limits.insert(limits.token, limits)),
+            Fact::BackupPlan(plan) => self.backup_plan = Some(Arc::new(plan)),
+            Fact::Restoring(backup) => self.restoring = Some(backup),
+            Fact::Node(node) => drop(self.nodes.insert(node.number, Arc::new(node))),
+            Fact::Fenced(key) => drop(self.fenced.insert(key)),
+            Fact::Token(token) => drop(self.tokens.insert(token.id, Arc::new(token))),
+            Fact::JoinToken(token) => drop(self.join_tokens.insert(token.id, Arc::new(token))),
+            Fact::Answered(request, position, outcome) => {
+                self.outcomes.insert(request, (position, outcome));
+                self.outcome_order.insert(position, request);
             }
         }
-        state
     }
 }

@@ -15,6 +15,7 @@ use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, Lease, Ownership,
     Source,
 };
+use super::types::operations::{BackupPlan, Entrance, TokenLimits};
 use super::types::releases::{DueRestart, Release};
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName,
@@ -75,6 +76,10 @@ pub struct Facts {
     pub(super) releases: OrdMap<(AppId, u32), Arc<Release>>,
     pub(super) due_restarts: OrdMap<(AppId, NodeNumber), DueRestart>,
     pub(super) tokens: OrdMap<TokenId, Arc<Token>>,
+    pub(super) token_limits: OrdMap<TokenId, TokenLimits>,
+    pub(super) entrances: OrdMap<NodeNumber, Arc<Entrance>>,
+    pub(super) backup_plan: Option<Arc<BackupPlan>>,
+    pub(super) restoring: Option<String>,
     pub(super) join_tokens: OrdMap<TokenId, Arc<JoinToken>>,
     /// The outcomes of the last proposals, each with its key in `outcome_order`.
     pub(super) outcomes: OrdMap<Ulid, (u64, Result<Outcome, Refusal>)>,

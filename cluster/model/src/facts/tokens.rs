@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::command::{Outcome, Refusal};
-use super::fact::FactKey;
+use super::fact::{Fact, FactKey};
 use super::tables::Facts;
 use super::types::cluster::{JoinToken, Scope, Token};
-use crate::id::TokenId;
+use super::types::operations::TokenLimits;
+use crate::id::{AppId, TokenId};
 
 impl Facts {
     /// All API tokens, by id.
@@ -17,6 +18,39 @@ impl Facts {
 
     pub fn token(&self, id: TokenId) -> Option<&Arc<Token>> {
         self.tokens.get(&id)
+    }
+
+    /// The limits of a token. They are empty for most tokens.
+    pub fn token_limits(&self, token: TokenId) -> TokenLimits {
+        self.token_limits.get(&token).copied().unwrap_or(TokenLimits { token, expires_ms: None, app: None })
+    }
+
+    /// The token with that id, unless it has expired.
+    pub fn valid_token(&self, id: TokenId, now_ms: u64) -> Option<&Arc<Token>> {
+        self.token(id).filter(|_| self.token_limits(id).expires_ms.is_none_or(|end_ms| now_ms < end_ms))
+    }
+
+    pub(super) fn create_limited_token(
+        &mut self,
+        token: &Token,
+        limits: TokenLimits,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        if limits.app.is_some_and(|app| self.app(app).is_none_or(|app| token.scope != Scope::Org(app.org))) {
+            return Err(Refusal::NotFound("app".into()));
+        }
+        self.create_token(token, changed)?;
+        Ok(self.put(Fact::TokenLimits(TokenLimits { token: token.id, ..limits }), changed))
+    }
+
+    pub(super) fn revoke_tokens_of(
+        &mut self,
+        app: AppId,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<(), Refusal> {
+        let all = self.token_limits.clone();
+        let mut of_app = all.values().filter(|limits| limits.app == Some(app));
+        of_app.try_for_each(|limits| self.revoke_token(limits.token, changed).map(drop))
     }
 
     /// All join tokens, by id, including those that are used up or expired.
@@ -46,6 +80,7 @@ impl Facts {
     ) -> Result<Outcome, Refusal> {
         let token = self.tokens.remove(&id).ok_or_else(|| Refusal::NotFound("token".into()))?;
         self.remember_tenant(&token, changed);
+        changed.extend(self.token_limits.remove(&id).map(|_| FactKey::TokenLimits(id)));
         changed.insert(FactKey::Token(id));
         Ok(Outcome::Done)
     }

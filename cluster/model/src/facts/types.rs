@@ -4,4 +4,5 @@ pub(super) mod addresses;
 pub(super) mod apps;
 pub(super) mod cluster;
 pub(super) mod hostnames;
+pub(super) mod operations;
 pub(super) mod releases;

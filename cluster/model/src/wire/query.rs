@@ -79,17 +79,54 @@ pub enum Query {
     },
     /// From format level 3 on, work on images. The request and the answer are JSON of `skein-images`.
     Images(String),
+    /// From format level 3 on, work for backups and for copies of volumes, in the encoding of `skein-backups`.
+    Backups(#[serde(with = "codec::byte_string")] Vec<u8>),
+    /// From format level 3 on, a part of an archive that [`Self::Backups`] has made. The answer has `length` bytes.
+    Archive {
+        name: u64,
+        offset: u64,
+        length: u32,
+    },
+    /// From format level 3 on, the keys that the cluster is about to use. The answer is empty, and comes when they are
+    /// on the node's disk.
+    OfferKeys(ClusterKeys),
+    /// From format level 3 on, the keys that the node uses. The answer is a [`ClusterKeys`].
+    Keys,
+    /// The node's wall clock. The answer has the microseconds since 1970 in eight bytes, most significant first.
+    Clock,
+}
+
+/// A data key, and the authority for nodes whose key it encrypts.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterKeys {
+    pub data_key: [u8; 32],
+    /// The certificate, in DER.
+    pub authority: Vec<u8>,
+}
+
+impl std::fmt::Debug for ClusterKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterKeys(…)")
+    }
 }
 
 impl Query {
     /// Whether the query may be forwarded through an intermediate node.
     pub fn relay_policy(&self) -> RelayPolicy {
         match self {
-            Self::Ping | Self::ListenAddress | Self::Registry(_) | Self::EgressOffer => RelayPolicy::Never,
+            Self::Ping
+            | Self::ListenAddress
+            | Self::Registry(_)
+            | Self::EgressOffer
+            | Self::OfferKeys(_)
+            | Self::Keys
+            | Self::Clock => RelayPolicy::Never,
             Self::StopIdle { .. }
             | Self::SlotFree(_)
             | Self::Activity
             | Self::Blob { .. }
+            | Self::Backups(_)
+            | Self::Archive { .. }
             | Self::Images(_) => RelayPolicy::Instead,
             Self::Api(call) if call.method != "GET" => RelayPolicy::Instead,
             Self::Api(_)
@@ -172,6 +209,7 @@ pub struct ApiAnswer {
 }
 
 crate::formats! {
+    ClusterKeys: "keys of the cluster",
     EgressOffer: "offer of egress addresses",
     NodeVersions: "version of a node's state",
     ApiAnswer: "answer of the API",

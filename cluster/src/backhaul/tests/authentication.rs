@@ -187,3 +187,30 @@ async fn random_packets_do_not_disturb_connections() {
     assert_eq!(b.echo(1, "still here").await.unwrap(), "\u{2}still here");
     assert_eq!(a.echo(2, "still here").await.unwrap(), "\u{1}still here");
 }
+
+#[tokio::test]
+async fn replaced_authority_is_accepted_only_for_the_keys_that_the_registry_lists() {
+    let (mut cluster, [a, _slow]) = Cluster::start_nodes();
+    let minted = cluster.start(cluster.identity(9), |_| ());
+    minted.backhaul.set_peers(&cluster.peers);
+    assert!(minted.echo(1, "before").await.is_ok(), "the authority vouches for a node that has just joined");
+
+    let folder = tempfile::tempdir().unwrap();
+    let (authority, key) =
+        (Authority::succeed(cluster.authority.certificate()).unwrap(), crate::identity::DataKey::generate());
+    let offered = skein_model::wire::ClusterKeys {
+        data_key: key.expose(),
+        authority: authority.certificate().to_vec(),
+    };
+    let (authority_key, certificate) = (authority.seal(&key), offered.authority.clone());
+    a.identity.accept_keys(folder.path(), offered).unwrap();
+    let settings =
+        skein_model::facts::Settings { authority: certificate, authority_key, ..skein_testing::settings() };
+    assert_eq!(a.identity.renew(folder.path(), &settings), Ok(true));
+    a.backhaul.close_unregistered();
+    a.conns(2).iter().for_each(|conn| conn.connection.close(close_codes::REPLACED, b""));
+
+    eventually(|| a.backhaul.counts().refused_connections, |refused| *refused > 0).await;
+    assert!(minted.echo(1, "after").await.is_err());
+    assert!(a.echo(2, "to a node with the old certificate").await.is_ok());
+}

@@ -1,0 +1,85 @@
+//! The routes for backups. A call about a folder is answered by the node that has it.
+
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::response::Response;
+use skein_api_types::backups::{BACKUP_TIMEOUT, BackupStore, RestoreBackup, SetBackupPlan};
+use skein_model::NodeNumber;
+
+use super::nodes::number_of;
+use crate::body::JsonBody;
+use crate::body::complete::ok;
+use crate::error::ApiError;
+use crate::forward::{WRITE_TIMEOUT, unless_here};
+use crate::{ApiState, volumes::run_to_completion};
+
+/// The node that uses a store, or by default the store of the plan; `None` if any node can.
+fn node_for(state: &ApiState, store: Option<&BackupStore>) -> Result<Option<NodeNumber>, ApiError> {
+    match store {
+        Some(store) => store.node.as_ref().map(|name| number_of(state, name.as_str())).transpose(),
+        None => Ok(skein_backups::maker(&state.facts(), state.node().registry.status().leader)),
+    }
+}
+
+pub(super) async fn plan(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    state.facts().backup_plan().ok_or_else(|| ApiError::not_found("plan for backups"))?;
+    Ok(ok(&state.node().backups.plan()?))
+}
+
+pub(super) async fn set_plan(
+    State(state): State<ApiState>,
+    parts: Parts,
+    JsonBody(change): JsonBody<SetBackupPlan>,
+) -> Result<Response, ApiError> {
+    let node = if change.store.is_some() { node_for(&state, change.store.as_ref())? } else { None };
+    if let Some(response) = unless_here(&state, node, &parts, (&change, WRITE_TIMEOUT)).await? {
+        return Ok(response);
+    }
+    state.node().backups.set_plan(change).await?;
+    Ok(ok(&state.node().backups.plan()?))
+}
+
+pub(super) async fn list(State(state): State<ApiState>, parts: Parts) -> Result<Response, ApiError> {
+    match unless_here(&state, node_for(&state, None)?, &parts, (&(), WRITE_TIMEOUT)).await? {
+        Some(response) => Ok(response),
+        None => Ok(ok(&state.node().backups.list(None).await?)),
+    }
+}
+
+/// Lists the backups in any store.
+pub(super) async fn search(
+    State(state): State<ApiState>,
+    parts: Parts,
+    JsonBody(store): JsonBody<BackupStore>,
+) -> Result<Response, ApiError> {
+    match unless_here(&state, node_for(&state, Some(&store))?, &parts, (&store, WRITE_TIMEOUT)).await? {
+        Some(response) => Ok(response),
+        None => Ok(ok(&state.node().backups.list(Some(store)).await?)),
+    }
+}
+
+pub(super) async fn create(State(state): State<ApiState>, parts: Parts) -> Result<Response, ApiError> {
+    if let Some(response) =
+        unless_here(&state, node_for(&state, None)?, &parts, (&(), BACKUP_TIMEOUT)).await?
+    {
+        return Ok(response);
+    }
+    let backups = state.node().backups.clone();
+    Ok(ok(&run_to_completion(&state, async move { backups.create().await }).await??))
+}
+
+pub(super) async fn restore(
+    State(state): State<ApiState>,
+    parts: Parts,
+    JsonBody(request): JsonBody<RestoreBackup>,
+) -> Result<Response, ApiError> {
+    // One node carries out all restores, so that a repeated call waits for the first one.
+    let node = node_for(&state, request.store.as_ref())?;
+    let is_folder = request.store.as_ref().is_some_and(BackupStore::is_folder);
+    let node = node.or(state.node().registry.status().leader.filter(|_| !is_folder));
+    if let Some(response) = unless_here(&state, node, &parts, (&request, BACKUP_TIMEOUT)).await? {
+        return Ok(response);
+    }
+    let backups = state.node().backups.clone();
+    Ok(ok(&run_to_completion(&state, async move { backups.restore(request).await }).await??))
+}

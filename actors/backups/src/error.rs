@@ -1,0 +1,62 @@
+//! Why a backup, a restore or a copy has failed.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+use skein_images::ImageError;
+use skein_machine::MachineError;
+use skein_storage::registry::ProposeError;
+
+/// Each text names the next step. Nodes send these errors to each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum BackupError {
+    /// The request is wrong, or does not fit the cluster.
+    #[error("{0}")]
+    Invalid(String),
+    /// The thing with this name does not exist.
+    #[error("{0} not found")]
+    NotFound(String),
+    /// The object with this name is missing, cut off or altered.
+    #[error(
+        "the part {0} of the backup is missing, cut off or altered; restore another backup (`skein backup list`), or \
+         go on without damaged volumes and images with --skip-damaged"
+    )]
+    Damaged(String),
+    /// The store of backups has failed.
+    #[error(
+        "the store {location} can't be used: {reason}; check it, or choose another with `skein backup setup`"
+    )]
+    Store { location: String, reason: String },
+    /// A node, its disk or the registry has failed.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// Implements the conversion of errors that mean [`BackupError::Unavailable`].
+macro_rules! unavailable {
+    ($($error:ty),*) => {$(
+        impl From<$error> for BackupError {
+            fn from(error: $error) -> Self {
+                Self::Unavailable(error.to_string())
+            }
+        }
+    )*};
+}
+
+unavailable!(io::Error, ImageError, MachineError, tokio::task::JoinError, serde_json::Error);
+
+impl From<ProposeError> for BackupError {
+    fn from(error: ProposeError) -> Self {
+        if matches!(error, ProposeError::Refused(_)) {
+            Self::Invalid(error.to_string())
+        } else {
+            Self::Unavailable(error.to_string())
+        }
+    }
+}
+
+impl From<skein_model::codec::CodecError> for BackupError {
+    fn from(error: skein_model::codec::CodecError) -> Self {
+        Self::Invalid(format!("{error}; if a later release has written it, upgrade this cluster first"))
+    }
+}

@@ -1,0 +1,174 @@
+//! The handle of a node's backups, and the plan that the registry has for them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fmt, fs, io};
+
+use serde::{Deserialize, Serialize};
+use skein_api_types::backups::{BackupJson, BackupPlanJson, BackupStore, SetBackupPlan};
+use skein_cluster::backhaul::Backhaul;
+use skein_cluster::identity::DataKey;
+use skein_cluster::sealed::BACKUP_CONTEXT;
+use skein_cluster::{BoxFuture, SnapshotReader, clock};
+use skein_images::Images;
+use skein_machine::Machines;
+use skein_model::NodeNumber;
+use skein_model::facts::{BackupPlan, Command, Facts};
+use skein_storage::registry::RaftRegistry;
+
+use crate::cipher::PublicKey;
+use crate::error::BackupError;
+use crate::schedule::trouble;
+use crate::store::Store;
+
+const DEFAULT_INTERVAL_MS: u64 = 24 * 3_600_000;
+const DEFAULT_KEEP: u32 = 14;
+
+/// What the backups of a node need of the node.
+pub struct BackupsConfig {
+    pub node: NodeNumber,
+    /// The folder for archives on their way. It is emptied at the start.
+    pub folder: PathBuf,
+    pub data_key: DataKey,
+    pub registry: RaftRegistry,
+    pub backhaul: Backhaul,
+    pub reader: SnapshotReader,
+    pub machines: Machines,
+    pub images: Images,
+}
+
+/// The backups of a node. Clones share them.
+#[derive(Clone)]
+pub struct Backups {
+    pub(crate) config: Arc<BackupsConfig>,
+    /// Held during a backup and during a restore.
+    pub(crate) busy: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl fmt::Debug for Backups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Backups")
+    }
+}
+
+/// The encrypted part of the plan, as JSON.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Destination {
+    pub(crate) store: BackupStore,
+    pub(crate) key: PublicKey,
+}
+
+impl Backups {
+    pub fn new(config: BackupsConfig) -> Self {
+        if let Err(error) = folder_tree::remove(&config.folder) {
+            tracing::warn!(%error, "the archives of the node's last run remain on the disk");
+        }
+        Self { config: Arc::new(config), busy: Arc::default() }
+    }
+
+    pub(crate) fn facts(&self) -> Arc<Facts> {
+        self.config.registry.state()
+    }
+
+    /// Creates the folder for archives. Only the node can enter it, because volumes contain set-user-id programs.
+    pub(crate) fn create_folder(&self) -> io::Result<()> {
+        std::os::unix::fs::DirBuilderExt::mode(fs::DirBuilder::new().recursive(true), 0o700)
+            .create(&self.config.folder)
+    }
+
+    pub(crate) fn is_alive(&self, node: NodeNumber) -> bool {
+        node == self.config.node || self.config.reader.load().nodes.get(&node).is_some_and(|node| node.alive)
+    }
+
+    pub(crate) fn destination(&self) -> Result<(Arc<BackupPlan>, Destination), BackupError> {
+        let unplanned = || {
+            BackupError::Invalid(
+                "the cluster has no backups; set them up with `skein backup setup --to STORE`".into(),
+            )
+        };
+        let plan = self.facts().backup_plan().cloned().ok_or_else(unplanned)?;
+        let json = self.config.data_key.open(BACKUP_CONTEXT, &plan.sealed).map_err(io::Error::other)?;
+        Ok((plan, serde_json::from_slice(&json)?))
+    }
+
+    /// The store of a request, or else that of the plan.
+    pub(crate) fn store_or_own(&self, store: Option<BackupStore>) -> Result<Store, BackupError> {
+        Store::open(&store.map_or_else(|| self.destination().map(|(_, own)| own.store), Ok)?, false)
+    }
+
+    /// # Errors
+    /// [`BackupError::Invalid`] if the cluster has no plan.
+    pub fn plan(&self) -> Result<BackupPlanJson, BackupError> {
+        let ((plan, destination), facts) = (self.destination()?, self.facts());
+        Ok(BackupPlanJson {
+            location: plan.location.clone(),
+            node: plan.node.and_then(|node| facts.node(node)).map(|node| node.name.clone()),
+            every_seconds: plan.interval_ms.unwrap_or(0) / 1_000,
+            keep: plan.keep,
+            key_id: destination.key.id(),
+            last_complete_at: plan.complete_ms.map(clock::rfc3339),
+            trouble: trouble(&plan, clock::unix_ms()),
+        })
+    }
+
+    /// Changes the plan. A new store is tried first; a folder is one of this node.
+    pub fn set_plan(&self, change: SetBackupPlan) -> BoxFuture<'_, Result<(), BackupError>> {
+        Box::pin(async move {
+            let invalid = |text: &str| BackupError::Invalid(text.to_owned());
+            let (before, known) = self.facts().backup_plan().map(|_| self.destination()).transpose()?.unzip();
+            let key = change
+                .public_key
+                .as_deref()
+                .map(str::parse)
+                .transpose()?
+                .or(known.as_ref().map(|known| known.key));
+            let key: PublicKey = key.ok_or_else(|| invalid("the first plan needs a public_key"))?;
+            if change.keep == Some(0) {
+                return Err(invalid("at least one backup has to be kept"));
+            }
+            let mut node = before.as_ref().and_then(|before| before.node);
+            if let Some(settings) = &change.store {
+                let (store, probe) = (Store::open(settings, true)?, format!("probe-{}", key.id()));
+                store.put(&probe, Vec::new()).await?;
+                store.summaries().await?;
+                store.delete(&probe.into()).await?;
+                node = settings.is_folder().then_some(self.config.node);
+            }
+            // A new store or key has no backup yet.
+            let history = before.as_ref().filter(|_| change.store.is_none() && change.public_key.is_none());
+            let store = change.store.or(known.map(|known| known.store));
+            let store = store.ok_or_else(|| invalid("name a store for the backups, with --to"))?;
+            let plan = BackupPlan {
+                location: store.location.clone(),
+                sealed: self
+                    .config
+                    .data_key
+                    .seal(BACKUP_CONTEXT, &serde_json::to_vec(&Destination { store, key })?),
+                node,
+                interval_ms: match change.every_seconds {
+                    Some(seconds) => Some(seconds.saturating_mul(1_000)).filter(|ms| *ms > 0),
+                    None => before.as_ref().map_or(Some(DEFAULT_INTERVAL_MS), |before| before.interval_ms),
+                },
+                keep: change.keep.or(before.as_ref().map(|before| before.keep)).unwrap_or(DEFAULT_KEEP),
+                since_ms: history.map_or_else(clock::unix_ms, |before| before.since_ms),
+                complete_ms: history.and_then(|before| before.complete_ms),
+                failure: history.and_then(|before| before.failure.clone()),
+            };
+            self.config.registry.propose(Command::PutBackupPlan { plan }).await?;
+            Ok(())
+        })
+    }
+
+    /// The backups in a store, by default that of the plan. The oldest comes first.
+    pub fn list(&self, store: Option<BackupStore>) -> BoxFuture<'_, Result<Vec<BackupJson>, BackupError>> {
+        Box::pin(async move {
+            Ok(self
+                .store_or_own(store)?
+                .summaries()
+                .await?
+                .into_iter()
+                .map(|summary| summary.backup)
+                .collect())
+        })
+    }
+}

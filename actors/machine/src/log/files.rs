@@ -1,0 +1,140 @@
+//! Keeps the lines of each Machine in a file, from which a restarted node reads them.
+//!
+//! A line of the file has the number, the time, the stream and the text, with a space between them.
+
+use std::fmt::Write as _;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use skein_model::MachineId;
+
+use super::{LogLine, MachineLog};
+
+/// How often new lines are written. A crash of the node loses those since.
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// A file that would exceed this size starts again with the lines in memory.
+const MAX_FILE_BYTES: u64 = 2 << 20;
+/// Logs leave this much of the disk to the registry and to Machines.
+const DISK_RESERVE: u64 = 16 << 20;
+
+#[derive(Debug)]
+pub(crate) struct LogFiles {
+    folder: PathBuf,
+    /// The Machines that have a file. It is locked while files are written.
+    machines: Mutex<Option<Vec<MachineId>>>,
+}
+
+fn encode(lines: &[LogLine]) -> String {
+    lines.iter().fold(String::new(), |mut text, LogLine { number, at_ms, stream, line }| {
+        writeln!(text, "{number} {at_ms} {stream} {line}").expect("invariant: a string takes any text");
+        text
+    })
+}
+
+fn decode(text: &str) -> Option<LogLine> {
+    let [number, at_ms, stream, line] =
+        text.strip_suffix('\n')?.splitn(4, ' ').collect::<Vec<_>>().try_into().ok()?;
+    Some(LogLine {
+        number: number.parse().ok()?,
+        at_ms: at_ms.parse().ok()?,
+        stream: stream.into(),
+        line: line.into(),
+    })
+}
+
+impl LogFiles {
+    pub(crate) fn new(folder: PathBuf) -> Self {
+        Self { folder, machines: Mutex::default() }
+    }
+
+    /// Adds the lines of the file to a log that has none yet. Lines that a crash has damaged are left out.
+    pub(crate) async fn restore(&self, log: &MachineLog) -> io::Result<()> {
+        let bytes = match tokio::fs::read(self.folder.join(log.machine.to_string())).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            bytes => bytes?,
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        log.with(|lines| text.split_inclusive('\n').filter_map(decode).for_each(|line| lines.push(line)));
+        Ok(())
+    }
+
+    /// Writes the new lines of the logs, and removes the files of all other Machines. Blocks.
+    pub(crate) fn save(&self, logs: &[Arc<MachineLog>]) -> io::Result<()> {
+        let mut known = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
+        let machines: Vec<MachineId> = logs.iter().map(|log| log.machine).collect();
+        if known.as_ref() != Some(&machines) {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+            for entry in fs::read_dir(&self.folder)? {
+                let entry = entry?;
+                let machine = entry.file_name().to_str().and_then(|name| name.parse().ok());
+                if machine.is_none_or(|machine| !machines.contains(&machine)) {
+                    fs::remove_file(entry.path())?;
+                }
+            }
+            *known = Some(machines);
+        }
+        logs.iter().try_for_each(|log| self.save_log(log, &self.folder.join(log.machine.to_string())))
+    }
+
+    fn save_log(&self, log: &MachineLog, path: &Path) -> io::Result<()> {
+        let saved = log.saved.load(Ordering::Relaxed);
+        if log.with(|lines| lines.all.back().is_none_or(|line| line.number == saved)) {
+            return Ok(());
+        }
+        let disk = nix::sys::statvfs::statvfs(&self.folder)?;
+        if disk.blocks_available().saturating_mul(disk.fragment_size()) < DISK_RESERVE {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        // After a failure, and after a start, the end of the file is unknown.
+        log.saved.store(0, Ordering::Relaxed);
+        let mut lines = log.lines_after(saved);
+        let (text, mut file) = (encode(&lines), File::options().create(true).append(true).open(path)?);
+        if saved > 0 && file.metadata()?.len() + text.len() as u64 <= MAX_FILE_BYTES {
+            file.write_all(text.as_bytes())?;
+        } else {
+            lines = log.lines_after(0);
+            fs::write(path.with_extension("new"), encode(&lines))?;
+            fs::rename(path.with_extension("new"), path)?;
+        }
+        log.saved.store(lines.last().map_or(0, |line| line.number), Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::KEPT_LINES;
+    use crate::protocol::Output;
+
+    fn log() -> Arc<MachineLog> {
+        Arc::new(MachineLog::new("shop".parse().unwrap(), MachineId::from_bits(1), "iad".parse().unwrap()))
+    }
+
+    #[tokio::test]
+    async fn restarted_node_has_the_newest_lines_and_the_file_stays_within_its_limit() {
+        let folder = tempfile::tempdir().unwrap();
+        let (files, before) = (LogFiles::new(folder.path().to_owned()), log());
+        let path = folder.path().join(before.machine.to_string());
+        for round in 0..20 {
+            let text = format!("{round} é\r {}\n\n", "x".repeat(900)).repeat(200);
+            before.writer().write(Output::Stderr, text.as_bytes());
+            files.save(std::slice::from_ref(&before)).unwrap();
+            assert!(fs::metadata(&path).unwrap().len() <= MAX_FILE_BYTES);
+        }
+        File::options().append(true).open(&path).unwrap().write_all(b"9 9 stdout cut o").unwrap();
+
+        let after = log();
+        files.restore(&after).await.unwrap();
+
+        assert_eq!(after.lines_after(0).len(), KEPT_LINES);
+        assert!(after.lines_after(0) == before.lines_after(0));
+        files.save(&[]).unwrap();
+        assert!(!path.exists(), "the Machine is gone");
+    }
+}

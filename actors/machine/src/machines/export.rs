@@ -1,0 +1,63 @@
+//! Machines in backups: everything that makes a Machine, without its process and its place on a node.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use skein_model::machine::MachineState;
+use skein_model::{AppId, MachineId, codec};
+
+use super::handle::Machines;
+use super::volumes;
+use crate::error::MachineError;
+use crate::state::stored::StoredMachine;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedMachine {
+    pub id: MachineId,
+    pub app: AppId,
+    /// The row of the store, with its version.
+    row: bytes::Bytes,
+}
+
+fn unreadable(error: impl std::fmt::Display) -> MachineError {
+    MachineError::Unavailable(format!("the stored form of a Machine can't be used: {error}"))
+}
+
+impl Machines {
+    /// All Machines that are not destroyed.
+    ///
+    /// # Errors
+    /// [`MachineError::Unavailable`].
+    pub fn export(&self) -> Result<Vec<ExportedMachine>, MachineError> {
+        let entries = self.shared.table.entries();
+        let views = entries.values().map(|entry| Arc::clone(&entry.view.borrow()));
+        let existing = views
+            .filter(|view| !view.stored.state.is_final() && view.stored.state != MachineState::Destroying);
+        existing
+            .map(|view| {
+                let row = StoredMachine { adopt: None, ..view.stored.clone() }.row().map_err(unreadable)?;
+                Ok(ExportedMachine {
+                    id: view.stored.id,
+                    app: view.stored.app,
+                    row: codec::encode(&row).into(),
+                })
+            })
+            .collect()
+    }
+
+    /// Adds a Machine of another node, unless this node has it. It keeps its id, gets a new private address, and starts
+    /// if it ran before. Its volumes must be here.
+    ///
+    /// # Errors
+    /// [`MachineError`].
+    pub async fn import(&self, exported: &ExportedMachine) -> Result<(), MachineError> {
+        if self.shared.table.entry(exported.id).is_some() {
+            return Ok(());
+        }
+        let stored =
+            StoredMachine::from_row(codec::decode(&exported.row).map_err(unreadable)?).map_err(unreadable)?;
+        let _volume_locks = volumes::reserve(&self.shared, stored.app, &stored.config, None).await?;
+        let number = self.shared.next_number().await?;
+        self.store_and_add(StoredMachine { number, state: MachineState::Stopped, ..stored }).await
+    }
+}

@@ -1,0 +1,214 @@
+//! Serves the API with TLS, to clients that anyone on the internet can be.
+//!
+//! The certificate is from the authority for nodes, which clients pin, and names the node's addresses. A client that asks
+//! for `api_tls_name` gets the cluster's public certificate for that name.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use axum::Router;
+use axum::extract::ConnectInfo;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use skein_cluster::certificates::ClusterCertificates;
+use skein_cluster::clock;
+use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_cluster::identity::{Authority, DataKey, is_due_for_renewal};
+use skein_model::HostName;
+use skein_model::facts::Entrance;
+use skein_storage::registry::RaftRegistry;
+use skein_supervise::TaskGroup;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
+
+use crate::handle::NodeHandle;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection may wait for the head of a request. It is longer than clients keep idle connections.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
+/// The connections of one IPv4 address, or of one IPv6 network of 64 bits.
+const MAX_PER_CLIENT: usize = 256;
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+struct Certificates {
+    registry: RaftRegistry,
+    data_key: DataKey,
+    public_name: Option<HostName>,
+    public: ClusterCertificates,
+    /// The addresses and names in the node's own certificate.
+    names: Vec<String>,
+    own: Mutex<Option<Arc<CertifiedKey>>>,
+}
+
+impl std::fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Certificates").field(&self.names).finish()
+    }
+}
+
+impl Certificates {
+    fn choose(&self, asked: Option<&str>) -> anyhow::Result<Arc<CertifiedKey>> {
+        let facts = self.registry.state();
+        if let Some(name) = self.public_name.as_ref().map(HostName::as_str).filter(|name| asked == Some(name))
+            && let Some(hostname) = facts.hostname_for(name)
+            && let Some(public) = self.public.of(&facts, hostname.app, name, false)?
+        {
+            return Ok(public);
+        }
+        let settings = facts.settings().context("the node has no registry yet")?;
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_current = |own: &&Arc<CertifiedKey>| {
+            *own.cert[1] == *settings.authority
+                && !is_due_for_renewal(&own.cert[0], clock::unix_ms())
+                && has_begun(&own.cert[0])
+        };
+        if let Some(current) = own.as_ref().filter(is_current) {
+            return Ok(Arc::clone(current));
+        }
+        let authority = Authority::open(&settings.authority, &settings.authority_key, &self.data_key)?;
+        Ok(Arc::clone(own.insert(Arc::new(authority.certify_api(self.names.clone())?))))
+    }
+}
+
+/// A certificate that was made while the clock was ahead ends more than its year from now.
+fn has_begun(certificate: &[u8]) -> bool {
+    skein_cluster::identity::expires_at_ms(certificate)
+        .is_some_and(|end_ms| end_ms < clock::unix_ms() + 366 * 86_400_000)
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let chosen = self.choose(hello.server_name());
+        chosen
+            .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "the API has no certificate"))
+            .ok()
+    }
+}
+
+/// Counts the connections of each client. A connection holds its client's `Arc`.
+#[derive(Default)]
+struct Clients(BTreeMap<IpAddr, Weak<()>>);
+
+impl Clients {
+    fn admit(&mut self, ip: IpAddr) -> Option<Arc<()>> {
+        let client = match ip.to_canonical() {
+            IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) >> 64 << 64).into(),
+            ip @ IpAddr::V4(_) => ip,
+        };
+        if self.0.len().is_multiple_of(MAX_PER_CLIENT) {
+            self.0.retain(|_, connections| connections.strong_count() > 0);
+        }
+        let place = self.0.get(&client).and_then(Weak::upgrade).unwrap_or_default();
+        self.0.insert(client, Arc::downgrade(&place));
+        (Arc::strong_count(&place) <= MAX_PER_CLIENT).then_some(place)
+    }
+}
+
+/// Serves until the node shuts down.
+pub(crate) fn serve(
+    listener: std::net::TcpListener,
+    router: Router,
+    node: &NodeHandle,
+    entrance: &Entrance,
+    tasks: &TaskGroup,
+) -> anyhow::Result<()> {
+    let (data_key, public_name) = (node.identity.data_key().clone(), node.config.api_tls_name.clone());
+    let addresses = entrance
+        .addresses
+        .iter()
+        .copied()
+        .chain(entrance.api.map(|api| api.ip()))
+        .chain(node.config.advertise);
+    let names =
+        addresses.map(|ip| ip.to_string()).chain(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    let certificates = Certificates {
+        registry: node.registry.clone(),
+        public: ClusterCertificates::new(data_key.clone()),
+        names: names.chain(public_name.as_ref().map(HostName::to_string)).collect(),
+        own: Mutex::default(),
+        data_key,
+        public_name,
+    };
+    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(certificates));
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let (acceptor, listener) = (TlsAcceptor::from(Arc::new(config)), TcpListener::from_std(listener)?);
+    let (group, shutdown) = (tasks.clone(), tasks.shutdown_token().clone());
+    tasks.spawn(async move {
+        let mut clients = Clients::default();
+        while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
+            match accepted {
+                // Anyone can open these connections, so they leave the reserve of descriptors to the local API.
+                Ok((stream, _)) if !DescriptorUse::Client.may_keep(&stream) => {
+                    DescriptorShortage::log("a connection to the API was closed");
+                }
+                Ok((stream, from)) => {
+                    let Some(place) = clients.admit(from.ip()) else { continue };
+                    let serving =
+                        serve_connection(acceptor.clone(), stream, from, router.clone(), shutdown.clone());
+                    group.spawn(async move {
+                        if let Err(error) = serving.await {
+                            tracing::debug!(%from, %error, "a connection to the API has failed");
+                        }
+                        drop(place);
+                    });
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "a connection to the API was not accepted");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    });
+    Ok(())
+}
+
+async fn serve_connection(
+    acceptor: TlsAcceptor,
+    stream: TcpStream,
+    from: SocketAddr,
+    router: Router,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    stream.set_nodelay(true)?;
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+    let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+        request.extensions_mut().insert(ConnectInfo(from));
+        router.clone().oneshot(request)
+    });
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    let mut connection =
+        std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    if let Some(result) = shutdown.run_until_cancelled(connection.as_mut()).await {
+        return Ok(result?);
+    }
+    connection.as_mut().graceful_shutdown();
+    Ok(connection.await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_client_cannot_take_the_connections_of_others() {
+        let mut clients = Clients::default();
+        let mut admit = |ip: &str| clients.admit(ip.parse().unwrap());
+        let mut open: Vec<_> =
+            (0..MAX_PER_CLIENT).map(|host| admit(&format!("2001:db8::{host:x}")).unwrap()).collect();
+        assert!(admit("2001:db8::ffff").is_none() && admit("2001:db8:1::1").is_some());
+        open.pop();
+        assert!(admit("2001:db8::ffff").is_some());
+    }
+}

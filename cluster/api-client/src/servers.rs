@@ -1,0 +1,59 @@
+//! The calls for the operation of servers: checks, keys and backups.
+
+use std::net::SocketAddr;
+
+use http::Method;
+use skein_api_types::backups::{
+    BACKUP_TIMEOUT, BackupJson, BackupPlanJson, BackupStore, RestoreBackup, RestoredJson, SetBackupPlan,
+};
+use skein_api_types::servers::{LinkCheckJson, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
+use skein_model::NodeName;
+
+use crate::call::Call;
+use crate::client::{Client, EMPTY};
+use crate::path;
+
+impl Client {
+    /// Has a node test its ways to all others.
+    pub fn check_node(&self, node: &NodeName) -> Call<Vec<LinkCheckJson>> {
+        self.send(Method::POST, &path!("/skein/v1/nodes/{}/check", node), EMPTY).json()
+    }
+
+    /// Has a node send probes to a UDP port.
+    pub fn probe(&self, from: &NodeName, address: SocketAddr) -> Call<ProbeJson> {
+        self.post(&path!("/skein/v1/nodes/{}/probe", from), &ProbePort { address })
+    }
+
+    pub fn server_settings(&self) -> Call<ServerSettingsJson> {
+        self.send(Method::POST, "/skein/v1/server_settings", EMPTY).json()
+    }
+
+    pub fn rotate_keys(&self) -> Call<RotatedJson> {
+        self.send(Method::POST, "/skein/v1/keys/rotate", EMPTY).json()
+    }
+
+    /// The status is 404 if the cluster makes no backups.
+    pub fn backup_plan(&self) -> Call<BackupPlanJson> {
+        self.get("/skein/v1/backups/plan")
+    }
+
+    pub fn set_backup_plan(&self, change: &SetBackupPlan) -> Call<BackupPlanJson> {
+        self.put("/skein/v1/backups/plan", change)
+    }
+
+    /// The backups in a store, by default in the cluster's own.
+    pub fn backups(&self, store: Option<&BackupStore>) -> Call<Vec<BackupJson>> {
+        store.map_or_else(
+            || self.get("/skein/v1/backups"),
+            |store| self.post("/skein/v1/backups/search", store),
+        )
+    }
+
+    pub fn create_backup(&self) -> Call<BackupJson> {
+        self.with_extra_time(BACKUP_TIMEOUT).send(Method::POST, "/skein/v1/backups", EMPTY).json()
+    }
+
+    pub fn restore_backup(&self, request: &RestoreBackup) -> Call<RestoredJson> {
+        self.with_extra_time(BACKUP_TIMEOUT).post("/skein/v1/backups/restore", request)
+    }
+}

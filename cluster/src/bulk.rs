@@ -1,0 +1,116 @@
+//! Fetches a large file from another node, in parts, at a rate that leaves no queue on the link.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skein_model::NodeNumber;
+use skein_model::wire::Query;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+use crate::backhaul::{AskError, Backhaul};
+use crate::clock;
+
+pub const PART_BYTES: u64 = 64 << 10;
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How many parts are asked for at once. Like LEDBAT (RFC 6817), it grows while answers are about as quick as the
+/// quickest one, and shrinks when they wait in a queue.
+#[derive(Debug)]
+struct Window {
+    parts: usize,
+    quickest: Duration,
+}
+
+impl Window {
+    const MAX_PARTS: usize = 128;
+    const TOLERATED_DELAY: Duration = Duration::from_millis(15);
+
+    fn new() -> Self {
+        Self { parts: 1, quickest: Duration::MAX }
+    }
+
+    fn on_answer(&mut self, took: Duration) {
+        self.quickest = self.quickest.min(took);
+        let has_waited = took - self.quickest > Self::TOLERATED_DELAY;
+        self.parts = if has_waited { self.parts - 1 } else { self.parts + 1 }.clamp(1, Self::MAX_PARTS);
+    }
+}
+
+/// A part, and how long it took.
+type Answer = Result<(Bytes, Duration), AskError>;
+
+/// The parts of a file, in order.
+pub struct Parts {
+    backhaul: Backhaul,
+    node: NodeNumber,
+    /// The bytes that were not asked for yet.
+    rest: Range<u64>,
+    query: Box<dyn Fn(u64, u32) -> Query + Send + Sync>,
+    window: Window,
+    asked: VecDeque<AbortOnDropHandle<Answer>>,
+    tasks: TaskTracker,
+}
+
+impl std::fmt::Debug for Parts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parts").field("node", &self.node).field("rest", &self.rest).finish_non_exhaustive()
+    }
+}
+
+impl Parts {
+    /// `query` asks for the part with an offset and a length.
+    pub fn new(
+        backhaul: Backhaul,
+        node: NodeNumber,
+        bytes: Range<u64>,
+        query: impl Fn(u64, u32) -> Query + Send + Sync + 'static,
+    ) -> Self {
+        let (window, asked, tasks) = (Window::new(), VecDeque::new(), TaskTracker::new());
+        Self { backhaul, node, rest: bytes, query: Box::new(query), window, asked, tasks }
+    }
+
+    /// The next part; `None` after the last one.
+    pub async fn next(&mut self) -> Option<Result<Bytes, AskError>> {
+        while !self.rest.is_empty() && self.asked.len() < self.window.parts {
+            let (backhaul, node, length) =
+                (self.backhaul.clone(), self.node, PART_BYTES.min(self.rest.end - self.rest.start));
+            let query = (self.query)(self.rest.start, length as u32);
+            self.asked.push_back(AbortOnDropHandle::new(self.tasks.spawn(async move {
+                let began = clock::now();
+                let answer = backhaul.ask(node, query, PART_TIMEOUT).await;
+                answer.map(|bytes| (bytes, clock::now() - began))
+            })));
+            self.rest.start += length;
+        }
+        // A task ends early only when the node does.
+        let answer = self.asked.pop_front()?.await.unwrap_or(Err(AskError::Timeout(self.node)));
+        Some(answer.map(|(bytes, took)| {
+            self.window.on_answer(took);
+            bytes
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The window on a link with this round trip that carries one part in `per_part`.
+    fn settled(round_trip: Duration, per_part: Duration) -> usize {
+        let mut window = Window::new();
+        for _ in 0..1_000 {
+            window.on_answer((round_trip + per_part).max(per_part * window.parts as u32));
+        }
+        window.parts
+    }
+
+    #[test]
+    fn window_fills_a_long_link_and_leaves_no_queue_on_a_slow_one() {
+        let ms = Duration::from_millis;
+        assert_eq!(settled(ms(150), ms(1)), Window::MAX_PARTS);
+        assert!((15..=18).contains(&settled(ms(150), ms(10))));
+        assert!(settled(ms(1), ms(50)) <= 2);
+    }
+}

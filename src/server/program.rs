@@ -1,0 +1,58 @@
+//! The program that is copied to servers.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use data_encoding::HEXLOWER;
+use skein_cluster::identity::sha256;
+
+#[derive(Debug, Args)]
+pub(crate) struct ProgramArg {
+    /// The program for the server, as `just package` makes it [default: this one]
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+}
+
+pub(super) struct Program {
+    pub(super) path: PathBuf,
+    pub(super) bytes: Vec<u8>,
+    /// In hexadecimal.
+    pub(super) sha256: String,
+    /// As `uname -m` prints it.
+    architecture: &'static str,
+}
+
+/// The next step for a program that does not run on a server.
+pub(super) const REMEDY: &str =
+    "name a static program for that server with --program FILE; `just package` makes one";
+
+impl ProgramArg {
+    pub(super) fn read(&self) -> anyhow::Result<Program> {
+        let path =
+            self.program.clone().map_or_else(std::env::current_exe, Ok).context("find this program")?;
+        let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+        let architecture = architecture(&bytes, &path)?;
+        Ok(Program { sha256: HEXLOWER.encode(&sha256(&bytes)), path, bytes, architecture })
+    }
+}
+
+/// Reads `e_machine` from the header of an ELF file.
+fn architecture(program: &[u8], path: &Path) -> anyhow::Result<&'static str> {
+    let machine = program.strip_prefix(b"\x7fELF").and_then(|_| program.get(18..20));
+    match machine.with_context(|| {
+        format!("{} is no program for Linux; unpack it if it is an archive", path.display())
+    })? {
+        [0x3e, 0] => Ok("x86_64"),
+        [0xb7, 0] => Ok("aarch64"),
+        _ => anyhow::bail!("{} is neither for x86-64 nor for arm64; {REMEDY}", path.display()),
+    }
+}
+
+impl Program {
+    pub(super) fn check_runs_on(&self, server: &str, architecture: &str) -> anyhow::Result<()> {
+        let (path, own) = (self.path.display(), self.architecture);
+        ensure!(own == architecture, "{path} is for {own}, and {server} is {architecture}; {REMEDY}");
+        Ok(())
+    }
+}

@@ -1,0 +1,134 @@
+//! `skein server upgrade`.
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use skein_api_client::Client;
+use skein_api_types::NodeJson;
+use skein_api_types::servers::ServerSettingsJson;
+use skein_model::NodeName;
+
+use super::program::{Program, ProgramArg};
+use super::protocol::{Member, PROGRAM, Request};
+use super::setup::{checks, until_listed};
+use super::ssh::Server;
+use crate::ctx::Ctx;
+use crate::out;
+
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeArgs {
+    /// The servers, as ssh names them [default: all, as `server init` and `server add` were given them, or else as root]
+    #[arg(value_name = "SERVER")]
+    destinations: Vec<String>,
+    #[command(flatten)]
+    program: ProgramArg,
+    /// Prints what the command would do, and changes nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
+    let (client, program) = (ctx.client()?, args.program.read()?);
+    let (shared, mut nodes) = (Client::new(ctx.target()?)?.server_settings().await?, client.nodes().await?);
+    ensure!(
+        !shared.nodes.iter().all(|(_, address)| address.ip().is_loopback()),
+        "this cluster runs on one computer only; name one on servers with --context"
+    );
+    check_health(&nodes)?;
+    // With the leader last, the registry needs one election.
+    nodes.sort_by_key(|node| node.registry == "leader");
+    let known = ctx.chosen_context()?.map(|(_, context)| context.servers).unwrap_or_default();
+    let destination_of = |node: &NodeJson| {
+        let address =
+            shared.nodes.iter().find(|(name, _)| *name == node.name).map(|(_, address)| address.ip());
+        known.get(&node.name).cloned().or(node
+            .api_tls
+            .map(|api| api.ip())
+            .or(address)
+            .map(|ip| format!("root@{ip}")))
+    };
+    let destinations = if args.destinations.is_empty() {
+        nodes.iter().filter_map(destination_of).collect()
+    } else {
+        args.destinations
+    };
+    let mut servers = Vec::new();
+    for destination in &destinations {
+        let server = Server::survey(destination).await?;
+        program.check_runs_on(destination, &server.architecture)?;
+        ensure!(
+            server.installed.is_some(),
+            "{destination} has no {PROGRAM}; upgrade it in the way it was installed"
+        );
+        servers.push(server);
+    }
+    let mut upgraded = Vec::new();
+    for (index, server) in servers.iter().enumerate() {
+        if args.dry_run {
+            let (path, destination) = (program.path.display(), &server.destination);
+            out::data(&format!(
+                "{}. copy {path} to {destination}; unless its node runs that, drain and restart it, and wait until it is ready",
+                index + 1
+            ))?;
+            continue;
+        }
+        let stopped = || {
+            format!(
+                "the upgrade has stopped at {}; {} further servers are unchanged",
+                server.destination,
+                servers.len() - index - 1
+            )
+        };
+        upgraded.extend(upgrade(&client, server, &program, &shared).await.with_context(stopped)?);
+    }
+    if ctx.json && !args.dry_run { out::json(&serde_json::json!({ "upgraded": upgraded })) } else { Ok(()) }
+}
+
+/// A node that restarts beside one that is away can cost the registry its majority.
+fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
+    for NodeJson { name, alive, trouble, .. } in nodes {
+        ensure!(alive, "{name} is dead; start it, or run `skein node remove {name}`");
+        ensure!(
+            trouble.is_none(),
+            "{name} has trouble: {}; mend that first",
+            trouble.as_deref().unwrap_or_default()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the server's node, unless it ran the program already.
+async fn upgrade(
+    client: &Client,
+    server: &Server,
+    program: &Program,
+    shared: &ServerSettingsJson,
+) -> anyhow::Result<Option<NodeName>> {
+    out::announce_target();
+    let mut helper = server.helper(Some(program)).await?;
+    let member: Member =
+        helper.ask::<Option<_>>(&Request::Inspect).await?.context("the server has no node")?;
+    checks::membership(&server.destination, &member, shared)?;
+    let name = member.name;
+    if member.runs_helper_program {
+        out::note(&format!("{name} runs this program already"));
+        return helper.close().await.map(|_| None);
+    }
+    check_health(&client.nodes().await?)?;
+    out::note(&format!("draining and restarting {name}"));
+    let restarting = async {
+        client.drain(&name).await.with_context(|| format!("drain {name}"))?;
+        helper.ask::<()>(&Request::Upgrade).await
+    };
+    if let Err(error) = restarting.await {
+        return Err(match client.undrain(&name).await {
+            Ok(()) => error,
+            Err(_) => {
+                error.context(format!("{name} may still be drained; `skein node undrain {name}` ends that"))
+            }
+        });
+    }
+    helper.close().await?;
+    until_listed(client, &name).await?;
+    out::note(&format!("{name} is ready with the new program"));
+    Ok(Some(name))
+}

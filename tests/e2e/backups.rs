@@ -1,0 +1,208 @@
+//! Backups in a folder, their restore into another cluster, and volumes that move between nodes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::json_string;
+use crate::support::{Cluster, TIMEOUT, eventually};
+
+fn up(regions: &str) -> Cluster {
+    Cluster::up(&["--regions", regions, "--no-demo"])
+}
+
+/// Creates the app `shop` with a secret, and a Machine in London whose volume has the file `orders`.
+fn open_shop(cluster: &Cluster) -> (String, Value) {
+    cluster.skein(&["apps", "create", "shop"]).expect_success();
+    cluster.skein(&["secrets", "set", "GREETING=welcome", "-a", "shop"]).expect_success();
+    let volume = json_string(
+        &cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "-r", "lhr", "--json"])["id"],
+    );
+    let exec = ["sh", "-c", "echo $GREETING; exec sleep 1000"];
+    let config = json!({"init": {"exec": exec}, "mounts": [{"volume": volume, "path": "/data"}], "stop_config": {"signal": "SIGKILL"}});
+    let machine = cluster
+        .api("POST", "/v1/apps/shop/machines")
+        .body(json!({"config": config}).to_string())
+        .expect_success()
+        .json();
+    eventually("the Machine runs", TIMEOUT, || expect_greeting(cluster));
+    let node = json_string(&machine["node"]);
+    fs::write(orders(cluster, &node, &volume), "42 orders").unwrap();
+    (volume, machine)
+}
+
+fn orders(cluster: &Cluster, node: &str, volume: &str) -> PathBuf {
+    cluster.data_dir(node).join("volumes").join(volume).join("orders")
+}
+
+fn expect_greeting(cluster: &Cluster) -> Result<(), String> {
+    let logs = cluster.skein(&["logs", "-a", "shop", "--no-tail"]).expect_success();
+    if logs.contains("welcome") { Ok(()) } else { Err(logs) }
+}
+
+fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+/// Sets backups up, and returns the file with their key.
+fn set_up(cluster: &Cluster, store: &str, options: &[&str]) -> String {
+    let result = cluster.skein(&[&["backup", "setup", "--to", store, "--node", "iad-1"], options].concat());
+    let key = result
+        .stderr
+        .split_whitespace()
+        .find(|word| word.contains(".key"))
+        .map(|word| word.trim_end_matches('.').to_owned());
+    result.expect_success();
+    key.unwrap()
+}
+
+#[test]
+fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster() {
+    let (old, new) = (up("iad,lhr"), up("iad"));
+    let (volume, machine) = open_shop(&old);
+    let token = old.skein(&["tokens", "create", "--app", "shop"]).expect_success();
+    let folder = old.environment.path().join("store");
+    let store = folder.to_str().unwrap();
+    let key = set_up(&old, store, &[]);
+    old.skein(&["backup", "create"]).expect_success();
+    // The second backup has the volume of the first.
+    old.kill("lhr-1");
+    let gaps = eventually("the backup has gaps", TIMEOUT, || {
+        Some(old.skein(&["backup", "create"])).filter(|result| !result.status.success()).ok_or(())
+    });
+    assert!(gaps.stderr.contains(&format!("volume {volume}: as in backup")), "{gaps:?}");
+    assert!(old.skein(&["status"]).stderr.contains("the last attempt has failed"));
+    for file in files_below(&folder) {
+        let text = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
+        assert!(
+            !["orders", "GREETING", "shop"].iter().any(|word| text.contains(word)),
+            "{file:?} is not encrypted"
+        );
+    }
+    let restore = |cluster: &Cluster, key: &str| {
+        cluster.skein(&["backup", "restore", "--from", store, "--key", key, "--any-region"])
+    };
+
+    let other_key = set_up(&new, new.environment.path().join("store").to_str().unwrap(), &[]);
+    assert!(restore(&new, &other_key).refused().contains("needs the key"));
+    let part =
+        files_below(&folder).into_iter().find(|file| file.to_string_lossy().contains(&volume)).unwrap();
+    let whole = fs::read(&part).unwrap();
+    let altered = [&whole[..50], &[!whole[50]], &whole[51..]].concat();
+    for damaged in [&whole[..whole.len() - 1], &altered] {
+        fs::write(&part, damaged).unwrap();
+        assert!(restore(&new, &key).refused().contains("cut off or altered"));
+        assert_eq!(new.skein_json(&["apps", "list", "--json"]), json!([]));
+    }
+    fs::write(&part, whole).unwrap();
+
+    restore(&new, &key).expect_success();
+
+    assert_eq!(fs::read_to_string(orders(&new, "iad-1", &volume)).unwrap(), "42 orders");
+    assert_eq!(new.machines("shop")[0]["id"], machine["id"]);
+    eventually("the Machine has its secret", TIMEOUT, || expect_greeting(&new));
+    let mut as_job = new.environment.command();
+    as_job
+        .env("SKEIN_API_URL", json_string(&new.up_output["api"]["url"]))
+        .env("SKEIN_API_TOKEN", token.trim());
+    assert!(
+        as_job.args(["volumes", "list", "-a", "shop"]).output().unwrap().status.success(),
+        "tokens are restored"
+    );
+    assert!(restore(&new, &key).refused().contains("restore into a new cluster"));
+}
+
+#[test]
+fn schedule_keeps_the_newest_backups_and_goes_on_after_the_store_was_down() {
+    let cluster = up("iad");
+    let folder = cluster.environment.path().join("store");
+    set_up(&cluster, folder.to_str().unwrap(), &["--every", "1s", "--keep", "2"]);
+    let ids = || {
+        cluster
+            .skein_json(&["backup", "list", "--json"])
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|backup| json_string(&backup["id"]))
+            .collect::<Vec<_>>()
+    };
+    let first = eventually("there is a backup", TIMEOUT, || ids().first().cloned().ok_or(()));
+    eventually("it is replaced by two newer ones", TIMEOUT, || {
+        Some(ids()).filter(|ids| ids.len() == 2 && !ids.contains(&first)).ok_or(())
+    });
+    let is_failing = |expected: f64| {
+        let failing = || {
+            Some(cluster.metric_sum("iad-1", "skein_backup_failing"))
+                .filter(|value| *value == expected)
+                .ok_or(())
+        };
+        eventually("the metric follows the store", TIMEOUT, failing);
+    };
+
+    eventually("a file takes the place of the store", TIMEOUT, || {
+        fs::remove_dir_all(&folder).and_then(|()| fs::write(&folder, ""))
+    });
+    is_failing(1.0);
+    assert!(cluster.skein(&["status"]).stderr.contains("can't be used"));
+    fs::remove_file(&folder).unwrap();
+    is_failing(0.0);
+}
+
+#[test]
+fn snapshot_is_restored_on_another_node_and_a_removed_node_hands_its_volumes_over() {
+    let cluster = up("iad,lhr");
+    let (volume, machine) = open_shop(&cluster);
+    let snapshot = json_string(
+        &cluster.skein_json(&["volumes", "snapshots", "create", &volume, "-a", "shop", "--json"])["id"],
+    );
+
+    let copy = cluster.skein_json(&[
+        "volumes",
+        "create",
+        "copy",
+        "-a",
+        "shop",
+        "-r",
+        "iad",
+        "--snapshot-id",
+        &snapshot,
+        "--json",
+    ]);
+
+    assert_eq!(
+        fs::read_to_string(orders(&cluster, "iad-1", &json_string(&copy["id"]))).unwrap(),
+        "42 orders"
+    );
+    cluster.skein(&["apps", "create", "other"]).expect_success();
+    let token = cluster.skein(&["tokens", "create", "--app", "other"]).expect_success();
+    let mut stranger = cluster.environment.command();
+    stranger
+        .env("SKEIN_API_URL", json_string(&cluster.up_output["api"]["url"]))
+        .env("SKEIN_API_TOKEN", token.trim());
+    let refused = stranger
+        .args(["volumes", "create", "copy", "-a", "other", "-r", "iad", "--snapshot-id", &snapshot])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("snapshot not found"), "{refused:?}");
+
+    cluster.skein(&["node", "drain", "lhr-1"]).expect_success();
+    assert!(cluster.skein(&["node", "remove", "lhr-1"]).refused().contains("--move-volumes"));
+    assert!(
+        cluster
+            .skein(&["node", "remove", "lhr-1", "--move-volumes", "--yes"])
+            .refused()
+            .contains("--to NODE")
+    );
+    cluster.skein(&["node", "remove", "lhr-1", "--move-volumes", "--to", "iad-1", "--yes"]).expect_success();
+
+    let moved = cluster.machines("shop").remove(0);
+    assert!(
+        moved["id"] != machine["id"] && moved["node"] == "iad-1" && moved["state"] == "started",
+        "{moved}"
+    );
+    let file = orders(&cluster, "iad-1", &json_string(&moved["config"]["mounts"][0]["volume"]));
+    assert_eq!(fs::read_to_string(file).unwrap(), "42 orders");
+    assert_eq!(fs::read_dir(cluster.data_dir("iad-1").join("archives")).unwrap().count(), 0);
+}
