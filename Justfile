@@ -2,7 +2,7 @@
 
 set positional-arguments := true
 
-servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation::"
+servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: first_year:: network:: package:: refusals::"
 
 [private]
 default:
@@ -26,7 +26,8 @@ test *args:
 test-all *tasks:
     cargo test --workspace --locked --no-run --lib --bins --test '*'
     .ci/count-tests .ci/with-idle-work 'just {{ tasks }} simulations' \
-        sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak'
+        sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak && \
+            cargo test --workspace --test servers first_year::'
 
 [private]
 simulations:
@@ -36,9 +37,9 @@ simulations:
 idle-checks: (sim-planted "hard-limit" "full-machines")
     RUSTDOC="$PWD/.ci/document" cargo test --workspace --doc
 
-# Only the tests that start nodes as on servers, each with its own folder or network.
+# The tests that start nodes as on servers, each with its own folder or network. `test-all` has only a part of those with SSH.
 test-servers:
-    .ci/count-tests cargo test --workspace --locked --test e2e --test acceptance -- {{ servers }}
+    .ci/count-tests cargo test --workspace --locked --no-fail-fast --test e2e --test acceptance --test servers -- {{ servers }}
 
 # Only the programs of other people (tests/acceptance).
 acceptance *args:
@@ -118,6 +119,26 @@ release:
     fi
     RUSTFLAGS="-Cprofile-use=$pgo/skein.profdata" build
     ln -f "$pgo/$host/dist/skein" target/skein
+
+# A static program, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
+package profile="dist":
+    #!/usr/bin/env bash
+    set -euo pipefail
+    out=target/packages host=$(uname -m) runnable=
+    for cpu in "$host" $(printf 'x86_64\naarch64\n' | grep -vx "$host"); do
+        target=$cpu-unknown-linux-gnu
+        if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
+            echo "no package for $cpu: it needs \`rustup target add $target\` and $cpu-linux-gnu-gcc" >&2
+            continue
+        fi
+        [ "$cpu" = "$host" ] || export "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_GNU_LINKER=$cpu-linux-gnu-gcc"
+        RUSTFLAGS="-Ctarget-feature=+crt-static" cargo build --profile "$1" --locked --bin skein --target "$target" \
+            --target-dir target/static
+        install -D "target/static/$target/${1/#dev/debug}/skein" "$out/skein-linux-$cpu"
+        runnable=${runnable:-$out/skein-linux-$cpu}
+        packaging/pack "$out/skein-linux-$cpu" "$out" "$runnable"
+    done
+    ls "$out"
 
 # Measures the program that `cargo install` makes beside its peers; `just bench --help` lists the rows.
 bench *args:
