@@ -1,0 +1,13 @@
+//! Servers as they are rented: empty, with `sshd`, each with its own files and network. They need root.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
+
+#[macro_use]
+#[path = "../support/mod.rs"]
+mod support;
+
+mod first_year;
+mod network;
+mod package;
+mod refusals;
+mod world;
