@@ -220,5 +220,14 @@ groups:
         annotations:
           summary: The certificate of node {{ $labels.host }} expires within 60 days, or has expired.
           description: >-
-            After that, other nodes refuse its connections. The log of the node says whether it has to join again, or
-            whether the cluster's authority expires.
+            After that, other nodes refuse its connections. The log of the node says why it does not renew its
+            certificate, or that the cluster's authority expires: `skein keys rotate` replaces that.
+
+      - alert: SkeinBackupFailing
+        expr: max(skein_backup_failing) == 1
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: The last backup has failed, has gaps or is overdue.
+          description: '`skein backup list` names the cause, and `skein backup create` tries again.'

@@ -195,6 +195,21 @@ tests:
               summary: The certificate of old.example.org has expired.
               description: "Its renewal fails: `skein certs check old.example.org -a shop` shows why."
 
+  - name: a backup that fails once, and one that keeps failing
+    interval: 1m
+    input_series:
+      - series: up{job="skein", host="iad-1", region="iad"}
+        values: 1x300
+      - series: skein_backup_failing{host="iad-1", region="iad"}
+        values: 1x60 0x60 1x180
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 3h
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5h
+        exp_samples: [{labels: '{alertname="SkeinBackupFailing"}', value: 1}]
+
   - name: no metrics at all
     interval: 30s
     input_series: []
