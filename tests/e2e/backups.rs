@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::json_string;
+use crate::support::cluster::{User, json_string};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 fn up(regions: &str) -> Cluster {
-    Cluster::up(&["--regions", regions, "--no-demo"])
+    Cluster::up_as_user(User::Root, &["--regions", regions, "--no-demo"])
 }
 
 /// Creates the app `shop` with a secret, and a Machine in London whose volume has the file `orders`.
@@ -60,6 +60,7 @@ fn set_up(cluster: &Cluster, store: &str, options: &[&str]) -> String {
 
 #[test]
 fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster() {
+    require!(root);
     let (old, new) = (up("iad,lhr"), up("iad"));
     let (volume, machine) = open_shop(&old);
     let token = old.skein(&["tokens", "create", "--app", "shop"]).expect_success();
@@ -116,7 +117,7 @@ fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster()
 
 #[test]
 fn schedule_keeps_the_newest_backups_and_goes_on_after_the_store_was_down() {
-    let cluster = up("iad");
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let folder = cluster.environment.path().join("store");
     set_up(&cluster, folder.to_str().unwrap(), &["--every", "1s", "--keep", "2"]);
     let ids = || {
@@ -152,6 +153,7 @@ fn schedule_keeps_the_newest_backups_and_goes_on_after_the_store_was_down() {
 
 #[test]
 fn snapshot_is_restored_on_another_node_and_a_removed_node_hands_its_volumes_over() {
+    require!(root);
     let cluster = up("iad,lhr");
     let (volume, machine) = open_shop(&cluster);
     let snapshot = json_string(

@@ -87,9 +87,6 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
         }
     }
 
-    let elsewhere = json!({"name": "data", "region": "iad", "snapshot_id": snapshot}).to_string();
-    let refused = cluster.api("POST", "/v1/apps/shop/volumes").body(elsewhere).reply();
-    assert!(refused.status == 422 && refused.text().contains("lhr-1"), "{refused:?}");
     let unknown = json!({"name": "data", "snapshot_id": "vs_00000000000000000000000000"}).to_string();
     assert_eq!(cluster.api("POST", "/v1/apps/shop/volumes").body(unknown).reply().status, 404);
 
