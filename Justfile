@@ -2,7 +2,7 @@
 
 set positional-arguments := true
 
-servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: first_year:: network:: package:: refusals::"
+servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: network:: package:: refusals::"
 
 [private]
 default:
@@ -27,7 +27,7 @@ test-all *tasks:
     cargo test --workspace --locked --no-run --lib --bins --test '*'
     .ci/count-tests .ci/with-idle-work 'just {{ tasks }} simulations' \
         sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak && \
-            cargo test --workspace --test servers first_year::'
+            cargo test --workspace --test servers -- first_year:: anycast:: geo_dns::'
 
 [private]
 simulations:

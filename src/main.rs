@@ -180,7 +180,7 @@ enum Verb {
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Nodes: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover
+    /// Nodes: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover, bird-config
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Reads a fly.toml, or an app's variables: validate, show, env
@@ -277,6 +277,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
             }
             return skein_node::run_blocking(config, skein_api_server::router).map(success);
         }
+        Verb::Node(node::NodeCommand::BirdConfig(args)) => return node::bird_config(&args, ctx).map(success),
         Verb::Node(node::NodeCommand::Recover(args)) => {
             (runtime::single_thread()?, Box::pin(async move { node::recover(args).await.map(success) }))
         }

@@ -1,6 +1,7 @@
 //! `skein node`: manages the nodes of a cluster, and runs a node.
 
 mod actors;
+mod bird_config;
 mod check;
 mod move_volumes;
 mod recover;
@@ -11,6 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+pub(crate) use bird_config::{BirdConfigArgs, bird_config};
 use clap::{Args, Subcommand};
 pub(crate) use recover::{RecoverArgs, recover};
 use skein_api_client::Client;
@@ -75,6 +77,8 @@ pub(crate) enum NodeCommand {
     },
     /// Makes this server's stopped node the registry's only voter, after too many others were lost for good, or gives up lost data
     Recover(RecoverArgs),
+    /// Prints a configuration of BIRD 2 that announces the cluster's addresses while this server's node is ready
+    BirdConfig(BirdConfigArgs),
 }
 
 /// The arguments of `skein node run`.
@@ -143,11 +147,11 @@ impl RunArgs {
     }
 }
 
-/// Runs all subcommands except `node run` and `node recover`.
+/// Runs all subcommands that need a cluster.
 pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
     match command {
-        NodeCommand::Run(_) | NodeCommand::Recover(_) => {
+        NodeCommand::Run(_) | NodeCommand::Recover(_) | NodeCommand::BirdConfig(_) => {
             anyhow::bail!("invariant: this verb needs no client and is run elsewhere")
         }
         NodeCommand::List => {

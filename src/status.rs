@@ -51,9 +51,12 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
 }
 
 pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
-    let mut table = Table::new(&["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API"]);
+    let clients = |node: &NodeJson| node.edge.as_ref().map(ToString::to_string).unwrap_or_default();
+    let columns = ["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API", "CLIENTS"];
+    let columns = &columns[..columns.len() - usize::from(nodes.iter().all(|node| clients(node).is_empty()))];
+    let mut table = Table::new(columns);
     for node in nodes {
-        table.row([
+        let cells = [
             node.name.to_string(),
             node.region.to_string(),
             state(node).to_owned(),
@@ -63,7 +66,9 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
                 .as_ref()
                 .map_or_else(|| node.registry.clone(), |trouble| format!("{}: {trouble}", node.registry)),
             node.api_tls.map_or_else(|| format!("http://{}", node.api), |api| format!("https://{api}")),
-        ]);
+            clients(node),
+        ];
+        table.row(cells.into_iter().take(columns.len()));
     }
     table
 }
@@ -114,6 +119,7 @@ mod tests {
             suspect,
             registry: "leader".into(),
             trouble: None,
+            edge: None,
             machines: 2,
             rtt_ms: 0.04,
             api_tls: None,

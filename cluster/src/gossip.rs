@@ -34,6 +34,7 @@ pub use entry::{MAX_VALUE, ValueTooLong};
 use imbl::OrdMap;
 pub use node::Members;
 use node::{GossipNode, OwnState};
+use skein_model::edges::EdgeReport;
 use skein_model::key::NodeRecord;
 use skein_model::record::MachineRecord;
 use skein_model::{MachineId, NodeNumber};
@@ -201,6 +202,16 @@ impl Gossip {
             own.trouble = text;
             changed
         });
+        Ok(())
+    }
+
+    /// Publishes the state of this node's edge.
+    ///
+    /// # Errors
+    /// As [`Self::set_trouble`].
+    pub fn set_edge(&self, report: EdgeReport) -> Result<(), ValueTooLong> {
+        let text = entry::to_text(&report)?;
+        self.write(|own| own.edge.replace(text.clone()) != Some(text));
         Ok(())
     }
 

@@ -36,6 +36,8 @@ pub mod startup;
 pub mod statics;
 pub mod supervision;
 pub mod token;
+#[cfg(target_os = "linux")]
+pub mod tun;
 
 pub use backhaul::{
     Backhaul, BackhaulConfig, DuplicateProcess, FrameStream, Inbound, JoinPolicy, PeerRecord, Peers,

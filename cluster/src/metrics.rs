@@ -42,6 +42,11 @@ impl Durations {
         self.counts().iter().sum()
     }
 
+    /// Returns the sum of the durations so far.
+    pub fn sum(&self) -> Duration {
+        Duration::from_micros(self.sum_us.load(Ordering::Relaxed))
+    }
+
     fn histogram(&self) -> Histogram {
         let mut sum = 0;
         // The encoder derives the last bucket, which has no upper bound, from the count.

@@ -8,9 +8,12 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+    NetlinkPayload,
 };
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
+};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -21,6 +24,8 @@ use skein_model::sixpn::outside::Route;
 
 /// Flags of a request that adds something and is acknowledged.
 const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+/// The same for a request that may be repeated.
+const REPLACE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
 
 /// An address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +72,40 @@ impl Netlink {
         // Duplicate address detection would only cost time.
         address.attributes.extend(ip.is_ipv6().then_some(AddressAttribute::Flags(AddressFlags::Nodad)));
         self.ask(RouteNetlinkMessage::NewAddress(address), CREATE).map(drop)
+    }
+
+    /// Adds an address that the kernel removes after `seconds`, or begins that time anew. It brings no route, and no
+    /// connection of IPv6 comes from it.
+    pub fn lease_address(&self, index: u32, ip: IpAddr, prefix_bits: u8, seconds: u32) -> io::Result<()> {
+        let mut address = AddressMessage::default();
+        (address.header.family, address.header.prefix_len, address.header.index) =
+            (family(ip), prefix_bits, index);
+        let mut lifetime = CacheInfo::default();
+        lifetime.ifa_valid = seconds;
+        address.attributes = vec![
+            AddressAttribute::Local(ip),
+            AddressAttribute::Address(ip),
+            AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute),
+            AddressAttribute::CacheInfo(lifetime),
+        ];
+        self.ask(RouteNetlinkMessage::NewAddress(address), REPLACE).map(drop)
+    }
+
+    /// Makes this host accept all addresses of a network, as `ip route replace local NETWORK dev lo` does.
+    pub fn add_local_route(&self, network: IpAddr, prefix_bits: u8) -> io::Result<()> {
+        let mut route = RouteMessage::default();
+        route.header = RouteHeader {
+            address_family: family(network),
+            destination_prefix_length: prefix_bits,
+            table: libc::RT_TABLE_LOCAL,
+            protocol: RouteProtocol::Static,
+            scope: RouteScope::Host,
+            kind: RouteType::Local,
+            ..RouteHeader::default()
+        };
+        // Loopback is the first interface of every namespace.
+        route.attributes = vec![RouteAttribute::Destination(network.into()), RouteAttribute::Oif(1)];
+        self.ask(RouteNetlinkMessage::NewRoute(route), REPLACE).map(drop)
     }
 
     /// Adds a default route through an interface, without a gateway. Its connections come from `source`.

@@ -59,9 +59,12 @@ function updateRegion(card, { nodes, machines }) {
   text(more, hidden.length > 0 ? `and ${hidden.join(" and ")} more` : machines.length === 0 ? "no Machines" : "");
 }
 
-const createNode = () => h("p", { class: "node" }, h("span", { class: "state" }), h("span", { class: "figure" }));
+const createNode = () =>
+  h("div", null, h("p", { class: "node" }, h("span", { class: "state" }), h("span", { class: "figure" })), h("p", { class: "hint clients" }));
 
-function updateNode(row, node) {
+function updateNode({ children: [row, clients] }, node) {
+  text(clients, node.clients ?? "");
+  clients.hidden = !node.clients;
   const state = stateOf(node);
   set(row.firstChild, "class", `state ${state.kind}`);
   text(row.firstChild, state.kind === "ok" ? node.name : `${node.name} ${state.text}`);

@@ -111,6 +111,7 @@ function noteEvent(table, key, before, now, at) {
     else if (before.alive !== now.alive) text = now.alive ? `${name} is back` : `${name} is dead`;
     else if (before.silent !== now.silent) text = now.silent ? `${name} does not answer` : `${name} answers again`;
     else if (before.draining !== now.draining) text = now.draining ? `${name} drains` : `${name} takes requests again`;
+    else if (before.clients !== now.clients && now.clients) text = `${name} is ${now.clients}`;
     else if (!before.leader && now.leader) text = `${name} leads the registry`;
   } else if (table === "machines" && before && now) {
     const machine = `Machine ${key} of ${now.app ?? "a deleted app"}`;

@@ -66,7 +66,7 @@ pub fn dns(bytes: &[u8]) {
     for (client, hidden_prefix) in [
         (DnsClient::Network(NetworkId(1)), &[0xfd, 0xaa, 0, 0, 0, 2][..]),
         (DnsClient::Network(NetworkId(2)), &[0xfd, 0xaa, 0, 0, 0, 1]),
-        (DnsClient::Public, &[0xfd, 0xaa]),
+        (DnsClient::PUBLIC, &[0xfd, 0xaa]),
     ] {
         for (transport, longest) in [(Transport::Udp, 1_232), (Transport::Tcp, 65_535)] {
             let answer = pin!(server.answer(bytes, client, transport));

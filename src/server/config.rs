@@ -11,6 +11,8 @@ use toml::{Table, Value};
 use super::program::ProgramArg;
 use super::protocol::{DATA_DIR, HEADING, LOCAL_API_PORT};
 
+const DNS_PORT: u16 = 53;
+
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
     /// The server, as ssh names it, such as root@192.0.2.10. Another user than root needs sudo without a password
@@ -28,6 +30,9 @@ pub(crate) struct ServerArgs {
     /// An address at which clients reach the server; may be repeated [default: that of --advertise]
     #[arg(long, value_name = "IP")]
     pub(super) public_address: Vec<IpAddr>,
+    /// Makes the server a name server of the base domain, which sends clients to the nearest ready server
+    #[arg(long)]
+    pub(super) name_server: bool,
     /// The TCP port of the API
     #[arg(long, value_name = "PORT", default_value_t = 4443, value_parser = port())]
     pub(super) api_port: u16,
@@ -68,6 +73,17 @@ fn address_keys(
     [("advertise", advertise.to_string()), ("backhaul_bind", at(backhaul)), ("wireguard_bind", at(wireguard))]
 }
 
+/// The addresses of a server.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Addresses {
+    /// The one at which others reach it.
+    pub(super) advertise: IpAddr,
+    /// The one that it binds for other nodes.
+    pub(super) bind: IpAddr,
+    /// That of its interface, which differs from the first behind NAT.
+    pub(super) local: IpAddr,
+}
+
 impl ServerArgs {
     /// The addresses for clients.
     pub(super) fn public_addresses(&self, advertise: IpAddr) -> Vec<IpAddr> {
@@ -78,7 +94,7 @@ impl ServerArgs {
     pub(super) fn node_toml(
         &self,
         name: &NodeName,
-        (advertise, bind): (IpAddr, IpAddr),
+        Addresses { advertise, bind, local }: Addresses,
         mut table: Table,
     ) -> anyhow::Result<String> {
         let texts = [
@@ -93,8 +109,11 @@ impl ServerArgs {
         let addresses = address_keys(advertise, bind, [self.backhaul_port, self.wireguard_port]);
         table.extend(texts.into_iter().chain(addresses).map(|(key, text)| (key.to_owned(), text.into())));
         table.extend(["host_processes", "allow_faults"].map(|key| (key.to_owned(), Value::Boolean(false))));
-        if !self.public_address.is_empty() {
-            table.insert("public_addresses".into(), Value::try_from(&self.public_address)?);
+        table.insert("public_addresses".into(), Value::try_from(self.public_addresses(advertise))?);
+        if self.name_server {
+            // A local resolver often has port 53 of a loopback address, so not all addresses can be bound.
+            let at = SocketAddr::new(local, DNS_PORT).to_string();
+            table.insert("dns".into(), Table::from_iter([("public_bind".to_owned(), at.into())]).into());
         }
         let text = format!("{HEADING}\n{table}");
         let config = parse(&text)?;
@@ -109,11 +128,13 @@ pub(super) fn parse(text: &str) -> anyhow::Result<NodeConfig> {
 }
 
 /// The text of `node.toml` for a server whose address has changed; `None` if it has not. All other lines stay.
-pub(super) fn with_address(text: &str, advertise: IpAddr, bind: IpAddr) -> anyhow::Result<Option<String>> {
-    let config = parse(text)?;
-    if config.advertise.is_none_or(|known| known == advertise) {
-        return Ok(None);
-    }
+pub(super) fn with_address(text: &str, addresses: Addresses) -> anyhow::Result<Option<String>> {
+    let (config, Addresses { advertise, bind, local }) = (parse(text)?, addresses);
+    let Some(old) = config.advertise.filter(|known| *known != advertise) else { return Ok(None) };
+    let quoted = |ip: IpAddr, port| format!("\"{}\"", SocketAddr::new(ip, port));
+    // `public_addresses`, and the port of a name server.
+    let text = text.replace(&format!("\"{old}\""), &format!("\"{advertise}\""));
+    let text = text.replace(&quoted(old, DNS_PORT), &quoted(local, DNS_PORT));
     let keys = address_keys(advertise, bind, [config.backhaul_bind.port(), config.wireguard_bind.port()]);
     let replace = |line: &str| {
         let found =
@@ -137,16 +158,16 @@ mod tests {
 
     #[test]
     fn written_settings_are_the_safe_ones_and_a_new_address_keeps_the_users_lines() {
-        let args = Line::parse_from(["add", "root@server", "--region", "LHR"]).args;
+        let args = Line::parse_from(["add", "root@server", "--region", "LHR", "--name-server"]).args;
         let [old, new]: [IpAddr; 2] = ["192.0.2.1", "192.0.2.2"].map(|ip| ip.parse().unwrap());
+        let own = |ip| Addresses { advertise: ip, bind: ip, local: ip };
         let unsafe_cluster = "allow_faults = true\n[acme]\napp_certificates = true".parse().unwrap();
-        let text =
-            args.node_toml(&"lhr-1".parse().unwrap(), (old, old), unsafe_cluster).unwrap() + "# mine\n";
+        let text = args.node_toml(&"lhr-1".parse().unwrap(), own(old), unsafe_cluster).unwrap() + "# mine\n";
         let config = parse(&text).unwrap();
         assert!(!config.allow_faults && !config.host_processes && config.api_bind.ip().is_loopback());
 
-        assert_eq!(with_address(&text, old, old).unwrap(), None);
-        let moved = with_address(&text, new, any_like(new)).unwrap().unwrap();
+        assert_eq!(with_address(&text, own(old)).unwrap(), None);
+        let moved = with_address(&text, Addresses { bind: any_like(new), ..own(new) }).unwrap().unwrap();
         assert!(moved.ends_with("# mine\n") && !moved.contains("192.0.2.1"), "{moved}");
         assert_eq!(
             parse(&moved).unwrap().advertised(parse(&moved).unwrap().backhaul_bind).to_string(),

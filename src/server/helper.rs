@@ -63,7 +63,15 @@ async fn answer(request: Request, listeners: &mut JoinSet<()>) -> anyhow::Result
         Request::Inspect => json!(inspect()?),
         Request::Clock => json!(clock::unix_ms()),
         Request::Listen { tcp, udp } => listen(&tcp, &udp, listeners).await.map(|()| Value::Null)?,
-        Request::HasAddress(ip) => json!(UdpSocket::bind((ip, 0)).await.is_ok()),
+        Request::LocalAddress(ip) => {
+            let socket = UdpSocket::bind((super::config::any_like(ip), 0)).await?;
+            // It sends nothing.
+            socket
+                .connect((ip, 9))
+                .await
+                .with_context(|| format!("find a route to {ip}, the server's own address"))?;
+            json!(socket.local_addr()?.ip())
+        }
         Request::Reach { node, authority_sha256 } => json!(join::reach(node, authority_sha256).await.err()),
         Request::Terms { directory, root } => terms(&directory, root).await?,
         Request::Install { config, acme_root } => {

@@ -33,8 +33,8 @@ pub(super) enum Request {
     Clock,
     /// Checks that Machines can run. Opens the ports until the next change, and answers probes at those of UDP.
     Listen { tcp: Vec<u16>, udp: Vec<SocketAddr> },
-    /// The answer is whether an interface of the server has this address.
-    HasAddress(IpAddr),
+    /// The answer is the address of the interface from which the server reaches this one: itself, unless it is behind NAT.
+    LocalAddress(IpAddr),
     /// Connects to the backhaul of a node. The answer is the reason for a failure, if any.
     Reach { node: SocketAddr, authority_sha256: [u8; 32] },
     /// The answer is the URL of the terms of a certificate authority, if it has any.

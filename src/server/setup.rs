@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use toml::Table;
 
 use self::acme::AcmeArgs;
-use super::config::{self, ServerArgs, any_like};
+use super::config::{self, Addresses, ServerArgs, any_like};
 use super::program::Program;
 use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, Member, PROGRAM, Request, UNIT};
 use super::ssh::{Helper, Server};
@@ -56,6 +56,7 @@ struct Setup<'a> {
     program: Program,
     /// The address at which other nodes reach it.
     address: IpAddr,
+    is_name_server: bool,
 }
 
 impl<'a> Setup<'a> {
@@ -70,11 +71,15 @@ impl<'a> Setup<'a> {
         let address =
             *addresses.iter().find(|ip| check_family(**ip, members).is_ok()).unwrap_or(&addresses[0]);
         check_family(address, members).context("name another address of the server with --advertise IP")?;
-        Ok(Self { args, server, program, address })
+        Ok(Self { args, server, program, address, is_name_server: args.name_server })
     }
 
     fn print_plan(&self, name: &NodeName, cluster: Table, more: &[String]) -> anyhow::Result<()> {
-        let config = self.args.node_toml(name, (self.address, any_like(self.address)), cluster)?;
+        let config = self.args.node_toml(
+            name,
+            Addresses { advertise: self.address, bind: any_like(self.address), local: self.address },
+            cluster,
+        )?;
         let is_secret = |line: &&str| line.starts_with("eab_hmac_key");
         let config: Vec<&str> =
             config.lines().map(|line| if is_secret(&line) { "eab_hmac_key = …" } else { line }).collect();
@@ -100,11 +105,10 @@ impl<'a> Setup<'a> {
             .try_for_each(|(step, number)| out::data(&format!("{number}. {step}")))
     }
 
-    /// The address that the node binds for other nodes.
-    async fn bind(&self, helper: &mut Helper) -> anyhow::Result<IpAddr> {
-        let is_only_own =
-            self.args.public_address.is_empty() && helper.ask(&Request::HasAddress(self.address)).await?;
-        Ok(if is_only_own { self.address } else { any_like(self.address) })
+    async fn addresses(&self, helper: &mut Helper) -> anyhow::Result<Addresses> {
+        let (advertise, local) = (self.address, helper.ask(&Request::LocalAddress(self.address)).await?);
+        let is_only_own = self.args.public_address.is_empty() && local == advertise;
+        Ok(Addresses { advertise, bind: if is_only_own { advertise } else { any_like(advertise) }, local })
     }
 
     async fn install(
@@ -114,19 +118,24 @@ impl<'a> Setup<'a> {
         cluster: Table,
         acme_root: Option<String>,
     ) -> anyhow::Result<()> {
-        let config = self.args.node_toml(name, (self.address, self.bind(helper).await?), cluster)?;
+        let config = self.args.node_toml(name, self.addresses(helper).await?, cluster)?;
         out::note(&format!("starting {name} on {}", self.args.destination));
         helper.ask(&Request::Install { config, acme_root }).await
     }
 
     /// Completes an earlier run of the command, and follows a change of the server's address.
-    async fn repeat(&self, helper: &mut Helper, member: &Member) -> anyhow::Result<()> {
+    async fn repeat(&mut self, helper: &mut Helper, member: &Member) -> anyhow::Result<()> {
         let (destination, Member { name, region, .. }) = (&self.args.destination, member);
         ensure!(
             *region == self.args.region && self.args.name.as_ref().is_none_or(|wanted| wanted == name),
             "{destination} is the node {name} in {region}; to change that, run `skein node remove {name}`, and remove {DATA_DIR} there"
         );
-        let config = config::with_address(&member.config, self.address, self.bind(helper).await?)?;
+        self.is_name_server = config::parse(&member.config)?.dns.public_bind.is_some();
+        ensure!(
+            !self.args.name_server || self.is_name_server,
+            "{destination} is the node {name} already; to make it a name server, set `public_bind` of `[dns]` in its {CONFIG}, and restart it"
+        );
+        let config = config::with_address(&member.config, self.addresses(helper).await?)?;
         out::note(&match config {
             Some(_) => format!("{destination} is the node {name}, which moves to {}", self.address),
             None => format!("{destination} is the node {name} already"),
@@ -152,11 +161,19 @@ impl<'a> Setup<'a> {
                  `{PROGRAM} node run --config {CONFIG}` at boot and after a failure"
             ));
         }
-        let wildcard = format!("*.{}", client.status().await?.base_domain);
-        let records = self.args.public_addresses(self.address).into_iter();
-        let records: Vec<_> = records
-            .map(|ip| [wildcard.clone(), if ip.is_ipv4() { "A" } else { "AAAA" }.into(), ip.to_string()])
-            .collect();
+        let domain = client.status().await?.base_domain;
+        let record = |name: &str, ip: IpAddr| {
+            [name.to_owned(), if ip.is_ipv4() { "A" } else { "AAAA" }.into(), ip.to_string()]
+        };
+        let public = self.args.public_addresses(self.address).into_iter();
+        let records: Vec<_> = if self.is_name_server {
+            let server = format!("{name}.ns.{domain}");
+            let glue =
+                public.filter(|ip| ip.is_ipv4() == self.address.is_ipv4()).map(|ip| record(&server, ip));
+            [[domain, "NS".into(), server.clone()]].into_iter().chain(glue).collect()
+        } else {
+            public.map(|ip| record(&format!("*.{domain}"), ip)).collect()
+        };
         if ctx.json {
             let records: Vec<_> = records
                 .iter()
@@ -202,7 +219,7 @@ pub(super) async fn init(args: InitArgs, ctx: &Ctx) -> anyhow::Result<()> {
         format!("skein.{domain}").parse::<skein_model::HostName>().is_ok(),
         "--domain is a DNS name such as apps.example.net, unlike {domain:?}"
     );
-    let setup = Setup::survey(&args.server, &[]).await?;
+    let mut setup = Setup::survey(&args.server, &[]).await?;
     if args.server.dry_run {
         return setup.print_plan(
             &name,
@@ -305,7 +322,7 @@ pub(super) async fn add(args: ServerArgs, ctx: &Ctx) -> anyhow::Result<()> {
         !members.iter().all(|member| member.ip().is_loopback()),
         "this cluster runs on one computer only; name one on servers with --context, or create it with `skein server init`"
     );
-    let setup = Setup::survey(&args, &members).await?;
+    let mut setup = Setup::survey(&args, &members).await?;
     let is_free = |name: &NodeName| shared.nodes.iter().all(|(other, _)| other != name);
     let numbered = (1..).filter_map(|number| format!("{}-{number}", args.region).parse().ok()).find(is_free);
     let name = args.name.clone().or(numbered).context("name the node with --name")?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skein_api_client::CallError;
 use skein_api_types::{EndpointJson, EndpointRequest, NodeJson};
-use skein_model::anycast::{Edge, order};
+use skein_model::edges::{Edge, Unready, order};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
 use skein_model::{AppName, NodeName, NodeNumber, RegionCode, proxy_header};
@@ -50,7 +50,7 @@ struct FrontKey {
 ///
 /// An edge gets no new connections from the moment at which its process ends or is paused. If it is draining,
 /// it gets none as soon as the nodes have noticed this, plus [`REPORT_LIFETIME`]. An edge that is still
-/// starting, that most other nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does
+/// starting, that flaps, that most other nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does
 /// not accept a connection, the next one is tried. Open connections end with their edge.
 #[derive(Debug, Clone)]
 pub(crate) struct Anycast(Arc<RegionFronts>);
@@ -179,12 +179,17 @@ impl RegionFronts {
         let available = reports.iter().filter(|node| node.alive && !node.draining).filter_map(|node| {
             let view = views.iter().find(|view| view.spec.name == node.name)?;
             view.api()?;
-            let suspect = node.suspect || self.is_starting(view);
-            Some((Edge { node: node.number, region: node.region, suspect }, view))
+            let unready = match node.edge.as_ref().and_then(|edge| edge.unready) {
+                _ if node.suspect => Some(Unready::Dead),
+                _ if self.is_starting(view) => Some(Unready::Starting),
+                reported => reported.filter(|reported| *reported == Unready::Flapping),
+            };
+            Some((Edge { node: node.number, region: node.region, unready }, view))
         });
         let available: BTreeMap<NodeNumber, (Edge, &NodeView)> =
             available.map(|(edge, view)| (edge.node, (edge, view))).collect();
-        let ordered = order(&self.regions, from, available.values().map(|(edge, _)| *edge));
+        let ordered =
+            order(&self.regions, self.regions.place(from), available.values().map(|(edge, _)| *edge));
         ordered
             .into_iter()
             .filter_map(|edge| Some((edge.node, available.get(&edge.node)?.1.clone())))
@@ -327,6 +332,7 @@ mod tests {
             suspect: suspects.contains(&name),
             registry: "voter".into(),
             trouble: None,
+            edge: None,
             machines: 1,
             rtt_ms: 0.0,
             api_tls: None,

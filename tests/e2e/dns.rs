@@ -197,3 +197,26 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
         "queries above the limit are refused"
     );
 }
+
+#[test]
+fn dig_from_a_region_names_the_edge_that_the_anycast_front_takes() {
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--latency", "none"]);
+    let front = cluster.skein_json(&["endpoint", "hello", "--from", "cdg", "--json"]);
+    let front = crate::support::cluster::local_address_for_dedicated_ipv6(&front);
+    let expect_edge = |region: &str| {
+        eventually("dig and the front agree", TIMEOUT, || {
+            let answer = cluster.skein_json(&["dig", "--from", "cdg", "hello.localhost", "--json"]);
+            let reply = crate::support::http::Request::get(front, "/").reply();
+            let is_at_edge = reply.header("fly-request-id").is_some_and(|id| id.ends_with(region));
+            if is_at_edge && answer["edges"][0] == format!("{region}-1") {
+                Ok(answer)
+            } else {
+                Err((answer, reply))
+            }
+        })
+    };
+    assert_eq!(expect_edge("lhr")["answers"][0], "203.0.113.1");
+    cluster.skein(&["node", "drain", "lhr-1"]).expect_success();
+    assert!(expect_edge("iad")["reasons"].to_string().contains("lhr-1 is left out: it drains"));
+    assert!(cluster.skein(&["dig", "--from", "paris", "hello.localhost"]).refused().contains("cdg"));
+}

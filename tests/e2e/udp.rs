@@ -259,3 +259,21 @@ fn udp_service_that_cannot_work_is_refused_with_the_remedy() {
     let error = cluster.skein(&["ips", "allocate-v4", "--shared", "-a", "names"]).refused();
     assert!(error.contains("udp 53") && error.contains("skein ips allocate-v4"), "{error}");
 }
+
+#[test]
+fn session_keeps_its_machine_when_its_datagrams_arrive_at_another_edge() {
+    require!("python3");
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
+    deploy_echo(&cluster, "iad,lhr", "");
+    let [iad, lhr] = ["iad-1", "lhr-1"].map(|node| endpoints(&cluster, &["--node", node])[0]);
+    let (moving, other) = (client(iad), client(lhr));
+    let (machine, _) = responder(&moving);
+    assert_ne!(responder(&other).0, machine, "each edge prefers its own region");
+    // The second datagram makes the session. The barrier takes longer than the news of it.
+    responder(&moving);
+    cluster.api("POST", "/skein/v1/barrier").expect_success();
+
+    moving.connect(lhr).unwrap();
+
+    assert_eq!([responder(&moving).0, responder(&moving).0], [machine.clone(), machine]);
+}

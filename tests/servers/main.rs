@@ -6,7 +6,9 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod anycast;
 mod first_year;
+mod geo_dns;
 mod network;
 mod package;
 mod refusals;

@@ -6,11 +6,11 @@ use crate::world::World;
 #[test]
 fn network_that_would_not_work_is_named_before_and_after_a_join() {
     require!(root);
-    require!("sshd", "ssh", "sudo", "nft");
+    require!("sshd", "ssh", "sudo", "nft", "dig");
     let world = World::new();
     let (mut iad, lhr) = (world.server(10), world.server(20));
     world.init(&iad);
-    let add = "skein server add root@10.66.0.20 --region lhr";
+    let add = "skein server add root@10.66.0.20 --region lhr --name-server";
 
     lhr.firewall("udp dport 51820");
     world.refused(add, &["iad-1 does not reach UDP port 51820 of 10.66.0.20", "firewall"]);
@@ -20,7 +20,7 @@ fn network_that_would_not_work_is_named_before_and_after_a_join() {
     iad.firewall("");
     world.refused("skein server add root@fd66::20 --region lhr", &["same version of IP", "--advertise"]);
     lhr.expect_untouched();
-    world.run(add);
+    assert!(world.run(add).contains("NS    lhr-1.ns.apps.example.net"));
 
     lhr.firewall("udp dport { 4281, 51820 }");
     world.refused(
@@ -34,7 +34,9 @@ fn network_that_would_not_work_is_named_before_and_after_a_join() {
     assert!(world.run("skein node check").contains("1400"));
 
     lhr.computer.sh("ip addr flush dev eth0; ip addr add 10.66.0.25/24 dev eth0").expect_success();
-    assert!(world.run("skein server add root@10.66.0.25 --region lhr").contains("moves to 10.66.0.25"));
+    let moved = world.run("skein server add root@10.66.0.25 --region lhr");
+    assert!(moved.contains("moves to 10.66.0.25") && moved.contains(" NS "), "{moved}");
+    world.laptop.until("dig +short @10.66.0.25 lhr-1.ns.apps.example.net | grep -x 10.66.0.25");
     world.run("skein node check");
 
     iad.computer.power_off();

@@ -173,13 +173,14 @@ impl Computer {
             .expect_success();
     }
 
-    /// Its region is its name.
+    /// Its region is its name. `OWN_IP` in the settings stands for its address.
     pub(crate) fn configure(&self, membership: &str, settings: &str) {
         let (region, ip) = (&self.name, self.ip());
+        let settings = settings.replace("OWN_IP", &ip);
         let config = format!(
             "name = \"{region}-1\"\nregion = {region:?}\ndata_dir = \"/var/lib/skein\"\n{membership}\npublic_bind = \"::\"\n\
-             api_bind = \"[::]:4280\"\nbackhaul_bind = \"{ip}:4281\"\nwireguard_bind = \"{ip}:51820\"\n{settings}\n\
-             [dns]\nupstreams = []\n[acme]\nresolvers = [\"127.0.0.1:9\"]\n"
+             api_bind = \"[::]:4280\"\nbackhaul_bind = \"{ip}:4281\"\nwireguard_bind = \"{ip}:51820\"\n\
+             dns.upstreams = []\nacme.resolvers = [\"127.0.0.1:9\"]\n{settings}\n"
         );
         self.write("/root/node.toml", config);
     }

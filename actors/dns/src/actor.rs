@@ -131,6 +131,10 @@ impl Actor for DnsActor {
                 Ok(())
             }));
         }
+        if let Some(file) = dns.config().geo_database.clone() {
+            let dns = dns.clone();
+            tasks.spawn(Box::pin(async move { match dns.steering().places.follow(&file).await {} }));
+        }
         let mut state = DnsState { dns, ports: Vec::new(), upstream, tasks };
         ports.into_iter().for_each(|port| state.serve(port));
         Ok(state)

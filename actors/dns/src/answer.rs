@@ -13,8 +13,9 @@ mod public;
 mod question;
 
 pub use internal::{QueryContext, answer_private};
-pub use public::{NameServer, answer_public};
+pub use public::{PublicZone, answer_public};
 pub use question::{Answer, Data, Kind, MAX_TEXT, PRIVATE_TTL, Question, Zone, labels, strings};
+pub use skein_model::edges::NameServer;
 
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,10 @@
 use hickory_server::proto::ProtoError;
 use hickory_server::proto::op::{Message, Query, ResponseCode};
 use hickory_server::proto::rr::{Name, RData, RecordType};
+use skein_model::NodeName;
 
+use crate::answer::{Answer, Data, Kind};
+use crate::steering::Origin;
 use crate::{Dns, DnsClient, Transport};
 
 /// The record type to look up.
@@ -27,7 +30,51 @@ pub struct QueryResult {
     pub answers: Vec<String>,
 }
 
+/// The answer for a public client, with the edges that it leads to and the reasons.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Explained {
+    pub result: QueryResult,
+    pub edges: Vec<NodeName>,
+    pub reasons: Vec<String>,
+}
+
 impl Dns {
+    /// Resolves a name as a public port does.
+    ///
+    /// # Errors
+    /// If the text is not a valid DNS name.
+    pub fn explain(
+        &self,
+        name: &str,
+        query_type: QueryType,
+        origin: Origin,
+    ) -> Result<Explained, ProtoError> {
+        let kind = match query_type {
+            QueryType::A => Kind::A,
+            QueryType::Aaaa => Kind::Aaaa,
+            QueryType::Txt => Kind::Txt,
+        };
+        let (answer, scope) = self.steer(&Name::from_ascii(name)?.to_lowercase(), kind, 0, origin);
+        let (code, records) = match answer {
+            Answer::Records { records, .. } => (ResponseCode::NoError, records),
+            Answer::NoData(_) => (ResponseCode::NoError, Vec::new()),
+            Answer::NxDomain(_) => (ResponseCode::NXDomain, Vec::new()),
+            Answer::NotInZone => (ResponseCode::Refused, Vec::new()),
+        };
+        let text = |data| match data {
+            Data::A(ip) => Some(ip.to_string()),
+            Data::Aaaa(ip) => Some(ip.to_string()),
+            Data::Txt(text) => Some(text),
+            Data::Ns(_) | Data::Caa(_) | Data::Soa => None,
+        };
+        let answers: Vec<String> = records.into_iter().filter_map(text).collect();
+        let (edges, reasons) = match scope.is_some() || (kind != Kind::Txt && !answers.is_empty()) {
+            true => self.steering().explain(origin, scope.map(|_| kind == Kind::A)),
+            false => Default::default(),
+        };
+        Ok(Explained { result: QueryResult { code: code_name(code), answers }, edges, reasons })
+    }
+
     /// Resolves a name with this server. A name without a final dot is treated as fully qualified.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! Where a query comes from.
 
+use std::net::{IpAddr, Ipv4Addr};
+
 use skein_model::NetworkId;
 use skein_model::sixpn::PrivateAddress;
 
@@ -11,18 +13,26 @@ pub enum DnsClient {
     Member(PrivateAddress),
     /// A program on this computer, or a user of `skein dig`, that may see this network.
     Network(NetworkId),
-    /// Any client, on a public port. Such clients see only the cluster's base domain, and their queries are
+    /// A client with this address, on a public port. Such clients see only the cluster's base domain, and their queries are
     /// never forwarded to upstream servers.
-    Public,
+    Public(IpAddr),
 }
 
 impl DnsClient {
+    /// The clients of a public port, before their addresses are known.
+    pub const PUBLIC: Self = Self::Public(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+
+    /// The client of a query that has arrived from `ip` at a port for such clients.
+    pub(crate) fn at(self, ip: IpAddr) -> Self {
+        if self.network().is_none() { Self::Public(ip.to_canonical()) } else { self }
+    }
+
     /// The private network whose names the client sees.
     pub(crate) fn network(self) -> Option<NetworkId> {
         match self {
             Self::Member(address) => Some(address.network),
             Self::Network(network) => Some(network),
-            Self::Public => None,
+            Self::Public(_) => None,
         }
     }
 }

@@ -19,15 +19,18 @@ pub(crate) enum Outcome {
     Refused,
     /// The bytes were not a valid DNS query.
     Malformed,
+    /// Dropped, or sent to TCP, because the client's network has exceeded its rate.
+    Limited,
 }
 
-const NAMES: [(Outcome, &str); 6] = [
+const NAMES: [(Outcome, &str); 7] = [
     (Outcome::Answered, "answered"),
     (Outcome::Forwarded, "forwarded"),
     (Outcome::Failed, "failed"),
     (Outcome::Busy, "busy"),
     (Outcome::Refused, "refused"),
     (Outcome::Malformed, "malformed"),
+    (Outcome::Limited, "limited"),
 ];
 
 /// One count for each outcome, and the durations of forwarded queries.

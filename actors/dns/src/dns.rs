@@ -1,5 +1,9 @@
 //! Answers DNS queries, from the bytes of a query to the bytes of the response.
 
+use std::cell::Cell;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
@@ -7,14 +11,17 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::{LowerName, Name};
 use hickory_server::server::Request;
 use skein_cluster::{SnapshotReader, clock};
+use skein_model::RegionCode;
+use skein_model::edges::Edges;
 use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::tls::is_local;
 
-use crate::answer::{Answer, Kind, NameServer, QueryContext, Question};
+use crate::answer::{Answer, Kind, NameServer, PublicZone, QueryContext, Question};
 use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
 use crate::message::{self, InvalidQuery, Reply};
+use crate::steering::{Origin, Steering};
 use crate::upstream::Forwarder;
 use crate::waiting::{WaitingQueries, WaitingQuery};
 use crate::{Upstream, answer as dns};
@@ -28,13 +35,29 @@ pub struct DnsConfig {
     /// The maximum number of queries of one client that wait for upstream servers. Further queries are
     /// answered with SERVFAIL.
     pub max_waiting_per_client: usize,
-    /// The name servers of the base domain, for its NS records.
+    /// The name servers of the base domain, for its NS records. If there are none, those of the cluster's nodes.
     pub servers: Vec<NameServer>,
+    /// The authorities that may issue certificates for the base domain. If there are none, it has no CAA records.
+    pub authorities: Vec<String>,
+    /// The region of this server.
+    pub region: Option<RegionCode>,
+    /// A database with the places of addresses.
+    pub geo_database: Option<PathBuf>,
+    /// The limit of public responses over UDP to one network.
+    pub responses_per_second: Option<NonZeroU32>,
 }
 
 impl Default for DnsConfig {
     fn default() -> Self {
-        Self { upstream: None, max_waiting_per_client: 512, servers: Vec::new() }
+        Self {
+            upstream: None,
+            max_waiting_per_client: 512,
+            servers: Vec::new(),
+            authorities: Vec::new(),
+            region: None,
+            geo_database: None,
+            responses_per_second: None,
+        }
     }
 }
 
@@ -51,6 +74,7 @@ struct Inner {
     forwarder: ArcSwap<Weak<Forwarder>>,
     waiting: WaitingQueries,
     counters: Counters,
+    steering: Steering,
 }
 
 impl std::fmt::Debug for Dns {
@@ -76,7 +100,31 @@ impl Dns {
     ) -> Self {
         let waiting = WaitingQueries::new(config.max_waiting_per_client);
         let (forwarder, counters) = (ArcSwap::default(), Counters::default());
-        Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters }))
+        let steering = Steering::new(config.region);
+        Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters, steering }))
+    }
+
+    /// Replaces the edges with which public clients are answered.
+    pub fn set_edges(&self, edges: Arc<Edges>) {
+        self.0.steering.edges.store(edges);
+    }
+
+    pub(crate) fn config(&self) -> &DnsConfig {
+        &self.0.config
+    }
+
+    pub(crate) fn steering(&self) -> &Steering {
+        &self.0.steering
+    }
+
+    /// Counts a query beyond the rate of its network. With `truncates`, returns a response that sends its client to TCP.
+    pub(crate) fn limit(&self, query: &[u8], truncates: bool) -> Option<Vec<u8>> {
+        let Some(Ok(request)) = truncates.then(|| message::read(query)) else {
+            self.0.counters.add(Outcome::Limited);
+            return None;
+        };
+        let reply = Reply { truncated: true, ..Reply::default() };
+        self.finish(&request, &reply, Transport::Udp, DnsClient::PUBLIC, Outcome::Limited)
     }
 
     /// Returns the response to a query, or `None` if the query must not be answered or the response can't be
@@ -99,7 +147,7 @@ impl Dns {
 
     /// Returns the number of queries by outcome, in the Prometheus text format.
     pub fn metrics(&self) -> String {
-        self.0.counters.render()
+        self.0.counters.render() + &self.0.steering.places.metrics()
     }
 
     /// Answers a query from the cluster's own data, or returns it to be forwarded. Does not wait.
@@ -127,10 +175,20 @@ impl Dns {
         else {
             return done(&Reply::code(ResponseCode::Refused), Outcome::Refused);
         };
-        let answer =
-            self.decide(query.name(), message::kind(query.query_type()), request.metadata.id, client);
+        let (kind, rotation) = (message::kind(query.query_type()), request.metadata.id);
+        let (answer, subnet) = match (client, message::client_subnet(&request)) {
+            (DnsClient::Public(_), Err(code)) => return done(&Reply::code(code), Outcome::Malformed),
+            (DnsClient::Public(resolver), Ok(subnet)) => {
+                let (answer, scope) =
+                    self.steer(query.name(), kind, rotation, Origin::Resolver(resolver, subnet));
+                (answer, subnet.map(|subnet| (subnet, scope.unwrap_or(0))))
+            }
+            (DnsClient::Member(_) | DnsClient::Network(_), _) => {
+                (self.decide(query.name(), kind, rotation, client), None)
+            }
+        };
         match Reply::decided(query.original().name(), answer) {
-            Ok(Some(reply)) => done(&reply, Outcome::Answered),
+            Ok(Some(reply)) => done(&Reply { subnet, ..reply }, Outcome::Answered),
             Ok(None) => self.forward(request, client, transport),
             Err(error) => {
                 tracing::warn!(%error, "an answer can't be written as DNS records");
@@ -139,19 +197,49 @@ impl Dns {
         }
     }
 
+    /// Answers a public client. If the answer depends on the edges, also returns the scope of the client's place.
+    pub(crate) fn steer(
+        &self,
+        name: &Name,
+        kind: Kind,
+        rotation: u16,
+        origin: Origin,
+    ) -> (Answer, Option<u8>) {
+        let labels: Vec<&[u8]> = name.iter().collect();
+        let (steering, scope) = (&self.0.steering, Cell::new(None));
+        let edges = steering.edges.load();
+        let addresses = |is_ipv4| {
+            let client = steering.locate(origin);
+            scope.set(Some(client.scope));
+            steering.addresses(&edges, client, is_ipv4, rotation)
+        };
+        let has_addresses = edges.all.iter().any(|known| !known.addresses.is_empty());
+        let question = Question { name: &labels, kind, rotation };
+        let addresses = has_addresses.then_some(&addresses as &dyn Fn(bool) -> Vec<IpAddr>);
+        (self.public_answer(&question, &self.0.reader.load(), addresses), scope.get())
+    }
+
     /// Returns the cluster's answer, or [`Answer::NotInZone`] for names outside the cluster.
     fn decide(&self, name: &Name, kind: Kind, rotation: u16, client: DnsClient) -> Answer {
         let labels: Vec<&[u8]> = name.iter().collect();
         let question = Question { name: &labels, kind, rotation };
         let snapshot = self.0.reader.load();
-        let Some(network) = client.network() else { return self.public_answer(&question, &snapshot) };
+        let Some(network) = client.network() else { return self.public_answer(&question, &snapshot, None) };
         let context = QueryContext { network, snapshot: &snapshot, proximity: &*self.0.proximity };
         let answer = dns::answer_private(&question, &context);
         if answer == Answer::NotInZone { self.base_domain_answer(&question, &snapshot) } else { answer }
     }
 
-    fn public_answer(&self, question: &Question<'_>, snapshot: &Snapshot) -> Answer {
-        dns::answer_public(question, &snapshot.registry, snapshot.applied as u32, &self.0.config.servers)
+    fn public_answer(
+        &self,
+        question: &Question<'_>,
+        snapshot: &Snapshot,
+        edges: Option<&dyn Fn(bool) -> Vec<IpAddr>>,
+    ) -> Answer {
+        let (DnsConfig { servers, authorities, .. }, known) = (&self.0.config, self.0.steering.edges.load());
+        let servers = if servers.is_empty() { &known.name_servers } else { servers };
+        let zone = PublicZone { serial: snapshot.applied as u32, servers, authorities, edges };
+        dns::answer_public(question, &snapshot.registry, zone)
     }
 
     /// Answers names below the base domain for clients in a private network. The base domain of a testbed
@@ -159,7 +247,7 @@ impl Dns {
     /// records, because the domain's owner may have other names there. The base domain itself has only SOA and NS
     /// records here. Queries for its other records are forwarded in both cases.
     fn base_domain_answer(&self, question: &Question<'_>, snapshot: &Snapshot) -> Answer {
-        let answer = self.public_answer(question, snapshot);
+        let answer = self.public_answer(question, snapshot, None);
         let local = snapshot.registry.settings().is_some_and(|settings| is_local(&settings.base_domain));
         let apex = matches!(&answer, Answer::NoData(zone) if zone.label_count == question.name.len());
         let found = matches!(answer, Answer::Records { .. });

@@ -14,13 +14,17 @@ mod client;
 mod counters;
 mod dns;
 mod message;
+mod places;
+mod rate_limit;
 mod socket;
+mod steering;
 mod upstream;
 mod waiting;
 
 pub use actor::DnsServer;
-pub use ask::{QueryResult, QueryType};
+pub use ask::{Explained, QueryResult, QueryType};
 pub use client::{DnsClient, Transport};
 pub use dns::{Dns, DnsConfig};
 pub use socket::Sockets;
+pub use steering::Origin;
 pub use upstream::{Upstream, UpstreamError};

@@ -5,11 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use hickory_server::net::xfer::Protocol;
 use hickory_server::proto::ProtoError;
 use hickory_server::proto::op::{Edns, LowerQuery, Metadata, ResponseCode};
-use hickory_server::proto::rr::rdata::{NS, SOA, TXT};
+use hickory_server::proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
+use hickory_server::proto::rr::rdata::{CAA, NS, SOA, TXT};
 use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_server::proto::serialize::binary::BinEncoder;
 use hickory_server::server::{Request, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
+use ipnet::IpNet;
 
 use crate::answer::{Answer, Data, Kind, Zone};
 use crate::{Transport, answer as dns};
@@ -74,6 +76,7 @@ pub(crate) fn kind(record: RecordType) -> Kind {
         RecordType::TXT => Kind::Txt,
         RecordType::SOA => Kind::Soa,
         RecordType::NS => Kind::Ns,
+        RecordType::CAA => Kind::Caa,
         RecordType::ANY => Kind::Any,
         _ => Kind::Other,
     }
@@ -89,6 +92,8 @@ pub(crate) struct Reply {
     pub(crate) authoritative: bool,
     /// Whether records were left out because no message could hold all of them.
     pub(crate) truncated: bool,
+    /// The subnet that the query has named, and how many of its bits the answer depends on.
+    pub(crate) subnet: Option<(IpNet, u8)>,
 }
 
 impl Reply {
@@ -129,6 +134,7 @@ fn rdata(data: Data, zone: &Zone) -> Result<RData, ProtoError> {
             RData::TXT(text.map_err(|error| ProtoError::from(error.to_string()))?)
         }
         Data::Ns(name) => RData::NS(NS(absolute(&name)?)),
+        Data::Caa(name) => RData::CAA(CAA::new_issue(false, Some(Name::from_ascii(name)?), Vec::new())),
         Data::Soa => RData::SOA(soa_of(zone)?),
     })
 }
@@ -166,6 +172,13 @@ pub(crate) fn write(
     let edns = request.edns.as_ref().map(|request_edns| {
         let mut edns = Edns::new();
         edns.set_max_payload(MAX_UDP).set_version(0).set_dnssec_ok(request_edns.flags().dnssec_ok);
+        if let Some((subnet, scope)) = reply.subnet {
+            edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new(
+                subnet.addr(),
+                subnet.prefix_len(),
+                scope,
+            )));
+        }
         edns
     });
     let mut metadata = Metadata::response_from_request(&request.metadata);
@@ -194,6 +207,20 @@ pub(crate) fn write(
     metadata.truncation = true;
     let fitted = usize::from(written.counts().answers).saturating_sub(1);
     Ok(encode(metadata, &reply.answers[..fitted.min(reply.answers.len())], &[])?.1)
+}
+
+/// The subnet of the resolver's client, if the query names one.
+///
+/// # Errors
+/// The code for an address that is longer than its prefix (RFC 7871, section 6).
+pub(crate) fn client_subnet(request: &Request) -> Result<Option<IpNet>, ResponseCode> {
+    let Some(EdnsOption::Subnet(option)) =
+        request.edns.as_ref().and_then(|edns| edns.option(EdnsCode::Subnet))
+    else {
+        return Ok(None);
+    };
+    let subnet = IpNet::new(option.addr(), option.source_prefix()).ok();
+    subnet.filter(|subnet| subnet.trunc() == *subnet).map(Some).ok_or(ResponseCode::FormErr)
 }
 
 pub(crate) fn supports_edns_version(request: &Request) -> bool {

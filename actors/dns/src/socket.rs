@@ -1,5 +1,6 @@
 //! Serves DNS on a port, over UDP and TCP.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dns::QueryStep;
+use crate::rate_limit::{RateLimit, Verdict, network_of};
 use crate::{Dns, DnsClient, Transport};
 
 /// The maximum length of a query over UDP, in bytes. Queries rarely exceed 300 bytes.
@@ -20,6 +22,8 @@ const MAX_QUERY: usize = 4_096;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of open connections. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 256;
+/// The most of them that one network has at a public port.
+const MAX_NETWORK_CONNECTIONS: usize = 16;
 /// The number of attempts to find a port that is free for both transports.
 const MAX_BIND_TRIES: usize = 16;
 /// The pause after a socket error, so that a lasting error does not use a whole core.
@@ -82,6 +86,8 @@ async fn serve_udp(dns: &Dns, socket: Arc<UdpSocket>, client: DnsClient) {
     // The size is bounded: all these queries belong to the same client, and the limit of waiting queries
     // applies.
     let mut waiting = JoinSet::new();
+    let rate = dns.config().responses_per_second.filter(|_| client.network().is_none());
+    let (mut limit, began) = (rate.map(RateLimit::new), Instant::now());
     loop {
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
@@ -92,7 +98,14 @@ async fn serve_udp(dns: &Dns, socket: Arc<UdpSocket>, client: DnsClient) {
             }
         };
         while waiting.try_join_next().is_some() {}
-        match dns.begin(&buffer[..length], client, Transport::Udp) {
+        let step =
+            match limit.as_mut().map(|limit| limit.judge(from.ip(), began.elapsed().as_micros() as u64)) {
+                None | Some(Verdict::Answer) => {
+                    dns.begin(&buffer[..length], client.at(from.ip()), Transport::Udp)
+                }
+                Some(verdict) => QueryStep::Done(dns.limit(&buffer[..length], verdict == Verdict::Truncate)),
+            };
+        match step {
             QueryStep::Done(Some(answer)) => send(&socket, &answer, from).await,
             QueryStep::Done(None) => {}
             QueryStep::Forward(forward) => {
@@ -116,19 +129,27 @@ async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
 
 async fn serve_tcp(dns: &Dns, listener: &TcpListener, client: DnsClient) {
     let mut open = JoinSet::new();
+    // Each connection of a network holds a clone of its entry.
+    let mut networks = BTreeMap::<u64, Arc<()>>::new();
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 while open.try_join_next().is_some() {}
-                if open.len() >= MAX_CONNECTIONS {
+                networks.retain(|_, entry| Arc::strong_count(entry) > 1);
+                let entry = networks.entry(network_of(from.ip())).or_default();
+                let has_its_share =
+                    client.network().is_none() && Arc::strong_count(entry) > MAX_NETWORK_CONNECTIONS;
+                if open.len() >= MAX_CONNECTIONS || has_its_share {
                     tracing::debug!(%from, "too many DNS connections: one is closed");
+                    dns.limit(&[], false);
                     continue;
                 }
-                let dns = dns.clone();
+                let (dns, entry) = (dns.clone(), Arc::clone(entry));
                 open.spawn(boxed(async move {
-                    if let Err(error) = dns.serve_connection(stream, client).await {
+                    if let Err(error) = dns.serve_connection(stream, client.at(from.ip())).await {
                         tracing::debug!(%error, %from, "a DNS connection broke");
                     }
+                    drop(entry);
                 }));
             }
             Err(error) => {

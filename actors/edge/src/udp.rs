@@ -107,6 +107,9 @@ impl UdpServices {
     pub(crate) fn on_message(self: &Arc<Self>, peer: NodeNumber, message: Bytes) {
         match ServiceDatagram::decode(message) {
             Some(datagram) if datagram.direction == Direction::ToMachine => self.deliver(peer, datagram),
+            Some(hint) if hint.direction == Direction::ToEdge => {
+                self.sockets.load().get(&hint.flow.public).inspect(|socket| socket.tell(&hint));
+            }
             Some(response) => self.send_to_client(&response),
             None => self.counters.count_dropped(DropReason::Malformed),
         }

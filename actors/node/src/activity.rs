@@ -195,6 +195,7 @@ impl Queries {
 /// What the tables are made from. They are made again only when one of these values changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
+    edges: Arc<skein_model::edges::Edges>,
     snapshot: u64,
     leader: Option<NodeNumber>,
     silent: BTreeSet<NodeNumber>,
@@ -260,12 +261,14 @@ impl Collection {
         let silent =
             snapshot.nodes.keys().filter(|number| self.traffic.is_silent(**number)).copied().collect();
         let leader = node.registry.status().leader;
-        let source = Source { snapshot: snapshot.version, leader, silent };
+        let source = Source { snapshot: snapshot.version, leader, silent, edges: node.edges.current() };
         self.traffic.retain(|number| snapshot.nodes.get(&number).is_some_and(|node| node.alive));
         let region = |number| Some(snapshot.nodes.get(&number)?.record.region);
         let mut tables = self.tables.clone();
         if self.source.as_ref() != Some(&source) {
-            tables = Tables::new(snapshot, &node.regions, leader, |number| source.silent.contains(&number));
+            tables = Tables::new(snapshot, &node.regions, (leader, &source.edges), |number| {
+                source.silent.contains(&number)
+            });
             self.source = Some(source);
         }
         self.tables = tables.with_links(self.traffic.links(region)).sharing(&self.tables);

@@ -1,5 +1,6 @@
 //! The configuration file of a node, `node.toml`.
 
+mod anycast;
 mod app_ports;
 mod dns;
 mod edge;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+pub use anycast::AnycastSettings;
 use anyhow::Context as _;
 pub use app_ports::AppPorts;
 pub use dns::DnsSettings;
@@ -168,6 +170,9 @@ pub struct NodeConfig {
     pub proxy_protocol_from: Vec<IpNet>,
     #[serde(default, skip_serializing_if = "DnsSettings::is_default")]
     pub dns: DnsSettings,
+    /// With this table, the node announces the cluster's addresses through BIRD.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anycast: Option<AnycastSettings>,
     /// Certificates for custom host names.
     #[serde(default, skip_serializing_if = "Acme::is_default")]
     pub acme: Acme,

@@ -7,12 +7,15 @@ use anyhow::Context as _;
 use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Peers;
 use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Sockets, Upstream};
-use skein_model::NetworkId;
 use skein_model::facts::Facts;
+use skein_model::{NetworkId, RegionCode};
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use skein_supervise::TaskGroup;
 
 use super::config::DnsSettings;
+
+/// The default of `dns.responses_per_second`.
+const RESPONSES_PER_SECOND: u32 = 200;
 
 /// The bound sockets of the DNS server, before it answers queries.
 pub(super) struct BoundSockets {
@@ -47,7 +50,7 @@ impl BoundSockets {
         let Self { private, public } = self;
         if let Some(public) = public {
             tracing::info!(at = %public.local_addr()?, "public DNS for the base domain is served");
-            server.serve(public, DnsClient::Public);
+            server.serve(public, DnsClient::PUBLIC);
         }
         let shutdown = tasks.shutdown_token().clone();
         tasks.spawn(async move {
@@ -68,6 +71,7 @@ fn bind(at: SocketAddr, key: &str) -> anyhow::Result<Sockets> {
 
 pub(super) fn server(
     settings: &DnsSettings,
+    region: RegionCode,
     reader: SnapshotReader,
     peers: Arc<Peers>,
 ) -> anyhow::Result<Dns> {
@@ -79,7 +83,18 @@ pub(super) fn server(
             .inspect_err(|error| tracing::warn!(%error, "queries for public names are refused: there is no upstream DNS server"))
             .ok(),
     };
-    Ok(Dns::new(DnsConfig { upstream, servers: settings.servers(), ..DnsConfig::default() }, reader, peers))
+    let config = DnsConfig {
+        upstream,
+        servers: settings.servers(),
+        authorities: settings.caa.iter().map(|name| name.trim_end_matches('.').to_lowercase()).collect(),
+        region: Some(region),
+        geo_database: settings.geo_database.clone(),
+        responses_per_second: std::num::NonZeroU32::new(
+            settings.responses_per_second.unwrap_or(RESPONSES_PER_SECOND),
+        ),
+        ..DnsConfig::default()
+    };
+    Ok(Dns::new(config, reader, peers))
 }
 
 /// The default network of the organization `personal`, once the registry has it.

@@ -10,17 +10,18 @@ use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::identity::Identity;
 use skein_cluster::metrics::Durations;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{SnapshotReader, barrier};
+use skein_cluster::{SnapshotReader, barrier, clock};
 use skein_dns::Dns;
 use skein_edge::Edge;
 use skein_images::Images;
 use skein_machine::Machines;
+use skein_model::edges::Unready;
 use skein_model::isolation::Isolation;
 use skein_model::key::NodeRecord;
 use skein_model::region::Regions;
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::registry::{Outdated, RaftRegistry, Registry as _};
 use skein_wireguard::PacketRouter;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,6 +30,7 @@ use super::activity::ActivityFeed;
 use super::actor_tree::ActorTree;
 use super::autostop::Autostop;
 use super::config::{AppPorts, NodeConfig};
+use super::edge_state::EdgeState;
 use super::egress::Egress;
 use super::faults::InjectedFaults;
 use super::links::LinkRules;
@@ -61,6 +63,8 @@ pub struct NodeHandle {
     /// Whether the snapshots are up to date, and counters of their updates.
     pub publish_status: Arc<PublishStatus>,
     pub edge: Edge,
+    /// Which edges get clients.
+    pub edges: EdgeState,
     /// The ports that this node opens for apps; `None` without `public_bind`.
     pub app_ports: Option<AppPorts>,
     pub dns: Dns,
@@ -121,12 +125,35 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Marks this node as draining, and returns once every live node has seen that. Until then the node still accepts
+    /// Why this node should get no clients. One that is only cut off stays ready: its apps work, and all other nodes may be
+    /// cut off as well.
+    pub fn unready(&self) -> Option<Unready> {
+        let is_untrusted =
+            matches!(self.registry.outdated(), Some(Outdated::Restored | Outdated::Diverged(_)));
+        let reasons = [
+            (!self.edge.accepts_clients(), Unready::Starting),
+            (is_untrusted || self.registry.state().node(self.number).is_none(), Unready::Registry),
+            (self.is_draining() || self.edges.leaving.borrow().is_some(), Unready::Draining),
+            (self.publish_status.is_stale(clock::monotonic_ms()), Unready::Stale),
+        ];
+        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// Sends new clients to other edges, while the Machines still take requests.
+    async fn leave(&self) -> anyhow::Result<()> {
+        let withdraw_ms = self.config.anycast.as_ref().map_or(0, |anycast| anycast.withdraw_ms);
+        let has_left = self.edges.leave(self.number, Duration::from_millis(withdraw_ms.into())).await;
+        anyhow::ensure!(has_left, "the drain was ended in the meantime");
+        Ok(())
+    }
+
+    /// Leaves DNS and anycast, marks this node as draining, and returns once every live node has seen that. Until then the node still accepts
     /// requests that the others send.
     ///
     /// # Errors
     /// When some node has not seen the mark after `timeout`. The node stays marked as draining.
     pub async fn announce_drain(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.leave().await?;
         self.set_draining(true);
         {
             // The barrier covers only records that gossip already has. The borrow is held meanwhile, so that this
@@ -147,6 +174,7 @@ impl NodeHandle {
     /// # Errors
     /// When requests were still in flight after `timeout`.
     pub async fn drain(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.leave().await?;
         self.set_draining(true);
         let remaining = self.edge.drain(timeout).await;
         anyhow::ensure!(remaining == 0, "{remaining} requests were still in flight after {timeout:?}");
@@ -171,6 +199,7 @@ impl NodeHandle {
     /// Ends the drain: the node accepts requests again.
     pub fn undrain(&self) {
         self.edge.undrain();
+        self.edges.stay();
         self.set_draining(false);
     }
 

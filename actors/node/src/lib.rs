@@ -1,6 +1,7 @@
 //! A node: how it is assembled from its parts, runs and stops.
 
 pub mod actor_tree;
+pub mod anycast;
 pub mod config;
 pub mod faults;
 pub mod files;
@@ -26,6 +27,8 @@ mod cores;
 mod datagrams;
 mod deferred;
 mod dns;
+mod edge_state;
+mod edges;
 pub mod egress;
 mod expiry;
 mod format_level;
@@ -56,6 +59,7 @@ mod watchdog;
 
 pub use bootstrap::OPERATOR_TOKEN;
 pub use config::NodeConfig;
+pub use edge_state::EdgeState;
 pub use handle::NodeHandle;
 pub use inbound::FromPeer;
 pub use machine_api::CallingMachine;

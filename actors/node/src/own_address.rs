@@ -58,7 +58,9 @@ pub(super) async fn run(
 /// Keeps in the registry where clients reach this node, until cancelled. A node that they can't reach has no entry.
 pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance, cancel: CancellationToken) {
     let is_due = |facts: &Facts| {
-        let is_empty = entrance.addresses.is_empty() && entrance.api.or(entrance.wireguard).is_none();
+        let is_empty = entrance.addresses.is_empty()
+            && entrance.name_server.is_empty()
+            && entrance.api.or(entrance.wireguard).is_none();
         let is_known = facts.entrance(entrance.node).map_or(is_empty, |known| **known == entrance);
         !is_known && facts.level() >= OPERATIONS_LEVEL && facts.node(entrance.node).is_some()
     };

@@ -367,6 +367,7 @@ impl Gossiper {
                 (known.evaluated_version, known.alive) = (state_version, alive);
                 let facts = NodeFacts {
                     trouble: None,
+                    edge: None,
                     record: record.clone(),
                     generation: state_version.0,
                     version: state_version.1,

@@ -40,6 +40,7 @@ fn healthy_cluster(at_ms: u64) -> Observation {
             suspect: false,
             registry: "voter".into(),
             trouble: None,
+            edge: None,
             machines: 1,
             rtt_ms: 10.0,
             api_tls: None,

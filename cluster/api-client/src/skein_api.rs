@@ -116,6 +116,11 @@ impl Client {
         self.get(&path!("/skein/v1/dig?name={}&type={}&org={}&network={}", name, kind, org, network))
     }
 
+    /// Resolves a name as the public DNS does for a client. `from` is its address or region.
+    pub fn dig_from(&self, name: &str, kind: &str, from: &str) -> Call<DigJson> {
+        self.get(&path!("/skein/v1/dig?name={}&type={}&from={}", name, kind, from))
+    }
+
     /// Returns the state of the cluster and its last minutes, without secrets.
     pub fn snapshot(&self) -> Call<SnapshotJson> {
         self.get("/skein/v1/snapshot")

@@ -67,6 +67,9 @@ pub struct NodeRow {
     pub leader: bool,
     /// Why the node cannot follow the registry or update its snapshot; `null` when there is no problem.
     pub trouble: Option<String>,
+    /// Whether DNS and anycast send clients to the node, and why not, in words.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub clients: String,
 }
 
 /// An app.

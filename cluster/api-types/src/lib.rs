@@ -85,8 +85,14 @@ pub struct RunningNodeJson {
 pub struct DigJson {
     /// The response code as `dig` writes it, for example `NXDOMAIN`.
     pub rcode: String,
-    /// One element for each record: an IPv6 address, or the text of a TXT record.
+    /// One element for each record: an address, or the text of a TXT record.
     pub answers: Vec<String>,
+    /// For a public client: the edges that it is sent to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub edges: Vec<NodeName>,
+    /// For a public client: why it gets this answer, in sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reasons: Vec<String>,
 }
 
 /// The [`NodeJson::trouble`] of a node whose snapshot is no longer updated.
@@ -117,6 +123,9 @@ pub struct NodeJson {
     /// The address at which clients reach the API with TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_tls: Option<SocketAddr>,
+    /// Whether DNS and anycast send clients to the node, and why not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub edge: Option<skein_model::edges::Standing>,
 }
 
 impl NodeJson {

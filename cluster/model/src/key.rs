@@ -20,6 +20,8 @@ pub enum GossipKey {
     /// `trouble`: a text that says why the node cannot follow the registry or update its snapshot. Present only
     /// while the problem lasts.
     Trouble,
+    /// `edge`: a [`crate::edges::EdgeReport`], from format level 3.
+    Edge,
     /// `m/<Machine id>`: a [`crate::record::MachineRecord`].
     Machine(MachineId),
 }
@@ -34,6 +36,7 @@ impl fmt::Display for GossipKey {
         match self {
             Self::Node => f.write_str("node"),
             Self::Trouble => f.write_str("trouble"),
+            Self::Edge => f.write_str("edge"),
             Self::Machine(id) => write!(f, "m/{id}"),
         }
     }
@@ -46,6 +49,7 @@ impl FromStr for GossipKey {
         match text.split_once('/') {
             None if text == "node" => Ok(Self::Node),
             None if text == "trouble" => Ok(Self::Trouble),
+            None if text == "edge" => Ok(Self::Edge),
             Some(("m", id)) => id.parse().map(Self::Machine).map_err(|_| unknown()),
             _ => Err(unknown()),
         }

@@ -7,11 +7,11 @@
 //! *worker*, it runs Machines, and admits or refuses the requests that edges send to them.
 
 pub mod age;
-pub mod anycast;
 pub mod attr;
 pub mod code;
 pub mod codec;
 pub mod domain;
+pub mod edges;
 pub mod facts;
 pub mod fault;
 pub mod id;

@@ -149,12 +149,21 @@ pub struct UnknownRegion {
     pub near: Vec<String>,
 }
 
-/// The great-circle distance between two places in kilometres. Places are (degrees north, degrees east).
-fn distance_km(a: (f64, f64), b: (f64, f64)) -> f64 {
-    let (la, lb) = (a.0.to_radians(), b.0.to_radians());
-    let (dlat, dlon) = (lb - la, (b.1 - a.1).to_radians());
-    let h = (dlat / 2.0).sin().powi(2) + la.cos() * lb.cos() * (dlon / 2.0).sin().powi(2);
-    2.0 * 6371.0 * h.sqrt().min(1.0).asin()
+/// A place on the earth, in degrees north and east.
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
+pub struct Place {
+    pub latitude: f64,
+    pub longitude: f64,
+}
+
+impl Place {
+    /// The great-circle distance in kilometres.
+    pub fn distance_km(self, other: Self) -> f64 {
+        let (la, lb) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let (dlat, dlon) = (lb - la, (other.longitude - self.longitude).to_radians());
+        let h = (dlat / 2.0).sin().powi(2) + la.cos() * lb.cos() * (dlon / 2.0).sin().powi(2);
+        2.0 * 6371.0 * h.sqrt().min(1.0).asin()
+    }
 }
 
 impl Default for Regions {
@@ -195,9 +204,12 @@ impl Regions {
         let name = text.to_lowercase();
         // Limits the time for the comparison. Codes are short, so the rest of a long text cannot match.
         let spelling: String = text.chars().take(64).flat_map(char::to_lowercase).collect();
-        let place = places::find(text).map(|(_, _, latitude, longitude, _)| (*latitude, *longitude));
+        let place = places::find(text)
+            .map(|(_, _, latitude, longitude, _)| Place { latitude: *latitude, longitude: *longitude });
         let distance = |region: &Region| match place {
-            Some(place) => distance_km(place, (region.latitude, region.longitude)) as usize,
+            Some(place) => {
+                place.distance_km(Place { latitude: region.latitude, longitude: region.longitude }) as usize
+            }
             None if name.len() > 3 && region.name.to_lowercase().contains(&name) => 0,
             None => strsim::osa_distance(&spelling, region.code.as_str()),
         };
@@ -212,8 +224,11 @@ impl Regions {
 
     /// Great-circle distance in kilometres, or 0 if either region is unknown.
     pub fn distance_km(&self, a: RegionCode, b: RegionCode) -> f64 {
-        let (Some(a), Some(b)) = (self.get(a), self.get(b)) else { return 0.0 };
-        distance_km((a.latitude, a.longitude), (b.latitude, b.longitude))
+        self.place(a).zip(self.place(b)).map_or(0.0, |(a, b)| a.distance_km(b))
+    }
+
+    pub fn place(&self, code: RegionCode) -> Option<Place> {
+        self.get(code).map(|region| Place { latitude: region.latitude, longitude: region.longitude })
     }
 
     /// The simulated round-trip time between two regions: 4 ms plus 1 ms for each 75 km. Zero within a

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use crate::age::Confirmed;
+use crate::edges::EdgeReport;
 use crate::facts::{App, Facts};
 use crate::id::{AppId, ConfigHash, MachineId, NodeNumber};
 use crate::key::NodeRecord;
@@ -39,6 +40,8 @@ pub struct NodeFacts {
     pub machines: OrdMap<MachineId, Arc<MachineRecord>>,
     /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
     pub trouble: Option<String>,
+    /// The state of its edge; `None` until it has reported one.
+    pub edge: Option<EdgeReport>,
 }
 
 /// Changes since the last fold.
@@ -242,7 +245,7 @@ fn fold_node(
         };
         machines.insert(*id, Arc::new(view));
     }
-    let NodeFacts { record, generation, version, alive, confirmed, machines: _, trouble } = facts;
+    let NodeFacts { record, generation, version, alive, confirmed, machines: _, trouble, edge: _ } = facts;
     let since = prev.and_then(|prev| prev.draining_ms).unwrap_or(now_ms);
     let draining_ms = record.draining.then_some(since);
     let view = NodeView { record, generation, version, alive, confirmed, machines, draining_ms, trouble };

@@ -30,6 +30,8 @@ const ADDRESS: usize = 18;
 pub enum Direction {
     ToMachine,
     ToClient,
+    /// Tells another edge the Machine of a flow, in case the client's route changes. It has no payload. From format level 3.
+    ToEdge,
 }
 
 /// A client and the public address and port that it sends to.
@@ -62,6 +64,7 @@ impl ServiceDatagram {
         bytes.put_u8(match self.direction {
             Direction::ToMachine => 0,
             Direction::ToClient => 1,
+            Direction::ToEdge => 2,
         });
         bytes.put_u64(self.machine.bits());
         for address in [self.flow.client, self.flow.public] {
@@ -85,6 +88,7 @@ impl ServiceDatagram {
         let direction = match bytes[0] {
             0 => Direction::ToMachine,
             1 => Direction::ToClient,
+            2 => Direction::ToEdge,
             _ => return None,
         };
         let machine = u64::from_be_bytes(bytes[1..9].try_into().ok()?);
@@ -108,7 +112,7 @@ mod tests {
     fn datagram_of_each_family_round_trips() {
         for (client, public) in [("192.0.2.1:5", "203.0.113.2:53"), ("[2001:db8::1]:5", "[2001:db8::2]:53")] {
             let flow = FlowKey { client: client.parse().unwrap(), public: public.parse().unwrap() };
-            for direction in [Direction::ToMachine, Direction::ToClient] {
+            for direction in [Direction::ToMachine, Direction::ToClient, Direction::ToEdge] {
                 let payload = Bytes::from_static(b"hello");
                 let datagram = ServiceDatagram { direction, machine: MachineId::from_bits(7), flow, payload };
                 assert_eq!(ServiceDatagram::decode(datagram.encode()), Some(datagram));

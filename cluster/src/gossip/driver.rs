@@ -285,6 +285,7 @@ impl OwnState {
         }
         let is_current = |key: &str| match key.parse() {
             Ok(GossipKey::Node) => true,
+            Ok(GossipKey::Edge) => self.edge.is_some(),
             Ok(GossipKey::Trouble) => self.trouble.is_some(),
             Ok(GossipKey::Machine(id)) => {
                 self.machines.contains_key(&id) || (self.unreadable && id == UNREADABLE.0)
@@ -301,6 +302,9 @@ impl OwnState {
         }
         if self.unreadable {
             state.set(machine_key(UNREADABLE.0), UNREADABLE.1);
+        }
+        if let Some(edge) = &self.edge {
+            state.set(GossipKey::Edge.to_string(), edge);
         }
         if let Some(trouble) = &self.trouble {
             state.set(GossipKey::Trouble.to_string(), trouble);

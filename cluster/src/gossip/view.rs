@@ -11,6 +11,7 @@ use std::time::Duration;
 use chitchat::{Chitchat, ChitchatId, NodeState};
 use imbl::OrdMap;
 use skein_model::age::Confirmed;
+use skein_model::edges::EdgeReport;
 use skein_model::key::{GossipKey, NodeRecord};
 use skein_model::record::MachineRecord;
 use skein_model::snapshot::NodeFacts;
@@ -64,6 +65,7 @@ struct KnownNode {
     record: Option<NodeRecord>,
     machines: OrdMap<MachineId, Arc<MachineRecord>>,
     trouble: Option<String>,
+    edge: Option<EdgeReport>,
     alive: bool,
     heartbeat: (u64, u64),
     /// When the heartbeat last increased.
@@ -158,7 +160,7 @@ impl GossipView {
             match key.parse::<GossipKey>() {
                 Ok(GossipKey::Machine(id)) => drop(changes.present.insert(id)),
                 Ok(GossipKey::Trouble) => changes.in_trouble = true,
-                Ok(GossipKey::Node) => {}
+                Ok(GossipKey::Node | GossipKey::Edge) => {}
                 Err(_) if new => {
                     count(&counters.unknown_keys);
                     continue;
@@ -247,7 +249,7 @@ impl KnownNode {
         let record = self.record.clone()?;
         let confirmed = Arc::clone(&self.confirmed);
         let (machines, trouble) = (self.machines.clone(), self.trouble.clone());
-        Some(NodeFacts { record, generation, version, alive, confirmed, machines, trouble })
+        Some(NodeFacts { record, generation, version, alive, confirmed, machines, trouble, edge: self.edge })
     }
 
     fn apply(&mut self, number: NodeNumber, generation: u64, changes: NodeChanges, counters: &Counters) {
@@ -256,6 +258,7 @@ impl KnownNode {
             // Only the records of the new generation count. Records that are equal still share
             // their `Arc`.
             machines.clear();
+            self.edge = None;
         }
         for (key, text) in changes.entries {
             let Ok(key) = key.parse::<GossipKey>() else { continue };
@@ -267,6 +270,10 @@ impl KnownNode {
                 },
                 GossipKey::Trouble => match entry::from_text::<String>(&text) {
                     Ok(trouble) => self.trouble = Some(trouble),
+                    Err(reason) => record_skipped(number, key, reason, counters),
+                },
+                GossipKey::Edge => match entry::from_text::<EdgeReport>(&text) {
+                    Ok(edge) => self.edge = Some(edge),
                     Err(reason) => record_skipped(number, key, reason, counters),
                 },
                 GossipKey::Machine(id) => {

@@ -5,10 +5,13 @@
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
+mod geo_database;
+
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+pub use geo_database::geo_database;
 use skein_model::facts::{Command, Facts, JoinToken, Proposal, Scope, Settings, Token};
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;
@@ -88,6 +91,7 @@ pub fn facts(
     });
     NodeFacts {
         trouble: None,
+        edge: None,
         record,
         generation: 1,
         version,

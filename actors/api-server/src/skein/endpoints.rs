@@ -7,13 +7,13 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use skein_api_types::{EndpointJson, EndpointRequest};
-use skein_model::anycast::Edge;
+use skein_model::edges::{self, Edge, Unready};
 use skein_model::facts::{AddressKind, App, Facts};
 use skein_model::region::{RegionCode, Regions};
 use skein_model::service::PublicPort;
 use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
-use skein_model::{AppId, NodeName, NodeNumber, anycast};
+use skein_model::{AppId, NodeName, NodeNumber};
 use tokio::task::JoinSet;
 
 use crate::auth::Caller;
@@ -253,9 +253,9 @@ fn anycast_node(
     let edges = accepting.map(|(number, node)| Edge {
         node: *number,
         region: node.record.region,
-        suspect: peers.suspect(*number),
+        unready: peers.suspect(*number).then_some(Unready::Dead),
     });
-    anycast::order(regions, from, edges).first().map(|edge| edge.node)
+    edges::order(regions, regions.place(from), edges).first().map(|edge| edge.node)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     add_process(&mut families, node);
     add_cluster_state(&mut families, node);
     add_backhaul(&mut families, node);
+    add_edges(&mut families, node);
     let metrics = [
         node.edge.metrics(),
         node.dns.metrics(),
@@ -44,6 +45,30 @@ fn add_process(families: &mut Families, node: &NodeHandle) {
     families.gauges("skein_time_seconds", help, [(vec![], clock::unix_us() as f64 / 1e6)]);
     let help = "Time that work waited for a thread that handles requests, sampled once a second.";
     families.histograms("skein_edge_thread_delay_seconds", help, [(vec![], &*node.thread_delays)]);
+}
+
+/// Each node reports all edges, since a dead one can't report itself.
+fn add_edges(families: &mut Families, node: &NodeHandle) {
+    let edges = node.edges.current();
+    let gauges = edges.all.iter().flat_map(|known| {
+        let standing = edges.standing(known.edge.node).unwrap_or_default();
+        let problem = known.route.and_then(|route| route.problem());
+        let reason =
+            known.edge.unready.map(|unready| unready.words()).or(problem).map_or("", |(name, _)| name);
+        [("dns", standing.in_dns), ("anycast", standing.announced)].into_iter().filter_map(
+            move |(way, yes)| {
+                let labels = vec![
+                    ("edge", known.name.to_string()),
+                    ("by", way.to_owned()),
+                    ("reason", reason.to_owned()),
+                ];
+                Some((labels, f64::from(yes?)))
+            },
+        )
+    });
+    let help =
+        "1 while DNS or anycast sends clients to an edge, as this node sees it. `reason` names its problem.";
+    families.gauges("skein_edge_offered", help, gauges);
 }
 
 /// Gossip, the registry, and the snapshot that is made from them.

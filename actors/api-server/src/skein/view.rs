@@ -12,6 +12,7 @@ use skein_api_types::{AuthorityJson, NodeJson, STALE_VIEW, SeenMachineJson, Stat
 use skein_cluster::certificates::root_pem;
 use skein_cluster::{clock, computer};
 use skein_images::manifest::own_architecture;
+use skein_model::edges::Unready;
 use skein_model::facts::{IMAGES_LEVEL, Node, RELEASES_LEVEL};
 use skein_model::suspicion::Proximity;
 use skein_model::{MachineId, NodeNumber};
@@ -67,27 +68,21 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
 /// Tells a load balancer whether to send clients to this node.
 pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let node = state.node();
-    // A node that is only cut off stays ready: its apps work, and all other nodes may be cut off as well.
-    let has_registry = state.facts().node(node.number).is_some();
-    match node.registry.outdated() {
-        Some(outdated @ (Outdated::Restored | Outdated::Diverged(_))) => {
-            return Err(ApiError::unavailable(node.registry.explain(&outdated)));
-        }
-        _ if !has_registry => {
-            return Err(ApiError::unavailable(node.registry.explain(&Outdated::NeverReceived)));
-        }
-        Some(Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_)) | None => {}
+    let outdated = node
+        .registry
+        .outdated()
+        .filter(|outdated| matches!(outdated, Outdated::Restored | Outdated::Diverged(_)));
+    let lacks_registry = state.facts().node(node.number).is_none();
+    if let Some(outdated) = outdated.or(lacks_registry.then_some(Outdated::NeverReceived)) {
+        return Err(ApiError::unavailable(node.registry.explain(&outdated)));
     }
-    if !node.edge.accepts_clients() {
-        return Err(ApiError::unavailable("this node is starting"));
-    }
-    if node.is_draining() {
-        return Err(ApiError::unavailable("this node drains"));
-    }
-    if node.publish_status.is_stale(clock::monotonic_ms()) {
-        return Err(ApiError::unavailable("this node's view of the cluster is not updated"));
-    }
-    Ok(ok_true())
+    Err(ApiError::unavailable(match node.unready() {
+        None => return Ok(ok_true()),
+        Some(Unready::Starting) => "this node is starting",
+        Some(Unready::Draining) => "this node drains",
+        Some(Unready::Stale) => "this node's view of the cluster is not updated",
+        Some(other) => other.words().1,
+    }))
 }
 
 /// Returns the certificate of the authority for apps. It is public.
@@ -115,6 +110,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
     };
     // This node's own `trouble` can't reach its snapshot while the snapshot is stale.
     let is_stale = state.node().publish_status.is_stale(clock::monotonic_ms());
+    let edges = state.node().edges.current();
     let nodes = facts.nodes().map(|node| {
         let (number, view) = (node.number, snapshot.nodes.get(&node.number));
         NodeJson {
@@ -134,6 +130,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             // Port 0 means an unknown API address.
             api: view.map_or_else(|| SocketAddr::new(node.backhaul.ip(), 0), |view| view.record.api),
             api_tls: facts.entrance(number).and_then(|entrance| entrance.api),
+            edge: edges.standing(number),
         }
     });
     ok(&nodes.collect::<Vec<_>>())

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::str;
 
-use skein_model::facts::Facts;
+use skein_model::edges::{EDGE_TTL, NameServer};
+use skein_model::facts::{AddressKind, Facts, is_placeholder};
 
 use super::{Answer, Data, Kind, Question, Zone};
 
@@ -18,20 +19,29 @@ const SERVER_TTL: u32 = 3_600;
 /// The TTL of negative answers outside the zone of challenges, in seconds.
 const NEGATIVE_TTL: u32 = 5;
 
-/// A name server of the zone.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NameServer {
-    /// The name, in lower case and without the final dot.
-    pub name: String,
-    /// The addresses, which are served when the name is in the zone itself.
-    pub addresses: Vec<IpAddr>,
+/// What the zone has beside the facts of the registry.
+#[derive(Clone, Copy, Default)]
+pub struct PublicZone<'a> {
+    pub serial: u32,
+    /// The first is the primary name server.
+    pub servers: &'a [NameServer],
+    /// The authorities in the CAA records.
+    pub authorities: &'a [String],
+    /// Returns the IPv4 or else the IPv6 addresses of the edges for the client. They take the place of placeholders.
+    pub edges: Option<&'a dyn Fn(bool) -> Vec<IpAddr>>,
 }
 
-/// Answers a question for the base domain. The first of `servers` is the zone's primary name server.
-pub fn answer_public(question: &Question<'_>, facts: &Facts, serial: u32, servers: &[NameServer]) -> Answer {
+impl std::fmt::Debug for PublicZone<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PublicZone").field("servers", &self.servers).finish_non_exhaustive()
+    }
+}
+
+/// Answers a question for the base domain.
+pub fn answer_public(question: &Question<'_>, facts: &Facts, public: PublicZone<'_>) -> Answer {
+    let PublicZone { serial, servers, authorities, edges } = public;
     let Some(settings) = facts.settings() else { return Answer::NotInZone };
-    let base = settings.base_domain.to_ascii_lowercase();
-    let base = super::labels(&base);
+    let base = super::labels(&settings.base_domain);
     if !question.name.ends_with(&base) {
         return Answer::NotInZone;
     }
@@ -47,6 +57,9 @@ pub fn answer_public(question: &Question<'_>, facts: &Facts, serial: u32, server
         if asks_for(Kind::Ns) {
             records.extend(servers.iter().map(|server| Data::Ns(server.name.clone())));
         }
+        if asks_for(Kind::Caa) {
+            records.extend(authorities.iter().cloned().map(Data::Caa));
+        }
         return Answer::of(records, SERVER_TTL, zone);
     }
     let address_records = |addresses: &mut dyn Iterator<Item = IpAddr>| -> Vec<Data> {
@@ -57,7 +70,9 @@ pub fn answer_public(question: &Question<'_>, facts: &Facts, serial: u32, server
         };
         addresses.filter_map(record).collect()
     };
-    if let Some(server) = servers.iter().find(|server| super::labels(&server.name) == question.name) {
+    let is_asked =
+        |server: &&NameServer| server.name.split('.').map(str::as_bytes).eq(question.name.iter().copied());
+    if let Some(server) = servers.iter().find(is_asked) {
         return Answer::of(address_records(&mut server.addresses.iter().copied()), SERVER_TTL, zone);
     }
     if let [.., ACME] = below {
@@ -77,7 +92,26 @@ pub fn answer_public(question: &Question<'_>, facts: &Facts, serial: u32, server
         [app] => str::from_utf8(app).ok().and_then(|name| facts.app_by_name(name)),
         _ => None,
     };
-    let Some(app) = app else { return Answer::NxDomain(zone) };
+    let Some(app) = app else {
+        let has_names_below =
+            servers.iter().any(|server| super::labels(&server.name).ends_with(question.name));
+        return if has_names_below { Answer::NoData(zone) } else { Answer::NxDomain(zone) };
+    };
     let addresses = facts.addresses_of(app.id);
-    Answer::of(address_records(&mut addresses.iter().map(|address| address.ip)), ADDRESS_TTL, zone)
+    let mut ips: Vec<IpAddr> = addresses.iter().map(|address| address.ip).collect();
+    let Some(edges) = edges else {
+        return Answer::of(address_records(&mut ips.into_iter()), ADDRESS_TTL, zone);
+    };
+    ips.retain(|ip| !is_placeholder(*ip));
+    let mut ttl = ADDRESS_TTL;
+    // The address of a server stands for the shared one: requests find their app by the host name.
+    if addresses.iter().any(|address| address.kind == AddressKind::SharedV4 && is_placeholder(address.ip)) {
+        for (kind, is_ipv4) in [(Kind::A, true), (Kind::Aaaa, false)] {
+            if asks_for(kind) && !ips.iter().any(|ip| ip.is_ipv4() == is_ipv4) {
+                ips.extend(edges(is_ipv4));
+                ttl = EDGE_TTL;
+            }
+        }
+    }
+    Answer::of(address_records(&mut ips.into_iter()), ttl, zone)
 }

@@ -25,6 +25,8 @@ pub enum Kind {
     Soa,
     /// The NS records of the zone.
     Ns,
+    /// The certificate authorities of the zone (RFC 8659).
+    Caa,
     /// Records of any type.
     Any,
     /// A type that no name of this server has.
@@ -54,6 +56,8 @@ pub enum Data {
     Txt(String),
     /// The name of a name server of the zone, without the final dot.
     Ns(String),
+    /// The domain of an authority that may issue certificates for the zone.
+    Caa(String),
     /// The SOA record of the zone.
     Soa,
 }

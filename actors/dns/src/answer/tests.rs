@@ -91,7 +91,7 @@ fn answer_text(answer: Answer) -> String {
             let texts = records.iter().map(|record| match record {
                 Data::A(ip) => ip.to_string(),
                 Data::Aaaa(ip) => ip.to_string(),
-                Data::Txt(text) | Data::Ns(text) => text.clone(),
+                Data::Txt(text) | Data::Ns(text) | Data::Caa(text) => text.clone(),
                 Data::Soa => "SOA".to_owned(),
             });
             texts.collect::<Vec<_>>().join(" ")
@@ -270,7 +270,11 @@ fn base_domain_serves_app_addresses_soa_and_name_servers() {
         NameServer { name: "ns2.example.net".into(), addresses: Vec::new() },
     ];
     let ask = |name: &str, kind| {
-        answer_text(answer_public(&Question { name: &labels(name), kind, rotation: 0 }, &facts, 7, &servers))
+        answer_text(answer_public(
+            &Question { name: &labels(name), kind, rotation: 0 },
+            &facts,
+            PublicZone { serial: 7, servers: &servers, ..PublicZone::default() },
+        ))
     };
     let app_addresses = |v4: bool| {
         let list = facts.addresses_of(AppId(Ulid(1)));
@@ -299,6 +303,29 @@ fn base_domain_serves_app_addresses_soa_and_name_servers() {
 }
 
 #[test]
+fn edges_take_the_place_of_placeholders() {
+    let facts = registry_with_addresses();
+    let servers = [NameServer { name: "iad-1.ns.localhost".into(), addresses: Vec::new() }];
+    let edges = |is_ipv4| vec![if is_ipv4 { "192.0.2.7" } else { "2001:db8::7" }.parse().unwrap()];
+    let authorities = ["ca.example".to_owned()];
+    let zone = PublicZone { serial: 7, servers: &servers, authorities: &authorities, edges: Some(&edges) };
+    let ask =
+        |name: &str, kind| answer_public(&Question { name: &labels(name), kind, rotation: 0 }, &facts, zone);
+    assert!(matches!(ask("shop.localhost", Kind::A), Answer::Records { ttl: 10, .. }));
+    for (name, kind, expected) in [
+        ("shop.localhost", Kind::A, "192.0.2.7"),
+        ("shop.localhost", Kind::Aaaa, "2001:db8::7"),
+        ("shop.localhost", Kind::Caa, "NODATA"),
+        ("empty.localhost", Kind::A, "NODATA"),
+        ("localhost", Kind::Caa, "ca.example"),
+        ("ns.localhost", Kind::A, "NODATA"),
+        ("lhr-1.ns.localhost", Kind::A, "NXDOMAIN"),
+    ] {
+        assert_eq!(answer_text(ask(name, kind)), expected, "{name} {kind:?}");
+    }
+}
+
+#[test]
 fn delegated_challenge_is_answered_with_a_short_ttl() {
     let mut facts = registry_with_addresses();
     let host: skein_model::HostName = "*.example.org".parse().unwrap();
@@ -313,7 +340,7 @@ fn delegated_challenge_is_answered_with_a_short_ttl() {
     }
     let target = facts.acme_target(facts.hostname(host.as_str()).unwrap()).unwrap();
     let ask = |name: &str, kind| {
-        answer_public(&Question { name: &labels(name), kind, rotation: 0 }, &facts, 7, &[])
+        answer_public(&Question { name: &labels(name), kind, rotation: 0 }, &facts, PublicZone::default())
     };
     let Answer::Records { records, ttl, .. } = ask(&target, Kind::Txt) else { panic!("{target}") };
     assert_eq!((records, ttl), (vec![Data::Txt("digest".into())], 1));

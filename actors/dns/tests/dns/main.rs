@@ -4,5 +4,6 @@
 
 mod packets;
 mod ports;
+mod public;
 mod setup;
 mod upstream;

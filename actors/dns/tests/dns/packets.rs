@@ -60,7 +60,7 @@ async fn long_answer_is_truncated_to_the_clients_limit() {
 async fn public_clients_see_only_the_base_domain() {
     let ask_publicly = |name: &str, kind| {
         let query = query(name, kind, None);
-        async move { ask(1, DnsClient::Public, &query, Transport::Udp).await.0.metadata }
+        async move { ask(1, DnsClient::PUBLIC, &query, Transport::Udp).await.0.metadata }
     };
     let hello = ask_publicly("hello.localhost.", RecordType::A).await;
     assert!(

@@ -20,7 +20,7 @@ use ulid::Ulid;
 /// A client in the private network of the app `hello`.
 pub(crate) const PRIVATE_CLIENT: DnsClient = DnsClient::Network(NetworkId(1));
 
-struct NoLatency;
+pub(crate) struct NoLatency;
 impl Proximity for NoLatency {
     fn rtt(&self, _node: NodeNumber) -> Duration {
         Duration::ZERO
@@ -41,7 +41,11 @@ pub(crate) fn server(machines: u32, upstream: Option<Upstream>, max_waiting_per_
     };
     let servers = vec![NameServer { name: "ns1.localhost".into(), addresses: Vec::new() }];
     let (_, reader) = published_snapshot::channel(fold(&Snapshot::default(), changes));
-    Dns::new(DnsConfig { upstream, max_waiting_per_client, servers }, reader, Arc::new(NoLatency))
+    Dns::new(
+        DnsConfig { upstream, max_waiting_per_client, servers, ..DnsConfig::default() },
+        reader,
+        Arc::new(NoLatency),
+    )
 }
 
 /// Starts the actor of `dns` below a supervisor of its own.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_cluster::backhaul::enlarge_buffers;
 use skein_cluster::clock;
+use skein_model::facts::OPERATIONS_LEVEL;
 use skein_model::id::{MachineId, RequestId};
 use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity as _;
@@ -43,14 +44,22 @@ const BATCH: usize = 64;
 /// The interval at which idle flows are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often other edges are told the Machine of a session, in milliseconds.
+const SHARE_INTERVAL_MS: u64 = 5_000;
+/// The number of the nearest edges that are told.
+const SHARE_WITH: usize = 8;
+
+/// A flow with its Machine, and whether that has answered (`ToClient`) or another edge has named it (`ToEdge`).
+type FlowNews = (Direction, FlowKey, MachineId);
+
 /// The socket of a public address and port.
 pub(super) struct PublicSocket {
     socket: UdpSocket,
     pub(super) bound: SocketAddr,
     /// The flows to which a Machine has sent a datagram, for the task that owns the table of flows.
-    answered_flows_sender: mpsc::Sender<(FlowKey, MachineId)>,
+    answered_flows_sender: mpsc::Sender<FlowNews>,
     /// Locked by [`UdpServices::receive`] while it runs.
-    answered_flows: Mutex<mpsc::Receiver<(FlowKey, MachineId)>>,
+    answered_flows: Mutex<mpsc::Receiver<FlowNews>>,
     flow_count: AtomicUsize,
 }
 
@@ -73,9 +82,15 @@ impl PublicSocket {
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if the socket has no room; others if the client can't be reached.
     pub(super) fn send(&self, response: &ServiceDatagram) -> io::Result<()> {
-        // If the queue is full, the next response of the flow tries again.
-        let _queued = self.answered_flows_sender.try_send((response.flow, response.machine));
+        self.tell(response);
         SockRef::from(&self.socket).send_to(&response.payload, &response.flow.client.into()).map(drop)
+    }
+
+    /// Passes the Machine of a flow to the task that owns the table.
+    pub(super) fn tell(&self, datagram: &ServiceDatagram) {
+        // If the queue is full, the next datagram of the flow tries again.
+        let _queued =
+            self.answered_flows_sender.try_send((datagram.direction, datagram.flow, datagram.machine));
     }
 
     pub(super) fn flow_count(&self) -> usize {
@@ -89,6 +104,8 @@ struct Assignment {
     /// The version of the snapshot in which the Machine could serve the flow.
     version: u64,
     chosen_ms: u64,
+    /// When other edges are told next.
+    share_ms: u64,
     activity: FlowActivity,
     /// Counts the flow towards the Machine's load, while its activity says so.
     in_flight: Option<InFlight>,
@@ -100,6 +117,7 @@ impl Assignment {
             machine,
             version: snapshot.version,
             chosen_ms: now_ms,
+            share_ms: 0,
             activity: FlowActivity::default(),
             in_flight: None,
         }
@@ -118,6 +136,8 @@ impl UdpServices {
         let idle_ms = u64::try_from(self.state.config.udp_idle.as_millis()).unwrap_or(u64::MAX);
         let limits = Limits { unanswered: MAX_UNANSWERED, answered: MAX_ANSWERED, idle_ms };
         let (mut flows, mut choices) = (Flows::<Assignment>::new(limits), ChoiceLimiter::default());
+        // The sessions of other edges.
+        let mut elsewhere = Flows::<MachineId>::new(Limits { unanswered: MAX_ANSWERED, ..limits });
         let mut buffer = vec![0; MAX_PAYLOAD];
         let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
         loop {
@@ -133,13 +153,25 @@ impl UdpServices {
             for _ in 0..BATCH {
                 let received = socket.socket.try_recv_from(&mut buffer);
                 // Mark the answered flows first, so that a flood of new flows ends none of them.
-                while let Ok((flow, machine)) = answered_flows.try_recv() {
-                    self.on_response(&mut flows, flow, machine, now_ms);
+                while let Ok((direction, flow, machine)) = answered_flows.try_recv() {
+                    if direction == Direction::ToEdge {
+                        // The client has left this edge, so its old choice must not override that of the other.
+                        if flows.peek(&flow).is_some_and(|own| own.machine.record.id != machine) {
+                            flows.remove(&flow);
+                        }
+                        elsewhere.insert(flow, machine, now_ms);
+                    } else {
+                        self.on_response(&mut flows, flow, machine, now_ms);
+                    }
                 }
                 match received {
                     Ok((length, client)) => {
                         let payload = Bytes::copy_from_slice(&buffer[..length]);
                         let flow = FlowKey { client, public };
+                        if let Some(machine) = elsewhere.peek(&flow).copied() {
+                            elsewhere.remove(&flow);
+                            self.take_over(&mut flows, flow, machine, now_ms);
+                        }
                         self.on_datagram(&mut flows, &mut choices, flow, payload, now_ms);
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -149,6 +181,7 @@ impl UdpServices {
                 }
             }
             flows.end_idle(now_ms);
+            elsewhere.end_idle(now_ms);
             socket.flow_count.store(flows.len(), Ordering::Relaxed);
         }
     }
@@ -167,6 +200,7 @@ impl UdpServices {
         let send_by = |assignment: &mut Assignment| {
             assignment.activity.record_datagram(now_ms);
             self.update_load(assignment, now_ms);
+            self.share(assignment, &snapshot, flow, now_ms);
             (assignment.machine.record.id, assignment.machine.node)
         };
         let (mut before, mut current) = (None, None);
@@ -193,6 +227,39 @@ impl UdpServices {
                 self.send_to_machine(node, ServiceDatagram { direction, machine, flow, payload });
             }
             None => self.counters.count_dropped(DropReason::NoMachine),
+        }
+    }
+
+    /// Tells the nearest edges the Machine of a session, because anycast may bring its next datagram to one of them.
+    fn share(&self, assignment: &mut Assignment, snapshot: &Snapshot, flow: FlowKey, now_ms: u64) {
+        if now_ms < assignment.share_ms
+            || !assignment.activity.is_session()
+            || snapshot.registry.level() < OPERATIONS_LEVEL
+        {
+            return;
+        }
+        assignment.share_ms = now_ms + SHARE_INTERVAL_MS;
+        let others =
+            snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != self.state.config.node);
+        let mut others: Vec<_> = others.map(|(number, _)| (self.state.peers.rtt(*number), *number)).collect();
+        others.sort_unstable();
+        let (direction, machine) = (Direction::ToEdge, assignment.machine.record.id);
+        let hint = ServiceDatagram { direction, machine, flow, payload: Bytes::new() }.encode();
+        for (_, node) in others.into_iter().take(SHARE_WITH) {
+            // A lost one is repeated after the interval.
+            let _sent = self.state.backhaul.send_udp(node, hint.clone());
+        }
+    }
+
+    /// Continues the session of another edge at its Machine, if that can still serve it.
+    fn take_over(&self, flows: &mut Flows<Assignment>, flow: FlowKey, machine: MachineId, now_ms: u64) {
+        let snapshot = self.state.reader.load();
+        let app = snapshot.registry.app_of_address(flow.public.ip());
+        let machine = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app);
+        if let Some(machine) = machine.filter(|_| flows.peek(&flow).is_none()) {
+            // No snapshot has this version, so the Machine is checked before the first datagram goes there.
+            let unchecked = Assignment { version: 0, ..Assignment::new(Arc::clone(machine), &snapshot, 0) };
+            flows.insert(flow, unchecked, now_ms);
         }
     }
 

@@ -53,6 +53,10 @@ impl<T> Flows<T> {
         Some(&mut flow.value)
     }
 
+    pub(crate) fn peek(&self, key: &FlowKey) -> Option<&T> {
+        self.answered.peek(key).or_else(|| self.unanswered.peek(key)).map(|flow| &flow.value)
+    }
+
     /// Adds a flow, or replaces it. Returns whether another flow had to end for it.
     pub(crate) fn insert(&mut self, key: FlowKey, value: T, now_ms: u64) -> bool {
         self.answered.pop(&key);

@@ -28,6 +28,10 @@ impl FlowActivity {
         (self.unanswered, self.is_answered, self.last_ms) = (self.unanswered.saturating_sub(1), true, now_ms);
     }
 
+    pub(super) fn is_session(&self) -> bool {
+        self.is_session
+    }
+
     pub(super) fn counts(&self, now_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.last_ms);
         if self.is_session { silent_ms < SESSION_MS } else { self.unanswered > 0 && silent_ms < QUERY_MS }

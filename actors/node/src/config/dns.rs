@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use skein_dns::answer::NameServer;
@@ -23,14 +24,31 @@ pub struct DnsSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_bind: Option<SocketAddr>,
     /// The base domain's servers as its NS records name them, each with its addresses; the first by name is the
-    /// zone's primary.
+    /// zone's primary. By default the nodes that have `public_bind`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub name_servers: BTreeMap<String, Vec<IpAddr>>,
+    /// The domains of the authorities that may issue certificates for the base domain; by default it has no CAA records.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub caa: Vec<String>,
+    /// A database in the format of MaxMind with the places of addresses; none by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub geo_database: Option<PathBuf>,
+    /// The most public responses over UDP to one network, or 0 for no limit. Default 200.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub responses_per_second: Option<u32>,
 }
 
 impl Default for DnsSettings {
     fn default() -> Self {
-        Self { bind: super::loopback(), upstreams: None, public_bind: None, name_servers: BTreeMap::new() }
+        Self {
+            bind: super::loopback(),
+            upstreams: None,
+            public_bind: None,
+            name_servers: BTreeMap::new(),
+            caa: Vec::new(),
+            geo_database: None,
+            responses_per_second: None,
+        }
     }
 }
 
@@ -54,11 +72,15 @@ impl DnsSettings {
     /// # Errors
     /// Names the missing or wrong key.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        anyhow::ensure!(
-            self.public_bind.is_none() || !self.name_servers.is_empty(),
-            "`dns.public_bind` serves the base domain, whose NS records must name at least one server: add \
-             `name_servers`, for example {{ \"ns1.example.net\" = [\"203.0.113.5\"] }}"
-        );
+        if let Some(bad) = self
+            .caa
+            .iter()
+            .find(|name| name.starts_with('*') || name.parse::<skein_model::HostName>().is_err())
+        {
+            anyhow::bail!(
+                "`dns.caa` lists the domains of authorities, such as \"letsencrypt.org\", unlike {bad:?}"
+            );
+        }
         let bad = self.name_servers.keys().find(|name| {
             let labels = name.trim_end_matches('.').split('.');
             name.len() > 253
@@ -108,8 +130,8 @@ mod tests {
     }
 
     #[test]
-    fn public_bind_requires_name_servers() {
-        assert!(read("public_bind = \"0.0.0.0:53\"").unwrap_err().contains("name_servers"));
+    fn names_of_servers_and_authorities_are_checked() {
+        assert!(read("caa = [\"0 issue x\"]").unwrap_err().contains("letsencrypt.org"));
         let keys = "public_bind = \"0.0.0.0:53\"\nname_servers = { \"NS1.example.net.\" = [\"192.0.2.1\"] }";
         assert_eq!(read(keys).unwrap().servers()[0].name, "ns1.example.net");
         assert!(read("name_servers = { \"a..b\" = [] }").unwrap_err().contains("a..b"));

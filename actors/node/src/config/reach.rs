@@ -1,6 +1,6 @@
 //! The addresses at which other nodes and clients reach a node, which can differ from those that it binds.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use skein_model::NodeNumber;
 use skein_model::facts::Entrance;
@@ -15,6 +15,13 @@ impl NodeConfig {
     /// # Errors
     /// When other nodes could not use an address that this node would tell them.
     pub fn check_addresses(&self) -> anyhow::Result<()> {
+        if let Some(ip) = self.public_addresses.iter().find(|ip| !is_specific(ip) || ip.is_multicast()) {
+            anyhow::bail!("`public_addresses` are those to which clients connect, unlike {ip}");
+        }
+        anyhow::ensure!(
+            self.anycast.is_none() || self.public_bind.is_some_and(|ip| !is_specific(&ip)),
+            "`[anycast]` brings clients for all addresses of the cluster, so it needs `public_bind = \"::\"`"
+        );
         for (key, bind) in [("backhaul_bind", self.backhaul_bind), ("wireguard_bind", self.wireguard_bind)] {
             let (ip, port) = (bind.ip().to_canonical(), bind.port());
             let Some(advertised) = self.advertise.map(|ip| ip.to_canonical()) else {
@@ -57,8 +64,19 @@ impl NodeConfig {
             ([], Some(advertised)) => vec![advertised],
             (public, _) => public.to_vec(),
         };
-        let addresses =
-            self.public_bind.map(reached_at).unwrap_or_default().into_iter().filter(|ip| !ip.is_loopback());
+        let addresses = match self.public_bind {
+            Some(_) if !self.public_addresses.is_empty() => self.public_addresses.clone(),
+            bind => bind.into_iter().flat_map(reached_at).filter(|ip| !ip.is_loopback()).collect(),
+        };
+        let name_server = match self.dns.public_bind.map(|bind| bind.ip()) {
+            None => Vec::new(),
+            Some(bind) if self.public_addresses.contains(&bind) => vec![bind],
+            Some(bind) => {
+                let is_received =
+                    |ip: &IpAddr| ip.is_ipv4() == bind.is_ipv4() || bind == Ipv6Addr::UNSPECIFIED;
+                reached_at(bind).into_iter().filter(is_received).collect()
+            }
+        };
         let api = api.map(|api| SocketAddr::new(reached_at(api.ip())[0], api.port()));
         let bound = self.wireguard_bind.ip();
         let public = self
@@ -67,7 +85,7 @@ impl NodeConfig {
             .find(|ip| ip.is_ipv4() == bound.is_ipv4())
             .filter(|_| !is_specific(&bound));
         let wireguard = public.map(|ip| SocketAddr::new(*ip, wireguard_port));
-        Entrance { node, addresses: addresses.collect(), api, wireguard }
+        Entrance { node, addresses, name_server, api, wireguard }
     }
 
     /// The address at which clients reach the API with TLS.

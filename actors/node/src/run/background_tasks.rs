@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
 use crate::{
-    authority, deferred, egress, expiry, format_level, keys, orphans, propagate, supervised_task,
+    authority, deferred, edges, egress, expiry, format_level, keys, orphans, propagate, supervised_task,
     volume_cleanup,
 };
 
@@ -47,6 +47,8 @@ pub(super) async fn start(
     .await?;
     let this = node.clone();
     supervised_task::add(root, "keys", move |cancel| Box::pin(keys::run(this.clone(), cancel))).await?;
+    let this = node.clone();
+    supervised_task::add(root, "edges", move |cancel| Box::pin(edges::run(this.clone(), cancel))).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
     let this = node.clone();

@@ -140,6 +140,7 @@ pub(super) async fn serve(
         thread_delays: cluster.cores.delays(),
         publish_status,
         edge: edge.clone(),
+        edges: crate::EdgeState::default(),
         app_ports: config.public_bind.map(|_| config.app_ports.clone()),
         dns,
         packet_router: private.router.clone(),

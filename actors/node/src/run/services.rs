@@ -70,7 +70,7 @@ impl Services {
         let (local_publisher, local_reader) = local::channel();
         let cgroups = control_groups(config);
         let isolation = isolation(config.isolation).await?;
-        let dns = dns::server(&config.dns, reader.clone(), backhaul.proximity())?;
+        let dns = dns::server(&config.dns, config.region, reader.clone(), backhaul.proximity())?;
         let dns_server = DnsServer::start(&cluster.root, dns.clone()).await?;
         let egress = Egress {
             own: number,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skein_model::edges::Edges;
 use skein_model::id::{AppId, AppName, MachineId, NodeNumber, OrgId};
 use skein_model::region::{RegionCode, Regions};
 use skein_model::snapshot::{MachineView, Snapshot};
@@ -46,7 +47,7 @@ impl Tables {
     pub fn new(
         snapshot: &Snapshot,
         regions: &Regions,
-        leader: Option<NodeNumber>,
+        (leader, edges): (Option<NodeNumber>, &Edges),
         is_silent: impl Fn(NodeNumber) -> bool,
     ) -> Self {
         let registry = &snapshot.registry;
@@ -68,6 +69,7 @@ impl Tables {
                 silent: node.alive && is_silent(*number),
                 leader: leader == Some(*number),
                 trouble: node.trouble.clone(),
+                clients: edges.standing(*number).unwrap_or_default().to_string(),
             };
             nodes.insert(*number, row);
             for machine in node.machines.values().filter(|machine| !registry.is_destroyed(machine.record.id))
@@ -213,7 +215,9 @@ mod tests {
         });
         let changes = SnapshotChanges { nodes: nodes.collect(), ..SnapshotChanges::default() };
         let snapshot = fold(&Snapshot::default(), changes);
-        Tables::new(&snapshot, &Regions::default(), Some(NodeNumber(1)), |number| number.0 == 2)
+        Tables::new(&snapshot, &Regions::default(), (Some(NodeNumber(1)), &Edges::default()), |number| {
+            number.0 == 2
+        })
     }
 
     fn event(changes: &Changes, can_see: impl Fn(Option<OrgId>) -> bool) -> EventJson {

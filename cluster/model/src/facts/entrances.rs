@@ -11,11 +11,11 @@ use super::types::addresses::AddressKind;
 use super::types::operations::Entrance;
 use crate::id::{AppId, NodeNumber};
 
-/// Whether the address is reserved for documentation (RFC 5737, RFC 3849), as those of the default pools are.
+/// Whether the address is one of the default pools, which are reserved for documentation (RFC 5737, RFC 3849).
 pub fn is_placeholder(ip: IpAddr) -> bool {
     match ip {
-        IpAddr::V4(ip) => ip.is_documentation(),
-        IpAddr::V6(ip) => ip.segments()[..2] == [0x2001, 0xdb8],
+        IpAddr::V4(ip) => ip.octets()[..3] == [203, 0, 113],
+        IpAddr::V6(ip) => ip.segments()[..4] == [0x2001, 0xdb8, 0x5ce1, 0],
     }
 }
 

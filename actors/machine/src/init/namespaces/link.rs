@@ -2,14 +2,14 @@
 //! writes its packets. The module `sixpn` has the constants of the private IPv6 network, which Fly.io calls
 //! 6PN.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::OwnedFd;
 
 use nix::net::if_::if_nametoindex;
 use skein_cluster::netlink::Netlink;
+pub(super) use skein_cluster::tun::open_device;
 use skein_model::sixpn;
 
 const NAME: &str = "eth0";
@@ -19,25 +19,8 @@ const LOOPBACK: u32 = 1;
 /// in flight, so the default of 500 suffices for only ten of them.
 const QUEUE_LENGTH: u32 = 2_048;
 
-/// Opens the device that makes interfaces. The interface will belong to this process's network namespace.
-pub(super) fn open_device() -> io::Result<OwnedFd> {
-    let device: File =
-        OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
-    Ok(device.into())
-}
-
-/// Makes the interface: whole IP packets, without a header before them.
 pub(super) fn make_interface(device: &OwnedFd) -> io::Result<()> {
-    let mut name = [0; libc::IFNAMSIZ];
-    for (to, from) in name.iter_mut().zip(NAME.bytes()) {
-        *to = from as libc::c_char;
-    }
-    let flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
-    let request =
-        libc::ifreq { ifr_name: name, ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: flags } };
-    #[allow(unsafe_code, reason = "the request is of the type that the call reads, and outlives it")]
-    let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw const request) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    skein_cluster::tun::make_interface(device, NAME)
 }
 
 /// Adds the addresses, brings the interface up, and adds default routes: the node routes all packets.

@@ -14,6 +14,8 @@ pub struct Entrance {
     pub node: NodeNumber,
     /// The addresses at which its edge serves all apps, by their host names.
     pub addresses: Vec<IpAddr>,
+    /// The addresses at which it answers public DNS queries.
+    pub name_server: Vec<IpAddr>,
     /// The API with TLS.
     pub api: Option<SocketAddr>,
     /// The gateway for WireGuard clients, if they can't use the address that other nodes use.
