@@ -1,6 +1,8 @@
 //! The measured programs, and how each is started on one core in front of the app.
 
 mod haproxy;
+mod knot;
+mod name_server;
 mod nginx;
 mod pingora;
 mod running;
@@ -29,12 +31,14 @@ pub(crate) const REPLAYS: &[Program] =
 pub(crate) const CACHED_REPLAYS: &[Program] = &[skein::CACHED_REPLAY, skein::OTHER_BUILD_CACHED_REPLAY];
 pub(crate) const DATAGRAMS: &[Program] = &[skein::DATAGRAMS, nginx::DATAGRAMS];
 pub(crate) const DNS: &[Program] = &[skein::DNS, unbound::SERVER];
+pub(crate) const PUBLIC_DNS: &[Program] = &[name_server::SKEIN, knot::SERVER];
 
 /// The same app as the process of a Machine, with and without namespaces.
 pub(crate) const ISOLATION: &[Program] = &[skein::MACHINE_WITH_NAMESPACES, skein::MACHINE_WITHOUT_NAMESPACES];
 
 /// All programs, as the rows compare them.
-const ALL: &[&[Program]] = &[ONE_HOP, TLS, TWO_HOPS, REPLAYS, CACHED_REPLAYS, DATAGRAMS, DNS, ISOLATION];
+const ALL: &[&[Program]] =
+    &[ONE_HOP, TLS, TWO_HOPS, REPLAYS, CACHED_REPLAYS, DATAGRAMS, DNS, PUBLIC_DNS, ISOLATION];
 
 /// Checks a name of `--peers`. `none` selects no peer.
 pub(crate) fn find_peer(name: &str) -> Result<String, String> {
@@ -79,6 +83,6 @@ mod tests {
             assert_eq!(find_peer(name), Ok(name.to_owned()));
         }
         let error = find_peer("ngnix").unwrap_err();
-        assert!(error.contains("haproxy, nginx, pingora, unbound"), "{error}");
+        assert!(error.contains("haproxy, knot, nginx, pingora, unbound"), "{error}");
     }
 }

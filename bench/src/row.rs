@@ -113,6 +113,11 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row { name: "dns", summary: "processor time of a DNS query", measure: |args| Box::pin(dns::query(args)) },
     Row {
+        name: "dns-public",
+        summary: "processor time of a public DNS query by dnsperf, beside Knot",
+        measure: |args| Box::pin(dns::public(args)),
+    },
+    Row {
         name: "dns-stop",
         summary: "a Machine that is stopped, until no node's DNS gives its address",
         measure: |args| Box::pin(dns::stop(args)),

@@ -12,7 +12,7 @@ use crate::dns_client::DnsClient;
 use crate::figure::Figure;
 use crate::http::Client;
 use crate::program::skein::{Cluster, Cores};
-use crate::program::{DNS, start_selected};
+use crate::program::{DNS, PUBLIC_DNS, start_selected};
 use crate::report::{Better, Report, format_value};
 use crate::rounds::rounds;
 
@@ -38,6 +38,36 @@ pub(super) async fn query(args: &Args) -> anyhow::Result<Report> {
         args.rounds, args.seconds
     );
     Ok(Report::new("dns", "µs of processor time per query", Better::Lower, settings)
+        .with(figures, skipped)
+        .with_ratios())
+}
+
+/// Measures with `dnsperf` the processor time of a public query for the edge of an app.
+pub(super) async fn public(args: &Args) -> anyhow::Result<Report> {
+    let (programs, skipped) =
+        start_selected(PUBLIC_DNS, args, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).await?;
+    let queries = tempfile::NamedTempFile::new()?;
+    std::fs::write(&queries, "bench.apps.example.net A\n")?;
+    let figures = rounds(args)
+        .run(&programs, async |program, time| {
+            let (port, seconds) = (program.address.port().to_string(), time.as_secs_f64().to_string());
+            let mut dnsperf = std::process::Command::new("dnsperf");
+            dnsperf.args(["-s", "127.0.0.1", "-p", &port, "-l", &seconds, "-e", "-d"]).arg(queries.path());
+            let before = program.cpu_time()?;
+            let output = dnsperf.output().context("run dnsperf (Debian package dnsperf)")?;
+            let (used, text) =
+                (program.cpu_time()?.saturating_sub(before), String::from_utf8_lossy(&output.stdout));
+            let answers =
+                text.split_once("NOERROR ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<f64>().ok());
+            Ok(used.as_secs_f64() * 1e6
+                / answers.with_context(|| format!("{} has not answered: {text}", program.name))?)
+        })
+        .await?;
+    let settings = format!(
+        "medians of {} interleaved rounds of {} s; dnsperf with EDNS and 100 queries in flight, one address in each answer",
+        args.rounds, args.seconds
+    );
+    Ok(Report::new("public dns", "µs of processor time per query", Better::Lower, settings)
         .with(figures, skipped)
         .with_ratios())
 }
