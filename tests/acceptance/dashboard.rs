@@ -165,7 +165,7 @@ fn page_without_a_valid_token_shows_nothing() {
     browser.wait_for(".region .name", "Ashburn");
 }
 
-/// `just screenshots` has this test write the pictures of `docs/dashboard.md`. Look at each of them before you commit
+/// `just screenshots` has this test write the pictures of `docs/guides/dashboard.md`. Look at each of them before you commit
 /// it.
 #[test]
 fn pictures_for_the_documentation_can_be_taken() {

@@ -1,4 +1,4 @@
-//! Tests of a cluster behind a CDN. The test acts as the CDN that `docs/cdn.md` describes: it terminates the
+//! Tests of a cluster behind a CDN. The test acts as the CDN that `docs/guides/cdn.md` describes: it terminates the
 //! clients' TLS, requests the same URL from the origin with the host in SNI and `Host`, and adds its own
 //! headers.
 

@@ -1,4 +1,4 @@
-//! The limits of images. `docs/images.md` states them for users.
+//! The limits of images. `docs/reference/images.md` states them for users.
 
 /// The blobs of one image together, as they are stored.
 pub const MAX_IMAGE_BYTES: u64 = 8 << 30;

@@ -4,7 +4,7 @@
 //! ([`json`]), which supports more fields. If a field occurs twice, the last value counts. [`resolve()`]
 //! determines the target of an instruction.
 //!
-//! Source: `networking/dynamic-request-routing` of `superfly/docs`; `docs/replay.md` describes the behaviour.
+//! Source: `networking/dynamic-request-routing` of `superfly/docs`; `docs/guides/replay.md` describes the behaviour.
 
 pub mod cache;
 pub mod client_selection;

@@ -1,7 +1,7 @@
 //! Refuses configurations that need features which Skein does not have.
 //!
 //! A member is refused if the Machine would behave differently without it. Members that only describe the virtual
-//! machine (root file system, kernel arguments) are kept without effect; `docs/machines.md` lists them.
+//! machine (root file system, kernel arguments) are kept without effect; `docs/reference/machines.md` lists them.
 
 use std::collections::BTreeMap;
 

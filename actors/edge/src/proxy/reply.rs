@@ -154,11 +154,11 @@ impl Reply {
             Self::SlowBody => "the client sent no data of the request body for too long".to_owned(),
             Self::InvalidRequest(refusal) => refusal.to_string(),
             Self::BadHead => "the request line, a header field or the length of the body is malformed; see \
-                              \"Malformed requests\" in docs/http.md"
+                              \"Malformed requests\" in docs/reference/http.md"
                 .to_owned(),
             Self::LargeHead { max_bytes, max_fields } => format!(
                 "the request's head is longer than {max_bytes} bytes or has more than {max_fields} header \
-                 fields; see \"Limits\" in docs/http.md"
+                 fields; see \"Limits\" in docs/reference/http.md"
             ),
             Self::Loop(passes) => {
                 format!("the request passed this cluster {passes} times; does an app call itself?")

@@ -1,4 +1,4 @@
-//! The errors that an HTTP client can receive, with their causes reproduced. `docs/errors.md` lists all of
+//! The errors that an HTTP client can receive, with their causes reproduced. `docs/reference/errors.md` lists all of
 //! them.
 
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Replays by the `fly-replay` response header. `docs/replay.md` lists the rules, which follow Fly.io's page
+//! Replays by the `fly-replay` response header. `docs/guides/replay.md` lists the rules, which follow Fly.io's page
 //! [Dynamic request routing](https://fly.io/docs/networking/dynamic-request-routing/).
 
 mod fallback;

@@ -1,4 +1,4 @@
-//! Which requests are retried and which are not. `docs/http.md` has the table.
+//! Which requests are retried and which are not. `docs/reference/http.md` has the table.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Table `anycast` of `node.toml`. `docs/nearest-edge.md` lists the keys.
+//! Table `anycast` of `node.toml`. `docs/guides/nearest-edge.md` lists the keys.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Table `dns` of `node.toml`: the node's DNS servers. `docs/dns.md` lists the keys.
+//! Table `dns` of `node.toml`: the node's DNS servers. `docs/concepts/dns.md` lists the keys.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

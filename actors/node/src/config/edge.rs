@@ -1,4 +1,4 @@
-//! Table `edge` of `node.toml`: limits of the proxy. `docs/http.md` lists the keys.
+//! Table `edge` of `node.toml`: limits of the proxy. `docs/reference/http.md` lists the keys.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skein_edge::EdgeConfig;
 
-/// Table `edge`: limits that override the proxy's defaults, which `docs/http.md` lists. None may be 0.
+/// Table `edge`: limits that override the proxy's defaults, which `docs/reference/http.md` lists. None may be 0.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EdgeLimits {
@@ -205,7 +205,7 @@ mod tests {
     use super::super::tests::load;
     use super::*;
 
-    /// Each key of the table in `docs/http.md` reaches the proxy.
+    /// Each key of the table in `docs/reference/http.md` reaches the proxy.
     #[test]
     fn every_key_of_the_edge_table_reaches_the_proxy() {
         let keys = [
@@ -302,7 +302,8 @@ mod tests {
             new().udp_idle.as_millis() as u64,
         ];
         for ((key, _), default) in keys.iter().zip(defaults) {
-            let row = include_str!("../../../../docs/http.md").split(&format!("| `{key}` | ")).nth(1);
+            let row =
+                include_str!("../../../../docs/reference/http.md").split(&format!("| `{key}` | ")).nth(1);
             let number =
                 row.unwrap_or_else(|| panic!("{key} is not in the table")).split(' ').next().unwrap();
             assert_eq!(number.replace(',', "").parse(), Ok(default), "{key}");

@@ -6,7 +6,7 @@
 //! request, so the target's permissions are always checked ([`resolve`](super::resolve())).
 //!
 //! Source: `networking/dynamic-request-routing` of `superfly/docs`, section "Replay Caching";
-//! `docs/replay-cache.md` describes the behaviour.
+//! `docs/concepts/replay-cache.md` describes the behaviour.
 
 pub mod cache_fields;
 pub mod invalidation;
