@@ -1,13 +1,10 @@
 //! Decides which edges get clients: those in the answers of the public DNS, those that announce the anycast addresses,
 //! and the one that a testbed's anycast front takes.
 
-mod tracker;
-
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-pub use tracker::EdgeTracker;
 
 use crate::id::{NodeName, NodeNumber};
 use crate::region::{Place, RegionCode, Regions};

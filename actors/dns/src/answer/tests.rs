@@ -314,7 +314,8 @@ fn edges_take_the_place_of_placeholders() {
     assert!(matches!(ask("shop.localhost", Kind::A), Answer::Records { ttl: 10, .. }));
     for (name, kind, expected) in [
         ("shop.localhost", Kind::A, "192.0.2.7"),
-        ("shop.localhost", Kind::Aaaa, "2001:db8::7"),
+        // The cluster has its own addresses of IPv6.
+        ("shop.localhost", Kind::Aaaa, "2001:db8:1::1"),
         ("shop.localhost", Kind::Caa, "NODATA"),
         ("empty.localhost", Kind::A, "NODATA"),
         ("localhost", Kind::Caa, "ca.example"),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 
-use super::{Edge, EdgeReport, Edges, KnownEdge, NameServer, Unready};
+use crate::edges::{Edge, EdgeReport, Edges, KnownEdge, NameServer, Unready};
 use crate::facts::{Facts, OPERATIONS_LEVEL, is_placeholder};
 use crate::id::NodeNumber;
 use crate::snapshot::NodeFacts;
