@@ -184,12 +184,11 @@ fn failed_attempts_are_one_wait_until_a_replay() {
     let waits = steps.steps.iter().filter(|step| matches!(step, RecordedStep::Queued(_)));
     assert_eq!(waits.count(), 2);
     let text = lines(&request_record(1, steps), "");
-    assert_eq!(text[3], "  2. waited 300 ms for room, then it was its turn, after 299 without success");
+    assert_eq!(text[3], "  2. waited 300 ms for room");
     let failed_attempts =
         format!("     299 attempts meanwhile, the last at {}: at its hard limit", machine.record.id);
     assert_eq!(text[4], failed_attempts);
-    let wait = "  6. waited 100 ms for a Machine in iad to come up, until the time limit; \
-                it had 0 turns without success";
+    let wait = "  6. waited 100 ms for a Machine in iad to start, and gave up at the time limit";
     assert_eq!(text[8], wait);
 }
 
@@ -303,12 +302,12 @@ fn record_text_has_all_steps_in_order() {
     let expected = [
         "request 00000000000000000000000007-iad: GET / for the app hello",
         "at the edge iad-1 (iad), 1970-01-01T00:00:00Z, trace 0000000000000000000000000000000a",
-        "  1. of 2 Machines, chose 00000000000001 (iad, 0 ms, 2 of 20/25): nearest",
-        "     not 00000000000002 (lhr, 76 ms, 0 of 20/25, 1500 ms old): further away",
+        "  1. of 2 Machines, chose 00000000000001 (iad, 0 ms away, 2 in flight, soft limit 20, hard limit 25): nearest",
+        "     not 00000000000002 (lhr, 76 ms away, 0 in flight, soft limit 20, hard limit 25, as of 1500 ms ago): further away",
         "  2. 00000000000001 (iad) refused: at its hard limit (25 in flight) (PR04, after 1.2 ms)",
         "  3. waited 11 ms for room, then it was its turn",
-        "  4. of 2 Machines, chose 00000000000002 (lhr, 76 ms, 0 of 20/25): only",
-        "     not 00000000000001 (iad): tried",
+        "  4. of 2 Machines, chose 00000000000002 (lhr, 76 ms away, 0 in flight, soft limit 20, hard limit 25): the only one that can take the request",
+        "     not 00000000000001 (iad): already tried",
         "  5. 00000000000002 (lhr) answered after 90 ms: replay 1 to instance=x (in JSON)",
         "  6. 00000000000002 (lhr) answered a replay that is not followed (PA03): no",
         "  7. x, which was preferred, is not available: another Machine is used",

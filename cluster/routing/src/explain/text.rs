@@ -8,6 +8,7 @@ use super::{
     Awaited, CacheEvent, Cached, DecisionRecord, Failed, FailedAttempts, MachineVerdict, RecordedStep,
     Relayed, ReplayFallback, RequestOutcome, RequestRecord, Verdict,
 };
+use crate::balance::{PassedOver, PickReason};
 use crate::replay::Form;
 use crate::retry::Failure;
 
@@ -58,13 +59,7 @@ fn step_text(step: &RecordedStep) -> (String, Vec<String>) {
         }
         RecordedStep::Queued(queued) => {
             let took = time(queued.took_us.into());
-            let end = match (queued.turn, queued.turns) {
-                (true, 1) => "then it was its turn".to_owned(),
-                (true, turns) => {
-                    format!("then it was its turn, after {} without success", turns.saturating_sub(1))
-                }
-                (false, turns) => format!("until the time limit; it had {turns} turns without success"),
-            };
+            let end = if queued.turn { "" } else { ", and gave up at the time limit" };
             let more =
                 queued.failed_attempts.map(|FailedAttempts { times, machine, failure, is_reserved }| {
                     let plural = if times == 1 { "" } else { "s" };
@@ -73,7 +68,7 @@ fn step_text(step: &RecordedStep) -> (String, Vec<String>) {
                         failure_reason(failure, is_reserved)
                     )
                 });
-            let text = format!("waited {took} for {}, {end}", awaited_text(queued.start));
+            let text = format!("waited {took} for {}{end}", awaited_text(queued.start));
             (text, more.into_iter().collect())
         }
         RecordedStep::Replayed(replayed) => {
@@ -129,9 +124,9 @@ fn awaited_text(start: Option<Awaited>) -> String {
     let Some(Awaited { region, machine, or_room }) = start else { return "room".to_owned() };
     let or = if or_room { "room, or for " } else { "" };
     match (machine, region) {
-        (Some(machine), _) => format!("{or}{machine} to come up"),
-        (None, Some(region)) => format!("{or}a Machine in {region} to come up"),
-        (None, None) => format!("{or}a Machine to come up"),
+        (Some(machine), _) => format!("{or}{machine} to start"),
+        (None, Some(region)) => format!("{or}a Machine in {region} to start"),
+        (None, None) => format!("{or}a Machine to start"),
     }
 }
 
@@ -151,7 +146,9 @@ fn decision_text(decided: &DecisionRecord) -> (String, Vec<String>) {
         match judged.verdict {
             Verdict::Chosen => chosen = Some(format!("{machine} ({details})")),
             Verdict::Worse(worse) => more.push(format!("not {machine} ({details}): {}", worse.as_str())),
-            Verdict::PassedOver(why) => more.push(format!("not {machine} ({details}): {}", why.as_str())),
+            Verdict::PassedOver(why) => {
+                more.push(format!("not {machine} ({details}): {}", passed_over_text(why)))
+            }
         }
     }
     // The chosen Machine was removed from the list, because it belongs to an organization that the caller
@@ -161,27 +158,56 @@ fn decision_text(decided: &DecisionRecord) -> (String, Vec<String>) {
     if others > 0 {
         more.push(format!("not {others} others, which are not listed"));
     }
-    let reason = decided.reason.map(|reason| format!(": {}", reason.as_str())).unwrap_or_default();
+    let reason = decided.reason.map(|reason| format!(": {}", pick_text(reason))).unwrap_or_default();
     let first = match (chosen, decided.code) {
         (Some(chosen), _) => format!("{total}, chose {chosen}{reason}"),
-        (None, Some(code)) => format!("{total}, chose none ({code})"),
+        (None, Some(code)) if machine_count == 0 => format!("{total} ({code})"),
+        (None, Some(code)) => format!("{total}, none can take the request now ({code})"),
         (None, None) if hidden => format!("{total}, chose one that is not listed{reason}"),
         (None, None) => format!("{total}, chose none"),
     };
     (first, more)
 }
 
+fn pick_text(reason: PickReason) -> &'static str {
+    match reason {
+        PickReason::Only => "the only one that can take the request",
+        PickReason::PreferredRegion => "in the preferred region",
+        PickReason::Nearest => "nearest",
+        PickReason::AboveSoft => "least loaded, since all in its region are at their soft limit",
+        PickReason::SeemsFull => "all seem to be at their hard limit, so its node decides",
+        PickReason::LastResort => "it may not answer, but there is no better one",
+    }
+}
+
+fn passed_over_text(why: PassedOver) -> &'static str {
+    match why {
+        PassedOver::Unhealthy => "its checks fail",
+        PassedOver::Draining => "its node drains",
+        PassedOver::Unconfigured => "the edge does not have its configuration yet",
+        PassedOver::Tried => "already tried",
+        PassedOver::NotStarted(_) | PassedOver::Cordoned | PassedOver::NoService | PassedOver::NotAsked => {
+            why.as_str()
+        }
+    }
+}
+
 /// The Machine's region, round trip and load, and the age of this data.
 fn details(judged: &MachineVerdict) -> String {
     let region = judged.region;
     let Some(facts) = judged.facts else { return region.to_string() };
-    let hard = facts.hard.map(|hard| format!("/{hard}")).unwrap_or_default();
+    let hard = facts.hard.map(|hard| format!(", hard limit {hard}")).unwrap_or_default();
     let age = match facts.age_ms {
         0..=FRESH_MS => String::new(),
         u32::MAX => ", never confirmed".to_owned(),
-        age => format!(", {} old", time(u64::from(age) * 1_000)),
+        age => format!(", as of {} ago", time(u64::from(age) * 1_000)),
     };
-    format!("{region}, {}, {} of {}{hard}{age}", time(facts.rtt_us.into()), facts.load, facts.soft)
+    format!(
+        "{region}, {} away, {} in flight, soft limit {}{hard}{age}",
+        time(facts.rtt_us.into()),
+        facts.load,
+        facts.soft
+    )
 }
 
 fn failure_text(failed: &Failed) -> String {
