@@ -2,7 +2,7 @@
 
 set positional-arguments := true
 
-servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: network:: package:: refusals::"
+servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: laptop:: network:: package:: refusals::"
 
 [private]
 default:
@@ -27,7 +27,7 @@ test-all *tasks:
     cargo test --workspace --locked --no-run --lib --bins --test '*'
     .ci/count-tests .ci/with-idle-work 'just {{ tasks }} simulations' \
         sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak && \
-            cargo test --workspace --test servers -- first_year:: anycast:: geo_dns::'
+            cargo test --workspace --test servers -- first_year:: anycast:: geo_dns:: laptop::'
 
 [private]
 simulations:
@@ -48,7 +48,8 @@ acceptance *args:
 # The pictures of the dashboard and of a report in docs/pictures. Look at each of them before you commit it.
 screenshots:
     mkdir -p docs/pictures
-    SKEIN_PICTURES="{{ justfile_directory() }}/docs/pictures" cargo test --locked --test acceptance -- --exact \
+    SKEIN_PICTURES="{{ justfile_directory() }}/docs/pictures" cargo test --workspace --locked --test acceptance -- --exact \
+        dashboard::page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar \
         dashboard::pictures_for_the_documentation_can_be_taken chaos_express::picture_of_a_report_can_be_taken \
         dashboard::page_runs_a_scenario_and_shows_its_time_line_and_verdicts
 

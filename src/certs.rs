@@ -29,6 +29,8 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) enum CertsCommand {
     /// Prints the local authority's certificate as PEM, for example for curl --cacert
     Ca,
+    /// Makes this computer's browsers and programs trust the authority of all clusters of `skein up`
+    Trust(crate::local_authority::TrustArgs),
     /// Adds a host name to an app, and orders a certificate for it
     #[command(visible_alias = "create")]
     Add {
@@ -98,6 +100,7 @@ pub(crate) enum CertsCommand {
 pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
     match command {
+        CertsCommand::Trust(_) => anyhow::bail!("invariant: this verb needs no client and is run elsewhere"),
         CertsCommand::Ca => {
             let authority = client.authority().await?;
             if ctx.json {

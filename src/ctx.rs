@@ -12,10 +12,13 @@ use anyhow::{Context as _, bail};
 use nix::fcntl::{Flock, FlockArg};
 use skein_api_client::{Client, Target};
 use skein_api_types::ClusterJson;
-use skein_testbed::ClusterName;
+use skein_testbed::{ClusterName, Home};
 
 use crate::contexts::{Context, Contexts, is_this_computer};
 use crate::out;
+
+/// The beginning of the names of the testbeds of `skein run`.
+pub(crate) const RUN_PREFIX: &str = "run-";
 
 /// The global options and environment, which every command gets.
 #[derive(Debug, Clone, Default)]
@@ -130,10 +133,24 @@ impl Ctx {
             bail!("this command is for a cluster of `skein up`, which is no context");
         }
         let root = self.state_root()?;
-        let running = running(&root)?;
+        let mut running = running(&root)?;
+        // The testbed of a `skein run` is for its command, which has the URL.
+        let has_url = |name: &String| {
+            let description =
+                name.parse().ok().and_then(|name| Home::new(&root).cluster(&name).read_description().ok()?);
+            description.is_some_and(|cluster| Some(cluster.api.url) == self.environment.url)
+        };
+        if let Some(named) = running.iter().find(|name| has_url(name)).filter(|_| self.cluster.is_none()) {
+            running = vec![named.clone()];
+        } else if self.cluster.is_none() && running.iter().any(|name| !name.starts_with(RUN_PREFIX)) {
+            running.retain(|name| !name.starts_with(RUN_PREFIX));
+        }
         let name = match (&self.cluster, running.as_slice()) {
             (Some(name), _) if running.contains(name) => name,
             (Some(name), _) => bail!("no cluster {name:?} is running; `skein up --name {name}` starts it"),
+            (None, []) if Home::new(&root).cluster(&"default".parse()?).is_kept() => {
+                bail!("no cluster is running; `skein up` resumes the stopped one")
+            }
             (None, [only]) => only,
             (None, []) => bail!(
                 "no cluster is running; start one with `skein up`, or set SKEIN_API_URL and SKEIN_API_TOKEN"

@@ -25,6 +25,7 @@ use skein_api_types::releases::{Change, Options, Strategy, Target};
 use skein_cluster::clock;
 use skein_model::facts::is_placeholder;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
+use skein_model::tls::is_local;
 use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug};
 use skein_releases::plan::{Stage, forward};
 use skein_releases::target::target;
@@ -106,8 +107,9 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         listing => listing?,
     };
     // Everything that can be checked in advance is checked before the deploy changes anything.
-    let (folder, status) =
-        (std::env::current_dir().context("find the current folder")?, client.status().await?);
+    let folder =
+        deploy.folder.clone().map_or_else(std::env::current_dir, Ok).context("find the current folder")?;
+    let status = client.status().await?;
     let Deploy { config, command, build_args, .. } = &deploy;
     let sources = Sources { folder: &folder, config, file: &file, command, build_args };
     let mut contents = Contents::plan(client, &status, &deploy, sources, &existing.machines).await?;
@@ -165,6 +167,11 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     let image = contents.make_image(&status, &deploy, sources).await?;
 
     ensure_app(client, &app, &deploy.org).await?;
+    if !deploy.secrets.is_empty() {
+        let values = deploy.secrets.iter().map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
+        client.update_secrets(&app, &skein_api_types::secrets::UpdateSecrets { values }).await?;
+        client.barrier().await?;
+    }
     if let Some(image) = image {
         contents.send_image(client, &app, &image).await?;
     }
@@ -181,6 +188,10 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     };
     client.barrier().await?;
     crate::certs::await_own(client, &app).await?;
+    if is_local(&status.base_domain) {
+        // In a testbed this opens the app's usual ports, where its user may already be waiting.
+        client.urls().optional().await?;
+    }
     egress::warn(client, &app, file.deploy.strategy.as_deref()).await?;
     let (machines, ips) = (machines::list(client, &app).await?, client.ips(&app).await?.ips);
     let node_of = |id| machines.iter().find(|machine| machine.id == id)?.node.clone();

@@ -1,4 +1,4 @@
-//! `skein down`: stops a testbed on this computer.
+//! `skein down` and `skein stop`: end a testbed on this computer.
 
 use std::process::ExitCode;
 
@@ -8,7 +8,7 @@ use skein_testbed::{ClusterName, DownResult, Home};
 use super::ctx::{Ctx, running};
 use super::out;
 
-/// The arguments of `skein down`.
+/// The arguments of `skein down` and `skein stop`.
 #[derive(Debug, Args)]
 pub(crate) struct DownArgs {
     /// The cluster's name; --cluster means the same
@@ -21,7 +21,9 @@ pub(crate) async fn run(args: DownArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
     let name = ctx.testbed_name(args.name)?;
     let root = ctx.state_root()?;
     let dir = Home::new(root.clone()).cluster(&name);
+    let was_kept = dir.is_kept();
     out::note(&match skein_testbed::end(&dir).await? {
+        DownResult::Leftovers if was_kept => format!("the stopped cluster {name} is deleted"),
         DownResult::Running => format!("cluster {name} is down"),
         DownResult::Leftovers => format!("cluster {name} was not running; what it had left is removed"),
         DownResult::NotFound => match running(&root)?.as_slice() {
@@ -34,6 +36,26 @@ pub(crate) async fn run(args: DownArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
             }
         },
     });
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn stop(args: DownArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
+    let (name, root) = (ctx.testbed_name(args.name)?, ctx.state_root()?);
+    let dir = Home::new(&root).cluster(&name);
+    if !skein_testbed::stop(&dir).await? {
+        anyhow::ensure!(dir.holder().is_none(), "cluster {name} is still starting; wait until it is ready");
+        let running = running(&root)?.join(", ");
+        let advice = if running.is_empty() {
+            String::new()
+        } else {
+            format!("; name one that runs with --name ({running})")
+        };
+        anyhow::bail!("there is no cluster {name}{advice}");
+    }
+    let option = if name.as_str() == "default" { String::new() } else { format!(" --name {name}") };
+    out::note(&format!(
+        "cluster {name} is stopped; `skein up{option}` resumes it, and `skein down{option}` deletes it"
+    ));
     Ok(ExitCode::SUCCESS)
 }
 

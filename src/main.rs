@@ -1,6 +1,6 @@
 //! The program `skein` and its command line: parses arguments, calls the API and prints results.
 //!
-//! Commands reach a cluster only through its API. The exceptions are `up`, `down` and `chaos run`, which start and stop
+//! Commands reach a cluster only through its API. The exceptions are `up`, `stop`, `down`, `run` and `chaos run`, which start and stop
 //! testbeds, `server`, which sets servers up through SSH, `node run`, which runs a node in this process, and `node recover`, which changes the files of a stopped
 //! node.
 
@@ -14,6 +14,7 @@ mod config;
 mod console;
 mod contexts;
 mod ctx;
+mod curl;
 mod deploy;
 mod dig;
 mod doctor;
@@ -22,9 +23,11 @@ mod egress;
 mod endpoint;
 mod explain;
 mod generate;
+mod help;
 mod images;
 mod ips;
 mod keys;
+mod local_authority;
 mod login;
 mod logs;
 mod machines;
@@ -62,7 +65,7 @@ mod wireguard;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ctx::{Ctx, Environment};
 use skein_machine::user_namespace;
 use skein_model::isolation::IsolationChoice;
@@ -86,10 +89,18 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Launches a cluster on this computer
+    /// Launches a cluster on this computer, or resumes a stopped one
     Up(Box<up::UpArgs>),
-    /// Ends a cluster on this computer
+    /// Stops a cluster, and keeps its apps, secrets and volumes
+    Stop(down::DownArgs),
+    /// Ends a cluster, and deletes its files
     Down(down::DownArgs),
+    /// Runs a command, such as a test suite, beside a new cluster that ends with it
+    Run(Box<up::RunArgs>),
+    /// Sends a request to an app, as a client in some region
+    Curl(curl::CurlArgs),
+    /// Opens the dashboard in the browser
+    Dashboard,
     /// Sets up and upgrades servers through SSH: init, add, upgrade
     #[command(subcommand, visible_alias = "servers")]
     Server(Box<server::ServerCommand>),
@@ -145,7 +156,7 @@ enum Verb {
     Top(top::TopArgs),
     /// Shows the local address of an app's public port
     Endpoint(endpoint::EndpointArgs),
-    /// Queries the private network's DNS, as a Machine does
+    /// Queries DNS, as a Machine or a public client does
     Dig(dig::DigArgs),
     /// Machines: run, clone, update, list, status, start, stop, suspend, restart, kill, destroy, exec, cordon, uncordon, egress-ip
     #[command(subcommand, visible_aliases = ["machine", "m"])]
@@ -177,7 +188,7 @@ enum Verb {
     /// Computers on a private network: create, list, remove, reset
     #[command(subcommand, visible_alias = "wg")]
     Wireguard(wireguard::WireguardCommand),
-    /// Certificates of host names: add, check, setup, list, show, import, remove, ca
+    /// Certificates of host names: add, check, setup, list, show, import, remove, ca, trust
     #[command(subcommand)]
     Certs(certs::CertsCommand),
     /// Nodes: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover, bird-config
@@ -218,7 +229,7 @@ fn main() -> ExitCode {
         Some(skein_testbed::REMOVE_SUBCOMMAND) => return down::remove_nodes(),
         _ => {}
     }
-    let Cli { cluster, context, json, verb } = match Cli::try_parse() {
+    let Cli { cluster, context, json, verb } = match parse() {
         Ok(cli) => cli,
         // Help and versions are no errors.
         Err(error) if error.use_stderr() && runs_scenarios(std::env::args_os()) => {
@@ -238,6 +249,12 @@ fn main() -> ExitCode {
     }
 }
 
+fn parse() -> Result<Cli, clap::Error> {
+    let mut command = help::grouped(Cli::command());
+    let mut matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+}
+
 /// Whether a command line is `skein chaos run`, whose exit codes 1 and 2 are verdicts.
 fn runs_scenarios(args: impl Iterator<Item = OsString>) -> bool {
     let mut words = args.skip(1).skip_while(|word| word != "chaos").skip(1);
@@ -247,11 +264,17 @@ fn runs_scenarios(args: impl Iterator<Item = OsString>) -> bool {
 fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
     let success = |()| ExitCode::SUCCESS;
     let (runtime, command): (_, runtime::Command<'_>) = match verb {
-        Verb::Up(_) | Verb::Down(_) | Verb::Chaos(_) if ctx.context.is_some() => {
+        Verb::Up(_) | Verb::Stop(_) | Verb::Down(_) | Verb::Run(_) | Verb::Chaos(_)
+            if ctx.context.is_some() =>
+        {
             anyhow::bail!("this command is for clusters of `skein up`, and --context names one on servers")
         }
         Verb::Logout { name } => return login::log_out(name, ctx).map(success),
         Verb::Context(command) => return login::context(command, ctx).map(success),
+        Verb::Dashboard => return open::dashboard(ctx).map(success),
+        Verb::Certs(certs::CertsCommand::Trust(args)) => {
+            return local_authority::trust(&args, ctx).map(success);
+        }
         Verb::Regions => return regions::run(ctx).map(success),
         Verb::Version => return print_version(ctx).map(success),
         Verb::Config(config::ConfigCommand::Env { app }) => {
@@ -268,6 +291,9 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
             (runtime::single_thread()?, Box::pin(async move { doctor::run(ctx).await.map(success) }))
         }
         Verb::Up(args) => (runtime::multi_thread()?, Box::pin(up::run(*args, ctx, steps::INTERPRETER))),
+        Verb::Stop(args) => (runtime::single_thread()?, Box::pin(down::stop(args, ctx))),
+        Verb::Run(args) => (runtime::single_thread()?, Box::pin(up::run_command(*args, ctx))),
+        Verb::Curl(args) => (runtime::single_thread()?, Box::pin(curl::run(args, ctx))),
         Verb::Down(args) => (runtime::multi_thread()?, Box::pin(down::run(args, ctx))),
         Verb::Node(node::NodeCommand::Run(args)) => {
             let config = args.node_config()?;
@@ -392,7 +418,11 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         Verb::Certs(command) => certs::run(command, ctx).await,
         Verb::Node(command) => node::run(command, ctx).await,
         Verb::Up(_)
+        | Verb::Stop(_)
         | Verb::Down(_)
+        | Verb::Run(_)
+        | Verb::Curl(_)
+        | Verb::Dashboard
         | Verb::Logout { .. }
         | Verb::Context(_)
         | Verb::Config(_)

@@ -1,4 +1,4 @@
-//! `skein open`: opens an app in the browser. Other commands use this module to show an app's URL.
+//! `skein open` and `skein dashboard`: open a page in the browser. Other commands use this module to show an app's URL.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -37,12 +37,32 @@ pub(crate) async fn run(args: OpenArgs, ctx: &Ctx) -> anyhow::Result<()> {
     if let Some(ca) = ctx.testbed().ok().and_then(|testbed| testbed.ca).filter(|_| web.is_secure) {
         out::note(&certificate_hint(&ca));
     }
+    start_browser(&url);
+    Ok(())
+}
+
+pub(crate) fn dashboard(ctx: &Ctx) -> anyhow::Result<()> {
+    let target = ctx.target()?;
+    let url = format!(
+        "{}{}#token={}",
+        target.url.trim().trim_end_matches('/'),
+        skein_dashboard::PATH,
+        target.token
+    );
+    if ctx.json {
+        return out::json(&serde_json::json!({ "url": url }));
+    }
+    out::data(&url)?;
+    start_browser(&url);
+    Ok(())
+}
+
+fn start_browser(url: &str) {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let opened = Command::new(opener).arg(&url).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let opened = Command::new(opener).arg(url).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if !opened.is_ok_and(|status| status.success()) {
         out::note("no browser could be started; open the address yourself");
     }
-    Ok(())
 }
 
 fn absolute(path: &str) -> String {
@@ -52,7 +72,7 @@ fn absolute(path: &str) -> String {
 /// The hint about the certificate authority that browsers must trust for a testbed's apps.
 pub(crate) fn certificate_hint(ca: &Path) -> String {
     format!(
-        "browsers trust the app's certificate once {} is among their certificate authorities; curl takes --cacert",
+        "browsers trust the app's certificate after `skein certs trust`; other programs take {}, as curl does with --cacert",
         ca.display()
     )
 }

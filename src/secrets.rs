@@ -18,7 +18,7 @@ use super::out::{self, Table};
 use super::restart::restart_app;
 use super::text;
 
-/// The limit for input from standard input, in bytes.
+/// The limit for a file or for standard input, in bytes.
 const MAX_INPUT_BYTES: u64 = 4 << 20;
 
 /// The subcommands of `skein secrets`.
@@ -120,14 +120,25 @@ async fn apply(
     restart_app(client, &app).await
 }
 
-/// Reads the text from standard input.
 fn read_stdin() -> anyhow::Result<String> {
+    read_text(std::io::stdin(), "standard input")
+}
+
+/// Reads the lines `NAME=VALUE` of a file.
+pub(crate) fn read_file(path: &std::path::Path) -> anyhow::Result<BTreeMap<String, String>> {
+    let env_file::EnvFile { values, warnings } =
+        env_file::parse(&read_text(std::fs::File::open(path)?, "the file")?)?;
+    warnings.iter().for_each(|warning| out::note(warning));
+    Ok(values)
+}
+
+fn read_text(input: impl std::io::Read, what: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
-    std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes).context("read standard input")?;
+    input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes).with_context(|| format!("read {what}"))?;
     if bytes.len() as u64 > MAX_INPUT_BYTES {
-        bail!("standard input has more than {MAX_INPUT_BYTES} bytes");
+        bail!("{what} has more than {MAX_INPUT_BYTES} bytes");
     }
-    text::decode(&bytes).context("standard input is not text in UTF-8 or UTF-16")
+    text::decode(&bytes).with_context(|| format!("{what} is not text in UTF-8 or UTF-16"))
 }
 
 /// Parses `NAME=VALUE`. Error messages never contain the value.

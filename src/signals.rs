@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Why the testbed or another command in the foreground ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     /// `skein down` was called, or the waiting parent process is gone.
     Requested,
@@ -14,13 +15,22 @@ pub(crate) enum End {
     Failed,
 }
 
+impl End {
+    /// Ctrl-C.
+    pub(crate) const INTERRUPTED: Self = Self::Signal(2);
+
+    pub(crate) fn code(self) -> u8 {
+        match self {
+            Self::Requested => 0,
+            Self::Signal(number) => 128 + number,
+            Self::Failed => 1,
+        }
+    }
+}
+
 impl From<End> for ExitCode {
     fn from(end: End) -> Self {
-        match end {
-            End::Requested => Self::SUCCESS,
-            End::Signal(number) => Self::from(128 + number),
-            End::Failed => Self::FAILURE,
-        }
+        end.code().into()
     }
 }
 
@@ -43,7 +53,7 @@ impl Signals {
 
     pub(crate) async fn next(&mut self) -> End {
         tokio::select! {
-            _ = self.interrupt.recv() => End::Signal(2),
+            _ = self.interrupt.recv() => End::INTERRUPTED,
             _ = self.terminate.recv() => End::Signal(15),
             _ = self.hangup.recv() => End::Signal(1),
         }

@@ -69,6 +69,12 @@ pub(crate) async fn run(args: SnapshotArgs, ctx: &Ctx) -> anyhow::Result<()> {
     ))
 }
 
+/// Writes a snapshot to a file, which it replaces.
+pub(crate) async fn save(client: &Client, file: &Path) -> anyhow::Result<()> {
+    let snapshot = serde_json::to_string(&take(client).await?).context("write JSON")?;
+    write(file, &skein_dashboard::snapshot(&snapshot), true)
+}
+
 /// Names the paths that could not be read. `None` if the snapshot is complete.
 fn missing_parts(missing: &BTreeSet<String>) -> Option<String> {
     let named: Vec<&str> = missing.iter().take(MAX_NAMED).map(String::as_str).collect();

@@ -34,7 +34,8 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let status = client.status().await?;
     let nodes = client.nodes().await?;
     if ctx.json {
-        return out::json(&serde_json::json!({ "status": status, "nodes": nodes }));
+        let apps = client.urls().optional().await?.unwrap_or_default();
+        return out::json(&serde_json::json!({ "status": status, "nodes": nodes, "apps": apps }));
     }
     out::data(&format!(
         "skein {}, cluster {}, {} isolation, seen from {} in {}\n",
@@ -88,8 +89,9 @@ async fn print_app(client: &Client, app: AppName, all: bool, ctx: &Ctx) -> anyho
         if all { client.machines_with_destroyed(&app).await? } else { machines::list(client, &app).await? };
     let addresses = client.ips(&app).await?.ips;
     if ctx.json {
+        let urls = client.urls().optional().await?.and_then(|mut apps| apps.remove(&app));
         return out::json(
-            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses }),
+            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses, "urls": urls }),
         );
     }
     let text = |name: &str| app_json[name].as_str().unwrap_or_default().to_owned();

@@ -19,7 +19,8 @@ pub(crate) const INTERPRETER: Interpreter = Interpreter { check: check_command, 
 fn check_command(words: &[String]) -> anyhow::Result<()> {
     match parse(words)? {
         Verb::Machines(MachinesCommand::Exec(_))
-        | Verb::Node(NodeCommand::Run(_) | NodeCommand::Recover(_)) => {
+        | Verb::Certs(crate::certs::CertsCommand::Trust(_))
+        | Verb::Node(NodeCommand::Run(_) | NodeCommand::Recover(_) | NodeCommand::BirdConfig(_)) => {
             bail!("it does not act on a running cluster, or not for its effect there")
         }
         Verb::Deploy(_)
@@ -42,7 +43,11 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
         | Verb::Node(_) => Ok(()),
         Verb::Chaos(_) => bail!("faults are written as [[fault]]"),
         Verb::Up(_)
+        | Verb::Stop(_)
         | Verb::Down(_)
+        | Verb::Run(_)
+        | Verb::Curl(_)
+        | Verb::Dashboard
         | Verb::Server(_)
         | Verb::Login(_)
         | Verb::Logout { .. }

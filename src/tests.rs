@@ -40,6 +40,16 @@ fn check_listed_subcommands(command: &Command) {
 }
 
 #[test]
+fn each_command_is_in_one_group_of_the_help() {
+    let mut grouped: Vec<&str> = crate::help::GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+    let command = Cli::command();
+    let mut all: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
+    grouped.sort_unstable();
+    all.sort_unstable();
+    assert_eq!(grouped, all);
+}
+
+#[test]
 fn help_text_lists_all_subcommands() {
     check_listed_subcommands(&Cli::command());
 }

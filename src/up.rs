@@ -1,39 +1,41 @@
-//! `skein up`: starts a testbed, a cluster on this computer.
+//! `skein up`: starts or resumes a testbed, a cluster on this computer.
 //!
 //! In the foreground, this process is the testbed's daemon and stops the testbed on Ctrl-C. With `--detach`, it starts
 //! a daemon in the background and waits until the testbed is ready.
 
+mod apps;
+mod args;
 mod daemon;
 mod demo;
 mod descriptors;
 mod embedded;
 mod report;
+mod run;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
-use clap::{Args, ValueEnum};
-use skein_images::{DOCKER_HUB, Mirrors};
+use clap::Args;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::{ChosenIsolation, choose};
-use skein_model::isolation::IsolationChoice;
-use skein_model::region::{RegionCode, Regions};
-use skein_model::{AppName, isolation};
-use skein_node::config::EgressPool;
-use skein_telemetry::collector_url;
-use skein_testbed::{AcmeOptions, ClusterName, Front, Home, LaunchOptions, NodeSpec, Progress, Testbed};
+use skein_model::AppName;
+use skein_model::isolation::{Isolation, IsolationChoice};
+use skein_testbed::{ClusterDir, ClusterName, Front, Home, NodeSpec, Progress, Testbed};
 
+use self::apps::App;
+use self::args::ClusterArgs;
+pub(crate) use self::args::directory;
+use self::daemon::{Daemon, Order, Started};
 pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, prepare_process};
 use self::report::Reporter;
+pub(crate) use self::run::{RunArgs, run_command};
 use super::chaos::run::Interpreter;
 use super::ctx::{Ctx, Environment, testbed_client};
-use super::deploy::Deploy;
 use super::logs::LogReader;
+use super::out::note;
 use super::signals::{End, Signals};
-use super::{chaos, config, snapshot};
+use super::{chaos, snapshot};
 
 /// The arguments of `skein up`.
 #[derive(Debug, Clone, PartialEq, Args)]
@@ -41,54 +43,8 @@ pub(crate) struct UpArgs {
     /// The cluster's name; --cluster means the same [default: default]
     #[arg(long)]
     name: Option<ClusterName>,
-    /// Nodes by region, for example iad:2,lhr,nrt [default: the app's primary region and two far from it; iad,lhr,nrt]
-    #[arg(long, value_name = "LIST", conflicts_with = "nodes")]
-    regions: Option<String>,
-    /// The number of nodes, distributed over the regions
-    #[arg(long, value_name = "N")]
-    nodes: Option<usize>,
-    /// How Machines are isolated from each other
-    #[arg(long, value_enum, default_value_t = Isolation::Auto)]
-    isolation: Isolation,
-    /// Whether distances between regions are simulated
-    #[arg(long, value_enum, default_value_t = Latency::Real)]
-    latency: Latency,
-    /// Share of requests that are traced, 0 to 1 [default: all up to 50 a second and node, 1 % of the rest]
-    #[arg(long, value_name = "RATIO", value_parser = ratio)]
-    trace_sample: Option<f64>,
-    /// Also sends spans to this collector, such as http://127.0.0.1:4317 (OTLP over gRPC) or https://collector.example:4318 (over HTTP); may be repeated
-    #[arg(long, value_name = "URL", value_parser = collector_url)]
-    otlp: Vec<String>,
-    /// The ACME directory of the authority from which `skein certs add` orders certificates, such as your own Pebble
-    #[arg(long, value_name = "URL", value_parser = directory)]
-    acme_directory: Option<String>,
-    /// Key id of the external account, if the authority requires one
-    #[arg(long, value_name = "ID", requires = "acme_directory", requires = "acme_eab_hmac_key")]
-    acme_eab_kid: Option<String>,
-    /// HMAC key of the external account, in base64url
-    #[arg(long, value_name = "KEY", requires = "acme_eab_kid")]
-    acme_eab_hmac_key: Option<String>,
-    /// A PEM file with the root certificate of that directory's server
-    #[arg(long, value_name = "FILE", requires = "acme_directory")]
-    acme_root: Option<PathBuf>,
-    /// The name server that looks up host names for certificates, such as 127.0.0.1:8053; may be repeated [default: this computer's name servers]
-    #[arg(long, value_name = "ADDRESS")]
-    acme_resolver: Vec<SocketAddr>,
-    /// Addresses of this computer for static egress, as many IPv4 as IPv6 [default: loopback addresses that stand in for them]
-    #[arg(long, value_name = "IP,…", value_delimiter = ',')]
-    egress_addresses: Vec<IpAddr>,
-    /// Pulls the images of a registry from this URL instead; may be repeated [default registry: docker.io]
-    #[arg(long, value_name = "[REGISTRY=]URL", value_parser = mirror)]
-    registry_mirror: Vec<(String, String)>,
-    /// Starts the cluster without the sample app
-    #[arg(long)]
-    no_demo: bool,
-    /// Deploys this app instead of the sample app, one Machine per node
-    #[arg(short, long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Gives the app a private address (Flycast) instead of public ones
-    #[arg(long, requires = "config")]
-    flycast: bool,
+    #[command(flatten)]
+    options: ClusterArgs,
     /// Runs the cluster in the background, and returns when it is ready
     #[arg(long)]
     detach: bool,
@@ -100,125 +56,87 @@ pub(crate) struct UpArgs {
     command: Vec<String>,
 }
 
-fn mirror(text: &str) -> Result<(String, String), String> {
-    let (registry, url) =
-        text.split_once('=').filter(|(name, _)| !name.contains('/')).unwrap_or((DOCKER_HUB, text));
-    let mirror = (registry.to_owned(), url.to_owned());
-    Mirrors::try_from(BTreeMap::from([mirror.clone()])).map(|_| mirror)
+/// What the options come to.
+struct Plan {
+    nodes: Vec<NodeSpec>,
+    isolation: IsolationChoice,
+    apps: Vec<App>,
+    resumes: bool,
 }
 
-/// How Machines are isolated from each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Isolation {
-    /// Network namespaces where this computer can make them, plain processes elsewhere
-    Auto,
-    /// Network namespaces
-    Netns,
-    /// Plain processes
-    Portable,
-}
-
-/// Whether distances between regions are simulated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Latency {
-    /// RTT = 4 ms + km/75
-    Real,
-    /// No delay is added
-    None,
-}
-
-pub(crate) fn directory(text: &str) -> Result<String, String> {
-    let https = text.starts_with("https://").then(|| text.to_owned());
-    https.ok_or_else(|| "a URL that begins with https:// is needed".into())
-}
-
-fn ratio(text: &str) -> Result<f64, String> {
-    let ratio = text.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-    ratio.ok_or_else(|| "a share from 0 to 1 is needed".into())
-}
-
-/// The app that is deployed when the cluster is ready.
-#[derive(Debug, Clone, PartialEq)]
-enum App {
-    /// No app.
-    None,
-    /// The sample app.
-    Hello,
-    /// The user's own app.
-    Own { config: PathBuf, command: Vec<String>, primary: Option<RegionCode> },
-}
-
-impl App {
-    /// A warning about a setting that is valid but probably not intended.
-    fn warning(&self, nodes: &[NodeSpec]) -> Option<String> {
-        let Self::Own { config, primary: Some(primary), .. } = self else { return None };
-        if nodes.iter().any(|node| node.region == *primary) {
-            return None;
-        }
-        let file = config.display();
-        Some(format!("warning: {file}: primary_region is {primary}, where this cluster has no node"))
+impl Plan {
+    /// Checks the options before anything is started.
+    fn new(order: &Order, dir: &ClusterDir) -> anyhow::Result<Self> {
+        let (apps, kept) =
+            (apps::read(&order.options, &order.command)?, dir.kept()?.filter(|_| dir.holder().is_none()));
+        let primary = apps.first().and_then(|app| app.primary);
+        let chosen = order
+            .options
+            .nodes(primary, kept.as_ref())
+            .and_then(|nodes| Ok((nodes, order.options.isolation(kept.as_ref())?)));
+        let name = dir.name();
+        let (nodes, isolation) = match kept {
+            Some(_) => chosen.with_context(|| {
+                format!("resume the stopped cluster {name}, which `skein down --name {name}` would delete")
+            })?,
+            None => chosen?,
+        };
+        Ok(Self { nodes, isolation, apps, resumes: kept.is_some() })
     }
 }
 
-impl UpArgs {
-    /// Checks the arguments before anything is started.
-    fn check(&self) -> anyhow::Result<(Vec<NodeSpec>, App)> {
-        let regions = Regions::default();
-        let app = match &self.config {
-            Some(path) => {
-                let file = config::load_valid(path)?;
-                if file.app.is_none() {
-                    bail!("{} names no app; write app = \"…\" at its top", path.display());
-                }
-                let (config, command) = (path.clone(), self.command.clone());
-                let primary = file.primary_region.as_deref().map(str::parse).transpose()?;
-                App::Own { config, command, primary }
+pub(crate) async fn run(args: UpArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::Result<ExitCode> {
+    let UpArgs { name, options, detach, daemon: is_daemon, command } = args;
+    let state_root = ctx.state_root()?;
+    let dir = Home::new(&state_root).cluster(&ctx.testbed_name(name)?);
+    let order = if is_daemon { Order::read()? } else { Order { options, command, ends_with_parent: false } };
+    let plan = Plan::new(&order, &dir)?;
+    if !is_daemon && dir.holder().is_some() && dir.unready_mark().exists() {
+        return complete(&order, &plan, &dir, ctx).await;
+    }
+    if detach {
+        return match Daemon::start(&order, &dir, &mut Signals::new()?).await? {
+            Started::Ready(cluster, app) => {
+                report::print(&cluster, app.as_ref(), ctx.json).await.map(|()| ExitCode::SUCCESS)
             }
-            None if self.no_demo => App::None,
-            None => App::Hello,
+            Started::Unready(error) => {
+                bail!("{error}\n{}", report::next_steps(dir.name(), &order.options, &order.command))
+            }
+            Started::Interrupted(end) => Ok(end.into()),
         };
-        let nodes = match (self.nodes, &self.regions, &app) {
-            (Some(count), _, _) => skein_testbed::by_count(count, &regions)?,
-            (None, Some(list), _) => skein_testbed::by_regions(list, &regions)?,
-            (None, None, App::Own { primary, .. }) => skein_testbed::default_nodes(*primary, &regions)?,
-            (None, None, App::None | App::Hello) => skein_testbed::default_nodes(None, &regions)?,
-        };
-        Ok((nodes, app))
     }
-}
-
-pub(crate) async fn run(mut args: UpArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::Result<ExitCode> {
-    let home = Home::new(ctx.state_root()?);
-    let name = ctx.testbed_name(args.name.take())?;
-    args.name = Some(name.clone());
-    if args.daemon {
-        daemon::Secrets::read()?.add_to(&mut args);
-    }
-    let (nodes, app) = args.check()?;
-    if args.detach {
-        return daemon::start(&args, &name, &home, ctx).await;
-    }
-    let reporter = if args.daemon { daemon::reporter()? } else { Reporter::terminal(ctx.json) };
+    let reporter = if is_daemon { daemon::reporter(&order)? } else { Reporter::terminal(ctx.json) };
     prepare_process()?;
-    let up = Up { args, name, home, environment: ctx.environment.clone(), nodes, app, reporter, interpreter };
+    let up = Up { order, plan, dir, state_root, environment: ctx.environment.clone(), reporter, interpreter };
     let result = up.run().await;
     if let Err(error) = &result {
         up.reporter.failed(error);
     }
     match result {
         // The waiting parent has already received the error. In the foreground, the caller of this function prints it.
-        Err(_) if up.args.daemon => Ok(ExitCode::FAILURE),
+        Err(_) if is_daemon => Ok(ExitCode::FAILURE),
         other => other.map(ExitCode::from),
     }
 }
 
+/// Deploys the apps to a running testbed whose `skein up` has failed at that.
+async fn complete(order: &Order, plan: &Plan, dir: &ClusterDir, ctx: &Ctx) -> anyhow::Result<ExitCode> {
+    let cluster =
+        dir.read_description().context("read cluster.json")?.context("the cluster has just ended")?;
+    note(&format!("cluster {} runs, but lacks its apps: they are deployed again", dir.name()));
+    let app = apps::deploy((&cluster, dir), &plan.apps, &order.options, &order.command).await;
+    let next_steps = || report::next_steps(dir.name(), &order.options, &order.command);
+    let app = app.map_err(|error| anyhow::anyhow!("{error:#}\n{}", next_steps()))?;
+    std::fs::remove_file(dir.unready_mark()).context("mark the cluster as ready")?;
+    report::print(&cluster, app.as_ref(), ctx.json).await.map(|()| ExitCode::SUCCESS)
+}
+
 struct Up {
-    args: UpArgs,
-    name: ClusterName,
-    home: Home,
+    order: Order,
+    plan: Plan,
+    dir: ClusterDir,
+    state_root: PathBuf,
     environment: Environment,
-    nodes: Vec<NodeSpec>,
-    app: App,
     reporter: Reporter,
     interpreter: Interpreter,
 }
@@ -227,9 +145,11 @@ impl Up {
     async fn run(&self) -> anyhow::Result<End> {
         let mut signals = Signals::new()?;
         let isolation = self.isolation().await?;
-        if let Some(warning) = self.app.warning(&self.nodes) {
-            self.reporter.line(&warning);
-        }
+        self.plan
+            .apps
+            .iter()
+            .filter_map(|app| app.warning(&self.plan.nodes))
+            .for_each(|warning| note(&warning));
         let testbed = tokio::select! {
             testbed = self.launch(isolation) => testbed?,
             end = signals.next() => {
@@ -243,75 +163,63 @@ impl Up {
             }
         };
         let result = self.serve(&testbed, &mut signals).await;
-        self.reporter.line("ending the cluster");
+        if self.order.ends_with_parent {
+            run::end_processes(self.dir.name()).await?;
+        }
+        note(if self.dir.is_kept() {
+            "stopping the cluster; `skein up` resumes it"
+        } else {
+            "ending the cluster"
+        });
         tokio::select! {
             down = testbed.down() => down?,
             // A second signal stops the wait. Dropping the testbed kills the remaining processes.
-            _ = signals.next() => {}
+            _ = signals.next(), if !self.order.ends_with_parent => {}
         }
         result
     }
 
     /// Chooses the isolation of Machines. All nodes are on this computer, so a single test is enough.
-    async fn isolation(&self) -> anyhow::Result<isolation::Isolation> {
-        let choice = match self.args.isolation {
-            Isolation::Auto => IsolationChoice::Auto,
-            Isolation::Netns => IsolationChoice::Netns,
-            Isolation::Portable => IsolationChoice::Portable,
-        };
-        let ChosenIsolation { isolation, reason } = match choose(choice, OWN_PROGRAM.as_ref()).await {
-            Ok(chosen) => chosen,
-            Err(error) => {
-                bail!("--isolation netns: {error}; {}, or use --isolation portable", error.remedy())
-            }
-        };
-        self.reporter.line(&format!("isolation: {isolation} ({reason})"));
-        self.reporter.line(match isolation {
-            isolation::Isolation::Netns => {
+    async fn isolation(&self) -> anyhow::Result<Isolation> {
+        let ChosenIsolation { isolation, reason } =
+            match choose(self.plan.isolation, OWN_PROGRAM.as_ref()).await {
+                Ok(chosen) => chosen,
+                Err(error) if self.plan.resumes => {
+                    bail!("the stopped cluster needs network namespaces: {error}; {}", error.remedy())
+                }
+                Err(error) => {
+                    bail!("--isolation netns: {error}; {}, or use --isolation portable", error.remedy())
+                }
+            };
+        note(&format!("isolation: {isolation} ({reason})"));
+        note(match isolation {
+            Isolation::Netns => {
                 "each Machine has a network of its own: apps listen on 0.0.0.0 or [::], not on 127.0.0.1"
             }
-            isolation::Isolation::Portable => {
-                "portable Machines are plain processes: no boundary between tenants"
-            }
+            Isolation::Portable => "portable Machines are plain processes: no boundary between tenants",
         });
         Ok(isolation)
     }
 
-    async fn launch(&self, isolation: isolation::Isolation) -> anyhow::Result<Testbed> {
-        let root = self.args.acme_root.as_ref().map(std::path::absolute);
-        EgressPool::try_from(self.args.egress_addresses.clone()).map_err(anyhow::Error::msg)?;
-        let options = LaunchOptions {
-            name: self.name.clone(),
-            nodes: self.nodes.clone(),
-            exe: std::env::current_exe().context("find this program")?,
-            upgrade_from: None,
-            prepare: skein_cluster::descriptors::restore_limits,
-            latency: match self.args.latency {
-                Latency::Real => skein_testbed::Latency::Real,
-                Latency::None => skein_testbed::Latency::None,
-            },
+    async fn launch(&self, isolation: Isolation) -> anyhow::Result<Testbed> {
+        let Plan { nodes, resumes, .. } = &self.plan;
+        let options = self.order.options.launch_options(
+            (self.dir.name(), &self.state_root),
+            nodes.clone(),
             isolation,
-            trace_sample: self.args.trace_sample,
-            otlp: self.args.otlp.clone(),
-            acme: AcmeOptions {
-                directory: self.args.acme_directory.clone(),
-                eab_kid: self.args.acme_eab_kid.clone(),
-                eab_hmac_key: self.args.acme_eab_hmac_key.clone(),
-                root: root.transpose().context("find the authority's root")?,
-                resolvers: self.args.acme_resolver.clone(),
-            },
-            registry_mirrors: self.args.registry_mirror.iter().cloned().collect(),
-            egress_addresses: self.args.egress_addresses.clone(),
-            log: None,
-        };
-        let reporter = self.reporter.clone();
-        let progress = Progress::new(move |line| reporter.line(line));
-        Ok(Testbed::launch(&self.home, options, progress).await?)
+            *resumes,
+        )?;
+        if *resumes {
+            note(&format!("resuming the stopped cluster {}", self.dir.name()));
+        }
+        Ok(Testbed::launch(&Home::new(&self.state_root), options, Progress::new(note)).await?)
     }
 
-    /// Removes the directory of a cancelled launch.
+    /// Removes the directory of a cancelled launch, unless it is kept.
     async fn clean(&self) -> anyhow::Result<()> {
-        skein_testbed::end(&self.home.cluster(&self.name)).await?;
+        if !self.dir.is_kept() {
+            skein_testbed::end(&self.dir).await?;
+        }
         Ok(())
     }
 
@@ -322,44 +230,44 @@ impl Up {
             .merge(chaos::run::api::router(testbed.clone(), self.environment.clone(), self.interpreter));
         let _front = Front::serve(testbed, routes)?;
         let ready = async {
-            let app = match self.deploy(testbed).await {
-                Ok(app) => app,
-                Err(error) => {
-                    return report::unready(&self.reporter, &testbed.describe(), &error).map(|()| None);
+            match self.deploy(testbed).await {
+                Ok(app) => {
+                    report::ready(&self.reporter, &testbed.describe(), app.as_ref()).await.map(|()| app)
                 }
-            };
-            report::ready(&self.reporter, &testbed.describe(), app.as_ref()).await?;
-            Ok(Some(app))
+                Err(error) => {
+                    std::fs::write(self.dir.unready_mark(), "").context("mark the cluster as unready")?;
+                    let next_steps =
+                        report::next_steps(self.dir.name(), &self.order.options, &self.order.command);
+                    report::unready(&self.reporter, &error, &next_steps).map(|()| None)
+                }
+            }
         };
-        let ready = tokio::select! {
+        let app = tokio::select! {
             ready = ready => ready?,
             end = signals.next() => return Ok(end),
             () = testbed.until_shutdown_requested() => return Ok(End::Requested),
             () = self.reporter.until_parent_gone() => return Ok(End::Requested),
         };
-        let log = match &ready {
-            Some(Some(app)) if self.reporter.shows_log() => {
-                Some(LogReader::new(testbed_client(&testbed.describe())?, app, None, None))
-            }
-            Some(_) | None => None,
+        let log = match app.filter(|_| self.reporter.shows_log()) {
+            Some(app) => Some(LogReader::new(testbed_client(&testbed.describe())?, &app, None, None)),
+            None => None,
         };
         let end = tokio::select! {
             end = signals.next() => end,
             () = testbed.until_shutdown_requested() => End::Requested,
             () = follow(log) => End::Requested,
         };
-        Ok(if ready.is_some() { end } else { End::Failed })
+        Ok(if self.dir.unready_mark().exists() { End::Failed } else { end })
     }
 
+    /// Returns the app whose addresses and log are shown.
     async fn deploy(&self, testbed: &Testbed) -> anyhow::Result<Option<AppName>> {
-        let client = testbed_client(&testbed.describe())?;
-        let (config, command) = match &self.app {
-            App::None => return Ok(None),
-            App::Hello => (demo::write(testbed, &self.nodes)?, Vec::new()),
-            App::Own { config, command, .. } => (config.clone(), command.clone()),
-        };
-        let deploy = Deploy { flycast: self.args.flycast, command, ..demo::on_each_node(config)? };
-        demo::deploy(testbed, &client, deploy).await.map(Some)
+        let (cluster, Order { options, command, .. }) = (testbed.describe(), &self.order);
+        let kept_app = if self.plan.resumes { demo::until_resumed(&cluster).await? } else { None };
+        if self.plan.resumes && self.plan.apps.is_empty() {
+            return Ok(kept_app);
+        }
+        apps::deploy((&cluster, &self.dir), &self.plan.apps, options, command).await
     }
 }
 

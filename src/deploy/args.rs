@@ -108,7 +108,8 @@ pub(crate) enum Placement {
     EachNode,
 }
 
-#[derive(Debug, Clone)]
+/// The settings of a deploy. They have no `Debug` output, because they can contain secrets.
+#[derive(Clone)]
 pub(crate) struct Deploy {
     /// The path of the `fly.toml`.
     pub config: PathBuf,
@@ -132,6 +133,10 @@ pub(crate) struct Deploy {
     pub env: Vec<(String, String)>,
     pub rollout: RolloutArgs,
     pub is_dry_run: bool,
+    /// The app's folder, if it is not the current one.
+    pub folder: Option<PathBuf>,
+    /// Secrets that are set before the release command runs.
+    pub secrets: std::collections::BTreeMap<String, String>,
 }
 
 impl Deploy {
@@ -151,6 +156,8 @@ impl Deploy {
             env: Vec::new(),
             rollout: RolloutArgs::default(),
             is_dry_run: false,
+            folder: None,
+            secrets: Default::default(),
         }
     }
 }
@@ -202,6 +209,8 @@ impl From<DeployArgs> for Deploy {
             env,
             rollout,
             is_dry_run: dry_run,
+            folder: None,
+            secrets: Default::default(),
         }
     }
 }

@@ -13,7 +13,6 @@ use skein_testbed::{
 };
 
 use super::{demo, descriptors};
-use crate::ctx::testbed_client;
 use crate::deploy::Deploy;
 
 /// The maximum number of running testbeds whose names differ only in the added number.
@@ -54,7 +53,7 @@ impl EmbeddedCluster {
         for number in 1..=MAX_CLUSTERS {
             let name = if number == 1 { name.to_owned() } else { format!("{name}-{number}") };
             let name: ClusterName = name.parse()?;
-            if home.cluster(&name).holder().is_some() {
+            if home.cluster(&name).holder().is_some() || home.cluster(&name).is_kept() {
                 continue;
             }
             let options = LaunchOptions {
@@ -71,6 +70,9 @@ impl EmbeddedCluster {
                 registry_mirrors: Default::default(),
                 egress_addresses: Vec::new(),
                 log: None,
+                web_ports: [None; 2],
+                authority: None,
+                resume: None,
             };
             match Testbed::launch(home, options, progress.clone()).await {
                 // Another command has taken the name in the meantime.
@@ -93,7 +95,7 @@ impl EmbeddedCluster {
 
     /// Deploys an app. Returns when every node can route requests to each Machine.
     pub(crate) async fn deploy(&self, deploy: Deploy) -> anyhow::Result<AppName> {
-        demo::deploy(&self.testbed, &testbed_client(&self.describe())?, deploy).await
+        demo::deploy(&self.describe(), deploy).await
     }
 
     /// Ends all processes in order, and removes the directory.

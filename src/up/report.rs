@@ -8,13 +8,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use skein_api_client::CallError;
-use skein_api_types::ClusterJson;
+use skein_api_types::{ClusterJson, EndpointJson};
 use skein_model::AppName;
+use skein_model::local_ports;
+use skein_testbed::ClusterName;
 use tokio::sync::Notify;
 
+use super::args::ClusterArgs;
 use crate::ctx::testbed_client;
 use crate::open::{Web, certificate_hint};
 use crate::out::{self, Table, note};
+
+/// The shared address of every testbed.
+const SHARED_ADDRESS: std::net::IpAddr = std::net::IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 1));
 
 /// A message from the daemon to the waiting parent process, as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,13 +60,6 @@ impl Reporter {
         Self::Terminal { json }
     }
 
-    /// Reports a line of progress.
-    #[expect(clippy::unused_self, reason = "all messages are reported through methods")]
-    pub(super) fn line(&self, line: &str) {
-        // `note` also passes each message to the parent.
-        note(line);
-    }
-
     /// Whether the output of the app is shown at a terminal.
     pub(super) fn shows_log(&self) -> bool {
         matches!(self, Self::Terminal { json: false })
@@ -95,25 +94,32 @@ impl Reporter {
     }
 }
 
-/// Reports that the app did not start, and how to inspect the cluster, which keeps running.
-pub(super) fn unready(
-    reporter: &Reporter,
-    cluster: &ClusterJson,
-    error: &anyhow::Error,
-) -> anyhow::Result<()> {
-    let (program, name) = (program(), &cluster.name);
-    let next_steps = format!(
-        "the cluster keeps running, so that you can inspect it: `{program} --cluster {name} status`, \
-         `… logs -a APP`, `… deploy` once the error is fixed; `{program} down --name {name}` ends it"
-    );
+/// What to do after an app has failed to start in a cluster that keeps running.
+pub(super) fn next_steps(name: &ClusterName, options: &ClusterArgs, command: &[String]) -> String {
+    let program = program();
+    let mut words = vec!["up".to_owned(), "--name".to_owned(), name.to_string()];
+    words.extend(options.config.iter().flat_map(|file| ["-c".to_owned(), file.display().to_string()]));
+    words.extend(options.secrets.iter().flat_map(|file| ["--secrets".to_owned(), file.clone()]));
+    words.extend(options.flycast.then(|| "--flycast".to_owned()));
+    words.extend((!command.is_empty()).then(|| "--".to_owned()).into_iter().chain(command.to_vec()));
+    let words: Vec<String> = words.iter().map(|word| crate::text::shell_word(word)).collect();
+    format!(
+        "the cluster keeps running. Once the error is fixed, `{program} {}` completes it. \
+         `{program} --cluster {name} logs -a APP` shows the output of an app, and `{program} down --name {name}` ends the cluster",
+        words.join(" ")
+    )
+}
+
+/// Reports that the app did not start.
+pub(super) fn unready(reporter: &Reporter, error: &anyhow::Error, next_steps: &str) -> anyhow::Result<()> {
     match reporter {
         Reporter::Terminal { .. } => {
             out::error(error);
-            note(&next_steps);
+            note(next_steps);
             Ok(())
         }
         Reporter::Parent { parent_state } => {
-            reporter.send(&Message::Unready(format!("{error:#}\n{next_steps}")));
+            reporter.send(&Message::Unready(format!("{error:#}")));
             parent_state.is_notified.store(true, Ordering::Relaxed);
             detach()
         }
@@ -129,7 +135,7 @@ pub(super) async fn ready(
     match reporter {
         Reporter::Terminal { json } => {
             print(cluster, app, *json).await?;
-            note("\nCtrl-C ends the cluster");
+            note("\nCtrl-C ends the cluster; after `skein stop`, its files are kept");
             Ok(())
         }
         Reporter::Parent { parent_state } => {
@@ -142,9 +148,7 @@ pub(super) async fn ready(
 
 /// Prints the cluster as JSON, or as tables with commands that can be pasted.
 pub(super) async fn print(cluster: &ClusterJson, app: Option<&AppName>, json: bool) -> anyhow::Result<()> {
-    if json {
-        return out::json(cluster);
-    }
+    let cluster = &ClusterJson { apps: testbed_client(cluster)?.urls().await?, ..cluster.clone() };
     let web = match app {
         Some(app) => match Web::of(&testbed_client(cluster)?, app).await {
             Ok(web) => web,
@@ -158,7 +162,25 @@ pub(super) async fn print(cluster: &ClusterJson, app: Option<&AppName>, json: bo
         },
         None => None,
     };
+    web.iter().flat_map(|web| unusual_ports(cluster, web)).for_each(|line| note(&line));
+    if json {
+        return out::json(cluster);
+    }
     lines(cluster, web.as_ref(), &program()).iter().try_for_each(|line| out::data(line))
+}
+
+/// Names the nodes that serve apps at another port than usual, because that was in use.
+fn unusual_ports<'a>(cluster: &'a ClusterJson, web: &'a Web) -> impl Iterator<Item = String> + 'a {
+    let shared = web.endpoints.iter().filter(|endpoint| endpoint.public == SHARED_ADDRESS);
+    shared.filter_map(|EndpointJson { node, public, port, connect, .. }| {
+        let mut ports =
+            local_ports::of_edge(&cluster.name, node.as_str(), local_ports::SHARED, (*public, *port).into());
+        let (usual, actual) = (ports.next()?, connect.port());
+        // A port that the user has chosen is none of these.
+        ports
+            .any(|other| other == actual)
+            .then(|| format!("{node} has port {actual}, since its usual {usual} was in use"))
+    })
 }
 
 /// Whether the API refused to name endpoints because the app has no public address. Such an app has no URL.
@@ -197,6 +219,13 @@ pub(super) fn lines(cluster: &ClusterJson, web: Option<&Web>, program: &str) -> 
     }
     let mut lines = vec![String::new(), format!("cluster {} is ready", cluster.name), String::new()];
     lines.extend(nodes.lines());
+    if !cluster.apps.is_empty() {
+        let mut apps = Table::new(&["APP", "URL", "WITHOUT A HOST NAME"]);
+        for (name, urls) in &cluster.apps {
+            apps.row([name.to_string(), urls.url.clone(), urls.direct.clone().unwrap_or_default()]);
+        }
+        lines.extend([String::new()].into_iter().chain(apps.lines()));
+    }
     if let Some(dashboard) = &cluster.dashboard {
         lines.extend([String::new(), "Watch it in a browser:".to_owned(), format!("  {dashboard}")]);
     }
@@ -218,7 +247,7 @@ pub(super) fn lines(cluster: &ClusterJson, web: Option<&Web>, program: &str) -> 
         lines.push(format!("  {program}{cluster_option} chaos inject kill {}", node.name));
     }
     lines.push(format!("  {program} down --name {}", cluster.name));
-    if let Some(ca) = cluster.ca.as_ref().filter(|_| web.is_some_and(|web| web.is_secure)) {
+    if let Some(ca) = cluster.ca.as_ref().filter(|_| cluster.apps.values().any(|urls| urls.is_secure())) {
         lines.extend([String::new(), certificate_hint(ca)]);
     }
     lines

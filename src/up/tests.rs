@@ -4,7 +4,8 @@ use skein_api_client::CallError;
 use skein_api_types::{ApiJson, ClusterJson, EndpointJson, OtlpJson, RunningNodeJson};
 use skein_app_config::{load, machine_config};
 
-use super::{App, UpArgs, daemon, demo, report};
+use super::daemon::Order;
+use super::{Plan, UpArgs, demo, report};
 use crate::Ctx;
 use crate::open::Web;
 
@@ -18,20 +19,34 @@ fn parse(line: &[&str]) -> Result<UpArgs, clap::Error> {
     Line::try_parse_from(std::iter::once("up").chain(line.iter().copied())).map(|line| line.args)
 }
 
+fn plan(line: &[&str]) -> anyhow::Result<Plan> {
+    let UpArgs { options, command, .. } = parse(line).unwrap();
+    let dir = skein_testbed::Home::new("/nonexistent").cluster(&"default".parse().unwrap());
+    Plan::new(&Order { options, command, ends_with_parent: false }, &dir)
+}
+
+fn write(folder: &tempfile::TempDir, name: &str, text: &str) -> String {
+    let path = folder.path().join(name);
+    std::fs::write(&path, text).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
 #[test]
-fn defaults_are_three_regions_real_latency_and_the_sample_app() {
-    let args = parse(&[]).unwrap();
-    let (nodes, app) = args.check().unwrap();
-    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-    assert_eq!(names, ["iad-1", "lhr-1", "nrt-1"]);
-    assert_eq!(app, App::Hello);
-    assert_eq!(args.latency, super::Latency::Real);
-    assert_eq!(parse(&["--no-demo"]).unwrap().check().unwrap().1, App::None);
+fn default_is_three_regions() {
+    let nodes = plan(&[]).unwrap().nodes;
+    assert_eq!(nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>(), ["iad-1", "lhr-1", "nrt-1"]);
 }
 
 #[test]
 fn invalid_arguments_are_refused_with_the_next_step() {
-    let error = |line: &[&str]| format!("{:#}", parse(line).unwrap().check().unwrap_err());
+    let error = |line: &[&str]| format!("{:#}", plan(line).err().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let [one, same, other] = [("a", "shop"), ("b", "shop"), ("c", "api")]
+        .map(|(file, app)| write(&folder, file, &format!("app = {app:?}")));
+    assert!(error(&["-c", &one, "-c", &same]).contains("are both the app shop"));
+    assert!(error(&["-c", &one, "-c", &other, "--", "node"]).contains("[processes]"));
+    assert!(error(&["-c", &one, "--secrets", "api=.env"]).contains("no file of -c has the app api"));
+    assert!(error(&["-c", &one, "--secrets", "/nonexistent/.env"]).contains("/nonexistent/.env"));
     assert!(error(&["--regions", "iad,lhx"]).contains("lhr"), "near regions are named");
     assert!(error(&["--nodes", "0"]).contains("1 to 200"));
     assert!(error(&["--config", "/nonexistent/fly.toml"]).contains("/nonexistent/fly.toml"));
@@ -52,60 +67,21 @@ fn invalid_arguments_are_refused_with_the_next_step() {
 
 #[test]
 fn primary_region_without_a_node_is_only_a_warning() {
-    let app = |primary: Option<&str>| App::Own {
-        config: "fly.toml".into(),
-        command: Vec::new(),
-        primary: primary.map(|region| region.parse().unwrap()),
+    let folder = tempfile::tempdir().unwrap();
+    let file = write(&folder, "fly.toml", "app = 'shop'\nprimary_region = 'nrt'");
+    let warning = |regions| {
+        let plan = plan(&["-c", &file, "--regions", regions]).unwrap();
+        plan.apps[0].warning(&plan.nodes)
     };
-    let nodes = parse(&["--regions", "lhr,iad"]).unwrap().check().unwrap().0;
-    assert_eq!(app(Some("iad")).warning(&nodes), None);
-    assert_eq!(app(None).warning(&nodes), None);
-    assert_eq!(App::Hello.warning(&nodes), None);
-    let message = app(Some("nrt")).warning(&nodes).unwrap();
-    assert!(message.contains("fly.toml") && message.contains("nrt"), "{message}");
-}
-
-#[test]
-fn daemon_receives_the_arguments_of_the_parent() {
-    for line in [
-        &["--detach"][..],
-        &["--detach", "--name", "ci", "--nodes", "5", "--latency", "none", "--trace-sample", "0.25"],
-        &["--regions", "iad:2,lhr", "--isolation", "portable", "--no-demo"],
-        &["--otlp", "http://a:4317", "--otlp", "http://b:4318/v1/traces"],
-        &["--acme-directory", "https://a/dir", "--acme-root", "/ca.pem", "--acme-resolver", "[::1]:53"],
-        &["--acme-directory", "https://a/dir", "--acme-eab-kid", "k", "--acme-eab-hmac-key", "c2tlaW4"],
-        &["--config", "/a/fly.toml", "--detach", "--", "node", "--detach", "server.js"],
-    ] {
-        let args = parse(line).unwrap();
-        let words = daemon::arguments(&args).unwrap();
-        let mut parsed = Line::try_parse_from(words).unwrap().args;
-        daemon::Secrets::of(&args).add_to(&mut parsed);
-        assert_eq!(parsed, UpArgs { detach: false, daemon: true, ..args }, "{line:?}");
-    }
-}
-
-#[test]
-fn arguments_of_the_daemon_contain_no_secrets() {
-    let args = parse(&[
-        "--acme-directory",
-        "https://a/dir",
-        "--acme-eab-kid",
-        "customer-7",
-        "--acme-eab-hmac-key",
-        "c2tlaW4",
-        "--otlp",
-        "https://user:password@b:4318",
-    ]);
-    let words = daemon::arguments(&args.unwrap()).unwrap();
-    for secret in ["c2tlaW4", "password"] {
-        assert!(!words.iter().any(|word| word.to_string_lossy().contains(secret)), "{words:?}");
-    }
+    assert_eq!(warning("lhr,nrt"), None);
+    assert!(
+        warning("lhr,iad").is_some_and(|message| message.contains("fly.toml") && message.contains("nrt"))
+    );
 }
 
 #[test]
 fn sample_app_has_the_expected_configuration() {
-    let nodes = parse(&["--regions", "lhr,iad"]).unwrap().check().unwrap().0;
-    let loaded = load(demo::sample_app_toml(&nodes[0]), Format::Toml);
+    let loaded = load(demo::sample_app_toml("lhr".parse().unwrap()), Format::Toml);
     assert!(loaded.is_valid(), "{:?}", loaded.diagnostics);
     assert!(loaded.diagnostics.is_empty(), "{:?}", loaded.diagnostics);
     let file = loaded.config.unwrap();
@@ -135,6 +111,7 @@ fn cluster() -> ClusterJson {
         ca: None,
         isolation: "portable".into(),
         nodes: vec![node("iad-1"), node("nrt-1")],
+        apps: Default::default(),
     }
 }
 

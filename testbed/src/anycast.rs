@@ -4,25 +4,26 @@
 //! client's address.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use skein_api_client::CallError;
-use skein_api_types::{EndpointJson, EndpointRequest, NodeJson};
+use skein_api_types::{EndpointRequest, NodeJson};
 use skein_model::edges::{Edge, Unready, order};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
 use skein_model::{AppName, NodeName, NodeNumber, RegionCode, proxy_header};
 use skein_splice::{Stream as _, splice};
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::TestbedError;
 use crate::node::NodeView;
+use crate::ports::LocalPort;
 use crate::task::boxed;
 use crate::testbed::Testbed;
 
@@ -94,7 +95,7 @@ impl Anycast {
         self.0.edges(from).await.first().map(|(_, view)| view.spec.name.clone())
     }
 
-    /// Returns the local address through which a client in `from` reaches `endpoint`. The address stays the
+    /// Returns the local address through which a client in `from` reaches `public`. The address stays the
     /// same for the testbed's lifetime.
     ///
     /// # Errors
@@ -103,17 +104,20 @@ impl Anycast {
         &self,
         app: &AppName,
         from: RegionCode,
-        endpoint: &EndpointJson,
+        public: SocketAddr,
     ) -> Result<SocketAddr, TestbedError> {
-        let key =
-            FrontKey { app: app.clone(), from, public: SocketAddr::new(endpoint.public, endpoint.port) };
+        let key = FrontKey { app: app.clone(), from, public };
         let mut fronts = self.0.fronts.lock().await;
         if let Some(front) = fronts.get(&key) {
             return Ok(*front);
         }
         let io = TestbedError::io("listen on loopback for the anycast front");
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(io)?;
-        let front = listener.local_addr().map_err(TestbedError::io("read a front's address"))?;
+        let (testbed, version, port) =
+            (&self.0.testbed, if public.is_ipv4() { "4" } else { "6" }, public.port().to_string());
+        let words = [testbed.dir().name().as_str(), from.as_str(), app.as_str(), version, &port];
+        let listener =
+            LocalPort::usual(&words, &format!("{app} from {from}"), testbed.progress()).await.map_err(io)?;
+        let front = listener.ipv4.local_addr().map_err(TestbedError::io("read a front's address"))?;
         fronts.insert(key.clone(), front);
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
@@ -336,7 +340,7 @@ mod tests {
             machines: 1,
             rtt_ms: 0.0,
             api_tls: None,
-            api: (Ipv4Addr::LOCALHOST, 1).into(),
+            api: (std::net::Ipv4Addr::LOCALHOST, 1).into(),
         };
         (reporter.parse().unwrap(), ["iad-1", "lhr-1", "nrt-1"].map(node).into())
     }

@@ -67,6 +67,40 @@ pub async fn end(dir: &ClusterDir) -> Result<DownResult, TestbedError> {
     Ok(result)
 }
 
+/// Ends the processes of the testbed in `dir`, and keeps its files. Returns `false` if there is no testbed that has been
+/// ready.
+///
+/// # Errors
+/// If the directory cannot be locked or written.
+pub async fn stop(dir: &ClusterDir) -> Result<bool, TestbedError> {
+    let failed = || TestbedError::io(format!("keep {}", dir.path().display()));
+    let description = dir.read_description().map_err(failed())?;
+    match &description {
+        _ if dir.is_kept() => {}
+        Some(cluster) => dir.keep(cluster.nodes.iter().map(|node| node.name.clone())).map_err(failed())?,
+        None => return Ok(false),
+    }
+    if let Some(pid) = dir.holder() {
+        let client = description.map(|ClusterJson { api, .. }| Client::internal(&api.url, &api.token));
+        let is_stopping = match client {
+            Some(client) => client.with_timeout(CALL_TIMEOUT).stop_testbed().await.is_ok(),
+            None => false,
+        };
+        // The daemon of an earlier release would delete the files at any other signal. Its nodes end in order without it.
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT * u32::from(is_stopping);
+        while let Some(holder) = dir.holder() {
+            if let Some(pid) = pid.filter(|_| holder == pid && Instant::now() >= deadline) {
+                let _already_gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    let lock = dir.lock()?;
+    leftover::wait(dir).await;
+    dir.mark_stopped(&lock).map_err(failed())?;
+    Ok(true)
+}
+
 /// Asks the daemon through its API to end the testbed. Returns `false` if the daemon cannot be reached.
 async fn request_shutdown(dir: &ClusterDir) -> bool {
     let Ok(Some(ClusterJson { api, .. })) = dir.read_description() else { return false };

@@ -76,6 +76,19 @@ pub enum TestbedError {
     /// A copy of a running node started, although it should have been refused.
     #[error("a copy of node {node} started beside the original, and was killed")]
     CopyRuns { node: NodeName },
+    /// A port that the user has chosen can't be opened.
+    #[error("port {port} can't be used; end the program that has it, or choose another with {option}")]
+    Port {
+        port: u16,
+        option: &'static str,
+        #[source]
+        source: io::Error,
+    },
+    /// A new testbed would replace a stopped one.
+    #[error(
+        "cluster {0} is stopped; `skein up --name {0}` resumes it, and `skein down --name {0}` deletes it"
+    )]
+    Kept(crate::home::ClusterName),
     /// The testbed is shutting down.
     #[error("the testbed is ending")]
     Ending,
@@ -95,7 +108,12 @@ impl TestbedError {
         match self {
             Self::Spec(_) => 400,
             Self::UnknownNode { .. } => 404,
-            Self::NotRunning { .. } | Self::OnlyRegistry { .. } | Self::Lock(_) | Self::AlreadyServed => 409,
+            Self::NotRunning { .. }
+            | Self::OnlyRegistry { .. }
+            | Self::Lock(_)
+            | Self::AlreadyServed
+            | Self::Port { .. }
+            | Self::Kept(_) => 409,
             Self::Ending => 503,
             Self::Timeout { .. } => 504,
             Self::Collector(_)

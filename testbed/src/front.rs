@@ -20,7 +20,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use skein_api_client::ErrorChain;
-use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson};
+use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson, UrlsJson};
 use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
@@ -37,6 +37,8 @@ use crate::testbed::Testbed;
 
 /// The maximum size of an endpoint request and of its response, in bytes.
 const MAX_ENDPOINT_BODY: usize = 1 << 20;
+/// The number of apps that get a port of their own without `skein endpoint`.
+const MAX_DIRECT_PORTS: usize = 200;
 /// The longest time that a caller can wait for a trace.
 const MAX_TRACE_WAIT: Duration = Duration::from_secs(60);
 
@@ -74,6 +76,7 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
     let testbed_routes = Router::new()
         .route("/", get(describe))
         .route("/down", post(down))
+        .route("/stop", post(stop))
         .route("/nodes/{name}/{verb}", post(change_node))
         .route("/traces/{id}", get(trace))
         .route("/requests", post(send_request))
@@ -83,6 +86,7 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
         .layer(middleware::from_fn_with_state(shared.clone(), operator_only));
     Router::new()
         .route("/skein/v1/endpoints", post(endpoints))
+        .route("/skein/v1/urls", get(urls))
         .fallback(forward)
         .with_state(shared)
         .merge(skein_dashboard::router())
@@ -120,6 +124,13 @@ async fn describe(State(shared): State<FrontParts>) -> Response {
 }
 
 async fn down(State(shared): State<FrontParts>) -> Response {
+    match shared.testbed.dir().forget() {
+        Ok(()) => stop(State(shared)).await,
+        Err(error) => TestbedError::io("give up the files of the cluster")(error).into_response(),
+    }
+}
+
+async fn stop(State(shared): State<FrontParts>) -> Response {
     shared.testbed.request_shutdown();
     (StatusCode::ACCEPTED, Json(serde_json::json!({ "ok": true }))).into_response()
 }
@@ -217,12 +228,36 @@ async fn endpoints(State(shared): State<FrontParts>, request: Request) -> Respon
         return refusal(StatusCode::BAD_GATEWAY, "the node's answer can't be read");
     };
     for endpoint in &mut endpoints {
-        match shared.anycast.front(&endpoint_request.app, from, endpoint).await {
+        match shared.anycast.front(&endpoint_request.app, from, (endpoint.public, endpoint.port).into()).await
+        {
             Ok(connect) => endpoint.connect = connect,
             Err(error) => return error.into_response(),
         }
     }
     Json(endpoints).into_response()
+}
+
+/// Adds a port of its own to the URLs of each app. Its clients are in the region of the first node.
+async fn urls(State(shared): State<FrontParts>, request: Request) -> Response {
+    let response = forward(State(shared.clone()), request).await;
+    let Some(first) =
+        shared.testbed.nodes().into_iter().next().filter(|_| response.status() == StatusCode::OK)
+    else {
+        return response;
+    };
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    let Ok(mut apps) = serde_json::from_slice::<UrlsJson>(&bytes) else {
+        return refusal(StatusCode::BAD_GATEWAY, "the node's answer can't be read");
+    };
+    for (app, urls) in apps.iter_mut().take(MAX_DIRECT_PORTS) {
+        let Some(ip) = urls.own_address else { continue };
+        let (scheme, port) = if urls.is_secure() { ("https", 443) } else { ("http", 80) };
+        match shared.anycast.front(app, first.spec.region, (ip, port).into()).await {
+            Ok(front) => urls.direct = Some(format!("{scheme}://localhost:{}/", front.port())),
+            Err(error) => return error.into_response(),
+        }
+    }
+    Json(apps).into_response()
 }
 
 /// Sends a request to an app as a client in one region would, and returns the response.
@@ -235,8 +270,14 @@ async fn send_request(
         Err(error) => return refusal(StatusCode::BAD_REQUEST, &error.body_text()),
     };
     let (app, from) = (json.app.clone(), Some(json.from.clone()));
-    let endpoint =
-        EndpointRequest { app, port: 80, node: None, from, protocol: None, with_proxy_header: false };
+    let is_secure =
+        match shared.testbed.client(shared.testbed.api_url(), send::TIMEOUT).urls().optional().await {
+            Ok(apps) => apps.and_then(|mut apps| apps.remove(&app)).is_some_and(|urls| urls.is_secure()),
+            Err(error) => return refusal(StatusCode::BAD_GATEWAY, &ErrorChain(&error).to_string()),
+        };
+    let (port, authority) =
+        (if is_secure { 443 } else { 80 }, is_secure.then(|| shared.testbed.dir().ca_pem()));
+    let endpoint = EndpointRequest { app, port, node: None, from, protocol: None, with_proxy_header: false };
     let bytes = serde_json::to_vec(&endpoint).unwrap_or_default();
     let mut request = Request::new(Body::from(bytes));
     *request.method_mut() = Method::POST;
@@ -251,9 +292,9 @@ async fn send_request(
     let bytes = axum::body::to_bytes(response.into_body(), MAX_ENDPOINT_BODY).await.unwrap_or_default();
     let endpoints: Vec<EndpointJson> = serde_json::from_slice(&bytes).unwrap_or_default();
     let Some(endpoint) = endpoints.first() else {
-        return refusal(StatusCode::NOT_FOUND, &format!("{} has no address with port 80", json.app));
+        return refusal(StatusCode::NOT_FOUND, &format!("{} has no address with port {port}", json.app));
     };
-    match send::send(&json, endpoint.connect).await {
+    match send::send(&json, endpoint.connect, authority.as_deref()).await {
         Ok(sent) => Json(sent).into_response(),
         Err(error) => refusal(error.status(), &error.to_string()),
     }

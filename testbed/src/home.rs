@@ -118,9 +118,36 @@ impl ClusterDir {
         self.path.join("ca.pem")
     }
 
+    pub(crate) fn kept_mark(&self) -> PathBuf {
+        self.path().join("kept")
+    }
+
+    /// Whether the testbed's files stay when it ends, so that it can be resumed.
+    pub fn is_kept(&self) -> bool {
+        self.kept_mark().exists()
+    }
+
+    pub(crate) fn keep(&self, nodes: impl Iterator<Item = NodeName>) -> io::Result<()> {
+        replace(&self.kept_mark(), nodes.map(|name| format!("{name}\n")).collect::<String>().as_bytes())
+    }
+
+    pub(crate) fn forget(&self) -> io::Result<()> {
+        ignore_not_found(std::fs::remove_file(self.kept_mark()))
+    }
+
+    /// A file that exists while the apps of `skein up` have failed to deploy.
+    pub fn unready_mark(&self) -> PathBuf {
+        self.path.join("unready")
+    }
+
     /// The log of a daemon that runs in the background.
     pub fn daemon_log(&self) -> PathBuf {
         self.path.join("daemon.log")
+    }
+
+    /// A file that is removed with the nodes.
+    pub fn scratch_file(&self, name: &str) -> PathBuf {
+        self.path.join("nodes").join(name)
     }
 
     /// A node's data directory.
@@ -213,12 +240,19 @@ impl ClusterDir {
         replace(&self.cluster_json(), &serde_json::to_vec_pretty(cluster)?)
     }
 
+    /// Removes the files that describe a running testbed.
+    pub(crate) fn mark_stopped(&self, _held: &Lock) -> io::Result<()> {
+        ignore_not_found(fs::remove_file(self.cluster_json()))?;
+        ignore_not_found(fs::remove_file(self.unready_mark()))
+    }
+
     /// Removes the files that a killed daemon left. The daemon's log is kept.
     ///
     /// # Errors
     /// If a file cannot be removed.
-    pub fn clear(&self, _held: &Lock) -> io::Result<()> {
-        ignore_not_found(fs::remove_file(self.cluster_json()))?;
+    pub fn clear(&self, held: &Lock) -> io::Result<()> {
+        self.mark_stopped(held)?;
+        self.forget()?;
         ignore_not_found(fs::remove_file(self.ca_pem()))?;
         // Machines decide what is in their volumes, which may be read-only or very deep.
         let nodes = self.path.join("nodes");

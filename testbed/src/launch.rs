@@ -12,15 +12,16 @@ use skein_api_types::{AuthorityJson, CreateJoinToken};
 use skein_model::isolation::Isolation;
 use tokio::time::Instant;
 
-use crate::egress;
 use crate::error::TestbedError;
 use crate::home::{ClusterDir, ClusterName, Home};
 use crate::node::{AcmeOptions, EdgeToml, Node, NodeToml};
 use crate::otlp::{Collector, StoreLimits};
+use crate::ports::LocalPort;
 use crate::process::Processes;
 use crate::spec::{NodeSpec, SpecError};
-use crate::starter::{Progress, StartedProcess, Starter};
+use crate::starter::{Progress, StartedProcess, Starter, config_path, write_toml};
 use crate::testbed::{Parts, Testbed};
+use crate::{egress, kept};
 
 /// The number of nodes that become voters of the registry. They start before the other nodes.
 const VOTERS: usize = 3;
@@ -83,6 +84,12 @@ pub struct LaunchOptions {
     pub egress_addresses: Vec<IpAddr>,
     /// The log filter of the nodes, as in `RUST_LOG`. `None` uses the nodes' default.
     pub log: Option<String>,
+    /// The local ports for ports 80 and 443 of the shared address at the first node. By default they follow from `name`.
+    pub web_ports: [Option<u16>; 2],
+    /// The folder of the authority for the names of apps. Without it, the cluster has one of its own.
+    pub authority: Option<PathBuf>,
+    /// To resume a kept testbed: the keys of `node.toml` that these options replace. `nodes` are its nodes.
+    pub resume: Option<Vec<&'static str>>,
 }
 
 impl Testbed {
@@ -99,17 +106,22 @@ impl Testbed {
         let started = Instant::now();
         let dir = home.cluster(&options.name);
         let nodes = options.nodes.iter().map(|spec| Arc::new(Node::new(spec.clone(), dir.node(&spec.name))));
-        let nodes: Vec<Arc<Node>> = nodes.collect();
-        let Some(first) = nodes.first() else {
+        let mut nodes: Vec<Arc<Node>> = nodes.collect();
+        if nodes.is_empty() {
             return Err(SpecError::Count(0).into());
-        };
+        }
         let lock = dir.lock()?;
         crate::leftover::wait(&dir).await;
-        dir.clear(&lock).map_err(TestbedError::io(format!("clear {}", dir.path().display())))?;
+        match (dir.is_kept(), &options.resume) {
+            (true, None) => return Err(TestbedError::Kept(options.name)),
+            (true, Some(_)) => dir.mark_stopped(&lock),
+            (false, _) => dir.clear(&lock),
+        }
+        .map_err(TestbedError::io(format!("clear {}", dir.path().display())))?;
 
         let collector = Collector::start(StoreLimits::default()).await?;
-        let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await;
-        let listener = listener.map_err(TestbedError::io("listen on loopback for the API"))?;
+        let listener = LocalPort::usual(&[options.name.as_str()], "the API", &progress).await;
+        let listener = listener.map_err(TestbedError::io("listen on loopback for the API"))?.ipv4;
         let processes = Processes::new().map_err(TestbedError::io("watch child processes"))?;
 
         let otlp = collector.grpc_url();
@@ -120,23 +132,15 @@ impl Testbed {
             prepare: options.prepare,
             progress: progress.clone(),
         });
-        starter.write_config(first, &node_toml(&options, &dir, first, None, &otlp))?;
-        let bound = starter.start(first).await?;
-        let token = operator_token(&dir, first).await?;
-        let client = Client::internal(&bound.api, &token).with_timeout(CALL_TIMEOUT);
-        let call_failed = |source| TestbedError::Call { node: first.spec.name.clone(), source };
-
-        if nodes.len() > 1 {
-            let request = CreateJoinToken { uses: nodes.len() as u32 - 1, ttl_seconds: JOIN_TTL_SECONDS };
-            let join = client.create_join_token(&request).await.map_err(call_failed)?.token;
-            for node in &nodes[1..] {
-                starter.write_config(node, &node_toml(&options, &dir, node, Some(join.clone()), &otlp))?;
-            }
-            start_all(&starter, &nodes[1..]).await?;
-        }
-
-        let AuthorityJson { pem } = client.authority().await.map_err(call_failed)?;
+        let (token, client) = match options.resume.as_ref().filter(|_| dir.is_kept()) {
+            Some(given) => resume(&options, given, &dir, (&starter, &otlp), &mut nodes).await?,
+            None => create(&options, &dir, (&starter, &otlp), &nodes).await?,
+        };
+        let authority = client.authority().await;
+        let AuthorityJson { pem } =
+            authority.map_err(|source| TestbedError::Call { node: nodes[0].spec.name.clone(), source })?;
         std::fs::write(dir.ca_pem(), pem).map_err(TestbedError::io("write ca.pem"))?;
+        let count = nodes.len();
 
         let parts = Parts {
             isolation: options.isolation,
@@ -152,13 +156,87 @@ impl Testbed {
         let testbed = Self::assemble(parts)?;
         testbed.wait_until_ready().await?;
         testbed.write_description()?;
-        let count = options.nodes.len();
         progress.print_line(&format!(
             "{count} of {count} nodes see all nodes after {} ms",
             started.elapsed().as_millis()
         ));
         Ok(testbed)
     }
+}
+
+/// Starts the first node, and lets the others join it. Returns the operator's token, and a client with it.
+async fn create(
+    options: &LaunchOptions,
+    dir: &ClusterDir,
+    (starter, otlp): (&Starter, &str),
+    nodes: &[Arc<Node>],
+) -> Result<(String, Client), TestbedError> {
+    let first = &nodes[0];
+    check_ports(options.web_ports).await?;
+    starter.write_config(first, &node_toml(options, dir, first, None, otlp))?;
+    let bound = starter.start(first).await?;
+    let token = operator_token(dir, first).await?;
+    let client = Client::internal(&bound.api, &token).with_timeout(CALL_TIMEOUT);
+    if nodes.len() > 1 {
+        let request = CreateJoinToken { uses: nodes.len() as u32 - 1, ttl_seconds: JOIN_TTL_SECONDS };
+        let join = client.create_join_token(&request).await;
+        let join = join.map_err(|source| TestbedError::Call { node: first.spec.name.clone(), source })?.token;
+        for node in &nodes[1..] {
+            starter.write_config(node, &node_toml(options, dir, node, Some(join.clone()), otlp))?;
+        }
+        start_all(starter, &nodes[1..]).await?;
+    }
+    Ok((token, client))
+}
+
+/// As [`create`], for a kept testbed. It takes the nodes that have been removed from the cluster out of `nodes`.
+async fn resume(
+    options: &LaunchOptions,
+    given: &[&str],
+    dir: &ClusterDir,
+    (starter, otlp): (&Starter, &str),
+    nodes: &mut Vec<Arc<Node>>,
+) -> Result<(String, Client), TestbedError> {
+    for node in nodes.iter() {
+        let old = dir.settings_of(&node.spec.name)?;
+        let new = toml::Table::try_from(node_toml(options, dir, node, None, otlp));
+        let merged = new.map(|new| kept::merge(old, new, given));
+        let port = |key| u16::try_from(merged.as_ref().ok()?.get(key)?.as_integer()?).ok();
+        check_ports(["local_http_port", "local_https_port"].map(port)).await?;
+        write_toml(&config_path(node), merged)?;
+    }
+    let token = operator_token(dir, &nodes[0]).await?;
+    // The registry needs most of its voters, so no node waits for another.
+    let started: Vec<StartedProcess> =
+        nodes.iter().map(|node| starter.begin(node)).collect::<Result<_, _>>()?;
+    let mut results = BTreeMap::new();
+    for (node, started) in nodes.iter().zip(started) {
+        results.insert(node.spec.name.clone(), starter.wait_for_addresses(node, started).await);
+    }
+    let client = |api: &str| Client::internal(api, &token).with_timeout(CALL_TIMEOUT);
+    for bound in results.values().flatten() {
+        // A node that does not answer fails the wait for all nodes, unless it was removed.
+        let Ok(listed) = client(&bound.api).nodes().await else { continue };
+        nodes.retain(|node| listed.iter().any(|known| known.name == node.spec.name));
+    }
+    let bound: Vec<_> =
+        nodes.iter().filter_map(|node| results.remove(&node.spec.name)).collect::<Result<_, _>>()?;
+    let client = client(&bound.first().ok_or(SpecError::Count(0))?.api);
+    Ok((token, client))
+}
+
+async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {
+    // Both stay open until the end, so that the same port twice is refused too.
+    let mut open = Vec::new();
+    for (port, option) in ports.into_iter().zip(["--http-port", "--https-port"]) {
+        let Some(port) = port else { continue };
+        open.push(LocalPort::bind(port).await.map_err(|source| TestbedError::Port {
+            port,
+            option,
+            source,
+        })?);
+    }
+    Ok(())
 }
 
 /// Starts nodes concurrently. This uses no tasks, so that dropping the future stops all starts at once.
@@ -194,8 +272,8 @@ fn node_toml(
         name: node.spec.name.to_string(),
         region: node.spec.region.to_string(),
         data_dir: node.dir.clone(),
-        // The directories of all nodes and the operator's token.
-        hide_from_machines: vec![dir.path().to_owned()],
+        // The directories of all nodes, the operator's token, and the key of the authority.
+        hide_from_machines: [dir.path().to_owned()].into_iter().chain(options.authority.clone()).collect(),
         egress_addresses: egress::addresses(&options.egress_addresses, index, options.nodes.len()),
         threads: (options.nodes.len() > MANY_NODES).then_some(1),
         bootstrap: join.is_none(),
@@ -207,6 +285,10 @@ fn node_toml(
         },
         isolation: options.isolation,
         exit_with_stdin: true,
+        testbed: options.name.to_string(),
+        local_http_port: options.web_ports[0].filter(|_| index == 0),
+        local_https_port: options.web_ports[1].filter(|_| index == 0),
+        app_authority: options.authority.clone().filter(|_| index == 0),
         otlp: std::iter::once(otlp.to_owned()).chain(options.otlp.iter().cloned()).collect(),
         trace_sample: options.trace_sample,
         adopt_grace_ms: 0,

@@ -67,6 +67,13 @@ pub(crate) struct NodeToml {
     pub(crate) latency: &'static str,
     pub(crate) isolation: Isolation,
     pub(crate) exit_with_stdin: bool,
+    pub(crate) testbed: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_http_port: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_https_port: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) app_authority: Option<PathBuf>,
     pub(crate) otlp: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) trace_sample: Option<f64>,

@@ -2,6 +2,8 @@
 //! forbid requests to other addresses.
 
 use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,16 +12,20 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use skein_model::AppName;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 
 use crate::launch::BASE_DOMAIN;
 use crate::task::boxed;
 
 /// The timeout for the complete response.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of bytes of the body after which the connection is closed.
 const MAX_BODY: usize = 1 << 20;
 /// The number of bytes at the beginning of the body that are returned.
@@ -76,12 +82,37 @@ impl SendError {
     }
 }
 
-/// Sends the request to `to`, the local address to which port 80 of the app is mapped.
-pub(crate) async fn send(json: &SendJson, to: SocketAddr) -> Result<SentJson, SendError> {
+async fn secure(
+    stream: TcpStream,
+    app: &AppName,
+    authority: &Path,
+) -> Result<TlsStream<TcpStream>, Box<dyn std::error::Error + Send + Sync>> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(authority)?)?;
+    let config =
+        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config =
+        config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+    let name = format!("{app}.{BASE_DOMAIN}").try_into()?;
+    Ok(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
+}
+
+/// Sends the request to `to`, a local address of the app. With the file of an `authority`, it uses TLS.
+pub(crate) async fn send(
+    json: &SendJson,
+    to: SocketAddr,
+    authority: Option<&Path>,
+) -> Result<SentJson, SendError> {
     let request = request(json)?;
     let failed = |error: &dyn std::fmt::Display| SendError::Failed(error.to_string());
     let exchange = async {
         let stream = TcpStream::connect(to).await.map_err(|error| failed(&error))?;
+        let stream = match authority {
+            Some(authority) => {
+                Either::Left(secure(stream, &json.app, authority).await.map_err(|error| failed(&error))?)
+            }
+            None => Either::Right(stream),
+        };
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
         let mut tasks = JoinSet::new();

@@ -19,7 +19,7 @@ use crate::spec::NodeSpec;
 /// The time that a node has from its start until its API listens.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(25);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Receives one line for each step of the launch.
 #[derive(Clone)]
@@ -43,7 +43,10 @@ impl std::fmt::Debug for Progress {
     }
 }
 
-fn write_toml(path: &Path, config: Result<toml::Table, toml::ser::Error>) -> Result<(), TestbedError> {
+pub(crate) fn write_toml(
+    path: &Path,
+    config: Result<toml::Table, toml::ser::Error>,
+) -> Result<(), TestbedError> {
     let config = config.map_err(std::io::Error::other);
     config
         .and_then(|config| crate::home::replace(path, config.to_string().as_bytes()))

@@ -144,6 +144,10 @@ impl Testbed {
         self.0.collector.store()
     }
 
+    pub(crate) fn progress(&self) -> &crate::starter::Progress {
+        &self.0.starter.progress
+    }
+
     pub(crate) fn take_listener(&self) -> Option<TcpListener> {
         self.0.api_listener.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -168,6 +172,7 @@ impl Testbed {
             ca: Some(self.0.dir.ca_pem()),
             isolation: self.0.isolation.to_string(),
             nodes: self.nodes().into_iter().filter_map(|node| node.bound).collect(),
+            apps: Default::default(),
         }
     }
 
@@ -503,7 +508,7 @@ impl Testbed {
         let _requested = ending.wait_for(|ending| *ending).await;
     }
 
-    /// Ends all nodes at once (SIGTERM, then SIGKILL), waits for all processes and removes the directory.
+    /// Ends all nodes at once (SIGTERM, then SIGKILL), waits for all processes, and removes the directory unless it is kept.
     ///
     /// # Errors
     /// If a process cannot be ended or the directory cannot be removed.
@@ -522,7 +527,9 @@ impl Testbed {
         let lock = self.0.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(lock) = lock else { return Ok(()) };
         let path = self.0.dir.path().display().to_string();
-        self.0.dir.remove(lock).map_err(TestbedError::io(format!("remove {path}")))
+        let removed =
+            if self.0.dir.is_kept() { self.0.dir.mark_stopped(&lock) } else { self.0.dir.remove(lock) };
+        removed.map_err(TestbedError::io(format!("remove {path}")))
     }
 }
 

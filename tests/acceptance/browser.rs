@@ -32,8 +32,9 @@ const OPTIONS: [&str; 9] = [
 const DRIVER_ATTEMPTS: u32 = 5;
 
 /// Starts ChromeDriver and returns its address, or `None` if it has ended at once.
-fn start_driver(chromedriver: &Path) -> Option<(ChildGuard, SocketAddr)> {
+fn start_driver(chromedriver: &Path, home: Option<&Path>) -> Option<(ChildGuard, SocketAddr)> {
     let mut command = Command::new(chromedriver);
+    command.envs(home.map(|home| ("HOME", home)));
     command.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut process = ChildGuard::start(&mut command);
     let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map_while(Result::ok);
@@ -58,10 +59,15 @@ impl Browser {
     /// # Errors
     /// The program that is not installed.
     pub(crate) fn start() -> Result<Self, String> {
+        Self::start_with_home(None)
+    }
+
+    /// As [`Self::start`], for a user with this home folder.
+    pub(crate) fn start_with_home(home: Option<&Path>) -> Result<Self, String> {
         crate::support::run_beside_others();
         let chromium = program("chromium").ok_or("chromium is not installed")?;
         let chromedriver = program("chromedriver").ok_or("chromedriver is not installed")?;
-        let started = (0..DRIVER_ATTEMPTS).find_map(|_| start_driver(&chromedriver));
+        let started = (0..DRIVER_ATTEMPTS).find_map(|_| start_driver(&chromedriver, home));
         let (process, driver) = started.expect("ChromeDriver prints its port");
         let profile = tempfile::tempdir().unwrap();
         let data_dir = format!("--user-data-dir={}", profile.path().display());

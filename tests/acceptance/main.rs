@@ -11,6 +11,7 @@ mod browser;
 mod chaos_express;
 mod curl;
 mod dashboard;
+mod every_day;
 mod examples;
 mod fly_admin;
 mod flycast;

@@ -9,6 +9,7 @@ mod support;
 mod anycast;
 mod first_year;
 mod geo_dns;
+mod laptop;
 mod network;
 mod package;
 mod refusals;

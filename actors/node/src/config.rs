@@ -105,6 +105,18 @@ pub struct NodeConfig {
     /// a node behind.
     #[serde(default)]
     pub exit_with_stdin: bool,
+    /// The name of the testbed, from which the local ports of public addresses follow. By default the system chooses them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub testbed: Option<String>,
+    /// The local port for port 80 of the shared address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_http_port: Option<u16>,
+    /// The same for port 443.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_https_port: Option<u16>,
+    /// A folder with the authority for the names of apps, which a new cluster takes instead of creating one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app_authority: Option<PathBuf>,
     /// The collectors that receive spans, as one string or a list: OTLP over gRPC, for example `http://127.0.0.1:4317`,
     /// or over HTTP when the path is `/v1/traces`. Each collector gets every span. When absent, no spans are exported.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "one_or_more")]

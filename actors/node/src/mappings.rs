@@ -3,12 +3,14 @@
 //! restarts of the node.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use skein_edge::Edge;
+use skein_model::{NodeName, local_ports};
 use tokio::sync::Mutex;
 
+use super::config::NodeConfig;
 use super::files;
 
 /// The mappings of this node's edge, saved in `mappings.json` for TCP and `udp_mappings.json` for UDP.
@@ -17,6 +19,8 @@ pub struct Mappings {
     edge: Edge,
     path: PathBuf,
     udp_path: PathBuf,
+    /// The names of the testbed and of this node.
+    names: Option<(String, NodeName)>,
     /// The local address of each public one. Locked while a listener is created, so that two requests for one address
     /// share a listener.
     tcp: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
@@ -58,10 +62,24 @@ impl Mappings {
     ///
     /// # Errors
     /// When the file can't be read or a listener can't be opened at all.
-    pub async fn restore(edge: Edge, data_dir: &Path) -> anyhow::Result<Self> {
+    pub async fn restore(
+        edge: Edge,
+        data_dir: &Path,
+        config: &NodeConfig,
+        node: &NodeName,
+    ) -> anyhow::Result<Self> {
         let [path, udp_path] = ["mappings.json", "udp_mappings.json"].map(|name| data_dir.join(name));
-        let (saved, saved_udp) = (read(&path)?, read(&udp_path)?);
-        let mappings = Self { edge, path, udp_path, tcp: Mutex::default(), udp: Mutex::default() };
+        let (mut saved, saved_udp) = (read(&path)?, read(&udp_path)?);
+        let ports = [(80, config.local_http_port), (443, config.local_https_port)].into_iter();
+        let chosen: BTreeMap<SocketAddr, SocketAddr> = ports
+            .filter_map(|(port, local)| {
+                Some(((config.addresses.shared_v4, port).into(), (Ipv4Addr::LOCALHOST, local?).into()))
+            })
+            .collect();
+        saved.retain(|_, connect| chosen.values().all(|other| other != connect));
+        saved.extend(chosen);
+        let names = config.testbed.clone().map(|testbed| (testbed, node.clone()));
+        let mappings = Self { edge, path, udp_path, names, tcp: Mutex::default(), udp: Mutex::default() };
         // Earlier releases also saved public sockets, which must only be open while an app has the port.
         for (public, connect) in saved_udp.into_iter().filter(|(public, connect)| public != connect) {
             let bound = match mappings.edge.map_udp(public, Some(connect)).await {
@@ -86,18 +104,37 @@ impl Mappings {
         Ok(mappings)
     }
 
-    /// The local address that leads to `public`. Opens a listener if there is none.
+    /// The local address that leads to `public`. Opens a listener if there is none. `app` has the address, or is
+    /// [`local_ports::SHARED`].
     ///
     /// # Errors
     /// When no listener can be opened, or the file can't be written.
-    pub async fn map(&self, public: SocketAddr) -> anyhow::Result<SocketAddr> {
+    pub async fn map(&self, public: SocketAddr, app: &str) -> anyhow::Result<SocketAddr> {
         let mut mappings = self.tcp.lock().await;
         if let Some(connect) = mappings.get(&public) {
             return Ok(*connect);
         }
-        let connect = self.edge.map(public, None).await?;
+        let connect = self.open(public, app).await?;
         save(&self.path, &mut mappings, public, connect)?;
         Ok(connect)
+    }
+
+    async fn open(&self, public: SocketAddr, app: &str) -> anyhow::Result<SocketAddr> {
+        let ports = self
+            .names
+            .iter()
+            .flat_map(|(testbed, node)| local_ports::of_edge(testbed, node.as_str(), app, public));
+        let has_ipv6 = public.is_ipv6() && std::net::UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+        let ip: IpAddr = if has_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
+        for port in ports.collect::<Vec<_>>() {
+            match self.edge.map(public, Some((ip, port).into())).await {
+                Ok(connect) => return Ok(connect),
+                Err(error) => {
+                    tracing::warn!(%public, %error, "the usual local port is in use; another port is chosen")
+                }
+            }
+        }
+        Ok(self.edge.map(public, None).await?)
     }
 
     /// The local address to which datagrams for `public` are sent. Opens a socket if there is none.

@@ -272,6 +272,15 @@ impl Client {
         self.get("/skein/v1/testbed")
     }
 
+    pub fn urls(&self) -> Call<skein_api_types::UrlsJson> {
+        self.get("/skein/v1/urls")
+    }
+
+    /// Asks a testbed to end its processes, and does not wait for that. The files of a kept testbed stay.
+    pub fn stop_testbed(&self) -> Call<()> {
+        self.send(Method::POST, "/skein/v1/testbed/stop", EMPTY).done()
+    }
+
     /// Asks a testbed to end, and does not wait for that.
     pub fn end_testbed(&self) -> Call<()> {
         self.send(Method::POST, "/skein/v1/testbed/down", EMPTY).done()

@@ -77,6 +77,9 @@ pub struct NodeRow {
 pub struct AppRow {
     /// The app's organization.
     pub org: Option<OrgSlug>,
+    /// The number of its latest release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<u32>,
 }
 
 /// A Machine.

@@ -45,6 +45,32 @@ pub struct ClusterJson {
     /// The isolation of Machines: `netns` or `portable`.
     pub isolation: String,
     pub nodes: Vec<RunningNodeJson>,
+    /// Only in the output of `skein up`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub apps: UrlsJson,
+}
+
+/// The apps that serve HTTP at a public address.
+pub type UrlsJson = BTreeMap<AppName, AppUrlsJson>;
+
+/// Where an app is opened. Each URL ends with a slash.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppUrlsJson {
+    /// `https` if the app redirects there or has no other, else `http`.
+    pub url: String,
+    pub http: Option<String>,
+    pub https: Option<String>,
+    /// In a testbed: the same as `url`, at a port of `localhost` that serves only this app, through any live node.
+    pub direct: Option<String>,
+    /// A public address that only this app has.
+    pub own_address: Option<IpAddr>,
+}
+
+impl AppUrlsJson {
+    /// Whether clients have to use HTTPS.
+    pub fn is_secure(&self) -> bool {
+        self.url.starts_with("https:")
+    }
 }
 
 /// The address of the API and a token for it.

@@ -4,10 +4,15 @@
 //! are separate from the authority of nodes, so a client that trusts them does not trust any node. The name
 //! constraints of an app authority limit it to names below its domain, even if its key is stolen.
 
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType,
 };
+use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use skein_model::facts::AppAuthority;
 use time::{Duration, OffsetDateTime};
@@ -15,6 +20,8 @@ use time::{Duration, OffsetDateTime};
 use crate::clock;
 use crate::identity::{DataKey, OpenError, certificate_pem};
 
+/// The file with the key of a saved root, as PKCS#8.
+const KEY_FILE: &str = "key.der";
 /// The lifetime of the root certificate.
 const ROOT_YEARS: i64 = 30;
 /// The lifetime of a server certificate.
@@ -59,6 +66,9 @@ impl std::fmt::Debug for RootCa {
 }
 
 impl RootCa {
+    /// The file with the certificate, as PEM, in the folder of a saved root.
+    pub const CERTIFICATE_FILE: &str = "ca.pem";
+
     /// Generates a root (ECDSA P-256) for names below `domain`.
     ///
     /// # Errors
@@ -86,8 +96,41 @@ impl RootCa {
     /// # Errors
     /// [`RootError`] if the key cannot be decrypted or does not belong to the certificate.
     pub fn decrypt(authority: &AppAuthority, data_key: &DataKey) -> Result<Self, RootError> {
-        let key = KeyPair::try_from(data_key.open(CONTEXT, &authority.key)?).map_err(unusable)?;
-        let certificate = CertificateDer::from(authority.certificate.clone());
+        Self::from_der(authority.certificate.clone().into(), data_key.open(CONTEXT, &authority.key)?)
+    }
+
+    /// Reads the root that [`Self::save`] has written to a folder.
+    ///
+    /// # Errors
+    /// [`RootError::Unusable`] if a file is missing or damaged.
+    pub fn load(folder: &Path) -> Result<Self, RootError> {
+        let certificate =
+            CertificateDer::from_pem_file(folder.join(Self::CERTIFICATE_FILE)).map_err(unusable)?;
+        Self::from_der(certificate, std::fs::read(folder.join(KEY_FILE)).map_err(unusable)?)
+    }
+
+    /// Writes the certificate and the key, which only the owner can read, to an empty folder.
+    ///
+    /// # Errors
+    /// If a file can't be written.
+    pub fn save(&self, folder: &Path) -> std::io::Result<()> {
+        let pem = certificate_pem(&self.certificate);
+        let files = [
+            (Self::CERTIFICATE_FILE, 0o644, pem.as_bytes()),
+            (KEY_FILE, 0o600, self.issuer.key().serialized_der()),
+        ];
+        files.into_iter().try_for_each(|(name, mode, bytes)| {
+            let mut file = std::fs::OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(mode)
+                .open(folder.join(name))?;
+            file.write_all(bytes).and_then(|()| file.sync_all())
+        })
+    }
+
+    fn from_der(certificate: CertificateDer<'static>, key: Vec<u8>) -> Result<Self, RootError> {
+        let key = KeyPair::try_from(key).map_err(unusable)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).map_err(unusable)?;
         if parsed.tbs_certificate.subject_pki.raw != key.subject_public_key_info() {
             return Err(RootError::Unusable("the key does not belong to the certificate".into()));

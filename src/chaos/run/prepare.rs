@@ -259,19 +259,24 @@ impl RunContext<'_> {
         if let Some(cluster) = self.running {
             words.extend(["--cluster".into(), cluster.name.clone()]);
         }
-        words.extend(["chaos".into(), "run".into(), quoted(&found.argument), format!("--seed {seed}")]);
+        words.extend([
+            "chaos".into(),
+            "run".into(),
+            crate::text::shell_word(&found.argument),
+            format!("--seed {seed}"),
+        ]);
         if let Some(app) = &self.args.app {
             words.push(format!("--app {app}"));
         }
         if let Some(config) = &self.args.config {
-            words.push(format!("--config {}", quoted(&config.display().to_string())));
+            words.push(format!("--config {}", crate::text::shell_word(&config.display().to_string())));
         }
         if let Some(program) = &self.args.upgrade_from {
-            words.push(format!("--upgrade-from {}", quoted(&program.display().to_string())));
+            words.push(format!("--upgrade-from {}", crate::text::shell_word(&program.display().to_string())));
         }
         if !self.args.command.is_empty() {
             words.push("--".into());
-            words.extend(self.args.command.iter().map(|word| quoted(word)));
+            words.extend(self.args.command.iter().map(|word| crate::text::shell_word(word)));
         }
         words.join(" ")
     }
@@ -325,25 +330,4 @@ async fn create_apps_with_networks(scenario: &Scenario, cluster: &ClusterJson) -
 
 fn deploy_to(config: PathBuf, placement: Placement) -> anyhow::Result<Deploy> {
     Ok(Deploy::new(config, ORG.parse()?, placement))
-}
-
-/// A word as a shell takes it.
-fn quoted(word: &str) -> String {
-    let plain = |char: char| char.is_alphanumeric() || "-_./:=@%+,".contains(char);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', "'\\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn words_are_quoted_for_a_shell_only_if_needed() {
-        assert_eq!(quoted("./my-scenario.toml"), "./my-scenario.toml");
-        assert_eq!(quoted("it's a test"), r"'it'\''s a test'");
-        assert_eq!(quoted(""), "''");
-    }
 }

@@ -64,6 +64,9 @@ pub(crate) fn options(program: &Path, regions: &str) -> LaunchOptions {
         registry_mirrors: Default::default(),
         egress_addresses: Vec::new(),
         log: None,
+        web_ports: [None; 2],
+        authority: None,
+        resume: None,
     }
 }
 

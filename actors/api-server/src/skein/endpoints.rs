@@ -180,14 +180,15 @@ async fn local_tcp_endpoints(
     let redirects = snapshot.apps.get(&app.id).is_some_and(|app| redirects_to_https(app, port));
     for address in state.facts().addresses_of(app.id) {
         let public = SocketAddr::new(address.ip, port);
+        let owner = owner(address.kind, app);
         let mapped = match with_proxy_header {
             true => node.mappings.map_with_proxy_header(public).await,
-            false => node.mappings.map(public).await,
+            false => node.mappings.map(public, owner).await,
         };
         if redirects && !with_proxy_header {
             // Port 443 needs a mapping too: clients that are redirected to HTTPS would otherwise reach a port without a
             // listener.
-            node.mappings.map(SocketAddr::new(address.ip, 443)).await.map_err(|error| {
+            node.mappings.map(SocketAddr::new(address.ip, 443), owner).await.map_err(|error| {
                 ApiError::unavailable(format!("{}: port 443 of {}: {error:#}", node.name, address.ip))
             })?;
         }
@@ -202,7 +203,12 @@ async fn local_tcp_endpoints(
     Ok(endpoints)
 }
 
-fn redirects_to_https(app: &AppView, port: u16) -> bool {
+/// The word for an address from which its local ports follow.
+pub(super) fn owner(kind: AddressKind, app: &App) -> &str {
+    if kind == AddressKind::SharedV4 { skein_model::local_ports::SHARED } else { app.name.as_str() }
+}
+
+pub(super) fn redirects_to_https(app: &AppView, port: u16) -> bool {
     let force_https = |machine: &MachineView| {
         machine.last_config()?.tcp_service(port).map(|(_, _, settings)| settings.force_https)
     };

@@ -16,6 +16,7 @@ mod replay_settings;
 mod servers;
 mod snapshot;
 mod streams;
+mod urls;
 mod view;
 
 pub use snapshot::{SecretFilter, html as snapshot_html, select};
@@ -42,6 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/connect", Token, streams::connect),
         post("/skein/v1/machines/{machine}/terminal", Token, streams::terminal).serves_one_app(),
         post("/skein/v1/barrier", Token, view::barrier).reads().repairs().serves_one_app(),
+        get("/skein/v1/urls", Token, urls::urls).serves_one_app(),
         get("/skein/v1/dig", Token, dig::dig),
         post("/skein/v1/endpoints", Token, endpoints::endpoints).reads().serves_one_app(),
         get("/skein/v1/apps/{app}/egress_ips", Token, egress::list),

@@ -88,9 +88,12 @@ pub(crate) fn with_address_region(
     }
 }
 
-/// Whether `name` is the app's default name at a public or Flycast address, as [`default_name`] returns it.
+/// Whether `name` is the app's default name at a public or Flycast address, as [`default_name`] returns it. At an
+/// address that only the app has, `localhost` is one too if that is the base domain.
 pub(crate) fn is_default_name(snapshot: &Snapshot, app: &AppView, public: IpAddr, name: &str) -> bool {
     let rest = name.strip_prefix(app.app.name.as_str()).and_then(|rest| rest.strip_prefix('.'));
+    let is_bare = name == "localhost" && snapshot.registry.app_of_address(public).is_some();
+    let rest = rest.or(is_bare.then_some(name));
     rest.is_some() && rest == default_domain(snapshot, public)
 }
 

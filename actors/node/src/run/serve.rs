@@ -106,7 +106,7 @@ pub(super) async fn serve(
     let outputs =
         publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks).await?;
 
-    let mappings = Mappings::restore(edge.clone(), data_dir).await?;
+    let mappings = Mappings::restore(edge.clone(), data_dir, config, &name).await?;
     let (autostop_config, autostop, demand_receiver) = autostop;
     let actors = ActorTree::new([
         ("node", root),

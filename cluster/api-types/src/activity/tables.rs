@@ -80,7 +80,8 @@ impl Tables {
             }
         }
         let apps = registry.apps().map(|app| {
-            let row = AppRow { org: registry.org(app.org).map(|org| org.slug.clone()) };
+            let release = registry.latest_release(app.id).map(|release| release.number);
+            let row = AppRow { org: registry.org(app.org).map(|org| org.slug.clone()), release };
             (app.id, Owned { org: Some(app.org), row: (app.name.clone(), row) })
         });
         Self {
@@ -246,8 +247,10 @@ mod tests {
     #[test]
     fn rows_of_other_organizations_are_left_out_even_when_they_are_removed() {
         let (own, other) = (OrgId(Ulid(1)), OrgId(Ulid(2)));
-        let app =
-            |org, name: &str| Owned { org: Some(org), row: (name.parse().unwrap(), AppRow { org: None }) };
+        let app = |org, name: &str| Owned {
+            org: Some(org),
+            row: (name.parse().unwrap(), AppRow { org: None, release: None }),
+        };
         let machine = |org| Owned {
             org: Some(org),
             row: MachineRow {
@@ -279,7 +282,7 @@ mod tests {
     fn app_that_was_created_again_under_its_name_stays_listed() {
         let app = |org: &str| Owned {
             org: None,
-            row: ("shop".parse().unwrap(), AppRow { org: Some(org.parse().unwrap()) }),
+            row: ("shop".parse().unwrap(), AppRow { org: Some(org.parse().unwrap()), release: None }),
         };
         let tables = |id, org| Tables { apps: table([(AppId(Ulid(id)), app(org))]), ..Tables::default() };
         // A clock that was set back gives the new app the smaller id.
