@@ -2,6 +2,7 @@
 // visible.
 
 import { call, get, segment } from "./api.js";
+import { causeOf } from "./causes.js";
 import { h, list, set, text } from "./dom.js";
 import { clock, count, duration, machineState, rate } from "./format.js";
 import { startLog } from "./log.js";
@@ -46,7 +47,7 @@ export function startApps() {
 
   search.addEventListener("input", drawList);
   watch((names) => {
-    if (!isVisible || !["apps", "machines", "seconds"].some((name) => names.has(name))) return;
+    if (!isVisible || !["apps", "machines", "seconds", "urls"].some((name) => names.has(name))) return;
     drawList();
     view?.update();
   });
@@ -71,10 +72,11 @@ export function startApps() {
 function openApp(parent, name) {
   const path = `/v1/apps/${segment(name)}`;
   const machines = h("div", { class: "machine-table" });
+  const links = h("p", { class: "app-links" });
   const facts = h("div", { class: "facts" });
   const log = h("div", { class: "log", tabindex: 0, role: "log", "aria-label": `Log of ${name}` });
   parent.replaceChildren(
-    h("section", { class: "panel" }, h("h2", null, name), h("p", { class: "hint" }), machines),
+    h("section", { class: "panel" }, h("h2", null, name), links, h("p", { class: "hint" }), machines),
     h("section", { class: "panel" }, h("h2", null, "Releases, addresses, certificates and networks"), facts),
     h("section", { class: "panel" }, h("h2", null, "Log"), log),
   );
@@ -89,6 +91,8 @@ function openApp(parent, name) {
     const org = store.apps.get(name)?.org;
     const traffic = `${rate(requests)} requests/s, ${rate(errors)} errors/s, median ${duration(p50)}, 95 % within ${duration(p95)}`;
     text(subtitle, `${org ? `Organization ${org} · ` : ""}${traffic}`);
+    const urls = [store.urls[name]?.url, store.urls[name]?.direct].filter((url) => /^https?:/.test(url));
+    list(links, urls, (url) => url, (url) => h("a", { href: url, target: "_blank", rel: "noreferrer" }, `${url} ↗`), () => {});
     const own = [...store.machines].filter(([, machine]) => machine.app === name);
     const rows = own.map(([id, machine]) => ({ id, ...machine, load: store.inFlight[id] ?? 0, detail: details.get(id) }));
     rows.sort((a, b) => a.node - b.node || a.id.localeCompare(b.id));
@@ -159,15 +163,17 @@ function updateMachine(row, machine) {
 }
 
 /** The services, checks and events of a Machine. */
-function drawDetail(parent, { config, checks = [], events = [], private_ip: address, pull }) {
+function drawDetail(parent, { config, state, checks = [], events = [], private_ip: address, pull }) {
   const transfer = pull && `${pull.step}: ${Math.round(pull.done_bytes / 1e6)} of ${Math.round(pull.total_bytes / 1e6)} MB`;
   const image = config.skein_image && [config.image.split("@")[0], config.skein_image.digest, transfer].filter(Boolean);
+  const hasChecks = Object.keys(config.checks ?? {}).length > 0 || config.services?.some((service) => service.checks?.length > 0);
+  const noChecks = state !== "started" && hasChecks ? `not run while the Machine is ${state}` : "the app defines none";
   const parts = [
     ["Private address", [address]],
     ...(image ? [["Image", image]] : []),
     ["Services", (config.services ?? []).map(serviceText)],
-    ["Checks", checks.map((check) => `${check.status === "passing" ? "✓" : "✕"} ${check.name}: ${check.output || check.status}`)],
-    ["Events", events.slice(0, 12).map((event) => `${clock(event.timestamp)} ${event.type} → ${event.status}${event.source === "user" ? " (by the API)" : ""}`)],
+    ["Checks", checks.length === 0 ? [noChecks] : checks.map((check) => `${check.status === "passing" ? "✓" : "✕"} ${check.name}: ${check.output || check.status}`)],
+    ["Events", events.slice(0, 12).map((event) => `${clock(event.timestamp)} ${event.type} → ${event.status}${causeOf(event)}`)],
   ];
   const content = JSON.stringify(parts);
   if (parent.dataset.content === content) return;

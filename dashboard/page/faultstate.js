@@ -7,6 +7,8 @@ import { addEvent, store, update } from "./store.js";
 
 const INTERVAL_MS = 2_000;
 let isRead = false;
+/** The id of the fault that the last message was about. */
+let announced = null;
 
 /** Keeps `store.faults` current while the page is visible. Other people can inject and heal faults, too. */
 export function followFaults() {
@@ -22,8 +24,11 @@ async function readFaults() {
   const faults = await get("/skein/v1/testbed/faults");
   const missingIn = (some) => (fault) => !some.some(({ id }) => id === fault.id);
   if (isRead) {
-    faults.filter(missingIn(store.faults)).forEach(({ text }) => addEvent(`Injected: ${text}`));
-    store.faults.filter(missingIn(faults)).forEach(({ text }) => addEvent(`Healed: ${text}`));
+    faults.filter(missingIn(store.faults)).forEach(({ text }) => addEvent(`Injected: ${text}`, Date.now(), { mark: "fault" }));
+    for (const { id, text } of store.faults.filter(missingIn(faults))) {
+      addEvent(`Healed: ${text}`, Date.now(), { mark: "healed" });
+      if (id === announced) say(`Healed: ${text}.`);
+    }
   }
   isRead = true;
   if (JSON.stringify(faults) !== JSON.stringify(store.faults)) update({ faults });
@@ -35,6 +40,7 @@ export async function inject(fault, forMs) {
   const injected = await attempt(() => call("POST", "/skein/v1/testbed/faults", { body }));
   if (!injected) return false;
   const undo = injected.active && { name: "Heal", run: () => heal([injected]) };
+  announced = injected.id;
   say(`${describe(injected)}.`, undo);
   await readFaults().catch(() => {});
   return true;

@@ -2,6 +2,8 @@
 
 import { findToken, get, setToken } from "./api.js";
 import { startApps } from "./apps.js";
+import { followCauses } from "./causes.js";
+import { startChart } from "./chart.js";
 import { set, text } from "./dom.js";
 import { startFaults } from "./faults.js";
 import { startMap } from "./map.js";
@@ -15,6 +17,7 @@ import { missingParts, showSnapshot, snapshotTime } from "./snapshot.js";
 import { store, update, watch } from "./store.js";
 import { follow } from "./stream.js";
 import { startTheme } from "./theme.js";
+import { followUrls } from "./urls.js";
 
 const VIEWS = ["map", "requests", "apps", "faults"];
 const element = (id) => document.getElementById(id);
@@ -73,6 +76,9 @@ async function open() {
       text(element("missing"), missingParts());
       showSnapshot();
     } else {
+      startChart(element("chart"));
+      followCauses();
+      followUrls();
       follow({ onRequests: map.fly, onRefused });
     }
   }

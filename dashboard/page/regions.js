@@ -100,6 +100,6 @@ export function updateLoad(element, { load, soft_limit: soft, hard_limit: hard }
   setStyle(bar.firstChild, { width: `${(100 * load) / most}%` });
   setStyle(bar.lastChild, { left: `${(100 * soft) / most}%` });
   set(element, "class", `load${hard !== null && load >= hard ? " full" : load >= soft ? " busy" : ""}`);
-  text(figure, `${load} of ${soft}${hard === null ? "" : `/${hard}`}`);
-  element.title = `${load} in flight, soft limit ${soft}, ${hard === null ? "no hard limit" : `hard limit ${hard}`}`;
+  text(figure, `${load} in flight, limit ${soft}${hard === null ? "" : `/${hard}`}`);
+  element.title = `${load} requests in flight, soft limit ${soft}, ${hard === null ? "no hard limit" : `hard limit ${hard}`}`;
 }

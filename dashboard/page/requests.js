@@ -18,6 +18,10 @@ const element = (id) => document.getElementById(id);
 /** Starts both lists. `map` shows the route of the selected request. */
 export function startRequests(map) {
   const detail = { map: showDetail(element("map-detail"), map), requests: showDetail(element("requests-detail"), map) };
+  const heads = { status: "Status", what: "Request", app: "App", route: "Route", code: "Error", time: "At", took: "Took" };
+  for (const id of ["latest-heads", "all-heads"]) {
+    element(id).append(h("div", { class: "request heads" }, Object.entries(heads).map(([kind, name]) => h("span", { class: kind === "status" ? null : kind }, name))));
+  }
   const shown = { map: false, requests: false, id: "" };
   const filters = startFilters(element("filters"), () => search());
   let found = null;

@@ -24,9 +24,12 @@ export function startSend(form) {
     // The easternmost region comes first: by default, it is the furthest from the sample app's primary region.
     const regions = [...store.regions].sort(([, a], [, b]) => b.longitude - a.longitude);
     fillSelect(from, regions.map(([code, region]) => [code, city(region)]));
-    fillSelect(app, [...store.apps.keys()].sort().slice(0, 1_000).map((name) => [name, name]));
+    // Only these apps have an address at which they serve HTTP.
+    const names = Object.keys(store.urls).slice(0, 1_000);
+    fillSelect(app, names.length > 0 ? names.map((name) => [name, name]) : [["", "no app with an address"]]);
+    button.disabled = names.length === 0 || button.textContent !== "Send";
   };
-  watch((names) => (names.has("regions") || names.has("apps")) && update());
+  watch((names) => (names.has("regions") || names.has("urls")) && update());
   update();
 
   form.addEventListener("submit", async (event) => {

@@ -1,5 +1,6 @@
 // Shows a snapshot: fills the store once from the recorded responses.
 
+import { causeOf } from "./causes.js";
 import { recorded, snapshot } from "./recorded.js";
 import { apply, update } from "./store.js";
 
@@ -41,7 +42,7 @@ function machineEvents() {
     const app = /^\/v1\/apps\/([^/]+)\/machines$/.exec(path)?.[1];
     if (!app) return [];
     return machines.flatMap(({ id, events = [] }) =>
-      events.map(({ timestamp, type, status }) => ({ at: timestamp, text: `Machine ${id} of ${app}: ${type} → ${status}` })),
+      events.map((event) => ({ at: event.timestamp, text: `Machine ${id} of ${app}: ${event.type} → ${event.status}${causeOf(event)}` })),
     );
   });
 }

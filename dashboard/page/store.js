@@ -7,6 +7,8 @@ import { requestTime } from "./format.js";
 const MAX_REQUESTS = 500;
 /** The number of seconds of traffic that are kept. The page shows their sums. */
 const MAX_SECONDS = 5;
+/** How much of the traffic the chart shows. */
+export const HISTORY_MS = 300_000;
 /** The maximum number of events that are kept. */
 const MAX_EVENTS = 100;
 
@@ -26,7 +28,11 @@ export const store = {
   requests: [],
   /** The traffic of the last seconds, the oldest first. */
   seconds: [],
+  /** The traffic of the whole cluster in each second since the page was opened, the oldest first. */
+  history: [],
   inFlight: {},
+  /** The URLs of the apps that serve HTTP, by name. */
+  urls: {},
   /** The injected faults. */
   faults: [],
   /** What happened to nodes and Machines, and changes of the injected faults, the newest first. */
@@ -84,6 +90,8 @@ export function apply(message, isFirst) {
   if (message.traffic) {
     store.seconds.push(message.traffic);
     store.seconds.splice(0, store.seconds.length - MAX_SECONDS);
+    const row = { at: Date.now(), period: message.traffic.period_ms, ...message.traffic.total };
+    store.history = [...store.history.filter(({ at }) => at > row.at - HISTORY_MS), row];
     store.inFlight = message.traffic.in_flight;
     changed("seconds");
   }
@@ -104,7 +112,11 @@ function addRequests(requests) {
 /** Keeps changes that a person would want to know of. */
 function noteEvent(table, key, before, now, at) {
   let text = null;
-  if (table === "nodes") {
+  let more = {};
+  if (table === "apps" && now?.release && now.release !== before?.release) {
+    text = `Release v${now.release} of ${key}`;
+    more = { mark: "deploy" };
+  } else if (table === "nodes") {
     const name = (now ?? before)?.name;
     if (!before) text = `${name} joined the cluster`;
     else if (!now) text = `${name} was removed from the cluster`;
@@ -115,16 +127,18 @@ function noteEvent(table, key, before, now, at) {
     else if (!before.leader && now.leader) text = `${name} leads the registry`;
   } else if (table === "machines" && before && now) {
     const machine = `Machine ${key} of ${now.app ?? "a deleted app"}`;
-    if (before.state !== now.state) text = `${machine}: ${before.state} → ${now.state}`;
-    else if (before.healthy !== now.healthy) text = `${machine}: its checks ${now.healthy ? "pass again" : "fail"}`;
+    if (before.state !== now.state) {
+      text = `${machine}: ${before.state} → ${now.state}`;
+      more = { machine: { id: key, app: now.app, state: now.state } };
+    } else if (before.healthy !== now.healthy) text = `${machine}: its checks ${now.healthy ? "pass again" : "fail"}`;
     else if (before.cordoned !== now.cordoned) text = `${machine}: ${now.cordoned ? "cordoned" : "uncordoned"}`;
   }
-  if (text !== null) addEvent(text, at);
+  if (text !== null) addEvent(text, at, more);
 }
 
-/** Adds an event to the list. */
-export function addEvent(text, at = Date.now()) {
-  store.events = [{ text, at, id: Symbol(text) }, ...store.events].slice(0, MAX_EVENTS);
+/** Adds an event to the list. With `more.mark`, the chart shows it too: as a `fault`, as `healed` or as a `deploy`. */
+export function addEvent(text, at = Date.now(), more = {}) {
+  store.events = [{ text, at, id: Symbol(text), seen: Date.now(), ...more }, ...store.events].slice(0, MAX_EVENTS);
   changed("events");
 }
 

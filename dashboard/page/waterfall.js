@@ -9,7 +9,7 @@ const MAX_ROWS = 40;
 
 /** Draws the spans of a trace, or the steps of the record if the request was not traced. */
 export function waterfall(record, trace) {
-  const rows = trace ? spanRows(trace) : stepRows(record);
+  const rows = trace ? spanRows(trace, record) : stepRows(record);
   const end = Math.max(...rows.map((row) => row.end), 1);
   const shown = rows.slice(0, MAX_ROWS);
   return h(
@@ -45,7 +45,7 @@ function stepRows(record) {
     } else if (step.step === "relayed" && attempt) {
       attempt.what = `Machine, through ${nodeName(step.via)}`;
     } else if (step.step === "queued") {
-      rows.push({ where: "", what: step.start ? "waits for a start" : "waits for room", start: step.at_us - step.took_us, end: step.at_us, depth: 1, kind: "wait" });
+      rows.push({ where: "", what: waitText(step), start: step.at_us - step.took_us, end: step.at_us, depth: 1, kind: "wait" });
     } else if (step.step === "failed") endAttempt(step.at_us, " (failed)");
     else if (step.step === "replayed") endAttempt(step.at_us, " asks for a replay");
   }
@@ -53,7 +53,23 @@ function stepRows(record) {
   return rows;
 }
 
-function spanRows({ spans }) {
+const waitText = (step) => (step?.start && !step.start.or_room ? "Machine starts" : step?.start ? "waits for room or a start" : "waits for room");
+
+/** Joins the spans of one wait, during which an edge keeps looking for a Machine, into the first of them. */
+function joinWaits(siblings) {
+  const joined = [];
+  for (const span of siblings) {
+    const last = joined.at(-1);
+    const isWaiting = span.name === "queue" || (span.name === "route" && span.error !== null);
+    if (isWaiting && last?.isWaiting) {
+      Object.assign(last, { end_unix_ns: Math.max(last.end_unix_ns, span.end_unix_ns), name: "queue", error: null });
+    } else joined.push({ ...span, isWaiting });
+  }
+  return joined;
+}
+
+function spanRows({ spans }, record) {
+  const waits = record.steps.filter((step) => step.step === "queued");
   const first = Math.min(...spans.map((span) => span.start_unix_ns));
   const known = new Set(spans.map((span) => span.span_id));
   const children = new Map();
@@ -63,11 +79,12 @@ function spanRows({ spans }) {
   }
   const rows = [];
   const add = (parent, depth) => {
-    const siblings = (children.get(parent) ?? []).sort((a, b) => a.start_unix_ns - b.start_unix_ns);
+    const siblings = joinWaits((children.get(parent) ?? []).sort((a, b) => a.start_unix_ns - b.start_unix_ns));
     for (const [index, span] of siblings.entries()) {
       rows.push({
         where: span.instance ?? span.service,
         ...describe(span, isReplayed(siblings.slice(index + 1))),
+        ...(span.name === "queue" && { what: waitText(waits.length > 1 ? waits.shift() : waits[0]), kind: "wait" }),
         start: (span.start_unix_ns - first) / 1000,
         end: (span.end_unix_ns - first) / 1000,
         depth,
@@ -92,7 +109,6 @@ function describe({ name, kind, parent_span_id: parent, attributes, error }, rep
   const failed = error === null ? "" : " (failed)";
   const colored = (what, color) => ({ what: `${what}${failed}`, kind: failed ? "failed" : color });
   if (name === "route") return colored("chooses a Machine", "");
-  if (name === "queue") return colored("waits for room or a start", "wait");
   if (name === "backhaul" && kind === "client") return colored(`sends it to ${attributes["skein.region"] ?? "another node"}`, "network");
   if (name === "backhaul") return colored("gets it from the edge", "edge");
   if (kind === "server" && attributes["skein.request.id"]) return colored("the whole request", "edge");

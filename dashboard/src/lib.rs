@@ -40,6 +40,8 @@ const FILES: &[(&str, &str)] = files! {
     "style.css"
     "api.js"
     "apps.js"
+    "causes.js"
+    "chart.js"
     "detail.js"
     "dom.js"
     "faults.js"
@@ -63,6 +65,7 @@ const FILES: &[(&str, &str)] = files! {
     "store.js"
     "stream.js"
     "theme.js"
+    "urls.js"
     "waterfall.js"
 };
 

@@ -79,11 +79,50 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
 
     browser.click(LINK);
     browser.wait_for(LINK, "ms");
+    browser.wait_for("#message", "Healed");
     eventually("requests take the direct way again", TIMEOUT, || {
         let route = route_of_write(&browser);
         if route.as_deref() == Ok("nrt → iad") { Ok(()) } else { Err(route) }
     });
     assert_eq!(cluster.skein_json(&["chaos", "list", "--json"])["faults"], json!([]));
+}
+
+#[test]
+fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
+    require!("chromium", "chromedriver", "python3");
+    let (browser, cluster) =
+        (Browser::start().unwrap(), Cluster::up(&["--regions", "iad", "--no-demo", "--trace-sample", "1"]));
+    open(&browser, &cluster);
+    let config = cluster.environment.path().join("fly.toml");
+    let shop = "app = \"shop\"\n[http_service]\nforce_https = true\nauto_stop_machines = \"stop\"\nauto_start_machines = true\n\
+                [[http_service.checks]]\npath = \"/dev/\"\n";
+    std::fs::write(&config, shop).unwrap();
+    cluster.skein(&["apps", "create", "a-database"]).expect_success();
+    let server = "sleep 0.5; exec python3 -m http.server -d / -b 127.0.0.1 $PORT";
+    cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--", "sh", "-c", server]).expect_success();
+    browser.wait_for("#chart g.deploy", "Release v1 of shop");
+
+    browser.click("[data-view=faults]");
+    browser.wait_for("#faults li", "stopped (autostop");
+    browser.open(&format!(
+        "{}#/apps/shop",
+        json_string(&cluster.up_output["dashboard"]).split('#').next().unwrap()
+    ));
+    browser.wait_for(".app-links a", "https://shop.localhost:");
+    browser.click(".machine-row summary");
+    browser.wait_for(".machine-detail li", "not run while the Machine is stopped");
+    browser.click("[data-view=map]");
+    browser.click("#send button");
+
+    browser.wait_for("#map-detail .words li", "answered 200");
+    browser.wait_for(".waterfall .label", "the app answers 200");
+    let bars = browser.texts(".waterfall .label");
+    assert_eq!(bars.iter().filter(|bar| bar.contains("Machine starts")).count(), 1, "{bars:?}");
+    assert!(bars.iter().all(|bar| !bar.contains("failed")), "{bars:?}");
+    if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
+        browser.resize(1_280, 950);
+        browser.take_picture(&folder.join("dashboard-cold-start.webp"));
+    }
 }
 
 /// Runs the first scenario of the list in the view *Faults*, and waits until its time line shows the fault.
@@ -213,9 +252,12 @@ fn pictures_for_the_documentation_can_be_taken() {
             browser.take_picture(&folder.join(format!("{name}.webp")));
         };
         browser.resize(1_280, 800);
-        picture("dashboard-map", "light");
         cut_link_and_send_write(&browser, send_write);
         picture("dashboard-request", "dark");
+        browser.click("#map-detail .close");
+        browser.resize(1_280, 1_000);
+        picture("dashboard-map", "light");
+        browser.resize(1_280, 800);
         browser.click("[data-view=apps]");
         picture("dashboard-apps", "light");
         browser.click("[data-view=faults]");
