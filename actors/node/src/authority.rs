@@ -1,6 +1,7 @@
 //! The cluster's certificate authorities for clients: one for names below the base domain, one for private names. The
 //! founding node creates them; in a cluster without them, the registry's leader does.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skein_cluster::certificates::{RootCa, RootError};
@@ -16,9 +17,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The format level from which the registry can store the authority for private names.
 const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
 
-/// The command that creates the authority. Each call generates a new key.
-pub(super) fn app_authority_command(base_domain: &str, data_key: &DataKey) -> Result<Command, RootError> {
-    let authority = RootCa::generate(base_domain)?.seal(data_key);
+/// The command that creates the authority: the one that is `saved` in a folder, or one with a new key.
+pub(super) fn app_authority_command(
+    base_domain: &str,
+    saved: Option<&Path>,
+    data_key: &DataKey,
+) -> Result<Command, RootError> {
+    let authority = saved.map_or_else(|| RootCa::generate(base_domain), RootCa::load)?.seal(data_key);
     Ok(Command::CreateAppAuthority { authority })
 }
 
@@ -32,7 +37,7 @@ pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, Root
 pub(super) async fn run(
     registry: RaftRegistry,
     own: NodeNumber,
-    data_key: DataKey,
+    (saved, data_key): (Option<PathBuf>, DataKey),
     cancel: CancellationToken,
 ) {
     let creation = async {
@@ -46,8 +51,11 @@ pub(super) async fn run(
                 && registry.status().leader == Some(own)
             {
                 if state.app_authority().is_none() {
-                    create_authority(&registry, app_authority_command(&settings.base_domain, &data_key))
-                        .await;
+                    create_authority(
+                        &registry,
+                        app_authority_command(&settings.base_domain, saved.as_deref(), &data_key),
+                    )
+                    .await;
                 }
                 if state.private_authority().is_none() && state.level() >= PRIVATE_AUTHORITY_LEVEL {
                     create_authority(&registry, create_private_command(&data_key)).await;

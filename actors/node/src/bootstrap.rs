@@ -121,14 +121,8 @@ pub(super) async fn write_first_entries(
         };
         let slug = "personal".parse()?;
         commands.push(Command::Init { settings, org: OrgId::generate(now_ms, &mut rng), slug, token });
-        commands.push(match &config.app_authority {
-            Some(folder) => {
-                let root =
-                    skein_cluster::certificates::RootCa::load(folder).context("read `app_authority`")?;
-                Command::CreateAppAuthority { authority: root.seal(identity.data_key()) }
-            }
-            None => authority::app_authority_command(&base_domain, identity.data_key())?,
-        });
+        let saved = config.app_authority.as_deref();
+        commands.push(authority::app_authority_command(&base_domain, saved, identity.data_key())?);
         commands.push(Command::RaiseLevel { level: NEWEST_LEVEL });
         commands.push(authority::create_private_command(identity.data_key())?);
     }

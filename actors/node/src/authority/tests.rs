@@ -75,7 +75,7 @@ async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl 
     let mut states = registry.watch();
     let satisfied = tokio::time::timeout(TIMEOUT, states.wait_for(|(_, state)| condition(state)));
     tokio::select! {
-        () = run(registry.clone(), NODE, data_key.clone(), CancellationToken::new()) => panic!("the task has ended"),
+        () = run(registry.clone(), NODE, (None, data_key.clone()), CancellationToken::new()) => panic!("the task has ended"),
         result = satisfied => drop(result.expect("the authority is created in time").unwrap()),
     }
 }
@@ -90,7 +90,7 @@ async fn missing_app_authority_is_created_and_never_replaced() {
 
     let first = registry.state().app_authority().cloned().unwrap();
     assert!(RootCa::decrypt(&first, &data_key).is_ok(), "the data key decrypts the authority's private key");
-    create_authority(&registry, app_authority_command(BASE_DOMAIN, &data_key)).await;
+    create_authority(&registry, app_authority_command(BASE_DOMAIN, None, &data_key)).await;
     assert_eq!(
         registry.state().app_authority(),
         Some(&first),

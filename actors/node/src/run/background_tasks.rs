@@ -31,8 +31,8 @@ pub(super) async fn start(
     .await?;
     let this = node.clone();
     supervised_task::add(root, "app authority", move |cancel| {
-        let data_key = this.identity.data_key().clone();
-        Box::pin(authority::run(this.registry.clone(), this.number, data_key, cancel))
+        let keys = (this.config.app_authority.clone(), this.identity.data_key().clone());
+        Box::pin(authority::run(this.registry.clone(), this.number, keys, cancel))
     })
     .await?;
     let this = node.clone();
