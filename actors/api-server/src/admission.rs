@@ -30,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a call may go on after its token was revoked. The call that revokes its own token gets its response in this
 /// time.
 const REVOCATION_GRACE: Duration = Duration::from_secs(1);
+/// The same for a node that was removed. The call that removes its own node first waits for the other nodes.
+const REMOVAL_GRACE: Duration = Duration::from_secs(10);
 
 /// The callers that a route admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,6 +207,9 @@ impl Grant {
                 return ApiError::unauthenticated();
             }
             if let Some(doubt) = Doubt::of(state).filter(|doubt| !call.is_admitted_despite(doubt, caller)) {
+                if state.facts().node(state.node().number).is_none() {
+                    sleep(REMOVAL_GRACE).await;
+                }
                 return doubt.refusal(state);
             }
         }
