@@ -143,7 +143,7 @@ export function startMap() {
       figure("errors/s", rate(errors), errors > 0 ? "bad" : ""),
       figure("median", duration(p50)),
       figure("nodes alive", `${alive} of ${nodes.length}`, alive < nodes.length ? "bad" : ""),
-      figure("Machines", store.machines.size.toLocaleString("en")),
+      figure(store.machines.size === 1 ? "Machine" : "Machines", store.machines.size.toLocaleString("en")),
     ];
     const create = ({ name }) => h("p", null, h("strong"), " ", h("span", null, name));
     list(document.getElementById("totals"), rows, (row) => row.name, create, (element, { value, kind }) => {

@@ -255,7 +255,8 @@ fn pictures_for_the_documentation_can_be_taken() {
         cut_link_and_send_write(&browser, send_write);
         picture("dashboard-request", "dark");
         browser.click("#map-detail .close");
-        browser.resize(1_280, 1_000);
+        browser.resize(1_280, 1_140);
+        browser.run("scrollTo(0, 0)");
         picture("dashboard-map", "light");
         browser.resize(1_280, 800);
         browser.click("[data-view=apps]");
