@@ -158,16 +158,16 @@ enum Verb {
     Endpoint(endpoint::EndpointArgs),
     /// Queries DNS, as a Machine or a public client does
     Dig(dig::DigArgs),
-    /// Machines: run, clone, update, list, status, start, stop, suspend, restart, kill, destroy, exec, cordon, uncordon, egress-ip
+    /// Single Machines: run, clone, update, list, status, start, stop, suspend, restart, kill, destroy, exec, cordon, uncordon, egress-ip
     #[command(subcommand, visible_aliases = ["machine", "m"])]
     Machines(machines::MachinesCommand),
     /// Health checks: list
     #[command(subcommand, visible_alias = "check")]
     Checks(checks::ChecksCommand),
-    /// Apps: create, list, restart, destroy
+    /// Apps as a whole: create, list, restart, destroy
     #[command(subcommand, visible_alias = "app")]
     Apps(apps::AppsCommand),
-    /// Organizations: create, list, delete, cross-network-replays, replay-sources
+    /// Organizations, and replays between them: create, list, delete, cross-network-replays, replay-sources
     #[command(subcommand, visible_alias = "org")]
     Orgs(orgs::OrgsCommand),
     /// API tokens: create, list, revoke
@@ -191,7 +191,7 @@ enum Verb {
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca, trust
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Nodes: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover, bird-config
+    /// The nodes of a cluster: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover, bird-config
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Reads a fly.toml, or an app's variables: validate, show, env

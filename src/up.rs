@@ -230,7 +230,9 @@ impl Up {
             .merge(chaos::run::api::router(testbed.clone(), self.environment.clone(), self.interpreter));
         let _front = Front::serve(testbed, routes)?;
         let ready = async {
-            match self.deploy(testbed).await {
+            let deployed = self.deploy(testbed).await;
+            testbed.begin_distances().await?;
+            match deployed {
                 Ok(app) => {
                     report::ready(&self.reporter, &testbed.describe(), app.as_ref()).await.map(|()| app)
                 }

@@ -128,6 +128,9 @@ pub(crate) async fn wait_until_serving(client: &Client, app: &AppName, id: Machi
         if let Some(error) = &machine.error {
             match pending_check {
                 Some(_) => bail!("Machine {id} in {region} does not serve: {error}"),
+                None if machine.state != MachineState::Started => {
+                    out::note(&format!("warning: Machine {id} in {region} does not run: {error}"));
+                }
                 None => out::note(&format!(
                     "warning: Machine {id} in {region} runs and can't be reached: {error}"
                 )),

@@ -201,6 +201,7 @@ impl ClusterArgs {
             registry_mirrors: self.registry_mirror.iter().cloned().collect(),
             egress_addresses: self.egress_addresses.clone(),
             log: None,
+            holds_latency: true,
             web_ports: [self.http_port, self.https_port],
             authority: Some(local_authority::folder(state_root)?),
             resume: resumes.then(|| self.given_keys()),

@@ -78,9 +78,9 @@ pub(super) async fn until_resumed(cluster: &ClusterJson) -> anyhow::Result<Optio
     let client = testbed_client(cluster)?;
     client.barrier().await?;
     let missing = |views: &[SeenMachineJson]| {
-        let is_coming = |view: &&SeenMachineJson| match view.state {
-            MachineState::Started => !view.healthy || !view.configured,
-            state => state == MachineState::Starting,
+        let is_coming = |view: &&SeenMachineJson| {
+            let serves = view.healthy && view.configured;
+            view.state == MachineState::Starting || (view.state == MachineState::Started && !serves)
         };
         views.iter().find(is_coming).map(|view| format!("Machine {} is not healthy", view.id))
     };

@@ -70,6 +70,7 @@ impl EmbeddedCluster {
                 registry_mirrors: Default::default(),
                 egress_addresses: Vec::new(),
                 log: None,
+                holds_latency: false,
                 web_ports: [None; 2],
                 authority: None,
                 resume: None,

@@ -236,7 +236,8 @@ pub(super) fn lines(cluster: &ClusterJson, web: Option<&Web>, program: &str) -> 
     let last = cluster.nodes.last().and_then(|node| endpoint_of(node.name.as_str()));
     if let (Some(web), Some(first), Some(last)) = (web, first, last) {
         lines.push(format!("  {}", web.curl(first, "", cluster.ca.as_ref())));
-        if last.node != first.node {
+        // The sample app replays a write; another app may take none.
+        if last.node != first.node && web.host.starts_with("hello.") {
             lines.push(format!("  {}", web.curl(last, "-X POST ", cluster.ca.as_ref())));
         }
     }

@@ -68,6 +68,8 @@ pub struct LaunchOptions {
     pub prepare: fn(&mut Command),
     /// The simulated latency between regions.
     pub latency: Latency,
+    /// Whether it applies only from [`Testbed::begin_distances`] on. A first deploy takes about 20 round trips.
+    pub holds_latency: bool,
     /// How Machines are isolated.
     pub isolation: Isolation,
     /// The fraction of requests that are traced. `None` traces up to 50 requests per second and node, and
@@ -285,6 +287,7 @@ fn node_toml(
         },
         isolation: options.isolation,
         exit_with_stdin: true,
+        hold_latency: options.holds_latency,
         testbed: options.name.to_string(),
         local_http_port: options.web_ports[0].filter(|_| index == 0),
         local_https_port: options.web_ports[1].filter(|_| index == 0),

@@ -67,6 +67,7 @@ pub(crate) struct NodeToml {
     pub(crate) latency: &'static str,
     pub(crate) isolation: Isolation,
     pub(crate) exit_with_stdin: bool,
+    pub(crate) hold_latency: bool,
     pub(crate) testbed: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_http_port: Option<u16>,

@@ -183,6 +183,17 @@ impl Testbed {
         self.0.dir.write_description(&cluster, held).map_err(TestbedError::io("write cluster.json"))
     }
 
+    /// Lets the simulated latency apply at all running nodes. One that starts again has it anyway.
+    ///
+    /// # Errors
+    /// If the API of a node returns an error.
+    pub async fn begin_distances(&self) -> Result<(), TestbedError> {
+        for node in self.0.nodes.iter().filter(|node| node.view().api().is_some()) {
+            self.call(node, CALL_TIMEOUT, |client, _| client.begin_distances()).await?;
+        }
+        Ok(())
+    }
+
     /// Kills a node (SIGKILL). Returns when its process has ended.
     ///
     /// # Errors

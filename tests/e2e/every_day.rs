@@ -24,7 +24,7 @@ fn ports_and_authority_outlast_the_cluster_unless_a_port_is_in_use() {
     let up = |args: &[&str]| environment.up(environment.path(), &[&["--regions", "iad"], args].concat(), &[]);
     let down = || environment.run(&["down", "--name", &environment.name]).expect_success();
     let addresses = |up: &Value| {
-        (up["apps"].clone(), up["api"]["url"].clone(), fs::read(json_string(&up["ca"])).unwrap())
+        (up["apps"].clone(), up["api"]["url"].clone(), fs::read_to_string(json_string(&up["ca"])).unwrap())
     };
     let first = addresses(&json(&up(&[]).expect_success()));
     assert_eq!(json(&environment.run(&["status", "--json"]).expect_success())["apps"], first.0);
@@ -111,4 +111,13 @@ fn advised_command_completes_an_up_of_several_apps_whose_release_command_lacked_
     let machines = json(&environment.run(&["machines", "list", "--json"]).expect_success());
     assert_eq!(machines.to_string().matches(r#""state":"started""#).count(), 4, "{machines}");
     assert!(run(&mut again, COMMAND_TIMEOUT).refused().contains("already running"));
+}
+
+#[test]
+fn distances_apply_from_the_first_request() {
+    let cluster = Cluster::up(&["--regions", "iad,nrt", "--latency", "real"]);
+    let (tokyo, began) = (cluster.dedicated_endpoint("hello", "nrt-1"), crate::support::now());
+    let reply = crate::support::Request::post(tokyo, "/", "a write").expect_success();
+    assert!(reply.field("region") == "iad" && (crate::support::now() - began).as_millis() > 140);
+    assert!(cluster.skein_json(&["node", "list", "--json"])[1]["rtt_ms"].as_f64().unwrap() > 140.0);
 }

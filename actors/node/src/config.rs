@@ -105,6 +105,9 @@ pub struct NodeConfig {
     /// a node behind.
     #[serde(default)]
     pub exit_with_stdin: bool,
+    /// Whether, at the node's first start, `latency` applies only after `POST /skein/v1/links/distances`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hold_latency: bool,
     /// The name of the testbed, from which the local ports of public addresses follow. By default the system chooses them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub testbed: Option<String>,

@@ -30,6 +30,7 @@ pub struct LinkRules {
 struct Inner {
     peers: BTreeMap<NodeNumber, (NodeName, RegionCode)>,
     chaos: BTreeMap<NodeName, LinkRule>,
+    are_distances_held: bool,
 }
 
 impl LinkRules {
@@ -43,6 +44,11 @@ impl LinkRules {
             let others = state.nodes().filter(|node| node.number != own);
             inner.peers = others.map(|node| (node.number, (node.name.clone(), node.region))).collect();
         });
+    }
+
+    /// Suspends the simulated latency, or lets it apply.
+    pub fn hold_distances(&self, are_held: bool) {
+        self.change(|inner| inner.are_distances_held = are_held);
     }
 
     /// Replaces the injected faults. Rules for unknown node names apply as soon as a node with that name joins.
@@ -84,7 +90,9 @@ impl LinkRules {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut inner);
         let distances = inner.peers.iter().map(|(number, (_, region))| (*number, self.distance(*region)));
-        self.table.set_distances(distances.filter(|(_, rule)| !rule.is_noop()).collect());
+        self.table.set_distances(
+            distances.filter(|(_, rule)| !rule.is_noop() && !inner.are_distances_held).collect(),
+        );
         let faults =
             inner.peers.iter().filter_map(|(number, (name, _))| Some((*number, *inner.chaos.get(name)?)));
         self.table.set_faults(faults.collect());

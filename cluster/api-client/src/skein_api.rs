@@ -272,6 +272,11 @@ impl Client {
         self.get("/skein/v1/testbed")
     }
 
+    /// Lets the simulated latency of the answering node apply.
+    pub fn begin_distances(&self) -> Call<()> {
+        self.send(Method::POST, "/skein/v1/links/distances", EMPTY).done()
+    }
+
     pub fn urls(&self) -> Call<skein_api_types::UrlsJson> {
         self.get("/skein/v1/urls")
     }

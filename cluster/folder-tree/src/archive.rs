@@ -261,7 +261,7 @@ mod tests {
         for name in ["", "inner", "inner/empty", "inner/sparse", "second", "third", "link", "fifo"] {
             let describe = |root: &Path| {
                 let file = fs::symlink_metadata(root.join(name)).unwrap();
-                (file.mode(), file.nlink(), file.modified().unwrap(), file.is_file().then(|| file.len()))
+                (file.mode(), file.nlink(), file.modified().unwrap(), file.is_file().then_some(file.len()))
             };
             assert_eq!(describe(&to), describe(&from), "{name}");
         }

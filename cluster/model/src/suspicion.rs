@@ -52,6 +52,8 @@ pub struct SuspicionDetector {
     /// In microseconds; 0 before the first measurement.
     rtt: AtomicU64,
     estimated_rtt: AtomicU64,
+    /// Measurements below this count as this.
+    least_rtt: AtomicU64,
     /// When an intermediate node last failed to relay, or when it was last tried after a failure; 0
     /// if relaying is assumed to work.
     relay_failed_at: AtomicU64,
@@ -70,6 +72,7 @@ impl SuspicionDetector {
             used: AtomicU64::new(0),
             rtt: AtomicU64::new(0),
             estimated_rtt: AtomicU64::new(estimated_rtt.as_micros() as u64),
+            least_rtt: AtomicU64::new(0),
             relay_failed_at: AtomicU64::new(0),
             samples: std::array::from_fn(|_| AtomicU64::new(u64::MAX)),
             next_sample: AtomicUsize::new(0),
@@ -88,6 +91,10 @@ impl SuspicionDetector {
     /// Replaces the estimate of the round-trip time.
     pub fn set_estimated_rtt(&self, rtt: Duration) {
         self.estimated_rtt.store(rtt.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    pub fn set_least_rtt(&self, rtt: Duration) {
+        self.least_rtt.store(rtt.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Records that an authenticated message arrived from the peer.
@@ -156,7 +163,7 @@ impl SuspicionDetector {
     pub fn rtt(&self) -> Duration {
         let measured = self.rtt.load(Ordering::Relaxed);
         let micros = if measured == 0 { self.estimated_rtt.load(Ordering::Relaxed) } else { measured };
-        Duration::from_micros(micros)
+        Duration::from_micros(micros.max(self.least_rtt.load(Ordering::Relaxed)))
     }
 
     /// Whether the peer is suspect; see [`is_suspect`].

@@ -2,7 +2,7 @@
 //! them from atomics without a lock.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -24,6 +24,7 @@ pub struct Peers {
     region: RegionCode,
     regions: Arc<Regions>,
     statuses: ArcSwap<OrdMap<NodeNumber, Arc<PeerStatus>>>,
+    assumes_distances: AtomicBool,
 }
 
 /// The state of one peer, for reports.
@@ -44,7 +45,18 @@ pub struct PeerReport {
 
 impl Peers {
     pub(super) fn new(local: NodeNumber, region: RegionCode, regions: Arc<Regions>) -> Self {
-        Self { local, region, regions, statuses: ArcSwap::default() }
+        Self {
+            local,
+            region,
+            regions,
+            statuses: ArcSwap::default(),
+            assumes_distances: AtomicBool::new(false),
+        }
+    }
+
+    /// Lets no peer that is added from now on count as nearer than its region, also while that distance is not simulated yet.
+    pub fn assume_distances(&self) {
+        self.assumes_distances.store(true, Ordering::Relaxed);
     }
 
     /// Returns the state of `node` and creates it if needed. The distance to `region` is the first
@@ -61,7 +73,9 @@ impl Peers {
             self.statuses.load().get(&node).cloned().unwrap_or(fresh)
         });
         if let Some(region) = region {
-            status.detector.set_estimated_rtt(self.regions.simulated_rtt(self.region, region));
+            let rtt = self.regions.simulated_rtt(self.region, region);
+            status.detector.set_estimated_rtt(rtt);
+            status.detector.set_least_rtt(rtt * u32::from(self.assumes_distances.load(Ordering::Relaxed)));
         }
         status
     }

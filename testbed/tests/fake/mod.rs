@@ -64,6 +64,7 @@ pub(crate) fn options(program: &Path, regions: &str) -> LaunchOptions {
         registry_mirrors: Default::default(),
         egress_addresses: Vec::new(),
         log: None,
+        holds_latency: false,
         web_ports: [None; 2],
         authority: None,
         resume: None,

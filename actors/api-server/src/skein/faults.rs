@@ -85,3 +85,9 @@ pub(super) async fn crash_actor(
         Err(error @ CrashError::NotRunning(_)) => Err(ApiError::conflict(error.to_string())),
     }
 }
+
+/// Ends `hold_latency` of this node.
+pub(super) async fn begin_distances(State(state): State<ApiState>) -> Response {
+    state.node().links.hold_distances(false);
+    crate::body::ok_true()
+}

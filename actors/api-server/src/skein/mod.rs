@@ -88,6 +88,7 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/backups/restore", Operator, backups::restore),
         get("/skein/v1/links", Operator, faults::links).repairs(),
         put("/skein/v1/links", Operator, faults::set_links).repairs(),
+        post("/skein/v1/links/distances", Operator, faults::begin_distances).repairs(),
         get("/skein/v1/faults", Operator, faults::faults).repairs(),
         put("/skein/v1/faults", Operator, faults::set_faults).repairs(),
         post("/skein/v1/faults/crash_actor", Operator, faults::crash_actor).repairs(),

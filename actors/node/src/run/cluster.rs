@@ -67,6 +67,10 @@ impl Cluster {
             Arc::clone(&supervisor) as Arc<_>,
         )
         .context("start the backhaul")?;
+        if fresh && config.hold_latency && config.latency == crate::config::Latency::Real {
+            links.hold_distances(true);
+            backhaul.proximity().assume_distances();
+        }
         let transport = Arc::new(BackhaulTransport(backhaul.clone()));
         let registry = RaftRegistry::open(
             RegistryConfig {
