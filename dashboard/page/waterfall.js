@@ -45,7 +45,11 @@ function stepRows(record) {
     } else if (step.step === "relayed" && attempt) {
       attempt.what = `Machine, through ${nodeName(step.via)}`;
     } else if (step.step === "queued") {
-      rows.push({ where: "", what: waitText(step), start: step.at_us - step.took_us, end: step.at_us, depth: 1, kind: "wait" });
+      const earlier = step.start ? rows.findIndex((row) => row.what === waitText(step)) : -1;
+      // Attempts at a Machine that does not listen yet are a part of its start.
+      const isSameStart = earlier > 0 && rows.slice(earlier + 1).every((row) => row.what.endsWith("(failed)"));
+      const start = isSameStart ? rows.splice(earlier)[0].start : step.at_us - step.took_us;
+      rows.push({ where: "", what: waitText(step), start, end: step.at_us, depth: 1, kind: "wait" });
     } else if (step.step === "failed") endAttempt(step.at_us, " (failed)");
     else if (step.step === "replayed") endAttempt(step.at_us, " asks for a replay");
   }
@@ -59,8 +63,10 @@ const waitText = (step) => (step?.start && !step.start.or_room ? "Machine starts
 function joinWaits(siblings) {
   const joined = [];
   for (const span of siblings) {
-    const last = joined.at(-1);
     const isWaiting = span.name === "queue" || (span.name === "route" && span.error !== null);
+    // A Machine that was chosen, but did not listen yet, does not end the wait.
+    while (isWaiting && joined.at(-1)?.name === "route" && !joined.at(-1).isWaiting) joined.pop();
+    const last = joined.at(-1);
     if (isWaiting && last?.isWaiting) {
       Object.assign(last, { end_unix_ns: Math.max(last.end_unix_ns, span.end_unix_ns), name: "queue", error: null });
     } else joined.push({ ...span, isWaiting });

@@ -83,8 +83,9 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
             "skein-machine",
             "skein-node",
             "skein-telemetry",
+            "skein-testbed",
         ],
-        "edges, nodes, health checks, certificate orders, pulls, backups, benchmarks and the load of scenarios use TLS",
+        "edges, nodes, health checks, certificate orders, pulls, backups, benchmarks, the dashboard's requests and the load of scenarios use TLS",
     ),
     (
         "ractor",

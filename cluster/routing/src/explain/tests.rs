@@ -305,7 +305,7 @@ fn record_text_has_all_steps_in_order() {
         "  1. of 2 Machines, chose 00000000000001 (iad, 0 ms away, 2 in flight, soft limit 20, hard limit 25): nearest",
         "     not 00000000000002 (lhr, 76 ms away, 0 in flight, soft limit 20, hard limit 25, as of 1500 ms ago): further away",
         "  2. 00000000000001 (iad) refused: at its hard limit (25 in flight) (PR04, after 1.2 ms)",
-        "  3. waited 11 ms for room, then it was its turn",
+        "  3. waited 11 ms for room",
         "  4. of 2 Machines, chose 00000000000002 (lhr, 76 ms away, 0 in flight, soft limit 20, hard limit 25): the only one that can take the request",
         "     not 00000000000001 (iad): already tried",
         "  5. 00000000000002 (lhr) answered after 90 ms: replay 1 to instance=x (in JSON)",
