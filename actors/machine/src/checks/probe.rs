@@ -344,7 +344,12 @@ mod tests {
         assert!(probe(&Kind::Tcp, silent, TEST_TIMEOUT).await.is_ok());
         let short = Duration::from_millis(50);
         assert!(matches!(probe(&http(), silent, short).await, Err(Failure::Unhealthy(_))));
-        drop(listener);
+        // Closing is not enough: a process that another test is starting may have the socket too.
+        nix::sys::socket::shutdown(
+            std::os::fd::AsRawFd::as_raw_fd(&listener),
+            nix::sys::socket::Shutdown::Both,
+        )
+        .unwrap();
         assert!(matches!(probe(&Kind::Tcp, silent, TEST_TIMEOUT).await, Err(Failure::NotListening(_))));
     }
 }
