@@ -21,6 +21,7 @@ pub(crate) mod tls;
 mod types;
 mod unread;
 mod unverified;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, UdpSocket};
@@ -34,6 +35,7 @@ pub(crate) use close_codes::JOIN_ENDED;
 use close_codes::{OWN_IDENTITY, REMOVED, SHUTDOWN};
 pub(crate) use counters::Counters;
 use counters::count;
+use endpoint::QuicSettings;
 pub use endpoint::enlarge_buffers;
 use imbl::OrdMap;
 pub use parts::Backhaul;
@@ -47,7 +49,7 @@ use skein_model::wire::{Frame, Open, OpenTerminal, Outbound, OutboundDatagrams, 
 pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError, raw_stream};
 pub use tls::TlsError;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 pub use types::{
@@ -129,16 +131,14 @@ impl Backhaul {
         let stop_delivery = CancellationToken::new();
         tasks.spawn_on(stop_delivery.clone().run_until_cancelled_owned(deliver), cores.first());
 
-        let transport = Arc::new(endpoint::transport(&config));
         let known_nodes = Arc::new(ArcSwap::from_pointee(BTreeSet::from([identity.key_hash()])));
-        let mut server = quinn::ServerConfig::with_crypto(tls::server(&identity, &known_nodes)?);
-        server.transport_config(Arc::new(endpoint::unverified_transport(&config))).migration(false);
-        let mut client = quinn::ClientConfig::new(tls::client(&identity, &known_nodes)?);
-        client.transport_config(transport);
+        let server = quinn::ServerConfig::with_crypto(tls::server(&identity, &known_nodes)?);
+        let client = quinn::ClientConfig::new(tls::client(&identity, &known_nodes)?);
+        let quic = QuicSettings::new(&client, &server, &config, true);
         let quinn_runtime = Arc::new(endpoint::CoreRuntime { cores: cores.clone(), tasks: tasks.clone() });
         let endpoint = Endpoint::new_with_abstract_socket(
             endpoint::endpoint_config(&identity),
-            Some(server),
+            Some(quinn::ServerConfig::clone(&quic.server(bind))),
             socket,
             quinn_runtime,
         )
@@ -149,7 +149,8 @@ impl Backhaul {
             identity,
             process_id: process_id(),
             endpoint,
-            client,
+            quic: ArcSwap::from_pointee(quic),
+            spare_window: Arc::new(Semaphore::new(window::spare_bytes())),
             links,
             proximity,
             peers: ArcSwap::default(),
@@ -227,6 +228,15 @@ impl Backhaul {
         shared.addresses.store(Arc::new(peers.values().map(|peer| canonical(peer.addr)).collect()));
         let addresses: BTreeMap<_, _> = peers.iter().map(|(number, peer)| (*number, peer.addr)).collect();
         shared.links.set_addresses(addresses);
+    }
+
+    /// Sets whether streams of new connections may have windows of more than 1 MiB. Nodes of earlier releases would fill
+    /// them with paused streams.
+    pub fn allow_wide_windows(&self, allows: bool) {
+        let quic = self.0.quic.load_full();
+        if quic.has_wide_windows != allows {
+            self.0.quic.store(Arc::new(quic.with_wide_windows(&self.0.config, allows)));
+        }
     }
 
     /// Replaces the set of keys that are refused although the authority signed them: the keys of
@@ -345,8 +355,10 @@ impl Backhaul {
     pub async fn find_duplicate(&self, address: SocketAddr) -> Option<DuplicateProcess> {
         let shared = &self.0;
         let number = shared.identity.number();
-        let connecting =
-            shared.endpoint.connect_with(shared.client.clone(), address, &certificate_name(number)).ok()?;
+        let connecting = shared
+            .endpoint
+            .connect_with(shared.quic.load().client(address), address, &certificate_name(number))
+            .ok()?;
         let timeout = shared.config.dial_timeout;
         let connection = tokio::time::timeout(timeout, connecting).await.ok()?.ok()?;
         let close_error = tokio::time::timeout(timeout, connection.closed()).await.ok()?;

@@ -3,7 +3,7 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -22,8 +22,20 @@ pub fn monotonic_ms() -> u64 {
 
 /// Converts a reading of the monotonic clock to the scale of [`monotonic_ms`].
 pub fn monotonic_ms_at(reading: Instant) -> u64 {
+    reading.saturating_duration_since(epoch()).as_millis() as u64 + 1
+}
+
+fn epoch() -> Instant {
     static EPOCH: OnceLock<Instant> = OnceLock::new();
-    reading.saturating_duration_since(*EPOCH.get_or_init(now)).as_millis() as u64 + 1
+    *EPOCH.get_or_init(now)
+}
+
+/// Sleeps for at most `period`, until its next multiple. Regular checks that wait in this way run in one wake-up, and
+/// wake-ups are most of what an idle node costs.
+pub fn next_tick(period: Duration) -> tokio::time::Sleep {
+    let now = tokio::time::Instant::now();
+    let past = now.into_std().saturating_duration_since(epoch()).as_nanos() % period.as_nanos().max(1);
+    tokio::time::sleep_until(now + period - Duration::from_nanos(past as u64))
 }
 
 /// How many microseconds the wall clock is ahead. It is 0 except while `skein chaos` injects a wrong clock.

@@ -10,7 +10,6 @@ use std::io::{self, Read, Write};
 use std::net::Ipv6Addr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use skein_model::machine::MachineConfig;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
@@ -18,23 +17,10 @@ use skein_model::{AppId, MachineId, NetworkId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::BoxFuture;
+use crate::{BoxFuture, offload, packet_batch, tun};
 
-/// The size of the read buffer, in bytes. It exceeds the MTU of the interfaces, which Machines
-/// cannot change.
-const READ_BUFFER: usize = 2048;
-/// The number of packets read before the task yields to others.
-const BURST: u32 = 64;
-
-/// An IP packet.
-#[derive(Debug, Clone, Copy)]
-pub struct Packet<'a> {
-    /// The packet, starting with its IP header.
-    pub bytes: &'a [u8],
-    /// The `virtio_net_hdr` (10 bytes) if the reader must complete checksums or segmentation;
-    /// otherwise `None`.
-    pub offload: Option<&'a [u8; 10]>,
-}
+/// The number of packets after which the task that reads an interface yields to others.
+const BURST: usize = 64;
 
 /// A Machine of this node, with everything by which network policies select it.
 #[derive(Debug, Clone)]
@@ -60,7 +46,7 @@ pub trait Router: fmt::Debug + Send + Sync {
 
     /// Routes a packet that came from an interface. The task that reads the interface calls this
     /// method, so it must not block.
-    fn route(&self, from: &Interface, packet: Packet<'_>);
+    fn route(&self, from: &Interface, packet: &[u8]);
 
     /// Begins to reset a TCP connection of a Machine if it ended at an earlier process of this node, and returns
     /// whether it did. The packets for that can be lost, so the caller repeats this while the connection exists.
@@ -75,9 +61,8 @@ pub struct Interface {
     pub network: NetworkId,
     /// The Machine's address in the private IPv6 network. The whole /112 around the address belongs to the Machine.
     pub address: Ipv6Addr,
-    device: AsyncFd<File>,
-    packets: AtomicU64,
-    bytes: AtomicU64,
+    device: Arc<AsyncFd<File>>,
+    has_offloads: bool,
 }
 
 impl Interface {
@@ -91,10 +76,14 @@ impl Interface {
         address: Ipv6Addr,
         device: OwnedFd,
     ) -> io::Result<Self> {
+        let has_offloads = tun::has_header(&device);
+        if has_offloads && let Err(error) = tun::enable_offloads(&device) {
+            tracing::warn!(%machine, %error, "the Machine's network is slower, because the kernel refuses offloads");
+        }
         let device = File::from(device);
         #[allow(unsafe_code, reason = "the file keeps its descriptor open until it is dropped")]
         let device = unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) }?;
-        Ok(Self { machine, network, address, device, packets: AtomicU64::new(0), bytes: AtomicU64::new(0) })
+        Ok(Self { machine, network, address, device: Arc::new(device), has_offloads })
     }
 
     /// Passes each packet from the Machine to the router until the interface is removed.
@@ -102,36 +91,44 @@ impl Interface {
     /// # Errors
     /// The read error that ended the loop.
     pub async fn relay(&self, router: &dyn Router) -> io::Result<()> {
-        let (mut bytes, mut since_yield) = (vec![0; READ_BUFFER], 0);
+        let mut buffer = vec![0; offload::MAX_FRAME];
         loop {
-            let read = self.device.async_io(Interest::READABLE, |mut device| device.read(&mut bytes)).await?;
-            self.packets.fetch_add(1, Ordering::Relaxed);
-            self.bytes.fetch_add(read as u64, Ordering::Relaxed);
-            router.route(self, Packet { bytes: &bytes[..read], offload: None });
-            since_yield += 1;
-            if since_yield == BURST {
-                since_yield = 0;
-                tokio::task::yield_now().await;
-            }
+            self.device.async_io(Interest::READABLE, |_| self.route_burst(&mut buffer, router)).await?;
+            tokio::task::yield_now().await;
         }
+    }
+
+    /// Routes [`BURST`] packets, or fails with [`io::ErrorKind::WouldBlock`] after fewer.
+    fn route_burst(&self, buffer: &mut [u8], router: &dyn Router) -> io::Result<()> {
+        packet_batch::run(|| {
+            let mut count = 0;
+            while count < BURST {
+                let length = self.device.get_ref().read(buffer)?;
+                let mut route = |packet: &[u8]| {
+                    count += 1;
+                    router.route(self, packet);
+                };
+                if !self.has_offloads {
+                    route(&buffer[..length]);
+                } else if offload::split(&mut buffer[..length], &mut route).is_none() {
+                    // The router counts it as malformed.
+                    route(&[]);
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Writes a packet to the Machine's interface without waiting.
     ///
     /// # Errors
     /// An error from the kernel: its queue is full, or the bytes are not an IP packet.
-    pub fn deliver(&self, packet: Packet<'_>) -> io::Result<()> {
-        // These interfaces have no offload header, so the pending checksum or segmentation would be
-        // lost.
-        if packet.offload.is_some() {
-            return Err(io::ErrorKind::Unsupported.into());
+    pub fn deliver(&self, packet: &[u8]) -> io::Result<()> {
+        if self.has_offloads {
+            packet_batch::write(&self.device, packet)
+        } else {
+            self.device.get_ref().write(packet).map(drop)
         }
-        self.device.get_ref().write(packet.bytes).map(drop)
-    }
-
-    /// Returns the number of packets and bytes that the Machine has sent.
-    pub fn sent(&self) -> (u64, u64) {
-        (self.packets.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 }
 
@@ -148,7 +145,7 @@ impl Router for DropRouter {
 
     fn attach(&self, _: &Arc<Interface>) {}
 
-    fn route(&self, _: &Interface, _: Packet<'_>) {}
+    fn route(&self, _: &Interface, _: &[u8]) {}
 
     fn reset_if_stale(&self, _: &Interface, _: FlowAddresses) -> bool {
         false

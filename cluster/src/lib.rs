@@ -28,6 +28,8 @@ pub mod mesh;
 pub mod metrics;
 #[cfg(target_os = "linux")]
 pub mod netlink;
+mod offload;
+pub mod packet_batch;
 pub mod publish;
 pub mod published_snapshot;
 pub mod sealed;
@@ -36,7 +38,6 @@ pub mod startup;
 pub mod statics;
 pub mod supervision;
 pub mod token;
-#[cfg(target_os = "linux")]
 pub mod tun;
 
 pub use backhaul::{

@@ -7,11 +7,11 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use quinn::AsyncUdpSocket;
-use quinn::udp::{RecvMeta, Transmit};
+use quinn::udp::RecvMeta;
 
 use crate::backhaul::enlarge_buffers;
 use crate::entropy::Entropy;
-use crate::{LinkTable, link};
+use crate::{LinkTable, link, packet_batch};
 
 /// The size of the receive buffer, in bytes. The kernel can return many datagrams of one sender at
 /// once.
@@ -49,7 +49,7 @@ impl MeshSocket {
     /// # Errors
     /// An error from the kernel, for example if its queue is full.
     pub fn send(&self, destination: SocketAddr, contents: &[u8]) -> io::Result<()> {
-        self.0.try_send(&Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None })
+        packet_batch::send(&self.0, destination, contents)
     }
 
     /// Calls `handle` for each received datagram until the socket fails. Answers [probes](crate::echo) itself.
@@ -59,13 +59,15 @@ impl MeshSocket {
             let mut meta = [RecvMeta::default()];
             poll_fn(|cx| self.0.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut meta)).await?;
             let [RecvMeta { addr, len, stride, .. }] = meta;
-            for datagram in buffer[..len].chunks(stride.max(1)) {
-                match crate::echo::answer(datagram) {
-                    // The sender repeats a probe whose answer is lost.
-                    Some(answer) => self.send(addr, &answer).unwrap_or_default(),
-                    None => handle(addr, datagram),
+            packet_batch::run(|| {
+                for datagram in buffer[..len].chunks(stride.max(1)) {
+                    match crate::echo::answer(datagram) {
+                        // The sender repeats a probe whose answer is lost.
+                        Some(answer) => self.send(addr, &answer).unwrap_or_default(),
+                        None => handle(addr, datagram),
+                    }
                 }
-            }
+            });
         }
     }
 }

@@ -93,7 +93,11 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
         "only the crates with actors own state",
     ),
     ("saphyr-parser", &["fly-toml"], "only the reader of fly.yaml uses the events of a YAML parser"),
-    ("smoltcp", &["skein-wireguard"], "only one crate reads packets and terminates connections"),
+    (
+        "smoltcp",
+        &["skein-cluster", "skein-wireguard"],
+        "only one crate terminates connections; the tests of offloads compare with its packets",
+    ),
     ("toml_parser", &["fly-toml"], "only the reader of fly.toml uses the tokens of a TOML parser"),
 ];
 

@@ -57,7 +57,7 @@ impl Backups {
             // The plan of the last attempt. It stays the same if the result could not be recorded.
             let mut attempt: Option<(BackupPlan, u64)> = None;
             loop {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+                clock::next_tick(CHECK_INTERVAL).await;
                 let (facts, tick_ms) = (self.facts(), clock::monotonic_ms());
                 if tick_ms - swept_ms > SWEEP_MS {
                     let this = self.clone();

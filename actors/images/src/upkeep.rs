@@ -43,7 +43,7 @@ pub fn run(images: Images, used: UsedImages, cancel: CancellationToken) -> BoxFu
 async fn repeat<'a>(duty: impl Fn() -> BoxFuture<'a, Result<(), ImageError>>) {
     let mut last = Ok(());
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        skein_cluster::clock::next_tick(INTERVAL).await;
         let result = duty().await;
         if let Some(error) = result.as_ref().err().filter(|_| result != last) {
             tracing::warn!(%error, "a step of the upkeep of images failed; it is retried");

@@ -83,7 +83,7 @@ fn apply(device: Option<OwnedFd>, is_wanted: bool, prefixes: &[IpNet]) -> io::Re
         Some(device) => device,
         None => {
             let device = tun::open_device()?;
-            tun::make_interface(&device, INTERFACE)?;
+            tun::make_interface(&device, INTERFACE, false)?;
             device
         }
     };

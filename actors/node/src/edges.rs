@@ -85,7 +85,7 @@ async fn judge(
             node.edges.edges.send_replace(edges);
         }
         tokio::select! {
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = clock::next_tick(CHECK_INTERVAL) => {}
             Ok(()) = members.changed() => {}
             Ok(()) = leaving.changed() => {}
             Ok(()) = route.changed() => {}

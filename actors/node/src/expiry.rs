@@ -99,7 +99,7 @@ async fn check_node_certificates(identity: &Identity) -> Infallible {
             warn_about_node_certificates(identity, now_ms);
             checked_ms = now_ms;
         }
-        tokio::time::sleep(CLOCK_INTERVAL).await;
+        clock::next_tick(CLOCK_INTERVAL).await;
     }
 }
 

@@ -71,13 +71,13 @@ async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Probl
             }
             problems.send_modify(|problems| problems.outdated = outdated);
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        clock::next_tick(CHECK_INTERVAL).await;
     }
 }
 
 async fn follow_snapshots(node: &NodeHandle, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        clock::next_tick(CHECK_INTERVAL).await;
         let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
         if !problems
             .send_if_modified(|problems| std::mem::replace(&mut problems.is_stale, is_stale) != is_stale)

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_cluster::BoxFuture;
-use skein_cluster::interface::{Interface, NetworkMember, Packet, Router};
+use skein_cluster::interface::{Interface, NetworkMember, Router};
 use skein_cluster::metrics::Families;
 use skein_model::facts::Facts;
 use skein_model::policy::{Direction, NetworkPolicy, PacketFilter, Rule, RuleRef, Selector};
@@ -100,7 +100,7 @@ impl Router for FilteringRouter {
         self.router.attach(interface);
     }
 
-    fn route(&self, from: &Interface, packet: Packet<'_>) {
+    fn route(&self, from: &Interface, packet: &[u8]) {
         self.router.route(from, packet);
     }
 

@@ -15,6 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::links::LinkRules;
 
+/// The format level from which every node keeps to the credits of streams.
+const CREDITS_LEVEL: u32 = 3;
+
 /// Passes the registry's nodes, and the keys of removed nodes, to the backhaul, the link rules and gossip.
 pub(super) fn apply_nodes(
     state: &Facts,
@@ -33,6 +36,8 @@ pub(super) fn apply_nodes(
     // The certificate of a removed node is still valid. It is fenced before it leaves the list of peers, or else the
     // backhaul could take it for a new node that this registry does not know yet.
     backhaul.set_fenced(state.fenced().iter().copied().collect());
+    // A node that has just joined has no facts yet.
+    backhaul.allow_wide_windows(state.settings().is_none() || state.level() >= CREDITS_LEVEL);
     backhaul.set_peers(&peers);
     links.update_peers(state, own);
     gossip.set_seeds(others().map(|node| node.number).collect());

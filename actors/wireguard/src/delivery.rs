@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use skein_cluster::clock;
-use skein_cluster::interface::{Interface, Packet};
+use skein_cluster::interface::Interface;
 use skein_model::NodeNumber;
 use skein_model::sixpn::PrivateAddress;
 
@@ -146,7 +146,7 @@ impl Delivery {
 /// Writes a packet to an interface. It is dropped if the Machine does not read fast enough, as on any full
 /// link.
 fn write(interface: &Interface, bytes: &[u8]) -> Outcome {
-    match interface.deliver(Packet { bytes, offload: None }) {
+    match interface.deliver(bytes) {
         Ok(()) => Outcome::Delivered,
         // The kernel may also lack memory for a single packet. Both pass, so connections stay open.
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::OutOfMemory) => {

@@ -205,7 +205,7 @@ impl Mesh {
     /// Sends the handshakes and keepalives that are due. Never returns.
     async fn run_timers(&self) {
         loop {
-            tokio::time::sleep(TICK).await;
+            clock::next_tick(TICK).await;
             self.limiter.reset_count();
             for tunnel in self.tunnels.load_full().values() {
                 let mut buffer = [0; MAX_DATAGRAM];

@@ -184,7 +184,7 @@ impl PeerActors {
     /// Tells the actors of users' computers where their datagrams come from. Never returns.
     pub(crate) async fn follow_roaming(&self) {
         loop {
-            tokio::time::sleep(ROAM_INTERVAL).await;
+            skein_cluster::clock::next_tick(ROAM_INTERVAL).await;
             for (remote, at) in self.mesh.computer_addresses() {
                 if let Some((_, address)) = self.actors().get(&remote)
                     && let Some(old) = address.orders()

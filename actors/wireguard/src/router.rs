@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use ractor::ActorRef;
 use skein_cluster::clock;
-use skein_cluster::interface::{Interface, Packet};
+use skein_cluster::interface::Interface;
 use skein_cluster::metrics::Families;
 use skein_model::policy::{Direction, RuleRef, Transport};
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
@@ -289,9 +289,9 @@ impl PacketRouter {
         }
     }
 
-    pub fn route(&self, from: &Interface, packet: Packet<'_>) {
+    pub fn route(&self, from: &Interface, packet: &[u8]) {
         if let Some(machine) = PrivateAddress::of(from.address) {
-            self.0.outcomes.add(self.0.route_client_packet(machine, packet.bytes));
+            self.0.outcomes.add(self.0.route_client_packet(machine, packet));
         }
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use skein_cluster::entropy;
+use skein_cluster::{entropy, packet_batch};
 use skein_model::sixpn;
 use skein_model::sixpn::FlowAddresses;
 use skein_splice::Stream;
@@ -235,7 +235,14 @@ impl<F: Deliver> Stack<F> {
             self.socket().abort();
         }
         self.device.received = packet;
-        self.poll_interface();
+        // The driver has the stack send after the last packet of a burst, so that one acknowledgement answers all of them.
+        if self.socket().state() == State::Established {
+            let now = self.now();
+            self.interface.poll_ingress_single(now, &mut self.device, &mut self.sockets);
+        }
+        if self.socket().state() != State::Established {
+            self.poll_interface();
+        }
         wake(&mut self.reader);
         wake(&mut self.writer);
     }
@@ -247,7 +254,7 @@ impl<F: Deliver> Stack<F> {
             return;
         }
         let now = self.now();
-        self.interface.poll(now, &mut self.device, &mut self.sockets);
+        packet_batch::run(|| self.interface.poll(now, &mut self.device, &mut self.sockets));
         if self.is_orphan && self.socket().can_recv() {
             // These bytes have no reader left (RFC 9293, section 3.6.1).
             self.socket().abort();
@@ -339,7 +346,8 @@ impl<F: Deliver + Send> Stream for MachineStream<F> {
 impl<F: Deliver> AsyncRead for MachineStream<F> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut stack = lock(&self.stack);
-        if let Ok(length @ 1..) = stack.socket().recv_slice(buf.initialize_unfilled()) {
+        let room = buf.initialize_unfilled_to(stack.socket().recv_queue().min(buf.remaining()));
+        if let Ok(length @ 1..) = stack.socket().recv_slice(room) {
             buf.advance(length);
             // The window has grown.
             wake(&mut stack.driver);

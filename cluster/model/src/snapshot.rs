@@ -320,14 +320,13 @@ fn fold_registry(
             touched.extend(node.machines.values().map(|m| (m.record.app, m.record.id, number)));
         }
     }
-    let gone: Vec<_> = next.apps.keys().filter(|id| registry.app(**id).is_none()).copied().collect();
-    for id in gone {
-        next.apps.remove(&id);
-    }
     let mut added = BTreeSet::new();
-    for app in registry.apps() {
+    for id in registry.changed_apps(&next.registry) {
+        let Some(app) = registry.app(id) else {
+            next.apps.remove(&id);
+            continue;
+        };
         match next.apps.get_mut(&app.id) {
-            Some(view) if Arc::ptr_eq(&view.app, app) || view.app == *app => {}
             Some(view) => Arc::make_mut(view).app = Arc::clone(app),
             None => {
                 next.apps.insert(app.id, Arc::new(AppView { app: Arc::clone(app), machines: OrdMap::new() }));

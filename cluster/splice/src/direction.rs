@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::ReadBuf;
 use tokio::time::Instant;
 
+use crate::read_buffer::ReadBuffer;
 use crate::stream::Stream;
 
 /// What happened in one direction.
@@ -41,7 +41,7 @@ enum Phase {
 
 #[derive(Debug)]
 pub(crate) struct Direction {
-    buffer: Box<[u8]>,
+    buffer: ReadBuffer,
     /// The part of the buffer that is not written yet.
     unwritten: Range<usize>,
     needs_flush: bool,
@@ -52,9 +52,9 @@ pub(crate) struct Direction {
 }
 
 impl Direction {
-    pub(crate) fn new(buffer_size: usize) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            buffer: vec![0; buffer_size].into(),
+            buffer: ReadBuffer::default(),
             unwritten: 0..0,
             needs_flush: false,
             phase: Phase::Copying,
@@ -116,9 +116,8 @@ impl Direction {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, from: &mut dyn Stream) -> Poll<io::Result<()>> {
-        let mut buffer = ReadBuf::new(&mut self.buffer);
-        let result = ready!(Pin::new(from).poll_read(cx, &mut buffer));
-        match (&result, buffer.filled().len()) {
+        let result = ready!(self.buffer.poll_read(cx, from));
+        match (&result, self.buffer.bytes().len()) {
             (Ok(()), 0) if !self.is_source_reset => self.phase = Phase::Closing,
             (Ok(()), 0) | (Err(_), _) => self.phase = Phase::Exhausted,
             (Ok(()), length) => self.unwritten = 0..length,
@@ -133,7 +132,8 @@ impl Direction {
         report: &mut dyn FnMut(Progress),
     ) -> Poll<io::Result<()>> {
         while self.is_blocked() {
-            let written = ready!(Pin::new(&mut *to).poll_write(cx, &self.buffer[self.unwritten.clone()]))?;
+            let written =
+                ready!(Pin::new(&mut *to).poll_write(cx, &self.buffer.bytes()[self.unwritten.clone()]))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }

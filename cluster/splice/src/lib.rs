@@ -9,10 +9,12 @@
 
 mod direction;
 mod framed;
+mod read_buffer;
 mod splice;
 mod stream;
 
 pub use direction::Progress;
 pub use framed::Framed;
+pub use read_buffer::ReadBuffer;
 pub use splice::{Side, splice, splice_with};
 pub use stream::{Opaque, Stream};

@@ -11,8 +11,6 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use crate::direction::{CopyError, Direction, Progress};
 use crate::stream::Stream;
 
-/// The buffer of each direction of [`splice`], in bytes.
-const BUFFER_SIZE: usize = 32 << 10;
 /// The interval at which a connection is checked while it is not read, and so cannot report its failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a peer may take none of the last bytes of a failed connection, before it is reset without them.
@@ -47,23 +45,21 @@ impl Side {
 /// # Errors
 /// The failure of one connection. The other one was reset.
 pub async fn splice(client: impl Stream, server: impl Stream) -> io::Result<()> {
-    splice_with(client, server, BUFFER_SIZE, |_, _| {}).await
+    splice_with(client, server, |_, _| {}).await
 }
 
-/// As [`splice`], with a buffer of `buffer_size` bytes for each direction. Calls `report` with what was passed on, and
-/// with the side that it came from.
+/// As [`splice`]. Calls `report` with what was passed on, and with the side that it came from.
 ///
 /// # Errors
 /// As [`splice`].
 pub async fn splice_with(
     mut client: impl Stream,
     mut server: impl Stream,
-    buffer_size: usize,
     mut report: impl FnMut(Side, Progress) + Send,
 ) -> io::Result<()> {
     let mut splice = Splice {
-        client: End::new(&mut client, buffer_size),
-        server: End::new(&mut server, buffer_size),
+        client: End::new(&mut client),
+        server: End::new(&mut server),
         report: &mut report,
         next_check: None,
     };
@@ -82,9 +78,9 @@ struct End<'a> {
 }
 
 impl<'a> End<'a> {
-    fn new(stream: &'a mut dyn Stream, buffer_size: usize) -> Self {
+    fn new(stream: &'a mut dyn Stream) -> Self {
         stream.set_reset_on_drop(true);
-        Self { stream, incoming: Direction::new(buffer_size), has_keep_alive: false, is_gone: false }
+        Self { stream, incoming: Direction::new(), has_keep_alive: false, is_gone: false }
     }
 
     /// Whether no read is waiting that would report a failure.

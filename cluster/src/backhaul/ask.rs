@@ -162,6 +162,7 @@ impl Backhaul {
             Open::Request(_)
             | Open::Gossip(_)
             | Open::Udp(_)
+            | Open::Credits(_)
             | Open::Outbound(_)
             | Open::Datagrams(_)
             | Open::Terminal(_) => 0,

@@ -7,11 +7,15 @@ use std::time::{Duration, Instant};
 
 use quinn::Connection;
 use skein_model::NodeNumber;
+use skein_model::wire::CREDITS_ALPN;
+use tokio::sync::Semaphore;
 
 use super::datagram::Datagram;
 use super::peers::PeerStatus;
 use super::stream::Streams;
+use super::tls;
 use super::types::BackhaulConfig;
+use super::window::Credits;
 use crate::clock;
 
 /// The number of unanswered probes that are remembered.
@@ -42,7 +46,10 @@ impl Conn {
         key_hash: [u8; 32],
         dialled_by: NodeNumber,
         config: &BackhaulConfig,
+        spare_window: &Arc<Semaphore>,
     ) -> Self {
+        let has_credits = tls::protocol(&connection).as_deref() == Some(CREDITS_ALPN);
+        let credits = has_credits.then(|| Arc::new(Credits::new(Arc::clone(spare_window))));
         let (since, accepted) = (clock::now(), AtomicBool::new(false));
         Self {
             connection,
@@ -50,7 +57,7 @@ impl Conn {
             dialled_by,
             since,
             accepted,
-            streams: Streams::new(config.max_unread_streams()),
+            streams: Streams::new(config.max_unread_streams(), credits),
         }
     }
 

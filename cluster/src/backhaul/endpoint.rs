@@ -1,7 +1,7 @@
 //! The settings of the QUIC endpoint: connection ids, stateless resets, windows, timeouts and the
 //! runtimes of its tasks.
 
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use quinn::crypto::HmacKey;
 use quinn::{
-    AckFrequencyConfig, AsyncTimer, AsyncUdpSocket, Connection, EndpointConfig, MtuDiscoveryConfig, Runtime,
-    TokioRuntime, TransportConfig, VarInt,
+    AckFrequencyConfig, AsyncTimer, AsyncUdpSocket, ClientConfig, Connection, EndpointConfig,
+    MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig, VarInt,
 };
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
-use super::BackhaulConfig;
+use super::{BackhaulConfig, window};
 use crate::identity::Identity;
 use crate::{clock, link};
 
@@ -77,7 +77,52 @@ pub(super) fn allow_streams(
     }
 }
 
-pub(super) fn transport(config: &BackhaulConfig) -> TransportConfig {
+/// The settings of dialled and of accepted connections.
+pub(super) struct QuicSettings {
+    /// For other computers, and for this one.
+    paths: [(ClientConfig, Arc<ServerConfig>); 2],
+    pub(super) has_wide_windows: bool,
+}
+
+impl QuicSettings {
+    /// With `has_wide_windows`, QUIC leaves it to the credits of [`window`] to limit a stream.
+    pub(super) fn new(
+        client: &ClientConfig,
+        server: &ServerConfig,
+        config: &BackhaulConfig,
+        has_wide_windows: bool,
+    ) -> Self {
+        // QUIC renews its window in eighths, so it needs that much more.
+        let stream_window = if has_wide_windows { window::MAX_WINDOW / 4 * 5 } else { window::FIRST_WINDOW };
+        let paths = [false, true].map(|is_loopback| {
+            let (mut client, mut server) = (client.clone(), server.clone());
+            let transport = || transport(config, stream_window, is_loopback);
+            client.transport_config(Arc::new(transport()));
+            server.transport_config(Arc::new(unverified(transport()))).migration(false);
+            (client, Arc::new(server))
+        });
+        Self { paths, has_wide_windows }
+    }
+
+    pub(super) fn with_wide_windows(&self, config: &BackhaulConfig, has_wide_windows: bool) -> Self {
+        let [(client, server), _] = &self.paths;
+        Self::new(client, server, config, has_wide_windows)
+    }
+
+    pub(super) fn client(&self, to: SocketAddr) -> ClientConfig {
+        self.path(to).0.clone()
+    }
+
+    pub(super) fn server(&self, from: SocketAddr) -> Arc<ServerConfig> {
+        Arc::clone(&self.path(from).1)
+    }
+
+    fn path(&self, peer: SocketAddr) -> &(ClientConfig, Arc<ServerConfig>) {
+        &self.paths[usize::from(peer.ip().to_canonical().is_loopback())]
+    }
+}
+
+fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> TransportConfig {
     let mut transport = TransportConfig::default();
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(ACK_AFTER.into());
@@ -95,18 +140,21 @@ pub(super) fn transport(config: &BackhaulConfig) -> TransportConfig {
         .initial_rtt(Duration::from_millis(150))
         .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(mtu_discovery))
-        .stream_receive_window(config.stream_window.into())
+        .stream_receive_window(stream_window.into())
         .receive_window(VarInt::from_u64(config.connection_window).unwrap_or(VarInt::MAX))
         .send_window(config.connection_window)
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER);
+    if is_loopback {
+        // Loopback carries any size, and the probes of all pairs of nodes are a tenth of the start of a large testbed.
+        transport.mtu_discovery_config(None).initial_mtu(MAX_PACKET).min_mtu(MAX_PACKET);
+    }
     transport
 }
 
 /// Returns the settings of accepted connections. They allow only a single join request until
 /// [`apply_member_limits`] is called.
-pub(super) fn unverified_transport(config: &BackhaulConfig) -> TransportConfig {
-    let mut transport = transport(config);
+fn unverified(mut transport: TransportConfig) -> TransportConfig {
     transport
         .max_concurrent_bidi_streams(1u8.into())
         .max_concurrent_uni_streams(0u8.into())

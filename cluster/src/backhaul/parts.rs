@@ -11,13 +11,13 @@ use imbl::OrdMap;
 use quinn::Endpoint;
 use skein_model::NodeNumber;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::conn::Conn;
 use super::counters::Counters;
-use super::endpoint::Cores;
+use super::endpoint::{Cores, QuicSettings};
 use super::peer::Peer;
 use super::peers::Peers;
 use super::types::{BackhaulConfig, Inbound, JoinPolicy};
@@ -42,7 +42,10 @@ pub(super) struct BackhaulParts {
     /// microseconds, then random bytes. The value of an older process is smaller.
     pub(super) process_id: [u8; 16],
     pub(super) endpoint: Endpoint,
-    pub(super) client: quinn::ClientConfig,
+    /// The settings of new connections.
+    pub(super) quic: ArcSwap<QuicSettings>,
+    /// The bytes by which the windows of streams may still grow.
+    pub(super) spare_window: Arc<Semaphore>,
     /// The simulated distances and faults of the links to peers.
     pub(super) links: LinkTable,
     /// The round trip to each peer, and whether the peer is suspect.

@@ -6,11 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use skein_model::NodeNumber;
-use skein_model::wire::{ALPN, Frame, JOIN_ALPNS, Open};
+use skein_model::wire::{ALPN, CREDITS_ALPN, Frame, JOIN_ALPNS, Open};
 
 use super::close_codes::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED};
 use super::conn::{Conn, Probes};
@@ -21,7 +20,7 @@ use super::parts::BackhaulParts;
 use super::peer::Peer;
 use super::stream::{FrameReceiver, FrameStream, INVALID_FRAME, InFlight, NO_FIRST_FRAME};
 use super::unverified::{UnverifiedLimit, Verdict};
-use super::{ask, endpoint};
+use super::{ask, endpoint, tls};
 use crate::identity::{PeerIdentity, UnreadableCertificate};
 use crate::link::canonical;
 use crate::{clock, join};
@@ -61,7 +60,7 @@ pub(super) async fn accept(shared: Arc<BackhaulParts>) {
 /// that wants to join.
 async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
     let from = incoming.remote_address();
-    let Ok(connecting) = incoming.accept() else { return };
+    let Ok(connecting) = incoming.accept_with(shared.quic.load().server(from)) else { return };
     let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(ConnectionError::TransportError(error))) => {
@@ -71,10 +70,7 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
         // count as a refusal.
         Ok(Err(_)) | Err(_) => return,
     };
-    let protocol = connection
-        .handshake_data()
-        .and_then(|data| data.downcast::<HandshakeData>().ok())
-        .and_then(|data| data.protocol);
+    let protocol = tls::protocol(&connection);
     let join_protocol = JOIN_ALPNS.iter().find(|(_, name)| protocol.as_deref() == Some(*name));
     if let Some((format_level, _)) = join_protocol {
         if let Some(handlers) = shared.handlers().await {
@@ -83,7 +79,7 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
         return;
     }
     match protocol.as_deref() {
-        Some(ALPN) if is_own_identity(shared, &connection) => {
+        Some(ALPN | CREDITS_ALPN) if is_own_identity(shared, &connection) => {
             connection.close(OWN_IDENTITY, &shared.process_id);
             record_refusal(
                 shared,
@@ -91,11 +87,16 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
                 "it proves this node's own identity: a copy of its data directory, or itself",
             );
         }
-        Some(ALPN) => match verify_member(shared, &connection) {
+        Some(ALPN | CREDITS_ALPN) => match verify_member(shared, &connection) {
             Ok(peer_identity) => {
                 endpoint::apply_member_limits(&connection, &shared.config);
-                let conn =
-                    Conn::new(connection, peer_identity.key_hash, peer_identity.number, &shared.config);
+                let conn = Conn::new(
+                    connection,
+                    peer_identity.key_hash,
+                    peer_identity.number,
+                    &shared.config,
+                    &shared.spare_window,
+                );
                 tracing::debug!(peer = %peer_identity.number, %from, "backhaul connection accepted");
                 shared.get_or_add_peer(peer_identity.number).add_connection(shared, Arc::new(conn));
             }
@@ -289,6 +290,7 @@ async fn handle_stream(shared: Arc<BackhaulParts>, mut stream: FrameStream) {
         Open::Request(preamble) => handlers.inbound.request(stream.peer, *preamble, stream).await,
         Open::Gossip(message) => handlers.inbound.gossip(stream.peer, message.into()),
         Open::Udp(message) => handlers.inbound.udp(stream.peer, message.into()),
+        Open::Credits(credits) => stream.recv.pass_on_credits(&credits),
         Open::Outbound(connection) => handlers.inbound.outbound(stream.peer, connection, stream).await,
         Open::Datagrams(flow) => handlers.inbound.datagrams(stream.peer, *flow, stream).await,
         Open::Terminal(terminal) => handlers.inbound.terminal(*terminal, stream).await,
@@ -311,6 +313,7 @@ async fn handle_message(shared: Arc<BackhaulParts>, peer: Arc<Peer>, mut receive
                 handlers.inbound.gossip(peer.number, message.into());
             }
         }
+        Ok(Ok(Some(Frame::Open(Open::Credits(credits))))) => receiver.pass_on_credits(&credits),
         Ok(Ok(Some(Frame::Open(Open::Udp(message))))) => {
             if let Some(handlers) = shared.handlers().await {
                 handlers.inbound.udp(peer.number, message.into());

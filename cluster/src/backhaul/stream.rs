@@ -7,7 +7,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::peers::PeerStatus;
 use super::unread::Unread;
+use super::window::{Credits, ReceiveWindow, SendWindow};
 use crate::clock;
 
 /// The local user of the stream cancelled it.
@@ -88,12 +89,14 @@ pub(super) struct Streams {
     /// The number of open streams, whichever node opened them.
     pub(super) count: AtomicUsize,
     unread: Unread,
+    /// `None` if the peer is of an earlier release.
+    pub(super) credits: Option<Arc<Credits>>,
 }
 
 impl Streams {
     /// `max_unread` is the number of streams that the peer may leave unread.
-    pub(super) fn new(max_unread: usize) -> Arc<Self> {
-        Arc::new(Self { count: AtomicUsize::new(0), unread: Unread::new(max_unread) })
+    pub(super) fn new(max_unread: usize, credits: Option<Arc<Credits>>) -> Arc<Self> {
+        Arc::new(Self { count: AtomicUsize::new(0), unread: Unread::new(max_unread), credits })
     }
 }
 
@@ -131,7 +134,11 @@ impl FrameStream {
         status: Arc<PeerStatus>,
         in_flight: Arc<InFlight>,
     ) -> Self {
-        let sender = FrameSender { stream: Some(send), in_flight: Arc::clone(&in_flight) };
+        let sender = FrameSender {
+            stream: Some(send),
+            window: SendWindow::default(),
+            in_flight: Arc::clone(&in_flight),
+        };
         Self { peer, send: sender, recv: FrameReceiver::new(recv, status, in_flight) }
     }
 
@@ -152,6 +159,7 @@ pub fn raw_stream(sender: FrameSender, receiver: FrameReceiver) -> impl Stream +
 pub struct FrameSender {
     /// `None` after the stream was finished or reset, or after a write failed.
     stream: Option<SendStream>,
+    window: SendWindow,
     in_flight: Arc<InFlight>,
 }
 
@@ -184,7 +192,7 @@ impl FrameSender {
         let stream = guard.0.as_mut().ok_or(StreamError::Closed)?;
         tokio::select! {
             biased;
-            written = stream.write_all_chunks(&mut chunks) => written?,
+            written = self.window.write_all(stream, &mut chunks, self.in_flight.0.credits.as_ref()) => written?,
             () = self.in_flight.0.unread.until_reset_needed() => {
                 tracing::info!("a stream was reset: its reader has paused, and other streams need the buffer space");
                 return Err(StreamError::Closed);
@@ -233,7 +241,8 @@ impl FrameSender {
     }
 
     fn into_raw_sender(mut self) -> RawSender {
-        RawSender { stream: ResetOnDrop(self.stream.take()), _in_flight: Arc::clone(&self.in_flight) }
+        let (stream, window) = (ResetOnDrop(self.stream.take()), std::mem::take(&mut self.window));
+        RawSender { stream, window, in_flight: Arc::clone(&self.in_flight) }
     }
 
     pub(super) fn prioritize(&self, priority: i32) {
@@ -284,8 +293,25 @@ pub struct FrameReceiver {
     stream: Option<RecvStream>,
     buffer: BytesMut,
     state: ReceiveState,
+    reads: Reads,
+}
+
+/// What has to know of the bytes that are read from a stream.
+#[derive(Debug)]
+struct Reads {
+    window: ReceiveWindow,
     status: Arc<PeerStatus>,
     in_flight: Arc<InFlight>,
+}
+
+impl Reads {
+    fn record(&mut self, stream: &RecvStream, length: usize) {
+        let (now, detector) = (clock::now(), &self.status.detector);
+        detector.record_message(now);
+        if let Some(credits) = &self.in_flight.0.credits {
+            self.window.record(length, stream.id(), credits, (now, detector.rtt()));
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -301,7 +327,15 @@ enum ReceiveState {
 impl FrameReceiver {
     pub(super) fn new(stream: RecvStream, status: Arc<PeerStatus>, in_flight: Arc<InFlight>) -> Self {
         let state = ReceiveState::Frames { complete: false };
-        Self { stream: Some(stream), buffer: BytesMut::new(), state, status, in_flight }
+        let reads = Reads { window: ReceiveWindow::default(), status, in_flight };
+        Self { stream: Some(stream), buffer: BytesMut::new(), state, reads }
+    }
+
+    /// Gives credits that this stream has carried to the other streams of its connection.
+    pub(super) fn pass_on_credits(&self, received: &[(u64, u64)]) {
+        if let Some(credits) = &self.reads.in_flight.0.credits {
+            credits.receive(received);
+        }
     }
 
     /// Returns the next frame, or `None` after the last frame of a complete message. Cancel safe.
@@ -338,7 +372,7 @@ impl FrameReceiver {
             let stream = self.stream.as_mut().ok_or(StreamError::Closed)?;
             match stream.read_chunk(MAX_DATA, true).await? {
                 Some(chunk) => {
-                    self.status.detector.record_message(clock::now());
+                    self.reads.record(stream, chunk.bytes.len());
                     self.buffer.extend_from_slice(&chunk.bytes);
                 }
                 None if complete && self.buffer.is_empty() => return Ok(None),
@@ -356,9 +390,13 @@ impl FrameReceiver {
     /// Switches to raw bytes after [`Frame::Upgraded`] was received: first the buffered bytes, then
     /// the rest of the stream.
     pub fn into_raw(mut self) -> impl AsyncRead + Send + Unpin + 'static {
-        let stream = self.stream.take();
-        let (buffer, status) = (std::mem::take(&mut self.buffer), Arc::clone(&self.status));
-        RawReceiver { stream, buffer, status, _in_flight: Arc::clone(&self.in_flight) }
+        let Reads { window, status, in_flight } = &mut self.reads;
+        let reads = Reads {
+            window: std::mem::take(window),
+            status: Arc::clone(status),
+            in_flight: Arc::clone(in_flight),
+        };
+        RawReceiver { stream: self.stream.take(), buffer: std::mem::take(&mut self.buffer), reads }
     }
 
     pub(super) fn stop(&mut self, code: VarInt) {
@@ -389,7 +427,9 @@ impl Drop for FrameReceiver {
 fn ends_message(frame: &Frame) -> bool {
     match frame {
         Frame::Trailers(_) | Frame::Reset(_) | Frame::Refused(_) | Frame::Answer(_) => true,
-        Frame::Open(Open::Query(_) | Open::Gossip(_) | Open::Relayed(_) | Open::Udp(_)) => true,
+        Frame::Open(
+            Open::Query(_) | Open::Gossip(_) | Open::Relayed(_) | Open::Udp(_) | Open::Credits(_),
+        ) => true,
         Frame::Open(Open::Request(_) | Open::Outbound(_) | Open::Datagrams(_) | Open::Terminal(_))
         | Frame::RequestHead(_)
         | Frame::ResponseHead(_)
@@ -402,7 +442,8 @@ fn ends_message(frame: &Frame) -> bool {
 
 struct RawSender {
     stream: ResetOnDrop,
-    _in_flight: Arc<InFlight>,
+    window: SendWindow,
+    in_flight: Arc<InFlight>,
 }
 
 impl RawSender {
@@ -413,7 +454,12 @@ impl RawSender {
 
 impl AsyncWrite for RawSender {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        AsyncWrite::poll_write(self.get_mut().stream()?, cx, buf)
+        let Self { stream, window, in_flight } = self.get_mut();
+        let stream = stream.0.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        let room = ready!(window.poll_room(cx, stream, in_flight.0.credits.as_ref()));
+        let written = ready!(AsyncWrite::poll_write(Pin::new(stream), cx, &buf[..buf.len().min(room)]))?;
+        window.record(written);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -431,8 +477,7 @@ impl AsyncWrite for RawSender {
 struct RawReceiver {
     stream: Option<RecvStream>,
     buffer: BytesMut,
-    status: Arc<PeerStatus>,
-    _in_flight: Arc<InFlight>,
+    reads: Reads,
 }
 
 impl AsyncRead for RawReceiver {
@@ -446,9 +491,9 @@ impl AsyncRead for RawReceiver {
         }
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let before = buf.filled().len();
-        let polled = AsyncRead::poll_read(Pin::new(stream), cx, buf);
+        let polled = AsyncRead::poll_read(Pin::new(&mut *stream), cx, buf);
         if buf.filled().len() > before {
-            this.status.detector.record_message(clock::now());
+            this.reads.record(stream, buf.filled().len() - before);
         }
         polled
     }

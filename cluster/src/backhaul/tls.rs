@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, VerifierBuilderError, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
@@ -17,7 +17,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use skein_model::wire::{ALPN, JOIN_ALPNS};
+use skein_model::wire::{ALPN, CREDITS_ALPN, JOIN_ALPNS};
 
 use crate::clock;
 use crate::identity::{Identity, PeerIdentity};
@@ -164,6 +164,11 @@ impl ServerCertVerifier for Trust {
     verifies_tls13_signatures!();
 }
 
+/// The protocol that ALPN has selected.
+pub(super) fn protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
+    connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
+}
+
 /// Makes the server configuration. Joining nodes have no certificate yet, so clients without a
 /// certificate are accepted too, but only for the join protocol (`serve::admit`).
 pub(super) fn server(
@@ -176,8 +181,11 @@ pub(super) fn server(
         .map_err(unusable)?
         .with_client_cert_verifier(Arc::clone(&trust) as Arc<_>)
         .with_cert_resolver(trust);
-    config.alpn_protocols =
-        [ALPN].into_iter().chain(JOIN_ALPNS.map(|(_, name)| name)).map(<[u8]>::to_vec).collect();
+    config.alpn_protocols = [CREDITS_ALPN, ALPN]
+        .into_iter()
+        .chain(JOIN_ALPNS.map(|(_, name)| name))
+        .map(<[u8]>::to_vec)
+        .collect();
     config.send_tls13_tickets = 0;
     Ok(Arc::new(QuicServerConfig::try_from(config).map_err(unusable)?))
 }
@@ -195,7 +203,7 @@ pub(super) fn client(
         .dangerous()
         .with_custom_certificate_verifier(Arc::clone(&trust) as Arc<_>)
         .with_client_cert_resolver(trust);
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = vec![CREDITS_ALPN.to_vec(), ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(unusable)?))
 }

@@ -12,6 +12,7 @@ use skein_model::{NodeNumber, RegionCode};
 
 use super::stream::{FrameStream, StreamError};
 use super::tls::TlsError;
+use super::window::FIRST_WINDOW;
 use crate::BoxFuture;
 
 /// Handles the streams and messages that peers send. The methods must not block.
@@ -94,8 +95,6 @@ pub struct BackhaulConfig {
     pub probe_idle: Duration,
     /// The number of streams that a peer may have open at once. Default 8,192.
     pub streams: u32,
-    /// The number of unread bytes that one stream may buffer on this node. Default 1 MiB.
-    pub stream_window: u32,
     /// The receive window of a connection, in bytes. Unread streams get at most three quarters of
     /// it. Default 1 GiB.
     pub connection_window: u64,
@@ -118,7 +117,6 @@ impl BackhaulConfig {
             probe_busy: Duration::from_millis(250),
             probe_idle: Duration::from_secs(15),
             streams: 8_192,
-            stream_window: 1 << 20,
             connection_window: 1 << 30,
             seed: None,
             cores: Vec::new(),
@@ -129,7 +127,7 @@ impl BackhaulConfig {
     /// can fill its stream window. Together they fill at most three quarters of the connection's
     /// window, so other streams can still send.
     pub(super) fn max_unread_streams(&self) -> usize {
-        let streams = self.connection_window / u64::from(self.stream_window.max(1)) / 4 * 3;
+        let streams = self.connection_window / u64::from(FIRST_WINDOW) / 4 * 3;
         usize::try_from(streams).unwrap_or(usize::MAX)
     }
 }

@@ -52,7 +52,18 @@ impl AsyncUdpSocket for Datagrams {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let sent = self.state.send(self.io.get_ref().into(), transmit);
+        let send = |transmit: &Transmit<'_>| self.state.send(self.io.get_ref().into(), transmit);
+        let sent = match transmit.segment_size {
+            None => send(transmit),
+            Some(size) => match self.state.try_send(self.io.get_ref().into(), transmit) {
+                // The kernel refuses a batch whose datagrams it would have to fragment, and so do some drivers.
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => (transmit.contents.chunks(size))
+                    .try_for_each(|contents| {
+                        send(&Transmit { contents, segment_size: None, ..transmit.clone() })
+                    }),
+                sent @ (Ok(()) | Err(_)) => sent,
+            },
+        };
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.is_full.store(true, Ordering::Relaxed);
         }

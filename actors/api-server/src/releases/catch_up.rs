@@ -12,7 +12,7 @@ use skein_releases::plan::Step;
 use skein_releases::{Role, is_deployed, version_of};
 use skein_storage::registry::Registry as _;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::record::{self, OwnApi, read_target};
@@ -28,15 +28,14 @@ pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
     // An app whose Machines are slow must not delay the others.
     let (mut due, mut busy) = (BTreeSet::new(), BTreeMap::new());
     let (mut versions, mut retry_at) = (BTreeMap::new(), BTreeMap::<AppId, Instant>::new());
-    while cancel.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
+    while cancel.run_until_cancelled(skein_cluster::clock::next_tick(INTERVAL)).await.is_some() {
         let (_, facts) = states.borrow_and_update().clone();
         let mut now: BTreeMap<AppId, (Option<_>, Vec<_>)> = BTreeMap::new();
         for record in records.borrow_and_update().values().filter(|record| !record.state.is_final()) {
             now.entry(record.app).or_default().1.push((record.id, record.version));
         }
-        for app in facts.apps() {
-            let latest = facts.latest_release(app.id).map(|latest| (latest.number, latest.status));
-            now.entry(app.id).or_default().0 = latest;
+        for latest in facts.latest_releases() {
+            now.entry(latest.app).or_default().0 = Some((latest.number, latest.status));
         }
         due.extend(
             now.iter().filter(|(app, version)| versions.get(*app) != Some(*version)).map(|(app, _)| *app),

@@ -28,7 +28,7 @@ pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
     let mut driven: BTreeMap<(AppId, u32), AbortHandle> = BTreeMap::new();
     loop {
         let (_, facts) = states.borrow_and_update().clone();
-        let latest = facts.apps().filter_map(|app| facts.latest_release(app.id));
+        let latest = facts.latest_releases();
         let (own, others): (Vec<_>, Vec<_>) = latest
             .filter(|release| !release.status.has_ended())
             .partition(|release| release.driver == node.number);
@@ -52,7 +52,7 @@ pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
         }
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = sleep(CHECK_INTERVAL) => {}
+            () = skein_cluster::clock::next_tick(CHECK_INTERVAL) => {}
             changed = states.changed() => if changed.is_err() { return },
         }
     }

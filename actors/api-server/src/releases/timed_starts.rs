@@ -23,7 +23,7 @@ pub(super) async fn run(state: ApiState, cancel: CancellationToken) {
     let (node, began) = (state.node(), tokio::time::Instant::now());
     // A standby starts once for each failure, so that a user can stop it.
     let mut stepped_in: BTreeSet<MachineId> = BTreeSet::new();
-    while cancel.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+    while cancel.run_until_cancelled(clock::next_tick(INTERVAL)).await.is_some() {
         let snapshot = Arc::clone(&node.reader.load());
         let own = snapshot.nodes.get(&node.number).into_iter().flat_map(|view| view.machines.values());
         // A node that is cut off takes all others for dead.

@@ -21,7 +21,7 @@ pub(crate) async fn sample(table: Arc<MachineTable>) {
     let mut classes = BTreeMap::new();
     loop {
         let busy = take_sample(&table, &mut classes);
-        tokio::time::sleep(if busy { INTERVAL } else { QUIET_INTERVAL }).await;
+        skein_cluster::clock::next_tick(if busy { INTERVAL } else { QUIET_INTERVAL }).await;
     }
 }
 

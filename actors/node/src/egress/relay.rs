@@ -120,7 +120,8 @@ impl Egress {
 async fn answered(opened: Result<FrameStream, OpenError>) -> io::Result<(FrameStream, Bytes)> {
     let unreachable = |reason: String| io::Error::new(io::ErrorKind::HostUnreachable, reason);
     let mut stream = opened.map_err(|error| unreachable(error.to_string()))?;
-    match stream.recv.next().await.map_err(|error| unreachable(error.to_string()))? {
+    let first = stream.recv.next().await.map_err(|error| unreachable(error.to_string()))?;
+    match first {
         Some(Frame::Answer(Ok(answer))) => Ok((stream, answer)),
         Some(Frame::Refused(Refused { reason: RefuseReason::Connect(ErrorCode::PC01), .. })) => {
             Err(io::ErrorKind::ConnectionRefused.into())

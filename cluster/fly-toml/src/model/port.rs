@@ -109,6 +109,7 @@ pub struct Port {
 impl Port {
     /// The range of public ports. A missing `start_port` is 0, a missing `end_port` is 65,535.
     #[expect(clippy::reversed_empty_ranges, reason = "a port without any number claims none")]
+    #[inline]
     pub fn range(&self) -> std::ops::RangeInclusive<u16> {
         match (self.port, self.start_port, self.end_port) {
             (Some(port), _, _) => port..=port,

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use imbl::ordmap::DiffItem;
+
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
 use super::tables::Facts;
@@ -41,6 +43,18 @@ impl Facts {
     /// All apps, by id.
     pub fn apps(&self) -> impl Iterator<Item = &Arc<App>> {
         self.apps.values()
+    }
+
+    /// The apps that were created, changed or deleted since `earlier`. Parts that the two share are not visited.
+    pub(crate) fn changed_apps(&self, earlier: &Self) -> Vec<AppId> {
+        let changes = earlier.apps.diff(&self.apps);
+        changes
+            .map(
+                |(DiffItem::Add(id, _) | DiffItem::Remove(id, _) | DiffItem::Update { new: (id, _), .. })| {
+                    *id
+                },
+            )
+            .collect()
     }
 
     pub fn app(&self, id: AppId) -> Option<&Arc<App>> {

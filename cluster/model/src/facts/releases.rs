@@ -25,6 +25,19 @@ impl Facts {
         self.releases_of(app).next_back()
     }
 
+    /// The latest release of each app that has one.
+    pub fn latest_releases(&self) -> impl Iterator<Item = &Arc<Release>> {
+        let mut all = self.releases.values().peekable();
+        std::iter::from_fn(move || {
+            loop {
+                let release = all.next()?;
+                if all.peek().is_none_or(|next| next.app != release.app) {
+                    return Some(release);
+                }
+            }
+        })
+    }
+
     /// The release that the app should run: the last complete one.
     pub fn current_release(&self, app: AppId) -> Option<&Arc<Release>> {
         self.releases_of(app).rfind(|release| release.status == ReleaseStatus::Complete)

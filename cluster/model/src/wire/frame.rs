@@ -10,6 +10,8 @@ use crate::codec::CodecError;
 
 /// The ALPN protocol of node-to-node connections. The number is the version of the frame format.
 pub const ALPN: &[u8] = b"skein/1";
+/// As [`ALPN`], and both nodes keep to the [credits](Open::Credits) of streams.
+pub const CREDITS_ALPN: &[u8] = b"skein/1+credits";
 /// The maximum payload of a frame, in bytes. A longer frame ends the stream with an error.
 pub const MAX_FRAME: usize = 16 << 20;
 /// The maximum payload of a `Data` frame that this build sends, in bytes.

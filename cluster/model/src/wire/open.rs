@@ -35,6 +35,9 @@ pub enum Open {
     /// `Answer`. Then each datagram is one `Data`. Those for the Machine begin with two bytes: their sender's port, or 0
     /// for the port of the flow. A later `Refused` is an ICMP error, after which the flow goes on.
     Datagrams(Box<OutboundDatagrams>),
+    /// Ids of QUIC streams, each with the offset up to which the receiving node may write to it. Only on connections with
+    /// [`CREDITS_ALPN`](super::CREDITS_ALPN), and on a unidirectional stream.
+    Credits(Vec<(u64, u64)>),
 }
 
 /// A UDP flow from a Machine to another computer.

@@ -60,7 +60,11 @@ impl Peer {
         }
         let (peer, task_shared) = (Arc::clone(self), Arc::clone(shared));
         shared.spawn_on(&shared.cores.current_core(), async move {
-            let reason = serve::serve_connection(&task_shared, &peer, &conn).await;
+            let reason = tokio::select! {
+                biased;
+                reason = serve::serve_connection(&task_shared, &peer, &conn) => reason,
+                never = send_credits(&conn) => match never {},
+            };
             if serve::is_removal(&reason, task_shared.identity.number()) {
                 task_shared.record_removal_refusal();
             }
@@ -154,7 +158,7 @@ impl Peer {
         let name = certificate_name(self.number);
         let connecting = shared
             .endpoint
-            .connect_with(shared.client.clone(), address, &name)
+            .connect_with(shared.quic.load().client(address), address, &name)
             .map_err(|error| error.to_string())?;
         let connection = tokio::time::timeout(shared.config.dial_timeout, connecting)
             .await
@@ -168,7 +172,13 @@ impl Peer {
             serve::record_refusal(shared, address, "it answers with another key than the registry's");
             return Err("it answers with another key than the registry's".into());
         }
-        let conn = Conn::new(connection, peer_identity.key_hash, shared.identity.number(), &shared.config);
+        let conn = Conn::new(
+            connection,
+            peer_identity.key_hash,
+            shared.identity.number(),
+            &shared.config,
+            &shared.spare_window,
+        );
         self.add_connection(shared, Arc::new(conn));
         Ok(())
     }
@@ -283,6 +293,17 @@ fn fits(conn: &Conn, message: &Bytes) -> bool {
 /// Sends a message on a stream of its own. It is lost if the connection fails, as a datagram would be.
 async fn send_on_stream(conn: Arc<Conn>, message: Open, permit: OwnedSemaphorePermit) {
     let _permit = permit;
+    send_message(&conn, message).await;
+}
+
+async fn send_credits(conn: &Conn) -> Infallible {
+    let Some(credits) = &conn.streams.credits else { return std::future::pending().await };
+    loop {
+        send_message(conn, Open::Credits(credits.next_unsent().await)).await;
+    }
+}
+
+async fn send_message(conn: &Conn, message: Open) {
     if let Ok(mut stream) = conn.connection.open_uni().await {
         let _ = stream.set_priority(2);
         let mut bytes = Vec::new();

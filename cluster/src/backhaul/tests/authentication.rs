@@ -105,8 +105,11 @@ async fn nodes_can_connect_despite_many_silent_clients() {
     assert!(refused.to_string().contains("refused"), "{refused}");
 
     let b_shared = &b.backhaul.0;
-    let connection =
-        b_shared.endpoint.connect_with(b_shared.client.clone(), address, "n1.skein").unwrap().await;
+    let connection = b_shared
+        .endpoint
+        .connect_with(b_shared.quic.load_full().client(address), address, "n1.skein")
+        .unwrap()
+        .await;
     connection.expect("connections from a registered address are accepted");
 }
 

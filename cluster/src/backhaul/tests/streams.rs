@@ -276,3 +276,49 @@ async fn malformed_frames_reset_only_their_own_stream() {
     other_stream.send.send(Frame::Data("unharmed".into())).await.unwrap();
     assert_eq!(incoming.recv.next().await, Ok(Some(Frame::Data("unharmed".into()))));
 }
+
+#[tokio::test]
+async fn paused_stream_takes_one_window_and_its_writer_learns_of_its_end() {
+    let (_cluster, [a, mut b]) = Cluster::start_nodes();
+    let outgoing = a.backhaul.open(number(2), preamble()).await.unwrap();
+    let (_, _, incoming) = b.received.requests.recv().await.unwrap();
+    let (mut writer, piece, mut written) = (outgoing.send.into_raw(), vec![0; 4 << 10], 0);
+    while let Ok(length) = tokio::time::timeout(Duration::from_millis(500), writer.write(&piece)).await {
+        written += length.unwrap();
+    }
+    assert!((1_000 << 10..1 << 20).contains(&written), "{written}");
+    drop(incoming);
+    let refused = tokio::time::timeout(DEADLINE, writer.write(&piece)).await.unwrap();
+    assert_eq!(refused.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn window_grows_over_a_distance_with_losses_and_returns_its_memory() {
+    let (_cluster, [a, mut b]) = Cluster::start_nodes();
+    let lossy = skein_model::fault::LinkRule { delay_us: 300_000, loss: 0.1, ..Default::default() };
+    a.until_connected(2).await;
+    b.links.set_faults([(number(1), lossy)].into());
+    eventually(|| b.backhaul.0.peers.load()[&number(1)].status.detector.rtt(), |rtt| rtt.as_millis() > 200)
+        .await;
+    let spare = || b.backhaul.0.spare_window.available_permits();
+    let (before, outgoing) = (spare(), a.backhaul.open(number(2), preamble()).await.unwrap());
+    let (mut writer, mut reader) =
+        (outgoing.send.into_raw(), b.received.requests.recv().await.unwrap().2.recv.into_raw());
+    let piece = vec![0; 64 << 10];
+    let writing = async {
+        loop {
+            writer.write_all(&piece).await.unwrap();
+        }
+    };
+    let reading = async {
+        while spare() == before {
+            reader.read_exact(&mut piece.clone()).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = writing => {}
+        read = tokio::time::timeout(2 * DEADLINE, reading) => read.unwrap(),
+    }
+    drop(reader);
+    assert_eq!(spare(), before);
+}

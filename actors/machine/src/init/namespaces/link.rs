@@ -20,7 +20,7 @@ const LOOPBACK: u32 = 1;
 const QUEUE_LENGTH: u32 = 2_048;
 
 pub(super) fn make_interface(device: &OwnedFd) -> io::Result<()> {
-    skein_cluster::tun::make_interface(device, NAME)
+    skein_cluster::tun::make_interface(device, NAME, true)
 }
 
 /// Adds the addresses, brings the interface up, and adds default routes: the node routes all packets.

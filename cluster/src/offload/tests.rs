@@ -1,0 +1,102 @@
+//! smoltcp writes the packets that are expected.
+
+use std::net::IpAddr;
+
+use proptest::prelude::*;
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{IpProtocol, IpRepr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber};
+
+use super::*;
+
+fn packet(is_ipv4: bool, port: u16, sequence: i32, control: TcpControl, payload: &[u8]) -> Vec<u8> {
+    let addresses = if is_ipv4 { ["192.0.2.1", "192.0.2.2"] } else { ["fdaa::1", "fdaa::2"] };
+    let [from, to] = addresses.map(|address| address.parse::<IpAddr>().unwrap().into());
+    let tcp = TcpRepr {
+        src_port: port,
+        dst_port: 80,
+        control,
+        seq_number: TcpSeqNumber(sequence),
+        ack_number: Some(TcpSeqNumber(7)),
+        window_len: 1_000,
+        window_scale: None,
+        max_seg_size: None,
+        sack_permitted: false,
+        sack_ranges: [None; 3],
+        timestamp: None,
+        payload,
+    };
+    let (ip, checks) =
+        (IpRepr::new(from, to, IpProtocol::Tcp, tcp.buffer_len(), 64), ChecksumCapabilities::default());
+    let mut bytes = vec![0; ip.buffer_len()];
+    ip.emit(&mut bytes[..], &checks);
+    tcp.emit(&mut TcpPacket::new_unchecked(&mut bytes[ip.header_len()..]), &from, &to, &checks);
+    bytes
+}
+
+fn split_all(mut frame: Vec<u8>) -> Vec<Vec<u8>> {
+    let mut packets = Vec::new();
+    let result = split(&mut frame, &mut |packet| packets.push(packet.to_vec()));
+    assert_eq!(result.is_none(), packets.is_empty());
+    packets
+}
+
+proptest! {
+    #[test]
+    fn joined_segments_split_into_the_same_ones(is_ipv4: bool, first: i32, size in 1..1_400usize, data in prop::collection::vec(any::<u8>(), 1..4_000)) {
+        let data = &data[..data.len().min(20 * size)];
+        let segments: Vec<_> = data.chunks(size).enumerate().map(|(index, chunk)| {
+            let control = if (index + 1) * size >= data.len() { TcpControl::Psh } else { TcpControl::None };
+            packet(is_ipv4, 1, first.wrapping_add((index * size) as i32), control, chunk)
+        }).collect();
+        let (mut joined, mut frame) = (Joined::default(), Vec::new());
+        prop_assert!(segments.iter().all(|segment| joined.add(segment)));
+        joined.finish(|bytes| frame = bytes.to_vec());
+        let packets = split_all(frame);
+        prop_assert_eq!(packets.len(), segments.len());
+        // The ids of IPv4 count up, which changes the checksum of its header.
+        let from = if is_ipv4 { 12 } else { 0 };
+        for (packet, segment) in packets.iter().zip(&segments) {
+            prop_assert_eq!((&packet[..4], &packet[from..]), (&segment[..4], &segment[from..]));
+            prop_assert!(!is_ipv4 || smoltcp::wire::Ipv4Packet::new_unchecked(packet).verify_checksum());
+        }
+    }
+
+    #[test]
+    fn any_header_is_split_or_refused(kind in 0..6u8, numbers: [u8; 3], rest in prop::collection::vec(any::<u8>(), 0..200)) {
+        let header = [1, kind, 0, 0, numbers[0], 0, numbers[1], 0, numbers[2], 0];
+        prop_assert!(split_all([&header, &rest[..]].concat()).iter().all(|packet| packet.len() <= rest.len()));
+    }
+}
+
+#[test]
+fn only_the_next_intact_segment_of_the_same_connection_is_joined() {
+    let data = |port, sequence, control, length| packet(false, port, sequence, control, &vec![1; length]);
+    let mut joined = Joined::default();
+    assert!(joined.add(&data(1, 0, TcpControl::None, 100)));
+    let mut damaged = data(1, 100, TcpControl::None, 100);
+    damaged[90] ^= 1;
+    let others = [
+        damaged,
+        data(2, 100, TcpControl::None, 100),
+        data(1, 200, TcpControl::None, 100),
+        data(1, 100, TcpControl::None, 101),
+        data(1, 100, TcpControl::None, 0),
+        data(1, 100, TcpControl::Fin, 100),
+        packet(true, 1, 100, TcpControl::None, &[1; 100]),
+    ];
+    for (index, other) in others.iter().enumerate() {
+        assert!(!joined.add(other), "{index}");
+    }
+    assert!(joined.add(&data(1, 100, TcpControl::None, 99)));
+    assert!(!joined.add(&data(1, 199, TcpControl::None, 1)), "only the last one may be short");
+}
+
+#[test]
+fn checksum_of_a_single_packet_is_completed() {
+    let whole = packet(false, 1, 0, TcpControl::Psh, b"odd");
+    let mut begun = whole.clone();
+    Layout::of(&whole, IPV6_HEADER).unwrap().seal(&mut begun);
+    assert_ne!(begun, whole);
+    let numbers = [0, 0, IPV6_HEADER as u16, CHECKSUM as u16].map(u16::to_ne_bytes);
+    assert_eq!(split_all([&[NEEDS_CHECKSUM, NO_SEGMENTS], numbers.as_flattened(), &begun].concat()), [whole]);
+}
