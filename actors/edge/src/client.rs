@@ -3,11 +3,13 @@
 pub(crate) mod accept;
 pub(crate) mod body;
 pub(crate) mod challenge;
+mod closing;
 pub(crate) mod config_wait;
 pub(crate) mod connection;
 pub(crate) mod context;
 mod half_close;
 pub(crate) mod http;
+mod http1;
 pub(crate) mod metered_stream;
 pub(crate) mod postgres;
 pub(crate) mod proxy_header;

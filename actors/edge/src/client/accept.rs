@@ -7,7 +7,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_cluster::BoxFuture;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_model::AppId;
 use skein_model::service::HandlerChain;
 use skein_model::snapshot::Snapshot;
 use skein_splice::Stream;
@@ -50,101 +52,115 @@ fn serve_later(state: Arc<ProxyState>, connections: Arc<Connections>, accepted: 
 
 /// Serves a connection in a new task.
 fn serve(state: Arc<ProxyState>, connections: &Arc<Connections>, accepted: Accepted, handlers: PortHandlers) {
-    let Accepted { mut addresses, mut stream, has_proxy_header, permit } = accepted;
-    let (mut chain, detects_tls) = match handlers {
-        PortHandlers::Dedicated(chain) => (chain, chain == HandlerChain::TlsHttp),
-        PortHandlers::Shared { http: true, tls } => (HandlerChain::Http, tls),
-        PortHandlers::Shared { http: false, .. } => (HandlerChain::TlsHttp, true),
-    };
-    let (tasks, connections) = (&connections.tasks, Arc::clone(connections));
-    tasks.spawn(async move {
-        let (_permit, force_close) = (permit, &connections.force_close);
-        if has_proxy_header
-            || proxy_header::is_balancer(&state.config.proxy_protocol_from, addresses.client.ip())
-        {
-            // Boxed: this future is large, and most connections do not need it.
-            let resolving = Box::pin(proxy_header::read_client_address(&state, addresses, &mut stream));
-            let resolved = tokio::select! {
-                biased;
-                () = force_close.cancelled() => None,
-                resolved = resolving => resolved,
-            };
-            let Some(resolved) = resolved else { return };
-            addresses = resolved;
-        }
-        if detects_tls {
-            let expects_tls = chain == HandlerChain::TlsHttp;
-            let timeout =
-                if expects_tls { state.config.tls_handshake_timeout } else { state.config.head_timeout };
-            let first_byte = tokio::select! {
-                biased;
-                () = force_close.cancelled() => return,
-                first_byte = tokio::time::timeout(timeout, peek_first_byte(&stream)) => first_byte,
-            };
-            match first_byte {
-                Ok(Some(tls::HANDSHAKE)) => chain = HandlerChain::TlsHttp,
-                // Answer a plain HTTP request on a TLS port over HTTP: the client could not read a TLS
-                // alert.
-                Ok(Some(b'A'..=b'Z')) => chain = HandlerChain::Http,
-                Ok(Some(_)) => {}
-                // The client disconnected. The TLS handshake reports the error.
-                Ok(None) if expects_tls => {}
-                Err(_) if expects_tls => return tls::report_late_client(&state, addresses),
-                // The client sent nothing.
-                Ok(None) | Err(_) => return,
-            }
-        }
-        match chain {
-            HandlerChain::Http => {
-                // If this fails, small writes are only delayed.
-                let _ignored = stream.set_nodelay(true);
-                http::serve(state, addresses, BatchedWriter::new(stream), None, &connections).await;
-            }
-            HandlerChain::Raw | HandlerChain::ProxyProto => {
-                let app = state.reader.load().registry.app_of_address(addresses.public.ip());
-                let Some(app) = app else { return };
-                let guard = connections.drain.enter();
-                tokio::select! {
-                    biased;
-                    () = force_close.cancelled() => {}
-                    () = tcp::connection::serve(&state, addresses, app, stream, &guard) => {}
-                }
-            }
-            HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
-                // If this fails, small writes are only delayed.
-                let _ignored = stream.set_nodelay(true);
-                // Boxed: this future is large, and connections without TLS do not need it.
-                Box::pin(serve_tls(state, addresses, BatchedWriter::new(stream), &connections)).await;
-            }
-            // Boxed: this future is large, and connections without TLS do not need it.
-            HandlerChain::PgTls => Box::pin(postgres::serve(state, addresses, stream, &connections)).await,
+    let Accepted { addresses, stream, has_proxy_header, permit } = accepted;
+    // Both steps are boxed, so that an idle connection holds only the memory of the second.
+    let opening =
+        Box::pin(open(state, Arc::clone(connections), (addresses, has_proxy_header), stream, handlers));
+    connections.tasks.spawn(async move {
+        let _permit = permit;
+        if let Some(serving) = opening.await {
+            serving.await;
         }
     });
 }
 
-/// Serves HTTP or raw bytes inside TLS, until the client disconnects or fails the handshake, or `connections` are
-/// closed.
-async fn serve_tls<S>(
+/// Reads what precedes the protocol of the app, and returns the future that serves this protocol; `None` if the
+/// connection has ended.
+async fn open(
+    state: Arc<ProxyState>,
+    connections: Arc<Connections>,
+    (mut addresses, has_proxy_header): (ClientAddresses, bool),
+    mut stream: TcpStream,
+    handlers: PortHandlers,
+) -> Option<BoxFuture<'static, ()>> {
+    let force_close = &connections.force_close;
+    if has_proxy_header || proxy_header::is_balancer(&state.config.proxy_protocol_from, addresses.client.ip())
+    {
+        // Boxed: this future is large, and most connections do not need it.
+        let resolving = Box::pin(proxy_header::read_client_address(&state, addresses, &mut stream));
+        addresses = force_close.run_until_cancelled(resolving).await??;
+    }
+    let chain = force_close.run_until_cancelled(choose_chain(&state, addresses, &stream, handlers)).await??;
+    if !matches!(chain, HandlerChain::Raw | HandlerChain::ProxyProto | HandlerChain::PgTls) {
+        // If this fails, small writes are only delayed.
+        let _ignored = stream.set_nodelay(true);
+    }
+    match chain {
+        HandlerChain::Http => {
+            http::begin(state, addresses, BatchedWriter::new(stream), None, connections).await
+        }
+        HandlerChain::Raw | HandlerChain::ProxyProto => {
+            let app = state.reader.load().registry.app_of_address(addresses.public.ip())?;
+            Some(Box::pin(serve_raw(state, addresses, app, stream, connections)))
+        }
+        HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
+            // Boxed: this future is large, and connections without TLS do not need it.
+            Box::pin(open_tls(state, addresses, BatchedWriter::new(stream), connections)).await
+        }
+        HandlerChain::PgTls => {
+            Some(Box::pin(async move { postgres::serve(state, addresses, stream, &connections).await }))
+        }
+    }
+}
+
+/// Chooses the handlers of a connection, by its first byte where the port may get TLS. `None` if the client sends nothing.
+async fn choose_chain(
+    state: &ProxyState,
+    addresses: ClientAddresses,
+    stream: &TcpStream,
+    handlers: PortHandlers,
+) -> Option<HandlerChain> {
+    let chain = match handlers {
+        PortHandlers::Dedicated(chain) if chain != HandlerChain::TlsHttp => return Some(chain),
+        PortHandlers::Shared { http: true, tls: false } => return Some(HandlerChain::Http),
+        PortHandlers::Shared { http: true, tls: true } => HandlerChain::Http,
+        PortHandlers::Dedicated(_) | PortHandlers::Shared { http: false, .. } => HandlerChain::TlsHttp,
+    };
+    let expects_tls = chain == HandlerChain::TlsHttp;
+    let timeout = if expects_tls { state.config.tls_handshake_timeout } else { state.config.head_timeout };
+    match tokio::time::timeout(timeout, peek_first_byte(stream)).await {
+        Ok(Some(tls::HANDSHAKE)) => Some(HandlerChain::TlsHttp),
+        // Answer a plain HTTP request on a TLS port over HTTP: the client could not read a TLS alert.
+        Ok(Some(b'A'..=b'Z')) => Some(HandlerChain::Http),
+        Ok(Some(_)) => Some(chain),
+        // The client disconnected. The TLS handshake reports the error.
+        Ok(None) if expects_tls => Some(chain),
+        Err(_) if expects_tls => {
+            tls::report_late_client(state, addresses);
+            None
+        }
+        Ok(None) | Err(_) => None,
+    }
+}
+
+/// As [`open`], for HTTP or raw bytes inside TLS.
+async fn open_tls(
     state: Arc<ProxyState>,
     addresses: ClientAddresses,
-    stream: S,
-    connections: &Connections,
-) where
-    S: Stream + 'static,
-{
-    let stopped = &connections.force_close;
+    stream: BatchedWriter,
+    connections: Arc<Connections>,
+) -> Option<BoxFuture<'static, ()>> {
     let chains = [HandlerChain::TlsHttp, HandlerChain::Tls, HandlerChain::TlsProxyProto];
-    let Some((stream, session)) = tls::accept(&state, addresses, stream, &chains, stopped).await else {
-        return;
-    };
+    let (stream, session) = tls::accept(&state, addresses, stream, &chains, &connections.force_close).await?;
     if session.chain == HandlerChain::TlsHttp {
-        return http::serve(state, addresses, stream, Some(session), connections).await;
+        return http::begin(state, addresses, stream, Some(session), connections).await;
     }
+    Some(Box::pin(serve_raw(state, addresses, session.app, stream, connections)))
+}
+
+/// Relays bytes until the connection ends, or `connections` are closed.
+async fn serve_raw(
+    state: Arc<ProxyState>,
+    addresses: ClientAddresses,
+    app: AppId,
+    stream: impl Stream,
+    connections: Arc<Connections>,
+) {
     let guard = connections.drain.enter();
     tokio::select! {
         biased;
-        () = stopped.cancelled() => {}
-        () = tcp::connection::serve(&state, addresses, session.app, stream, &guard) => {}
+        () = connections.force_close.cancelled() => {}
+        () = tcp::connection::serve(&state, addresses, app, stream, &guard) => {}
     }
 }
 

@@ -30,10 +30,9 @@ pub(crate) struct Connection {
     pub(crate) flush_signal: FlushSignal,
     pub(crate) interim: Arc<InterimResponses>,
     upgraded: AtomicBool,
+    is_idle: AtomicBool,
     /// Whether a head repeated `Content-Length`.
     repeats_length: AtomicBool,
-    /// Created for the first request. Boxed: many connections are idle and never send one.
-    shared_headers: OnceLock<Box<SharedHeaders>>,
     /// The app of the TLS handshake, or without TLS that of the first request. Its counters include the
     /// connection's bytes.
     app: OnceLock<ClientConnection>,
@@ -60,19 +59,17 @@ impl Connection {
             flush_signal: FlushSignal::default(),
             interim: Arc::default(),
             upgraded: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
             repeats_length: AtomicBool::new(false),
-            shared_headers: OnceLock::new(),
             app: app.map_or_else(OnceLock::new, OnceLock::from),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
         })
     }
 
-    /// The properties of the connection that are added to the headers of its requests.
-    pub(crate) fn shared_headers(&self) -> &SharedHeaders {
-        let ClientAddresses { client, public, .. } = self.addresses;
-        self.shared_headers
-            .get_or_init(|| Box::new(SharedHeaders::new(client, public, self.state.config.region)))
+    /// The properties of the connection that are added to the headers of its requests. An idle connection does not keep them.
+    pub(crate) fn shared_headers(&self) -> SharedHeaders {
+        SharedHeaders::new(self.addresses.client, self.addresses.public, self.state.config.region)
     }
 
     /// Applies the app's timeouts before the first request, if the public address belongs to one app.
@@ -85,11 +82,11 @@ impl Connection {
         }
     }
 
-    pub(crate) fn limits(&self) -> Limits {
+    pub(crate) fn limits(&self, limits_heads: bool) -> Limits {
         let config = &self.state.config;
         Limits {
             idle: config.keep_alive,
-            head: Some(config.head_timeout),
+            head: limits_heads.then_some(config.head_timeout),
             body: config.body_timeout,
             write: config.write_timeout,
         }
@@ -128,6 +125,15 @@ impl Connection {
     /// Whether the connection was upgraded, so that the client's next bytes are not HTTP.
     pub(crate) fn is_upgraded(&self) -> bool {
         self.upgraded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_idle(&self, is_idle: bool) {
+        self.is_idle.store(is_idle, Ordering::Relaxed);
+    }
+
+    /// Whether hyper holds nothing of an HTTP/1 connection that a new instance would lack.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle.load(Ordering::Relaxed)
     }
 
     /// Records a head that repeated `Content-Length`.

@@ -6,9 +6,11 @@
 //! - adds an error code and a line of help to the responses with which hyper refuses heads,
 //! - ends each line of trailers with CR LF, since hyper treats a single LF as part of the line,
 //! - writes [interim responses](crate::shared::interim),
+//! - tells when the connection is idle,
 //! - hides the end of the stream while a client that has [closed its direction](super::half_close) waits.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -45,11 +47,15 @@ pub(crate) struct MeteredStream<S> {
     /// Whether the first byte of the next response was sent as the [`PROBE`].
     has_probed: bool,
     half_closed: Option<Box<HalfClosed>>,
+    /// Whether hyper waits for bytes, which it does only when it has used the earlier ones.
+    is_reading: bool,
 }
 
 /// A byte that is not allowed in a field name. hyper responds to such a head with status 400 and closes the
 /// connection.
 const INVALID_BYTE: u8 = 0;
+/// The size of the read that ends an idle time. Most heads are shorter.
+const FIRST_READ: usize = 4 << 10;
 
 impl<S> MeteredStream<S> {
     pub(crate) fn new(stream: S, connection: Arc<Connection>) -> Self {
@@ -65,6 +71,7 @@ impl<S> MeteredStream<S> {
             ahead: Bytes::new(),
             has_probed: false,
             half_closed: None,
+            is_reading: false,
         }
     }
 
@@ -123,6 +130,14 @@ impl<S> MeteredStream<S> {
             && !self.connection.is_upgraded()
     }
 
+    /// Tells the connection whether all requests are read and answered completely.
+    fn update_idle(&self) {
+        let is_answered =
+            |heads: &HeadScanner| heads.is_between_messages() && heads.complete_heads() == self.answered;
+        self.connection
+            .set_idle(self.is_reading && self.is_flushed && self.heads.as_ref().is_some_and(is_answered));
+    }
+
     /// Whether the next byte on the connection begins a response to the request with this number.
     fn is_before_response(&self, request: u32) -> bool {
         self.is_flushed && !self.has_responded && self.answered.wrapping_add(1) == request
@@ -131,6 +146,7 @@ impl<S> MeteredStream<S> {
     /// Records that hyper writes bytes that begin with `first`.
     fn begin_write(&mut self, first: &[u8]) {
         self.is_flushed = false;
+        self.connection.set_idle(false);
         self.has_responded = self.has_responded || !first.starts_with(b"HTTP/1.1 100 ");
     }
 
@@ -193,6 +209,24 @@ impl<S: AsyncWrite + Unpin> MeteredStream<S> {
 }
 
 impl<S: Stream> MeteredStream<S> {
+    /// Waits, without a buffer, until the next read returns bytes or the end of the stream.
+    pub(crate) fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.buffered.is_empty() {
+            // An empty slice would keep its whole buffer allocated.
+            self.buffered = Bytes::new();
+            // The last response may have found the socket full.
+            ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+            let mut room = [MaybeUninit::uninit(); FIRST_READ];
+            let mut first = ReadBuf::uninit(&mut room);
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut first))?;
+            self.connection.record_read(first.filled().len());
+            self.buffered = Bytes::copy_from_slice(first.filled());
+        }
+        self.is_reading = false;
+        self.update_idle();
+        Poll::Ready(Ok(()))
+    }
+
     /// Handles the end of the client's bytes. Completes when hyper may see it.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.awaits_response() {
@@ -219,6 +253,8 @@ impl<S: Stream> AsyncRead for MeteredStream<S> {
             if self.buffered.is_empty() {
                 let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
                 self.connection.record_read(buf.filled().len() - before);
+                self.is_reading = polled.is_pending();
+                self.update_idle();
                 ready!(polled)?;
             } else {
                 let length = self.buffered.len().min(buf.remaining());
@@ -288,10 +324,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
             cx.waker().wake_by_ref();
         }
         self.connection.flush_signal.record_flush();
+        self.update_idle();
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.connection.set_idle(false);
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

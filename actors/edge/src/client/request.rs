@@ -18,7 +18,7 @@ use skein_model::service::HandlerChain;
 use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{Random, RequestId, attr};
 use skein_routing::headers;
-use skein_routing::headers::{Forward, TRACESTATE};
+use skein_routing::headers::{Forward, SharedHeaders, TRACESTATE};
 use skein_routing::replay::cache::cache_fields::CacheKey;
 use skein_routing::replay::client_selection::read_selection;
 use skein_routing::routing::{ReplayCacheState, Routing};
@@ -48,6 +48,7 @@ const MAX_ADDED_HEADERS: usize = 14;
 /// response.
 pub(crate) async fn handle(
     connection: &Arc<Connection>,
+    shared: &SharedHeaders,
     request: Request<Incoming>,
 ) -> (Response<ResponseBody>, Option<Box<Tunnel>>) {
     let state = &connection.state;
@@ -90,7 +91,7 @@ pub(crate) async fn handle(
         match destination {
             Ok(destination) => {
                 let body = body.map(|body| (body, expects_continue));
-                prepare(connection, &snapshot, destination, parts, body, start_us, &mut context)
+                prepare((connection, shared), &snapshot, destination, parts, body, start_us, &mut context)
             }
             Err(reply) => Err((reply, parts.headers)),
         }
@@ -306,7 +307,7 @@ fn resolve<'s>(
 /// Builds the request for the app's Machine.
 #[expect(clippy::result_large_err, reason = "the error response needs the client's headers")]
 fn prepare<'c>(
-    connection: &'c Connection,
+    (connection, shared): (&Connection, &'c SharedHeaders),
     snapshot: &Snapshot,
     destination: Destination<'_>,
     parts: request::Parts,
@@ -331,7 +332,7 @@ fn prepare<'c>(
     let (upgrade, protocol) =
         upgrade.and_then(|upgrade| Some((upgrade, headers::allowed_upgrade(&headers)?))).unzip();
     let forward = Forward {
-        shared: connection.shared_headers(),
+        shared,
         request_id: context.id.into(),
         tls: connection.session.is_some(),
         version,
@@ -507,13 +508,15 @@ fn proxy_response(
 mod tests {
     use super::*;
 
-    fn size<F>(_: impl FnOnce(&'static Arc<Connection>, Request<Incoming>) -> F) -> usize {
+    fn size<F>(
+        _: impl FnOnce(&'static Arc<Connection>, &'static SharedHeaders, Request<Incoming>) -> F,
+    ) -> usize {
         size_of::<F>()
     }
 
     #[test]
     fn request_future_is_small() {
-        // The future is moved when it starts, and every connection reserves memory for it, even while idle.
+        // The future is moved when it starts, and every connection that is not idle reserves memory for it.
         let size = size(handle);
         assert!(size <= 4_352, "{size} bytes");
     }

@@ -37,10 +37,14 @@ impl Tunnel {
         mut head: response::Parts,
         protocol: Option<HeaderValue>,
         options: Option<&HttpOptions>,
-        context: Box<RequestContext>,
+        mut context: Box<RequestContext>,
         guards: AttemptGuards,
     ) -> (Box<Self>, Response<ResponseBody>) {
         head.version = Version::HTTP_11;
+        // The original is a part of hyper's read buffer, and would keep all of it for as long as the tunnel lasts.
+        if let Ok(copy) = context.uri.path().parse() {
+            context.uri = copy;
+        }
         if let Some(protocol) = protocol {
             headers::set_upgrade(&mut head.headers, protocol);
         }

@@ -6,14 +6,11 @@ use skein_cluster::backhaul::{FrameStream, raw_stream};
 use skein_model::NodeNumber;
 use skein_model::suspicion::Proximity;
 use skein_model::wire::{Frame, Preamble, RefuseReason, Refused};
-use skein_splice::splice_with;
+use skein_splice::splice;
 
 use crate::proxy::state::ProxyState;
 use crate::shared::drain::DrainGuard;
 use crate::shared::trace::Trace;
-
-/// The buffer size of each direction, in addition to the buffers of QUIC.
-const BUFFER: usize = 64 << 10;
 
 /// Relays `stream` to the node `to`, until both directions are complete or one fails.
 pub(crate) async fn relay_stream(
@@ -64,7 +61,7 @@ pub(crate) async fn relay_stream(
     };
     let (upstream_sender, upstream_receiver) = upstream.split();
     let (edge, worker) = (raw_stream(sender, receiver), raw_stream(upstream_sender, upstream_receiver));
-    let relaying = splice_with(edge, worker, BUFFER, |_, _| {});
+    let relaying = splice(edge, worker);
     if let Some(Err(error)) = guard.epoch().close_all.run_until_cancelled(relaying).await {
         tracing::debug!(%to, %error, "a relayed stream failed");
     }

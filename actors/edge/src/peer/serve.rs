@@ -95,9 +95,9 @@ async fn http(
     };
     let machine = admitted.machine();
     let mut admitted_frame = Some(Frame::Admitted(Admitted { machine, load: admitted.load() }));
-    let head = match receiver.next().await.map_err(SendBodyError::Stream)? {
-        Some(Frame::RequestHead(head)) => head,
-        _ => return reset(sender, ErrorCode::PU02, false).await.map(|()| None),
+    let first = receiver.next().await.map_err(SendBodyError::Stream)?;
+    let Some(Frame::RequestHead(head)) = first else {
+        return reset(sender, ErrorCode::PU02, false).await.map(|()| None);
     };
     let span = trace.as_ref().map(|trace| machine_span(trace, head.method.as_str(), &admitted));
     // An edge forwards an upgrade only if the request has no body.

@@ -77,6 +77,7 @@ pub(crate) struct AttemptGuards {
 
 /// The Machine's side of an upgraded connection.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the value is always boxed")]
 pub(crate) enum UpgradedMachine {
     /// A Machine of this node.
     Local { machine: MachineId, body: Box<MachineBody>, upgrade: OnUpgrade },

@@ -23,10 +23,11 @@ use tokio::net::TcpStream;
 /// The maximum number of bytes that a connection buffers. They are copied into one buffer, since a vectored
 /// write costs the kernel more.
 const MAX_BUFFERED: usize = 2048;
-/// The number of connections of a thread with buffered bytes at which all are sent.
-const MAX_CONNECTIONS: usize = 16;
+/// The number of connections of a thread with buffered bytes at which all are sent. A saturated thread is 5 %
+/// slower with a quarter of this.
+const MAX_CONNECTIONS: usize = 64;
 /// The number of other reads and writes of a thread after which all buffered bytes are sent.
-const MAX_IO: usize = 32;
+const MAX_IO: usize = 128;
 
 /// A TCP stream whose small writes are sent together with those of other streams.
 #[derive(Debug)]

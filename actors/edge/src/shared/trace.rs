@@ -17,10 +17,14 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 #[derive(Debug)]
 pub(crate) struct Sampler {
     sampling: Sampling,
-    /// The current second (upper 32 bits), and the number of requests that were sampled in it (lower 32
-    /// bits).
+    /// The current second (upper 31 bits), [`SPREADS`], and the number of requests that were sampled in that second
+    /// (lower 32 bits).
     window: AtomicU64,
 }
+
+/// Set if the second before has used up its traces. They are then spread over the second: all at its beginning, they
+/// would keep the thread from other requests for milliseconds.
+const SPREADS: u64 = 1 << 32;
 
 impl Sampler {
     pub(crate) fn new(sampling: Sampling) -> Self {
@@ -36,10 +40,15 @@ impl Sampler {
     }
 
     fn sample(&self, now_ms: u64, rng: &mut impl Random) -> bool {
-        let second = (now_ms / 1000) & 0xffff_ffff;
+        let (second, limit) = ((now_ms / 1000) & 0x7fff_ffff, u64::from(self.sampling.per_second));
         let rate_slot = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |window| {
-            let taken = if window >> 32 == second { window & 0xffff_ffff } else { 0 };
-            (taken < u64::from(self.sampling.per_second)).then_some((second << 32) | (taken + 1))
+            let (taken, spreads) = match (second.wrapping_sub(window >> 33), window & 0xffff_ffff) {
+                (0, taken) => (taken, window & SPREADS),
+                (1, taken) if taken == limit => (0, SPREADS),
+                _ => (0, 0),
+            };
+            let allowed = if spreads == 0 { limit } else { (limit * (now_ms % 1000 + 1)).div_ceil(1000) };
+            (taken < allowed).then_some((second << 33) | spreads | (taken + 1))
         });
         rate_slot.is_ok() || (self.sampling.ratio > 0.0 && rng.fraction() < self.sampling.ratio)
     }
@@ -346,5 +355,16 @@ mod tests {
         let new = Trace::begin(&headers, "GET", &sampler, 0, &mut rng).header().unwrap();
         let new = parse(&new).unwrap().trace_id().to_string();
         assert!(!given.contains(&new), "{new}");
+    }
+
+    #[test]
+    fn traces_of_a_busy_edge_are_spread_over_the_second() {
+        let sampler = Sampler::new(Sampling { per_second: 4, ..ONLY_SAMPLED_BY_CLIENT });
+        let traced: Vec<_> =
+            (5_000..7_000).chain(8_000..9_000).filter(|ms| sampler.sample(*ms, &mut Seed::new(1))).collect();
+        assert_eq!(
+            traced,
+            [5_000, 5_001, 5_002, 5_003, 6_000, 6_250, 6_500, 6_750, 8_000, 8_001, 8_002, 8_003]
+        );
     }
 }

@@ -12,14 +12,12 @@ use http::header::UPGRADE;
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::Random as _;
-use skein_splice::{Progress, Side, Stream, splice_with};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use skein_splice::{Progress, ReadBuffer, Side, Stream, splice_with};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
 use crate::protocol::websocket::{FrameTracker, GOING_AWAY, SERVICE_RESTART, close_frame};
 
-/// The size of the read buffer of each direction.
-const CHUNK: usize = 8 << 10;
 /// How long a connection may be idle after the Machine has closed its side, until it no longer counts towards
 /// `hard_limit`. Connections that a server has ended stay in a client's pool until the client uses them again.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -165,7 +163,7 @@ impl RelayState {
         };
         let end = tokio::select! {
             biased;
-            result = splice_with(&mut client, &mut machine, CHUNK, report) => end_of(result),
+            result = splice_with(&mut client, &mut machine, report) => end_of(result),
             () = self.wait_until_idle(idle) => RelayEnd::Idle,
             () = unused => RelayEnd::Done,
         };
@@ -247,7 +245,7 @@ impl RelayState {
         count: &AtomicU64,
         mask: Option<[u8; 4]>,
     ) -> io::Result<()> {
-        let (mut buffer, mut frames) = (vec![0; CHUNK], FrameTracker::default());
+        let (mut buffer, mut frames) = (ReadBuffer::default(), FrameTracker::default());
         // Whether a close frame was sent in this direction, after which no more bytes are relayed.
         let mut close_sent = false;
         loop {
@@ -311,9 +309,12 @@ impl RelayState {
 }
 
 /// Reads some bytes; `None` at the end of the stream.
-async fn read<'b>(from: &mut (impl AsyncRead + Unpin), buffer: &'b mut [u8]) -> io::Result<Option<&'b [u8]>> {
-    let length = from.read(buffer).await?;
-    Ok((length > 0).then(|| &buffer[..length]))
+async fn read<'b>(
+    from: &mut (impl AsyncRead + Unpin),
+    buffer: &'b mut ReadBuffer,
+) -> io::Result<Option<&'b [u8]>> {
+    std::future::poll_fn(|cx| buffer.poll_read(cx, from)).await?;
+    Ok(Some(buffer.bytes()).filter(|bytes| !bytes.is_empty()))
 }
 
 /// Reads the clock that the timers of a relay use.

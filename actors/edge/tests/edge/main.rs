@@ -24,6 +24,7 @@ mod head_scan;
 mod headers;
 mod http2;
 mod http2_frames;
+mod idle_connections;
 mod idle_timeout;
 mod interim;
 mod pg_tls;

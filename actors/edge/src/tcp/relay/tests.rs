@@ -1,6 +1,8 @@
 use tokio::io::duplex;
 use tokio_util::sync::CancellationToken;
 
+use tokio::io::AsyncReadExt as _;
+
 use super::*;
 
 const WEBSOCKET: RelayOptions = RelayOptions { websocket: true, idle: None };
