@@ -24,7 +24,7 @@ use crate::message::{self, InvalidQuery, Reply};
 use crate::steering::{Origin, Steering};
 use crate::upstream::Forwarder;
 use crate::waiting::{WaitingQueries, WaitingQuery};
-use crate::{Upstream, answer as dns};
+use crate::{Upstream, address_response, answer as dns};
 
 /// The configuration of the DNS server.
 #[derive(Debug, Clone)]
@@ -187,6 +187,12 @@ impl Dns {
                 (self.decide(query.name(), kind, rotation, client), None)
             }
         };
+        if subnet.is_none()
+            && let Some(response) = address_response::write(&request, &answer, self.is_recursive(client))
+        {
+            self.0.counters.add(Outcome::Answered);
+            return QueryStep::Done(Some(response));
+        }
         match Reply::decided(query.original().name(), answer) {
             Ok(Some(reply)) => done(&Reply { subnet, ..reply }, Outcome::Answered),
             Ok(None) => self.forward(request, client, transport),
@@ -254,11 +260,15 @@ impl Dns {
         if found || (local && !apex) { answer } else { Answer::NotInZone }
     }
 
+    fn is_recursive(&self, client: DnsClient) -> bool {
+        client.network().is_some() && self.0.config.upstream.is_some()
+    }
+
     fn forward(&self, request: Request, client: DnsClient, transport: Transport) -> QueryStep {
         let refuse = |code, outcome| {
             QueryStep::Done(self.finish(&request, &Reply::code(code), transport, client, outcome))
         };
-        if client.network().is_none() || self.0.config.upstream.is_none() {
+        if !self.is_recursive(client) {
             return refuse(ResponseCode::Refused, Outcome::Refused);
         }
         let Some(forwarder) = self.0.forwarder.load().upgrade() else {
@@ -286,8 +296,7 @@ impl Dns {
         outcome: Outcome,
     ) -> Option<Vec<u8>> {
         self.0.counters.add(outcome);
-        let recursive = client.network().is_some() && self.0.config.upstream.is_some();
-        message::write(request, reply, transport, recursive)
+        message::write(request, reply, transport, self.is_recursive(client))
             .inspect_err(|error| tracing::warn!(%error, "a DNS answer can't be written"))
             .ok()
     }

@@ -9,7 +9,9 @@
 pub mod answer;
 
 mod actor;
+mod address_response;
 mod ask;
+mod batch;
 mod client;
 mod counters;
 mod dns;

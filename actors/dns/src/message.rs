@@ -18,7 +18,7 @@ use crate::{Transport, answer as dns};
 
 /// The maximum length of a response over UDP, in bytes. It avoids fragmentation on IPv6 links (DNS Flag Day
 /// 2020).
-const MAX_UDP: u16 = 1_232;
+pub(crate) const MAX_UDP: u16 = 1_232;
 /// The length of a message header (RFC 1035, section 4.1.1).
 const HEADER: usize = 12;
 /// Bits of the header's third byte.

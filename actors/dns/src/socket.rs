@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skein_supervise::boxed;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::batch::{self, Queries};
 use crate::dns::QueryStep;
 use crate::rate_limit::{RateLimit, Verdict, network_of};
 use crate::{Dns, DnsClient, Transport};
 
-/// The maximum length of a query over UDP, in bytes. Queries rarely exceed 300 bytes.
-const MAX_QUERY: usize = 4_096;
 /// The timeout for idle connections and for writing a response (RFC 7766, section 6.2.3).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of open connections. Further connections are closed at once.
@@ -45,6 +45,7 @@ impl Sockets {
         let bind_both = || -> io::Result<Self> {
             let tcp = std::net::TcpListener::bind(address)?;
             let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
+            batch::report_destinations(&udp)?;
             tcp.set_nonblocking(true)?;
             udp.set_nonblocking(true)?;
             Ok(Self { udp, tcp })
@@ -82,48 +83,39 @@ pub(crate) async fn serve(dns: &Dns, sockets: &Sockets, client: DnsClient) -> io
 }
 
 async fn serve_udp(dns: &Dns, socket: Arc<UdpSocket>, client: DnsClient) {
-    let mut buffer = vec![0; MAX_QUERY];
+    let (mut queries, mut responses) = (Queries::new(), Vec::with_capacity(batch::MAX_QUERIES));
     // The size is bounded: all these queries belong to the same client, and the limit of waiting queries
     // applies.
     let mut waiting = JoinSet::new();
     let rate = dns.config().responses_per_second.filter(|_| client.network().is_none());
     let (mut limit, began) = (rate.map(RateLimit::new), Instant::now());
     loop {
-        let (length, from) = match socket.recv_from(&mut buffer).await {
-            Ok(received) => received,
-            Err(error) => {
-                tracing::debug!(%error, "receiving from the DNS socket failed");
-                tokio::time::sleep(ERROR_DELAY).await;
-                continue;
-            }
-        };
+        if let Err(error) = socket.async_io(Interest::READABLE, || queries.receive(socket.as_raw_fd())).await
+        {
+            tracing::debug!(%error, "receiving from the DNS socket failed");
+            tokio::time::sleep(ERROR_DELAY).await;
+            continue;
+        }
         while waiting.try_join_next().is_some() {}
-        let step =
-            match limit.as_mut().map(|limit| limit.judge(from.ip(), began.elapsed().as_micros() as u64)) {
-                None | Some(Verdict::Answer) => {
-                    dns.begin(&buffer[..length], client.at(from.ip()), Transport::Udp)
-                }
-                Some(verdict) => QueryStep::Done(dns.limit(&buffer[..length], verdict == Verdict::Truncate)),
+        let now_us = began.elapsed().as_micros() as u64;
+        for (query, path) in queries.iter() {
+            let from = path.client.ip();
+            let step = match limit.as_mut().map(|limit| limit.judge(from, now_us)) {
+                None | Some(Verdict::Answer) => dns.begin(query, client.at(from), Transport::Udp),
+                Some(verdict) => QueryStep::Done(dns.limit(query, verdict == Verdict::Truncate)),
             };
-        match step {
-            QueryStep::Done(Some(answer)) => send(&socket, &answer, from).await,
-            QueryStep::Done(None) => {}
-            QueryStep::Forward(forward) => {
-                let socket = Arc::clone(&socket);
-                waiting.spawn(boxed(async move {
-                    if let Some(answer) = forward.finish().await {
-                        send(&socket, &answer, from).await;
-                    }
-                }));
+            match step {
+                QueryStep::Done(answer) => responses.extend(answer.map(|answer| (answer, path))),
+                QueryStep::Forward(forward) => {
+                    let socket = Arc::clone(&socket);
+                    waiting.spawn(boxed(async move {
+                        batch::send(&socket, forward.finish().await.map(|answer| (answer, path)).as_slice());
+                    }));
+                }
             }
         }
-    }
-}
-
-async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
-    if let Err(error) = socket.send_to(answer, to).await {
-        // The client repeats its query.
-        tracing::debug!(%error, %to, "a DNS answer was not sent");
+        batch::send(&socket, &responses);
+        responses.clear();
     }
 }
 

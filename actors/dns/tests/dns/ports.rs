@@ -42,3 +42,34 @@ async fn port_answers_udp_and_tcp_after_invalid_queries() {
     assert_eq!(skein_supervise::count_restarts(&supervisor).await["dns"], 0);
     skein_supervise::shutdown(&supervisor, Duration::from_secs(60)).await;
 }
+
+#[tokio::test]
+async fn burst_of_queries_is_answered_from_the_addresses_that_were_asked() {
+    for all in ["0.0.0.0:0", "[::]:0"] {
+        let sockets = Sockets::bind(all.parse().unwrap()).unwrap();
+        let (port, mut clients) = (sockets.local_addr().unwrap().port(), Vec::new());
+        // These wait in the socket, so the server gets several at once.
+        for number in 0..50 {
+            let (client, query) = (
+                UdpSocket::bind("127.0.0.1:0").await.unwrap(),
+                query("hello.internal.", RecordType::AAAA, None),
+            );
+            client.connect((Ipv4Addr::new(127, 0, 0, 1 + number / 3), port)).await.unwrap();
+            client.send(&query).await.unwrap();
+            clients.push((client, query));
+        }
+        let (actor, _supervisor) = start_actor(&server(1, None, 1)).await;
+        actor.serve(sockets, PRIVATE_CLIENT);
+        for (client, query) in clients {
+            let mut buffer = [0; 512];
+            let length = tokio::time::timeout(Duration::from_secs(30), client.recv(&mut buffer))
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!(
+                (&buffer[..2], Message::from_vec(&buffer[..length]).unwrap().answers.len()),
+                (&query[..2], 1)
+            );
+        }
+    }
+}
