@@ -1,5 +1,5 @@
 //! The app behind every measured program: an HTTP/1.1 server with keep-alive. It returns the same 100 bytes
-//! for every path except [`REPLAYED`], [`CACHED`] and [`BULK`].
+//! for every path except [`REPLAYED`], [`CACHED`], [`BULK`], [`DOWNLOAD`] and [`UPGRADE`].
 
 use std::net::SocketAddr;
 
@@ -16,6 +16,14 @@ pub(crate) const CACHED: &str = "/cached";
 /// A request for this path gets a body of [`BULK_BYTES`].
 pub(crate) const BULK: &str = "/bulk";
 pub(crate) const BULK_BYTES: usize = 1 << 20;
+/// A request for this path gets a body of [`DOWNLOAD_BYTES`].
+pub(crate) const DOWNLOAD: &str = "/download";
+pub(crate) const DOWNLOAD_BYTES: usize = 512 << 20;
+/// A request for this path becomes a WebSocket that returns what it gets.
+pub(crate) const UPGRADE: &str = "/upgrade";
+/// The answer to it, for the key that consists of zeros.
+const UPGRADED: &[u8] = b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+                          sec-websocket-accept: ICX+Yqv66kxgM0FcWaLWlFLwTAI=\r\n\r\n";
 /// The region in the `fly-replay` header.
 pub(crate) const REPLAY_REGION: &str = "lhr";
 
@@ -77,6 +85,9 @@ async fn serve(mut stream: TcpStream) {
                     }
                     &bulk
                 }
+                // The client reports a failure of these two.
+                ResponseKind::Download => return drop(download(stream).await),
+                ResponseKind::Upgrade => return drop(echo(stream).await),
                 ResponseKind::Replay => replay.as_bytes(),
                 ResponseKind::Cache => cache.as_bytes(),
             };
@@ -88,8 +99,26 @@ async fn serve(mut stream: TcpStream) {
     }
 }
 
+async fn download(mut stream: TcpStream) -> std::io::Result<()> {
+    let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {DOWNLOAD_BYTES}\r\n\r\n");
+    stream.write_all(head.as_bytes()).await?;
+    let piece = vec![BODY[0]; BULK_BYTES];
+    for _ in 0..DOWNLOAD_BYTES / BULK_BYTES {
+        stream.write_all(&piece).await?;
+    }
+    Ok(())
+}
+
+async fn echo(mut stream: TcpStream) -> std::io::Result<u64> {
+    stream.write_all(UPGRADED).await?;
+    let (mut from, mut to) = stream.split();
+    tokio::io::copy(&mut from, &mut to).await
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum ResponseKind {
+    Download,
+    Upgrade,
     Answer,
     /// A body of [`BULK_BYTES`].
     Bulk,
@@ -105,6 +134,8 @@ fn response_kind(head: &[u8]) -> ResponseKind {
         Some(path) if path == REPLAYED.as_bytes() => ResponseKind::Replay,
         Some(path) if path == CACHED.as_bytes() => ResponseKind::Cache,
         Some(path) if path == BULK.as_bytes() => return ResponseKind::Bulk,
+        Some(path) if path == DOWNLOAD.as_bytes() => return ResponseKind::Download,
+        Some(path) if path == UPGRADE.as_bytes() => return ResponseKind::Upgrade,
         _ => return ResponseKind::Answer,
     };
     let has = |name: &[u8]| head.windows(name.len()).any(|window| window.eq_ignore_ascii_case(name));

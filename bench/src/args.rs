@@ -8,11 +8,19 @@ pub(crate) const PROXY_CORE: usize = 0;
 /// The core of the clients, the app and this process.
 pub(crate) const LOAD_CORE: usize = 1;
 
-#[derive(Debug, clap::Args)]
+/// The names of the builds of Skein in reports.
+pub(crate) const INSTALLED: &str = "skein";
+pub(crate) const PACKAGED: &str = "packaged";
+pub(crate) const BESIDE: &str = "beside";
+
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
     /// The program to measure
     #[arg(long, default_value = "target/release/skein")]
     pub(crate) skein: PathBuf,
+    /// Measures this build of `just release` too
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) packaged: Option<PathBuf>,
     /// Measures this build of the program too, as a peer
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) beside: Option<PathBuf>,
@@ -34,7 +42,13 @@ pub(crate) struct Args {
     /// The number of nodes in the rows `propagation` and `dns-stop`
     #[arg(long, default_value_t = 25)]
     pub(crate) nodes: usize,
-    /// The number of changes in the rows `propagation` and `dns-stop`
+    /// The number of nodes in the row `idle-nodes`
+    #[arg(long, default_value_t = 50)]
+    pub(crate) idle_nodes: usize,
+    /// The larger number of apps in the row `growth`
+    #[arg(long, default_value_t = 10_000)]
+    pub(crate) apps: usize,
+    /// The number of changes in the rows `propagation`, `growth` and `dns-stop`
     #[arg(long, default_value_t = 200)]
     pub(crate) changes: usize,
     /// Records CPU profiles of Skein with perf into this folder, for flame graphs
@@ -49,4 +63,18 @@ pub(crate) struct Args {
     /// Draws the results to this file as SVG
     #[arg(long, value_name = "FILE")]
     pub(crate) svg: Option<PathBuf>,
+}
+
+impl Args {
+    /// The builds of Skein that are measured, each with its name and with options whose `skein` is that build.
+    pub(crate) fn builds(&self) -> Vec<(&'static str, Self)> {
+        let all = [
+            (INSTALLED, Some(&self.skein)),
+            (PACKAGED, self.packaged.as_ref()),
+            (BESIDE, self.beside.as_ref()),
+        ];
+        all.into_iter()
+            .filter_map(|(name, path)| Some((name, Self { skein: path?.clone(), ..self.clone() })))
+            .collect()
+    }
 }

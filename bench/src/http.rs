@@ -1,7 +1,7 @@
 //! An HTTP client for single requests, such as calls of the API.
 
 use anyhow::Context as _;
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::Bytes;
 use hyper::http::request::Builder;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -9,7 +9,7 @@ use hyper_util::client::legacy::{self, Error};
 use hyper_util::rt::TokioExecutor;
 
 /// Keeps its connections open until it is dropped.
-pub(crate) struct Client(legacy::Client<HttpConnector, Empty<Bytes>>);
+pub(crate) struct Client(legacy::Client<HttpConnector, Full<Bytes>>);
 
 impl Client {
     pub(crate) fn new() -> Self {
@@ -20,7 +20,11 @@ impl Client {
 
     /// Sends a request without a body, and returns the body of a successful answer.
     pub(crate) async fn send(&self, request: Builder) -> anyhow::Result<Bytes> {
-        let request = request.body(Empty::new())?;
+        self.send_body(request, Bytes::new()).await
+    }
+
+    pub(crate) async fn send_body(&self, request: Builder, body: Bytes) -> anyhow::Result<Bytes> {
+        let request = request.body(Full::new(body))?;
         let uri = request.uri().clone();
         let answer = self.0.request(request).await.with_context(|| format!("send a request to {uri}"))?;
         let (status, body) = (answer.status(), answer.into_body().collect().await?.to_bytes());

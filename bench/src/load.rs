@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use hdrhistogram::Histogram;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::app::{BODY, head_end};
+use crate::app::{BODY, BULK_BYTES, head_end};
 
 /// The timeout for the last answers.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,7 +92,7 @@ impl Load {
     }
 
     /// Opens the connections and sends one request on each.
-    pub(crate) async fn connect(&self) -> anyhow::Result<Vec<Client>> {
+    pub(crate) async fn connect(&self) -> anyhow::Result<Vec<Client<TcpStream>>> {
         let mut clients = Vec::with_capacity(self.connections);
         for _ in 0..self.connections {
             let mut client = Client::connect(self.address, self.path).await?;
@@ -133,24 +133,71 @@ async fn collect(
     Ok(LoadResult { count: times.len(), took, times })
 }
 
+pub(crate) async fn sum(mut tasks: JoinSet<anyhow::Result<u64>>) -> anyhow::Result<u64> {
+    let mut all = 0;
+    while let Some(done) = tasks.join_next().await {
+        all += done??;
+    }
+    Ok(all)
+}
+
 /// Returns a histogram for up to one minute, with three significant digits.
 fn histogram() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_max(60_000_000, 3)?)
 }
 
 #[derive(Debug)]
-pub(crate) struct Client {
-    stream: TcpStream,
+pub(crate) struct Client<S> {
+    stream: S,
     request: Vec<u8>,
     read: Vec<u8>,
 }
 
-impl Client {
-    async fn connect(address: SocketAddr, path: &str) -> anyhow::Result<Self> {
+impl Client<TcpStream> {
+    pub(crate) async fn connect(address: SocketAddr, path: &str) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true)?;
+        Ok(Self::new(stream, path))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
+    pub(crate) fn new(stream: S, path: &str) -> Self {
         let request = format!("GET {path} HTTP/1.1\r\nHost: bench.localhost\r\n\r\n").into_bytes();
-        Ok(Self { stream, request, read: Vec::with_capacity(4 << 10) })
+        Self { stream, request, read: Vec::with_capacity(4 << 10) }
+    }
+
+    /// Requests a body of this length, and does not keep it.
+    pub(crate) async fn fetch(&mut self, length: usize) -> anyhow::Result<()> {
+        let Self { stream, request, read } = self;
+        stream.write_all(request).await?;
+        read.clear();
+        read.reserve(256 << 10);
+        let end = loop {
+            anyhow::ensure!(stream.read_buf(read).await? > 0, "closed instead of an answer");
+            if let Some(end) = head_end(read) {
+                break end;
+            }
+        };
+        anyhow::ensure!(read.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&read[..end]));
+        let mut missing = (end + length).checked_sub(read.len()).context("more than the body has")?;
+        while missing > 0 {
+            read.clear();
+            let bytes = stream.read_buf(read).await?;
+            anyhow::ensure!((1..=missing).contains(&bytes), "{bytes} bytes where {missing} were missing");
+            missing -= bytes;
+        }
+        Ok(())
+    }
+
+    /// Fetches [`crate::app::BULK`] until `end`, and returns the number of bytes.
+    pub(crate) async fn fetch_bulk_until(mut self, end: Instant) -> anyhow::Result<u64> {
+        let mut bytes = 0;
+        while Instant::now() < end {
+            self.fetch(BULK_BYTES).await?;
+            bytes += BULK_BYTES as u64;
+        }
+        Ok(bytes)
     }
 
     /// Sends the request and checks the answer.

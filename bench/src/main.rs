@@ -12,6 +12,7 @@ mod dns_client;
 mod figure;
 mod host;
 mod http;
+mod idle_client;
 mod load;
 mod process;
 mod program;
@@ -62,13 +63,14 @@ async fn run(CommandLine { rows, args }: &CommandLine) -> anyhow::Result<bool> {
     let host = Host::read()?;
     println!("{host}");
     process::pin_self(LOAD_CORE)?;
+    process::allow_all_files()?;
     let rows = if rows.is_empty() { ROWS.iter().collect() } else { rows.clone() };
     let (mut reports, mut all_succeeded) = (Vec::new(), true);
     for row in rows {
         match row.run(args).await {
-            Ok(report) => {
-                print!("{report}");
-                reports.push(report);
+            Ok(measured) => {
+                measured.iter().for_each(|report| print!("{report}"));
+                reports.extend(measured);
             }
             Err(error) => {
                 all_succeeded = false;

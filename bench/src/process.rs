@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sched::{CpuSet, sched_setaffinity};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Pid, SysconfVar, sysconf};
 use serde::Serialize;
 
@@ -18,19 +19,31 @@ pub(crate) struct Memory {
     pub(crate) pss: u64,
     /// The resident set size.
     pub(crate) rss: u64,
+    /// The part of it that no file holds.
+    pub(crate) anonymous: u64,
 }
 
 impl std::ops::Add for Memory {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { pss: self.pss + other.pss, rss: self.rss + other.rss }
+        Self {
+            pss: self.pss + other.pss,
+            rss: self.rss + other.rss,
+            anonymous: self.anonymous + other.anonymous,
+        }
     }
 }
 
 /// Restricts this process to one core.
 pub(crate) fn pin_self(core: usize) -> anyhow::Result<()> {
     pin_thread(0, core).with_context(|| format!("pin this process to core {core}: two cores are needed"))
+}
+
+/// Raises the limit of open files as far as possible, also for the programs that are started later.
+pub(crate) fn allow_all_files() -> anyhow::Result<()> {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
 }
 
 /// Restricts all threads of a process to one core.
@@ -94,7 +107,7 @@ fn rollup(text: &str) -> Option<Memory> {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib << 10)
     };
-    Some(Memory { pss: field("Pss:")?, rss: field("Rss:")? })
+    Some(Memory { pss: field("Pss:")?, rss: field("Rss:")?, anonymous: field("Anonymous:")? })
 }
 
 /// A process that is killed when this value is dropped.
@@ -154,9 +167,8 @@ mod tests {
 
     #[test]
     fn memory_is_read_in_bytes() {
-        let text =
-            "00-ff ---p 00000000 00:00 0 [rollup]\nRss:    2048 kB\nPss:    1024 kB\nPss_Dirty:  8 kB\n";
-        assert_eq!(rollup(text), Some(Memory { pss: 1 << 20, rss: 2 << 20 }));
+        let text = "00-ff ---p 00000000 00:00 0 [rollup]\nRss:    2048 kB\nPss:    1024 kB\nPss_Dirty:  8 kB\nAnonymous: 4 kB\n";
+        assert_eq!(rollup(text), Some(Memory { pss: 1 << 20, rss: 2 << 20, anonymous: 4 << 10 }));
         assert_eq!(rollup("Rss: 1 kB"), None);
     }
 

@@ -13,22 +13,25 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
-pub(crate) use running::{Program, Running, START_TIMEOUT, StartResult};
+pub(crate) use running::{Program, Running, START_TIMEOUT, StartResult, free_port};
 
 use crate::Args;
+use crate::args::INSTALLED;
 
 /// Proxies in front of the app, Skein first.
 pub(crate) const ONE_HOP: &[Program] =
-    &[skein::ONE_HOP, skein::OTHER_BUILD, nginx::PROXY, haproxy::PROXY, nginx::FEW_HEADERS, pingora::PROXY];
+    &[skein::ONE_HOP, nginx::PROXY, haproxy::PROXY, nginx::FEW_HEADERS, pingora::PROXY];
 /// Proxies whose clients use TLS.
-pub(crate) const TLS: &[Program] = &[skein::TLS, skein::OTHER_BUILD_TLS, nginx::TLS];
+pub(crate) const TLS: &[Program] = &[skein::TLS, nginx::TLS, haproxy::TLS];
+/// Proxies that relay bytes.
+pub(crate) const RAW_TCP: &[Program] = &[skein::RAW_TCP, nginx::RAW_TCP, haproxy::RAW_TCP];
+/// Two nodes at a distance.
+pub(crate) const FAR_APART: &[Program] = &[skein::FAR_APART];
 /// Two proxies in a row, and a single Skein node for comparison.
-pub(crate) const TWO_HOPS: &[Program] =
-    &[skein::TWO_HOPS, skein::OTHER_BUILD_TWO_HOPS, skein::ONE_HOP, nginx::TWO_HOPS];
+pub(crate) const TWO_HOPS: &[Program] = &[skein::TWO_HOPS, skein::ONE_HOP, nginx::TWO_HOPS];
 /// Replayed requests, compared with the two hops and the one hop that they consist of.
-pub(crate) const REPLAYS: &[Program] =
-    &[skein::REPLAY, skein::OTHER_BUILD_REPLAY, skein::TWO_HOPS, skein::ONE_HOP];
-pub(crate) const CACHED_REPLAYS: &[Program] = &[skein::CACHED_REPLAY, skein::OTHER_BUILD_CACHED_REPLAY];
+pub(crate) const REPLAYS: &[Program] = &[skein::REPLAY, skein::TWO_HOPS, skein::ONE_HOP];
+pub(crate) const CACHED_REPLAYS: &[Program] = &[skein::CACHED_REPLAY];
 pub(crate) const DATAGRAMS: &[Program] = &[skein::DATAGRAMS, nginx::DATAGRAMS];
 pub(crate) const DNS: &[Program] = &[skein::DNS, unbound::SERVER];
 pub(crate) const PUBLIC_DNS: &[Program] = &[name_server::SKEIN, knot::SERVER];
@@ -58,16 +61,19 @@ pub(crate) async fn start_selected(
 ) -> anyhow::Result<(Vec<Running>, Vec<(String, String)>)> {
     let (mut running, mut skipped) = (Vec::new(), Vec::new());
     for program in programs {
-        let is_selected =
-            args.peers.as_ref().is_none_or(|names| names.iter().any(|name| name == program.name));
-        // Skein is always measured, because the report compares it with the other programs.
-        if !is_selected && !program.name.starts_with("skein") {
-            continue;
-        }
-        match (program.start)(args, app).with_context(|| format!("start {}", program.name))? {
-            StartResult::Running(started) => running.push(started),
-            StartResult::Skipped(reason) => skipped.push((program.name.to_owned(), reason)),
-            StartResult::NotRequested => {}
+        let builds = match &args.peers {
+            // Skein is always measured, because the report compares it with the other programs.
+            _ if program.name == INSTALLED => args.builds(),
+            Some(names) if !names.iter().any(|name| name == program.name) => continue,
+            Some(_) | None => vec![(program.name, args.clone())],
+        };
+        for (name, args) in builds {
+            match (program.start)(&args, app).with_context(|| format!("start {name}"))? {
+                StartResult::Running(started) => {
+                    running.push(Running { name: started.name.replacen(program.name, name, 1), ..started })
+                }
+                StartResult::Skipped(reason) => skipped.push((name.to_owned(), reason)),
+            }
         }
     }
     Ok((running, skipped))

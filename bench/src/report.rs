@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::args::{INSTALLED, PACKAGED};
 use crate::figure::Figure;
 
 /// Whether higher or lower values are better.
@@ -24,6 +25,8 @@ pub(crate) struct Report {
     pub(crate) settings: String,
     pub(crate) figures: Vec<Figure>,
     pub(crate) ratios: Vec<Ratio>,
+    /// The values that programs should reach.
+    pub(crate) goals: Vec<(String, f64)>,
     /// The missing programs, with the reason.
     pub(crate) skipped: Vec<(String, String)>,
 }
@@ -35,13 +38,22 @@ pub(crate) struct Ratio {
     pub(crate) to: String,
     /// `None` if the values of one program are invalid.
     pub(crate) value: Option<f64>,
-    /// The minimum that the ratio should have, if there is one.
+    /// The value that the ratio should reach, if there is one.
     pub(crate) wanted: Option<f64>,
 }
 
 impl Report {
     pub(crate) fn new(title: &'static str, unit: &'static str, better: Better, settings: String) -> Self {
-        Self { title, unit, better, settings, figures: vec![], ratios: vec![], skipped: vec![] }
+        Self {
+            title,
+            unit,
+            better,
+            settings,
+            figures: vec![],
+            ratios: vec![],
+            goals: vec![],
+            skipped: vec![],
+        }
     }
 
     pub(crate) fn with(mut self, figures: Vec<Figure>, skipped: Vec<(String, String)>) -> Self {
@@ -50,25 +62,57 @@ impl Report {
         self
     }
 
-    /// Compares the first program with each of the others.
+    /// Compares the first figure of each of our builds with the figures that are not those of the other build.
     pub(crate) fn with_ratios(mut self) -> Self {
-        let valid = |figure: &Figure| figure.invalid.is_none();
-        if let Some((first, others)) = self.figures.split_first() {
-            let ratios = others.iter().map(|other| Ratio {
+        for (build, other_build) in [(INSTALLED, PACKAGED), (PACKAGED, INSTALLED)] {
+            let Some(first) = self.figures.iter().find(|figure| figure.program.starts_with(build)) else {
+                continue;
+            };
+            let others = self
+                .figures
+                .iter()
+                .filter(|other| other.program != first.program && !other.program.starts_with(other_build));
+            self.ratios.extend(others.map(|other| Ratio {
                 of: first.program.clone(),
                 to: other.program.clone(),
-                value: (valid(first) && valid(other)).then(|| first.ratio(other)),
+                value: (first.invalid.is_none() && other.invalid.is_none()).then(|| first.ratio(other)),
                 wanted: None,
-            });
-            self.ratios = ratios.collect();
+            }));
         }
         self
     }
 
-    /// Sets the minimum for the ratio to the program `to`.
-    pub(crate) fn with_minimum_ratio(mut self, to: &str, minimum: f64) -> Self {
-        self.ratios.iter_mut().filter(|ratio| ratio.to == to).for_each(|ratio| ratio.wanted = Some(minimum));
+    /// Sets the ratio that our builds should reach beside the program `to`. Beside Skein, each build has itself.
+    pub(crate) fn with_wanted_ratio(self, to: &str, wanted: f64) -> Self {
+        self.with_wanted_ratio_of(INSTALLED, to, wanted).with_wanted_ratio_of(PACKAGED, to, wanted)
+    }
+
+    pub(crate) fn with_wanted_ratio_of(mut self, build: &str, to: &str, wanted: f64) -> Self {
+        let to = to.replacen(INSTALLED, build, 1);
+        let ratios = self.ratios.iter_mut().filter(|ratio| ratio.of.starts_with(build) && ratio.to == to);
+        ratios.for_each(|ratio| ratio.wanted = Some(wanted));
         self
+    }
+
+    /// Sets the value that the figures of these builds should reach.
+    pub(crate) fn with_goal(mut self, builds: &[&str], goal: f64) -> Self {
+        let figures =
+            self.figures.iter().filter(|figure| builds.iter().any(|build| figure.program.starts_with(build)));
+        self.goals.extend(figures.map(|figure| (figure.program.clone(), goal)));
+        self
+    }
+
+    fn verdict(&self, value: f64, wanted: Option<f64>) -> String {
+        let (bound, wanted, is_kept) = match (self.better, wanted) {
+            (_, None) => return String::new(),
+            (Better::Higher, Some(wanted)) => ("least", wanted, value >= wanted),
+            (Better::Lower, Some(wanted)) => ("most", wanted, value <= wanted),
+        };
+        format!(
+            "; at {bound} {} is wanted: {}",
+            format_value(wanted),
+            if is_kept { "kept" } else { "MISSED" }
+        )
     }
 }
 
@@ -86,17 +130,16 @@ impl fmt::Display for Report {
             }
             match &figure.invalid {
                 Some(reason) => writeln!(f, "   INVALID: {reason}")?,
-                None => writeln!(f)?,
+                None => {
+                    let goal = self.goals.iter().find(|(program, _)| *program == figure.program);
+                    writeln!(f, "{}", self.verdict(spread.median, goal.map(|(_, goal)| *goal)))?;
+                }
             }
         }
         for Ratio { of, to, value, wanted } in &self.ratios {
-            match (value, wanted) {
-                (Some(value), None) => writeln!(f, "  {of} is {value:.2} of {to}")?,
-                (Some(value), Some(minimum)) => {
-                    let result = if value < minimum { "MISSED" } else { "kept" };
-                    writeln!(f, "  {of} is {value:.2} of {to}; at least {minimum:.2} is wanted: {result}")?;
-                }
-                (None, _) => writeln!(f, "  {of} beside {to}: INVALID")?,
+            match value {
+                Some(value) => writeln!(f, "  {of} is {value:.2} of {to}{}", self.verdict(*value, *wanted))?,
+                None => writeln!(f, "  {of} beside {to}: INVALID")?,
             }
         }
         for (program, reason) in &self.skipped {
@@ -140,11 +183,7 @@ mod tests {
         let text = report.to_string();
         assert!(text.contains("skein is 0.80 of nginx"), "{text}");
         let text_with_minimum = |minimum| {
-            report
-                .clone()
-                .with_minimum_ratio("nginx", minimum)
-                .with_minimum_ratio("slow", minimum)
-                .to_string()
+            report.clone().with_wanted_ratio("nginx", minimum).with_wanted_ratio("slow", minimum).to_string()
         };
         assert!(
             text_with_minimum(0.75).contains("0.80 of nginx; at least 0.75 is wanted: kept"),
@@ -164,5 +203,21 @@ mod tests {
         assert!(text.contains("skein beside slow: INVALID"), "{text}");
         assert!(text.contains("pingora: SKIPPED: not built"), "{text}");
         assert!(text.contains("50 % of its core, 50000.0 µs of it each"), "{text}");
+    }
+
+    #[test]
+    fn each_build_has_its_own_ratios_and_goals() {
+        let figures =
+            [("skein", 3.0), ("packaged", 2.0), ("nginx", 2.5)].map(|(name, value)| figure(name, value));
+        let report = Report::new("idle", "KiB", Better::Lower, String::new())
+            .with(figures.into(), vec![])
+            .with_ratios();
+        let text = report.with_wanted_ratio("nginx", 1.0).with_goal(&[PACKAGED], 1.5).to_string();
+        assert!(text.contains("skein is 1.20 of nginx; at most 1.00 is wanted: MISSED"), "{text}");
+        assert!(text.contains("packaged is 0.80 of nginx; at most 1.00 is wanted: kept"), "{text}");
+        assert!(
+            text.contains("2.00 to 2.00; at most 1.50 is wanted: MISSED") && !text.contains("of packaged"),
+            "{text}"
+        );
     }
 }

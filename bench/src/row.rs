@@ -3,7 +3,9 @@
 mod connections;
 mod datagrams;
 mod dns;
+mod download;
 mod flycast;
+mod growth;
 mod images;
 mod memory;
 mod mesh;
@@ -18,7 +20,11 @@ use std::pin::Pin;
 use crate::Args;
 use crate::report::Report;
 
-type Measurement<'a> = Pin<Box<dyn Future<Output = anyhow::Result<Report>> + 'a>>;
+type Measurement<'a> = Pin<Box<dyn Future<Output = anyhow::Result<Vec<Report>>> + 'a>>;
+
+fn one<'a>(report: impl Future<Output = anyhow::Result<Report>> + 'a) -> Measurement<'a> {
+    Box::pin(async { Ok(vec![report.await?]) })
+}
 
 /// One benchmark, which the command line selects by its name.
 pub(crate) struct Row {
@@ -29,123 +35,150 @@ pub(crate) struct Row {
 
 /// All rows, in the order in which they run.
 pub(crate) const ROWS: &[Row] = &[
-    Row {
-        name: "hop",
-        summary: "requests through one node",
-        measure: |args| Box::pin(throughput::hop(args)),
-    },
+    Row { name: "hop", summary: "requests through one node", measure: |args| one(throughput::hop(args)) },
     Row {
         name: "two-hops",
         summary: "requests through two nodes on one core",
-        measure: |args| Box::pin(throughput::two_hops(args)),
+        measure: |args| one(throughput::two_hops(args)),
     },
     Row {
         name: "replay",
         summary: "requests that the app sends on to the other region",
-        measure: |args| Box::pin(throughput::replay(args)),
+        measure: |args| one(throughput::replay(args)),
     },
     Row {
         name: "latency",
-        summary: "the 99th percentile at half of what a program can take",
+        summary: "response times, at one rate for all programs",
         measure: |args| Box::pin(throughput::latency(args)),
     },
     Row {
         name: "cached",
         summary: "requests that the edge sends to the other region from its replay cache",
-        measure: |args| Box::pin(throughput::cached(args)),
+        measure: |args| one(throughput::cached(args)),
     },
     Row {
         name: "handshakes",
         summary: "new clients of TLS, by processor time",
-        measure: |args| Box::pin(tls::full(args)),
+        measure: |args| one(tls::full(args)),
     },
     Row {
         name: "resumed",
         summary: "clients of TLS that come back, by processor time",
-        measure: |args| Box::pin(tls::resumed(args)),
+        measure: |args| one(tls::resumed(args)),
     },
     Row {
         name: "tls-bulk",
         summary: "large bodies inside TLS, by processor time",
-        measure: |args| Box::pin(tls::bulk(args)),
+        measure: |args| one(tls::bulk(args)),
+    },
+    Row {
+        name: "browser",
+        summary: "HTTP/2 over TLS with a browser's headers, by processor time",
+        measure: |args| one(tls::browser(args)),
+    },
+    Row {
+        name: "tls-requests",
+        summary: "a new TLS connection for each request, by processor time",
+        measure: |args| one(tls::requests(args)),
+    },
+    Row {
+        name: "tcp-bulk",
+        summary: "large bodies through raw TCP, by processor time",
+        measure: |args| one(download::raw(args)),
+    },
+    Row { name: "download", summary: "one download across 150 ms", measure: |args| one(download::far(args)) },
+    Row {
+        name: "growth",
+        summary: "a request and a change, with 10 and with 10,000 apps",
+        measure: |args| Box::pin(growth::apps(args)),
+    },
+    Row {
+        name: "idle-nodes",
+        summary: "start and processor time of 50 idle nodes",
+        measure: |args| Box::pin(growth::nodes(args)),
     },
     Row {
         name: "isolation",
         summary: "requests to a Machine in namespaces of its own, beside a plain process",
-        measure: |args| Box::pin(throughput::isolation(args)),
+        measure: |args| one(throughput::isolation(args)),
     },
     Row { name: "memory", summary: "memory of an idle node", measure: |args| Box::pin(memory::idle(args)) },
-    Row { name: "up", summary: "time until a testbed is ready", measure: |args| Box::pin(up::ready(args)) },
+    Row { name: "up", summary: "time until a testbed is ready", measure: |args| one(up::ready(args)) },
     Row {
         name: "wake",
         summary: "a request that starts a stopped Machine, beside the process alone",
-        measure: |args| Box::pin(wake::start(args)),
+        measure: |args| one(wake::start(args)),
     },
     Row {
         name: "resume",
         summary: "a request that wakes a suspended Machine, beside SIGCONT",
-        measure: |args| Box::pin(wake::resume(args)),
+        measure: |args| one(wake::resume(args)),
     },
     Row {
         name: "connections",
-        summary: "memory of idle connections",
+        summary: "memory of idle connections: plain, with TLS, with HTTP/2, and WebSockets",
         measure: |args| Box::pin(connections::idle(args)),
     },
     Row {
         name: "propagation",
         summary: "a Machine's change, until every node has it",
-        measure: |args| Box::pin(propagation::run(args)),
+        measure: |args| one(propagation::run(args)),
     },
     Row {
         name: "mesh",
         summary: "bulk between Machines of two nodes, beside wireguard-go",
-        measure: |args| Box::pin(mesh::bulk(args)),
+        measure: |args| one(mesh::bulk(args)),
+    },
+    Row {
+        name: "outside",
+        summary: "bulk between a Machine and a server on this computer",
+        measure: |args| one(mesh::outside(args)),
     },
     Row {
         name: "flycast",
         summary: "requests to a private app, beside its public address",
-        measure: |args| Box::pin(flycast::requests(args)),
+        measure: |args| one(flycast::requests(args)),
     },
     Row {
         name: "datagrams",
         summary: "processor time of a datagram through one node",
-        measure: |args| Box::pin(datagrams::exchange(args)),
+        measure: |args| one(datagrams::exchange(args)),
     },
-    Row { name: "dns", summary: "processor time of a DNS query", measure: |args| Box::pin(dns::query(args)) },
+    Row { name: "dns", summary: "processor time of a DNS query", measure: |args| one(dns::query(args)) },
     Row {
         name: "dns-public",
         summary: "processor time of a public DNS query by dnsperf, beside Knot",
-        measure: |args| Box::pin(dns::public(args)),
+        measure: |args| one(dns::public(args)),
     },
     Row {
         name: "dns-stop",
         summary: "a Machine that is stopped, until no node's DNS gives its address",
-        measure: |args| Box::pin(dns::stop(args)),
+        measure: |args| one(dns::stop(args)),
     },
     Row {
         name: "image-start",
         summary: "the start of a Machine from an image, beside one from a folder",
-        measure: |args| Box::pin(images::start(args)),
+        measure: |args| one(images::start(args)),
     },
     Row {
         name: "image-unpack",
         summary: "unpacking an image, beside umoci",
-        measure: |args| Box::pin(images::unpack(args)),
+        measure: |args| one(images::unpack(args)),
     },
     Row {
         name: "image-change",
         summary: "the upload of an image with a new layer, beside that layer",
-        measure: |args| Box::pin(images::change(args)),
+        measure: |args| one(images::change(args)),
     },
     Row {
         name: "image-pull",
         summary: "memory of a node that pulls 2 GB",
-        measure: |args| Box::pin(images::pull(args)),
+        measure: |args| one(images::pull(args)),
     },
 ];
 
 impl Row {
-    pub(crate) async fn run(&self, args: &Args) -> anyhow::Result<Report> {
+    pub(crate) async fn run(&self, args: &Args) -> anyhow::Result<Vec<Report>> {
         (self.measure)(args).await
     }
 }

@@ -21,7 +21,8 @@ use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::app::{BULK, BULK_BYTES, head_end};
+use crate::app::BULK;
+use crate::load::{Client, sum};
 
 /// The host name of the app and of its certificate.
 pub(crate) const HOST: &str = "bench.localhost";
@@ -65,13 +66,24 @@ impl Clients {
         let end = Instant::now() + time;
         let mut tasks = JoinSet::new();
         for _ in 0..self.count {
-            let mut stream = self.connect(&config).await?;
+            tasks.spawn(Client::new(self.connect(&config).await?, BULK).fetch_bulk_until(end));
+        }
+        sum(tasks).await
+    }
+
+    /// Sends each request on a new connection with a full handshake, and returns their number.
+    pub(crate) async fn requests(self, time: Duration) -> anyhow::Result<u64> {
+        let (config, end, mut tasks) = (config(false)?, Instant::now() + time, JoinSet::new());
+        for config in std::iter::repeat_n(config, self.count) {
             tasks.spawn(async move {
-                let mut bytes = 0;
+                let mut count = 0;
                 while Instant::now() < end {
-                    bytes += fetch(&mut stream).await?;
+                    let mut stream = self.connect(&config).await?;
+                    Client::new(&mut stream, "/").send_request().await?;
+                    stream.shutdown().await?;
+                    count += 1;
                 }
-                anyhow::Ok(bytes)
+                anyhow::Ok(count)
             });
         }
         sum(tasks).await
@@ -99,34 +111,11 @@ impl Clients {
     }
 }
 
-async fn sum(mut tasks: JoinSet<anyhow::Result<u64>>) -> anyhow::Result<u64> {
-    let mut all = 0;
-    while let Some(done) = tasks.join_next().await {
-        all += done??;
-    }
-    Ok(all)
-}
-
-/// Requests a large body and returns its length.
-async fn fetch(stream: &mut TlsStream<TcpStream>) -> anyhow::Result<u64> {
-    let request = format!("GET {BULK} HTTP/1.1\r\nHost: {HOST}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut read = Vec::with_capacity(64 << 10);
-    let end = loop {
-        anyhow::ensure!(stream.read_buf(&mut read).await? > 0, "closed instead of an answer");
-        if let Some(end) = head_end(&read) {
-            break end;
-        }
-    };
-    anyhow::ensure!(read.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&read[..end]));
-    let mut missing = (end + BULK_BYTES).checked_sub(read.len()).context("more than the body has")?;
-    while missing > 0 {
-        read.clear();
-        let bytes = stream.read_buf(&mut read).await?;
-        anyhow::ensure!((1..=missing).contains(&bytes), "{bytes} bytes where {missing} were missing");
-        missing -= bytes;
-    }
-    Ok(BULK_BYTES as u64)
+/// Opens a connection that offers this protocol by ALPN.
+pub(crate) async fn connect(address: SocketAddr, protocol: &[u8]) -> anyhow::Result<TlsStream<TcpStream>> {
+    let mut config = config(false)?;
+    Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
+    Clients { address, count: 1 }.connect(&config).await
 }
 
 fn config(resumes: bool) -> anyhow::Result<Arc<ClientConfig>> {

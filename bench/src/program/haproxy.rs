@@ -3,19 +3,42 @@
 
 use std::net::SocketAddr;
 
-use super::running::{free_port, loopback, missing, version};
+use super::running::{free_port, loopback, missing, version, write_certificate};
 use super::{Program, Running, StartResult};
+use crate::PROXY_CORE;
 use crate::process::{ChildGuard, command_line, on_cores};
-use crate::{Args, PROXY_CORE};
 
-pub(crate) const PROXY: Program = Program { name: "haproxy", start };
+pub(crate) const PROXY: Program = Program { name: "haproxy", start: |_, app| start(app, Mode::Http) };
+pub(crate) const TLS: Program = Program { name: "haproxy", start: |_, app| start(app, Mode::Https) };
+pub(crate) const RAW_TCP: Program = Program { name: "haproxy", start: |_, app| start(app, Mode::Tcp) };
 
-fn start(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
+#[derive(Clone, Copy)]
+enum Mode {
+    Http,
+    Https,
+    Tcp,
+}
+
+fn start(app: SocketAddr, mode: Mode) -> anyhow::Result<StartResult> {
     let Some(version) = version("haproxy", "-v") else { return Ok(missing("haproxy")) };
     let dir = tempfile::tempdir()?;
     let address = loopback(free_port()?);
     let config = dir.path().join("haproxy.cfg");
-    std::fs::write(&config, configuration(address, app))?;
+    let settings = match mode {
+        Mode::Http => format!("  bind {address} backlog 4096\n{HTTP}"),
+        Mode::Https => {
+            let certificate = write_certificate(dir.path())?;
+            format!(
+                "  bind {address} backlog 4096 ssl crt {} alpn h2,http/1.1\n{HTTP}",
+                certificate.display()
+            )
+        }
+        Mode::Tcp => format!("  bind {address} backlog 4096\n  mode tcp\n"),
+    };
+    std::fs::write(
+        &config,
+        format!("{GENERAL}listen clients\n{settings}  server app {app} pool-max-conn 256\n"),
+    )?;
     let mut invocation = on_cores(&[PROXY_CORE], "haproxy");
     invocation.args(["-q", "-db", "-f"]).arg(&config);
     let command = command_line(&invocation);
@@ -25,24 +48,22 @@ fn start(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
     Ok(StartResult::Running(Running { name: "haproxy".into(), version, command, address, pids, guard }))
 }
 
-fn configuration(listen: SocketAddr, app: SocketAddr) -> String {
-    format!(
-        "global
+const GENERAL: &str = "global
   nbthread 1
   no strict-limits
   ulimit-n 20000
   maxconn 11000
 defaults
-  mode http
-  option http-keep-alive
-  option forwardfor
-  http-reuse always
   timeout connect 3s
   timeout client 75s
   timeout server 75s
   timeout http-keep-alive 75s
-frontend clients
-  bind {listen} backlog 4096
+";
+
+const HTTP: &str = "  mode http
+  option http-keep-alive
+  option forwardfor
+  http-reuse always
   unique-id-format %[uuid()]
   http-request set-header Fly-Client-IP %[src]
   http-request set-header Fly-Forwarded-Port %[dst_port]
@@ -57,9 +78,4 @@ frontend clients
   http-response set-header Server haproxy
   http-response set-header Via \"1.1 haproxy\"
   http-response set-header Fly-Request-Id %[unique-id]
-  default_backend app
-backend app
-  server app {app} pool-max-conn 128
-"
-    )
-}
+";

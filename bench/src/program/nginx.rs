@@ -4,10 +4,9 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::running::{free_port, loopback, missing, version};
+use super::running::{free_port, loopback, missing, version, write_certificate};
 use super::{Program, Running, StartResult};
 use crate::process::{ChildGuard, command_line, on_cores};
-use crate::tls::HOST;
 use crate::{Args, PROXY_CORE};
 
 pub(crate) const PROXY: Program = Program { name: "nginx", start: start_one };
@@ -18,9 +17,10 @@ pub(crate) const TWO_HOPS: Program = Program { name: "nginx", start: start_two }
 /// tickets are enabled by default.
 pub(crate) const TLS: Program = Program { name: "nginx", start: start_with_tls };
 
-pub(crate) const DATAGRAMS: Program = Program { name: "nginx", start: start_for_datagrams };
+pub(crate) const DATAGRAMS: Program = Program { name: "nginx", start: |_, app| start_stream(app, " udp") };
+pub(crate) const RAW_TCP: Program = Program { name: "nginx", start: |_, app| start_stream(app, "") };
 
-/// The module with which Debian's nginx forwards datagrams.
+/// The module with which Debian's nginx forwards datagrams and bytes.
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
 /// nginx in its usual configuration, which adds only `X-Forwarded-For`.
@@ -36,24 +36,20 @@ fn start_with_few_headers(_: &Args, app: SocketAddr) -> anyhow::Result<StartResu
 
 fn start_with_tls(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
     let folder = tempfile::tempdir()?;
-    let certified_key = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
-    let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| folder.path().join(name));
-    std::fs::write(&certificate, certified_key.cert.pem())?;
-    std::fs::write(&key, certified_key.signing_key.serialize_pem())?;
+    let file = write_certificate(folder.path())?;
     let settings = format!(
-        "ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {}; ssl_certificate_key {};",
-        certificate.display(),
-        key.display()
+        "ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {0}; ssl_certificate_key {0};",
+        file.display()
     );
-    // nginx reads both files while it starts, so their folder must outlive this function.
+    // nginx reads the file while it starts, so its folder must outlive this function.
     let started = start_chain("nginx, TLS", app, 1, &settings, HEADERS)?;
     Ok(match started {
         StartResult::Running(running) => StartResult::Running(running.with_folder(folder)),
-        other @ (StartResult::Skipped(_) | StartResult::NotRequested) => other,
+        skipped @ StartResult::Skipped(_) => skipped,
     })
 }
 
-fn start_for_datagrams(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
+fn start_stream(app: SocketAddr, protocol: &str) -> anyhow::Result<StartResult> {
     let Some(version) = version("nginx", "-v") else { return Ok(missing("nginx-light")) };
     if !Path::new(STREAM_MODULE).exists() {
         return Ok(missing("libnginx-mod-stream"));
@@ -65,7 +61,7 @@ fn start_for_datagrams(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult>
         "load_module {STREAM_MODULE};
 daemon off; master_process off; worker_processes 1; worker_rlimit_nofile 20000; pid {root}/pid;
 events {{ worker_connections 19000; }}
-stream {{ server {{ listen {address} udp; proxy_pass {app}; }} }}
+stream {{ server {{ listen {address}{protocol}; proxy_pass {app}; }} }}
 "
     );
     std::fs::write(&config, text)?;
@@ -130,7 +126,7 @@ const FORWARDED_FOR_HEADER: &str = "      proxy_set_header X-Forwarded-For $prox
 
 fn configuration(root: &Path, listen: SocketAddr, app: SocketAddr, tls: &str, headers: &str) -> String {
     let root = root.display();
-    let ssl = if tls.is_empty() { "" } else { " ssl" };
+    let ssl = if tls.is_empty() { "" } else { " ssl http2" };
     format!(
         "daemon off; master_process off; worker_processes 1; worker_rlimit_nofile 20000; pid {root}/pid;
 events {{ worker_connections 19000; }}
@@ -138,11 +134,17 @@ http {{
   access_log off;
   client_body_temp_path {root}/b; proxy_temp_path {root}/p; fastcgi_temp_path {root}/f;
   uwsgi_temp_path {root}/u; scgi_temp_path {root}/s;
-  upstream app {{ server {app}; keepalive 128; keepalive_requests 100000000; }}
+  upstream app {{ server {app}; keepalive 256; keepalive_requests 100000000; }}
   server {{
     listen {listen}{ssl} backlog=4096;
     {tls}
     keepalive_requests 100000000;
+    location /upgrade {{
+      proxy_pass http://app;
+      proxy_http_version 1.1;
+      proxy_set_header Connection upgrade;
+      proxy_set_header Upgrade $http_upgrade;
+    }}
     location / {{
       proxy_pass http://app;
       proxy_max_temp_file_size 0;

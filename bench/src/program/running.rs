@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::time::Instant;
 use crate::figure::Figure;
 use crate::load::Load;
 use crate::process::Memory;
+use crate::tls::HOST;
 use crate::{Args, process};
 
 /// The timeout until a program answers for the first time.
@@ -25,8 +27,6 @@ pub(crate) enum StartResult {
     Running(Running),
     /// The program is not installed. The text says how to install it.
     Skipped(String),
-    /// The program is measured only on request (`--beside`).
-    NotRequested,
 }
 
 /// A running program. It stops when dropped.
@@ -45,6 +45,11 @@ impl Running {
     /// Returns the processor time that the program has used.
     pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
         self.pids.iter().map(|pid| process::cpu_time(*pid)).sum()
+    }
+
+    /// The build of Skein that runs, or the peer.
+    pub(crate) fn build(&self) -> &str {
+        self.name.split(',').next().unwrap_or_default()
     }
 
     /// Returns the memory that the program uses.
@@ -85,12 +90,20 @@ pub(super) fn version(program: &str, flag: &str) -> Option<String> {
     String::from_utf8_lossy(&text).lines().next().map(|line| line.trim().to_owned())
 }
 
+/// Writes a certificate like Skein's (ECDSA P-256, no intermediate ones) and its key into one file of `folder`.
+pub(super) fn write_certificate(folder: &Path) -> anyhow::Result<PathBuf> {
+    let (certified, file) =
+        (rcgen::generate_simple_self_signed([HOST.to_owned()])?, folder.join("certificate.pem"));
+    std::fs::write(&file, certified.cert.pem() + &certified.signing_key.serialize_pem())?;
+    Ok(file)
+}
+
 pub(super) fn missing(package: &str) -> StartResult {
     StartResult::Skipped(format!("it is not installed (Debian package {package})"))
 }
 
 /// Returns a free port for a program that is started next.
-pub(super) fn free_port() -> anyhow::Result<u16> {
+pub(crate) fn free_port() -> anyhow::Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
 

@@ -32,18 +32,12 @@ pub(crate) const REPLAY: Program =
 pub(crate) const CACHED_REPLAY: Program =
     Program { name: "skein", start: |args, app| start_measured(args, app, &CACHED_TWO_REGIONS) };
 
-// The same configurations with another build of the program (`--beside`).
-
-pub(crate) const OTHER_BUILD: Program =
-    Program { name: "skein beside", start: |args, app| start_other_build(args, app, &ONE_NODE) };
-pub(crate) const OTHER_BUILD_TLS: Program =
-    Program { name: "skein beside", start: |args, app| start_other_build(args, app, &ONE_NODE_TLS) };
-pub(crate) const OTHER_BUILD_TWO_HOPS: Program =
-    Program { name: "skein beside", start: |args, app| start_other_build(args, app, &TWO_NODES) };
-pub(crate) const OTHER_BUILD_REPLAY: Program =
-    Program { name: "skein beside", start: |args, app| start_other_build(args, app, &TWO_REGIONS) };
-pub(crate) const OTHER_BUILD_CACHED_REPLAY: Program =
-    Program { name: "skein beside", start: |args, app| start_other_build(args, app, &CACHED_TWO_REGIONS) };
+/// One node that relays bytes.
+pub(crate) const RAW_TCP: Program =
+    Program { name: "skein", start: |args, app| start_measured(args, app, &ONE_NODE_RAW) };
+/// Like [`TWO_HOPS`], with a round trip of 150 ms between the nodes.
+pub(crate) const FAR_APART: Program =
+    Program { name: "skein", start: |args, app| start_measured(args, app, &FAR_NODES) };
 
 /// One node, and the app is the process of a Machine with its own namespaces.
 pub(crate) const MACHINE_WITH_NAMESPACES: Program =
@@ -55,6 +49,8 @@ pub(crate) const MACHINE_WITHOUT_NAMESPACES: Program =
 /// The configuration of the measured app.
 const FLY_TOML: &str = "app = \"bench\"\n[http_service]\ninternal_port = 8080\nauto_start_machines = false\n\
                         [http_service.concurrency]\ntype = \"requests\"\nsoft_limit = 1000\n";
+const RAW_TOML: &str = "app = \"bench\"\n[[services]]\nprotocol = \"tcp\"\ninternal_port = 8080\n\
+                        [[services.ports]]\nport = 7000\n";
 
 pub(crate) const DATAGRAMS: Program = Program { name: "skein", start: start_datagrams };
 
@@ -72,9 +68,15 @@ struct Layout {
     machines: &'static str,
     /// The public port that clients use.
     port: &'static str,
+    toml: &'static str,
+    latency: &'static str,
 }
 
-const ONE_NODE: Layout = Layout { label: "one hop", regions: "iad", machines: "iad", port: "80" };
+const ONE_NODE: Layout =
+    Layout { label: "one hop", regions: "iad", machines: "iad", port: "80", toml: FLY_TOML, latency: "none" };
+const ONE_NODE_RAW: Layout = Layout { label: "TCP", port: "7000", toml: RAW_TOML, ..ONE_NODE };
+const FAR_NODES: Layout =
+    Layout { label: "far", regions: "iad,nrt", machines: "nrt", latency: "real", ..ONE_NODE };
 const ONE_NODE_TLS: Layout = Layout { label: "TLS", port: "443", ..ONE_NODE };
 const TWO_NODES: Layout =
     Layout { label: "two hops", regions: "iad,lhr", machines: REPLAY_REGION, ..ONE_NODE };
@@ -106,17 +108,6 @@ fn start_datagrams(args: &Args, app: SocketAddr) -> anyhow::Result<StartResult> 
     with_endpoint(cluster, "skein", &["--port", "7", "--protocol", "udp"])
 }
 
-fn start_measured(args: &Args, app: SocketAddr, layout: &Layout) -> anyhow::Result<StartResult> {
-    start_proxy(&args.skein, &format!("skein, {}", layout.label), app, layout)
-}
-
-fn start_other_build(args: &Args, app: SocketAddr, layout: &Layout) -> anyhow::Result<StartResult> {
-    match &args.beside {
-        Some(program) => start_proxy(program, &format!("beside, {}", layout.label), app, layout),
-        None => Ok(StartResult::NotRequested),
-    }
-}
-
 /// Starts a Machine that runs the app on the core of the load. `listen` is the app's address.
 fn start_machine(args: &Args, isolation: &str, listen: &str) -> anyhow::Result<StartResult> {
     let common = ["--regions", "iad", "--latency", "none", "--no-demo", "--trace-sample", "0.01"];
@@ -135,20 +126,25 @@ fn start_machine(args: &Args, isolation: &str, listen: &str) -> anyhow::Result<S
     with_endpoint(cluster, &format!("skein, {isolation}"), &["--port", ONE_NODE.port])
 }
 
-fn start_proxy(program: &Path, name: &str, app: SocketAddr, layout: &Layout) -> anyhow::Result<StartResult> {
-    let flags = ["--regions", layout.regions, "--latency", "none", "--no-demo", "--trace-sample", "0.01"];
-    let cluster = Cluster::up(program, Cores::Proxy, &flags)?;
+fn start_measured(args: &Args, app: SocketAddr, layout: &Layout) -> anyhow::Result<StartResult> {
+    let flags =
+        ["--regions", layout.regions, "--latency", layout.latency, "--no-demo", "--trace-sample", "0.01"];
+    let cluster = Cluster::up(&args.skein, Cores::Proxy, &flags)?;
     let toml = cluster.home.path().join("fly.toml");
-    std::fs::write(&toml, FLY_TOML)?;
+    std::fs::write(&toml, layout.toml)?;
     let (toml, app) = (toml.to_string_lossy(), app.to_string());
     cluster.skein(&["deploy", "-c", &toml, "--regions", layout.machines, "--external", &app])?;
-    with_endpoint(cluster, name, &["--port", layout.port])
+    with_endpoint(cluster, &format!("skein, {}", layout.label), &["--port", layout.port])
+}
+
+pub(crate) fn cluster_of(running: &Running) -> anyhow::Result<&Cluster> {
+    running.guard.downcast_ref().context("the program is not a testbed")
 }
 
 /// Cordons the nearest Machine in the cluster of [`CACHED_REPLAY`], so that requests without a cached replay take two
 /// hops. Returns the same cluster as a second program, to measure these requests.
 pub(crate) fn cordon_nearest(running: &Running) -> anyhow::Result<Running> {
-    let cluster = running.guard.downcast_ref::<Cluster>().context("the cluster is not a testbed")?;
+    let cluster = cluster_of(running)?;
     let machines: Value =
         serde_json::from_str(&cluster.skein(&["machines", "list", "-a", "bench", "--json"])?)?;
     let nearest =
@@ -223,8 +219,7 @@ impl Cluster {
         let output = cluster.output(&mut up)?;
         cluster.json = serde_json::from_str(&output).context("read what `skein up` printed")?;
         if cores == Cores::Proxy {
-            let first = cluster.pids()?.first().copied().context("no node")?;
-            process::pin(process::parent(first)?, LOAD_CORE)?;
+            process::pin(cluster.launcher()?, LOAD_CORE)?;
         }
         Ok(cluster)
     }
@@ -261,6 +256,10 @@ impl Cluster {
     /// Returns a folder that is removed with the cluster.
     pub(crate) fn home(&self) -> &Path {
         self.home.path()
+    }
+
+    pub(crate) fn launcher(&self) -> anyhow::Result<u32> {
+        process::parent(self.pids()?.first().copied().context("no node")?)
     }
 
     /// Returns the process ids of the nodes.

@@ -25,5 +25,5 @@ pub(super) async fn exchange(args: &Args) -> anyhow::Result<Report> {
     Ok(Report::new("datagrams", unit, Better::Higher, settings)
         .with(figures, skipped)
         .with_ratios()
-        .with_minimum_ratio("nginx", 1.0))
+        .with_wanted_ratio("nginx", 1.0))
 }

@@ -39,7 +39,8 @@ pub(super) async fn query(args: &Args) -> anyhow::Result<Report> {
     );
     Ok(Report::new("dns", "µs of processor time per query", Better::Lower, settings)
         .with(figures, skipped)
-        .with_ratios())
+        .with_ratios()
+        .with_wanted_ratio("unbound", 1.0))
 }
 
 /// Measures with `dnsperf` the processor time of a public query for the edge of an app.

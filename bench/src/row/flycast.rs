@@ -54,7 +54,7 @@ pub(super) async fn requests(args: &Args) -> anyhow::Result<Report> {
     Ok(Report::new("requests to a private app", "requests/s", Better::Higher, settings)
         .with(figures.collect(), vec![])
         .with_ratios()
-        .with_minimum_ratio("skein, public address", 0.85))
+        .with_wanted_ratio("skein, public address", 0.85))
 }
 
 /// Returns the requests per second from the output of `wrk`, which must report no failed request.

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use crate::Args;
 use crate::app::App;
+use crate::args::{INSTALLED, PACKAGED};
+use crate::process::Memory;
 use crate::program::{ONE_HOP, Running, start_selected};
-use crate::report::{Better, Report, format_value};
+use crate::report::{Better, Report};
 
 /// The interval between two measurements.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -14,31 +16,40 @@ const MAX_MEASUREMENTS: usize = 30;
 const STABLE_MEASUREMENTS: usize = 3;
 
 /// Measures one node, or one process of another program, after it has answered one request.
-pub(super) async fn idle(args: &Args) -> anyhow::Result<Report> {
+pub(super) async fn idle(args: &Args) -> anyhow::Result<Vec<Report>> {
     let app = App::start().await?;
     let (programs, skipped) = start_selected(ONE_HOP, args, app.address).await?;
-    let mut figures = Vec::new();
-    let mut resident = Vec::new();
     for program in &programs {
         program.ready("/").await?;
-        let pss = stable_pss(program).await?;
-        resident.push(format!("{} {} MiB", program.name, format_value(mib(program.memory()?.rss))));
-        figures.push(program.figure(vec![mib(pss)]));
     }
-    let settings = format!("PSS once it is settled, after one request; resident: {}", resident.join(", "));
-    Ok(Report::new("idle memory", "MiB", Better::Lower, settings).with(figures, skipped).with_ratios())
+    let mut memories = Vec::new();
+    for program in &programs {
+        memories.push(settled(program).await?);
+    }
+    let report = |title, part: fn(&Memory) -> u64| {
+        let figures =
+            programs.iter().zip(&memories).map(|(program, memory)| program.figure(vec![mib(part(memory))]));
+        let settings = "once it is settled, after one request".to_owned();
+        Report::new(title, "MiB", Better::Lower, settings)
+            .with(figures.collect(), skipped.clone())
+            .with_ratios()
+    };
+    let resident = report("resident memory", |memory| memory.rss)
+        .with_goal(&[INSTALLED], 31.0)
+        .with_goal(&[PACKAGED], 20.0);
+    Ok(vec![resident, report("anonymous memory", |memory| memory.anonymous)])
 }
 
-/// Waits until the PSS is stable and returns it in bytes.
-async fn stable_pss(program: &Running) -> anyhow::Result<u64> {
-    let (mut last, mut stable) = (program.memory()?.pss, 0);
+/// Waits until the resident memory is stable.
+async fn settled(program: &Running) -> anyhow::Result<Memory> {
+    let (mut last, mut stable) = (program.memory()?.rss, 0);
     for _ in 0..MAX_MEASUREMENTS {
         tokio::time::sleep(INTERVAL).await;
-        let now = program.memory()?.pss;
+        let now = program.memory()?.rss;
         stable = if now.abs_diff(last) <= last / 100 { stable + 1 } else { 0 };
         last = now;
         if stable == STABLE_MEASUREMENTS {
-            return Ok(now);
+            return program.memory();
         }
     }
     anyhow::bail!("the memory of {} does not settle", program.name)

@@ -9,46 +9,101 @@ use serde_json::Value;
 
 use crate::figure::Figure;
 use crate::process::{ChildGuard, on_cores};
+use crate::program::free_port;
 use crate::program::skein::{Cluster, Cores};
 use crate::report::{Better, Report};
 use crate::{Args, LOAD_CORE, PROXY_CORE};
 
+/// An app that consists of a server on this computer.
+const SERVER_TOML: &str = "app = \"server\"\n[[services]]\ninternal_port = 5201\nprotocol = \"tcp\"\n";
 /// The time that an `iperf3` run may take in addition to its measurement.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A cluster with a Machine that runs the client of `iperf3`.
+struct Sender {
+    name: &'static str,
+    cluster: Cluster,
+    machine: String,
+}
+
+impl Sender {
+    fn start(name: &'static str, args: &Args, regions: &str) -> anyhow::Result<Self> {
+        let flags = ["--regions", regions, "--latency", "none", "--no-demo", "--isolation", "netns"];
+        let cluster = Cluster::up(&args.skein, Cores::All, &flags)?;
+        cluster.skein(&["apps", "create", "bulk"])?;
+        let machine = run_machine(&cluster, "iad", &["sleep", "3600"], "id")?;
+        Ok(Self { name, cluster, machine })
+    }
+
+    fn measure(&self, args: &Args, options: &[&str]) -> anyhow::Result<f64> {
+        let exec = ["machines", "exec", &self.machine, "--", "iperf3", "-J", "-t", &args.seconds.to_string()];
+        parse_throughput(&self.cluster.skein(&[&exec, options].concat())?)
+    }
+
+    fn figure(&self, suffix: &str, values: Vec<f64>) -> Figure {
+        Figure::new(&format!("{}{suffix}", self.name), &self.cluster.version, &self.cluster.command, values)
+    }
+}
+
+/// Starts a Machine, and returns this member of its description.
+fn run_machine(cluster: &Cluster, region: &str, command: &[&str], member: &str) -> anyhow::Result<String> {
+    let run = ["machine", "run", "-a", "bulk", "--region", region, "--json", "--"];
+    let machine: Value = serde_json::from_str(&cluster.skein(&[&run[..], command].concat())?)?;
+    Ok(machine[member].as_str().with_context(|| format!("the Machine has no {member}"))?.to_owned())
+}
+
+fn settings(args: &Args) -> String {
+    format!(
+        "medians of {} rounds of {} s; one TCP connection of iperf3, MTU 1,420, all cores",
+        args.rounds, args.seconds
+    )
+}
+
 /// Measures the received data in Mbit/s.
 pub(super) async fn bulk(args: &Args) -> anyhow::Result<Report> {
-    let flags = ["--regions", "iad,lhr", "--latency", "none", "--no-demo", "--isolation", "netns"];
-    let cluster = Cluster::up(&args.skein, Cores::All, &flags)?;
-    cluster.skein(&["apps", "create", "bulk"])?;
-    let machine = |region: &str, command: &[&str]| -> anyhow::Result<Value> {
-        let run = ["machine", "run", "-a", "bulk", "--region", region, "--json", "--"];
-        let output = cluster.skein(&[&run[..], command].concat())?;
-        serde_json::from_str(&output).context("read what `skein machine run` printed")
-    };
-    let server = machine("lhr", &["iperf3", "-s"])?;
-    let client = machine("iad", &["sleep", "3600"])?;
-    let to = server["private_ip"].as_str().context("the Machine has no address")?;
-    let from = client["id"].as_str().context("the Machine has no id")?;
-    let pair = WireGuardPair::start()?;
-    let seconds = args.seconds.to_string();
-    let (mut own, mut other) = (Vec::new(), Vec::new());
-    for _ in 0..args.rounds {
-        let exec = ["machines", "exec", from, "--", "iperf3", "-c", to, "-J", "-t", &seconds];
-        own.push(parse_throughput(&cluster.skein(&exec)?)?);
-        other.push(parse_throughput(&pair.run_iperf(&seconds)?)?);
+    let mut senders = Vec::new();
+    for (name, args) in args.builds() {
+        let sender = Sender::start(name, &args, "iad,lhr")?;
+        let server = run_machine(&sender.cluster, "lhr", &["iperf3", "-s"], "private_ip")?;
+        senders.push((sender, server, Vec::new()));
     }
-    let settings = format!(
-        "medians of {} interleaved rounds of {} s; one TCP connection of iperf3 over IPv6, MTU 1,420, all cores",
-        args.rounds, args.seconds
-    );
-    let figures = vec![
-        Figure::new("skein", &cluster.version, &cluster.command, own),
-        Figure::new("wireguard-go", &pair.version, "wireguard-go -f wg0, twice", other),
-    ];
-    Ok(Report::new("bulk on the private network", "Mbit/s", Better::Higher, settings)
-        .with(figures, vec![])
-        .with_ratios())
+    let (pair, mut other) = (WireGuardPair::start()?, Vec::new());
+    for _ in 0..args.rounds {
+        for (sender, server, values) in &mut senders {
+            values.push(sender.measure(args, &["-c", server])?);
+        }
+        other.push(parse_throughput(&pair.run_iperf(&args.seconds.to_string())?)?);
+    }
+    let mut figures: Vec<_> =
+        senders.into_iter().map(|(sender, _, values)| sender.figure("", values)).collect();
+    figures.push(Figure::new("wireguard-go", &pair.version, "wireguard-go -f wg0, twice", other));
+    let report = Report::new("bulk on the private network", "Mbit/s", Better::Higher, settings(args));
+    Ok(report.with(figures, vec![]).with_ratios().with_wanted_ratio("wireguard-go", 3.0))
+}
+
+/// Measures both directions of a connection that the node carries out of the private network.
+pub(super) async fn outside(args: &Args) -> anyhow::Result<Report> {
+    let (port, mut figures) = (free_port()?.to_string(), Vec::new());
+    let _server = ChildGuard::start(on_all_cores("iperf3").args(["-s", "-B", "127.0.0.1", "-p", &port]))?;
+    for (name, args) in args.builds() {
+        let sender = Sender::start(name, &args, "iad")?;
+        let toml = sender.cluster.home().join("fly.toml");
+        std::fs::write(&toml, SERVER_TOML)?;
+        sender.cluster.skein(&[
+            "deploy",
+            "-c",
+            &toml.to_string_lossy(),
+            "--external",
+            &format!("127.0.0.1:{port}"),
+        ])?;
+        for (suffix, direction) in [(", sending", &[][..]), (", receiving", &["-R"])] {
+            let options = [&["-c", "server.internal"], direction].concat();
+            let values = (0..args.rounds).map(|_| sender.measure(&args, &options));
+            figures.push(sender.figure(suffix, values.collect::<anyhow::Result<_>>()?));
+        }
+    }
+    Ok(Report::new("bulk out of the private network", "Mbit/s", Better::Higher, settings(args))
+        .with(figures, vec![]))
 }
 
 /// Returns the received Mbit/s from the output of `iperf3 -J`.

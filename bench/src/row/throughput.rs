@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::app::{App, CACHED, REPLAYED};
+use crate::args::PACKAGED;
 use crate::load::Load;
 use crate::program::{ONE_HOP, Program, REPLAYS, Running, TWO_HOPS};
 use crate::report::{Better, Report};
@@ -16,18 +17,21 @@ const PER_SECOND: &str = "requests/s";
 pub(super) async fn hop(args: &Args) -> anyhow::Result<Report> {
     Ok(saturate(args, "one hop", ONE_HOP)
         .await?
-        .with_minimum_ratio("nginx", 0.8)
-        .with_minimum_ratio("haproxy", 0.8))
+        .with_wanted_ratio("nginx", 1.1)
+        .with_wanted_ratio("haproxy", 1.1)
+        .with_wanted_ratio_of(PACKAGED, "nginx", 1.25)
+        .with_wanted_ratio_of(PACKAGED, "haproxy", 1.25)
+        .with_wanted_ratio("nginx, few headers", 0.9))
 }
 
 /// Two hops: client, edge, another node, app. Both nodes use the same core.
 pub(super) async fn two_hops(args: &Args) -> anyhow::Result<Report> {
-    Ok(saturate(args, "two hops", TWO_HOPS).await?.with_minimum_ratio("skein, one hop", 0.5))
+    Ok(saturate(args, "two hops", TWO_HOPS).await?.with_wanted_ratio("nginx twice, plain", 1.0))
 }
 
-/// The app answers with `fly-replay` to the other region. This should cost at most twice as much as two hops.
+/// The app answers with `fly-replay` to the other region.
 pub(super) async fn replay(args: &Args) -> anyhow::Result<Report> {
-    Ok(saturate(args, "a replayed request", REPLAYS).await?.with_minimum_ratio(TWO_HOPS_NAME, 0.5))
+    Ok(saturate(args, "a replayed request", REPLAYS).await?.with_wanted_ratio(TWO_HOPS_NAME, 0.75))
 }
 
 /// The edge has cached the app's replay. This should cost as much as two hops through the same processes.
@@ -36,14 +40,14 @@ pub(super) async fn cached(args: &Args) -> anyhow::Result<Report> {
     let two_hops =
         started.1.iter().map(program::skein::cordon_nearest).collect::<anyhow::Result<Vec<_>>>()?;
     started.1.extend(two_hops);
-    Ok(compare(args, "a cached replay", started).await?.with_minimum_ratio(TWO_HOPS_NAME, 0.95))
+    Ok(compare(args, "a cached replay", started).await?.with_wanted_ratio(TWO_HOPS_NAME, 0.95))
 }
 
 /// Requests to a Machine with its own network namespace should cost no more than without.
 pub(super) async fn isolation(args: &Args) -> anyhow::Result<Report> {
     Ok(saturate(args, "a Machine's isolation", program::ISOLATION)
         .await?
-        .with_minimum_ratio("skein, portable", 0.95))
+        .with_wanted_ratio("skein, portable", 0.95))
 }
 
 const TWO_HOPS_NAME: &str = "skein, two hops";
@@ -66,28 +70,32 @@ async fn compare(
     Ok(Report::new(title, PER_SECOND, Better::Higher, settings).with(figures, skipped).with_ratios())
 }
 
-/// Sends requests in an open loop at half of each program's maximum throughput.
-pub(super) async fn latency(args: &Args) -> anyhow::Result<Report> {
+/// Sends requests in an open loop, to all programs at half of the maximum throughput of the slowest one.
+pub(super) async fn latency(args: &Args) -> anyhow::Result<Vec<Report>> {
     let (_app, programs, skipped) = start_programs(args, ONE_HOP).await?;
-    let mut half_rates = Vec::new();
+    let mut rate = f64::INFINITY;
     for program in &programs {
         let load = load(args, program.address, "/");
         load.run_closed_loop(Duration::from_secs(1)).await?;
-        half_rates
-            .push(load.run_closed_loop(Duration::from_secs(args.seconds.min(3))).await?.per_second() / 2.0);
+        rate = rate.min(load.run_closed_loop(Duration::from_secs(1)).await?.per_second() / 2.0);
     }
-    let figures = rounds(args).run(&programs, async |program, time| {
-        let index = programs.iter().position(|other| other.name == program.name).unwrap_or_default();
-        let answers = load(args, program.address, "/").run_open_loop(half_rates[index], time).await?;
-        Ok(answers.times.value_at_quantile(0.99) as f64)
-    });
-    let rates =
-        programs.iter().zip(&half_rates).map(|(program, rate)| format!("{} {rate:.0}/s", program.name));
-    let rates = rates.collect::<Vec<_>>().join(", ");
-    let settings = format!("open loop at half of each one's saturation: {rates}; {}", settings(args));
-    Ok(Report::new("p99 at half of saturation", "µs", Better::Lower, settings)
-        .with(figures.await?, skipped)
-        .with_ratios())
+    let mut times = vec![Vec::new(); programs.len()];
+    for _ in 0..args.rounds {
+        for (program, times) in programs.iter().zip(&mut times) {
+            times.push(load(args, program.address, "/").run_open_loop(rate, rounds(args).time).await?.times);
+        }
+    }
+    let report = |title, quantile| {
+        let figures = programs.iter().zip(&times).map(|(program, rounds)| {
+            program.figure(rounds.iter().map(|times| times.value_at_quantile(quantile) as f64).collect())
+        });
+        let settings = format!("open loop at {rate:.0} requests/s; {}", settings(args));
+        Report::new(title, "µs", Better::Lower, settings)
+            .with(figures.collect(), skipped.clone())
+            .with_ratios()
+    };
+    let tail = report("p99", 0.99).with_wanted_ratio("nginx", 1.0).with_wanted_ratio("haproxy", 1.0);
+    Ok(vec![report("p50", 0.5), tail, report("p99.9", 0.999)])
 }
 
 /// The app, the programs in front of it, and the missing programs with the reason.

@@ -12,10 +12,26 @@ use crate::app::App;
 use crate::program::{Running, START_TIMEOUT, TLS, start_selected};
 use crate::report::{Better, Report};
 use crate::rounds::rounds;
-use crate::tls::Clients;
+use crate::tls::{Clients, HOST};
 
 /// The number of connections for large bodies.
 const STREAMS: usize = 8;
+const REQUESTS: &str = "requests per core and second";
+/// What Chromium sends for a page of a site that it has visited.
+const BROWSER_HEADERS: &str = r#"accept: text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,*/*;q=0.8
+accept-encoding: gzip, deflate, br, zstd
+accept-language: en-US,en;q=0.9
+cookie: session=6f1c0a52e7b94d3c8a0f5e217d9b43c6; theme=dark
+priority: u=0, i
+referer: https://bench.localhost/
+sec-ch-ua: "Chromium";v="140", "Not=A?Brand";v="24"
+sec-ch-ua-mobile: ?0
+sec-ch-ua-platform: "Linux"
+sec-fetch-dest: document
+sec-fetch-mode: navigate
+sec-fetch-site: same-origin
+upgrade-insecure-requests: 1
+user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36"#;
 
 /// Full handshakes, by clients without a session.
 pub(super) async fn full(args: &Args) -> anyhow::Result<Report> {
@@ -36,6 +52,36 @@ async fn handshakes(args: &Args, title: &'static str, kind: HandshakeKind) -> an
 pub(super) async fn bulk(args: &Args) -> anyhow::Result<Report> {
     let work = async |clients: Clients, time| Ok(clients.bulk(time).await? as f64 / 1e6);
     measure(args, "bulk inside TLS", "MB per core and second", STREAMS, work).await
+}
+
+/// A new connection for each request.
+pub(super) async fn requests(args: &Args) -> anyhow::Result<Report> {
+    let work = async |clients: Clients, time| Ok(clients.requests(time).await? as f64);
+    measure(args, "a TLS connection for each request", REQUESTS, args.connections, work).await
+}
+
+/// Requests over HTTP/2 by `h2load`, four at a time on each connection.
+pub(super) async fn browser(args: &Args) -> anyhow::Result<Report> {
+    let work = async |clients: Clients, time: Duration| {
+        let mut h2load = tokio::process::Command::new("h2load");
+        h2load.args(["-m", "4", "-c", &clients.count.to_string(), "-D", &format!("{}ms", time.as_millis())]);
+        h2load.args(["--tls13-ciphers=TLS_AES_128_GCM_SHA256", &format!("--connect-to={}", clients.address)]);
+        h2load
+            .args(BROWSER_HEADERS.lines().flat_map(|header| ["-H", header]))
+            .arg(format!("https://{HOST}/"));
+        let output = h2load.output().await.context("run h2load (Debian package nghttp2-client)")?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let answers = text
+            .split_once("status codes: ")
+            .and_then(|(_, rest)| rest.split_once(" 2xx, 0 3xx, 0 4xx, 0 5xx"));
+        let answers =
+            answers.filter(|_| text.contains("protocol: h2") && text.contains(" 0 failed, 0 errored"));
+        Ok(answers
+            .with_context(|| format!("not all requests were answered over HTTP/2: {text}"))?
+            .0
+            .parse::<f64>()?)
+    };
+    measure(args, "HTTP/2 with a browser's headers", REQUESTS, args.connections.div_ceil(4), work).await
 }
 
 async fn measure(
@@ -60,7 +106,11 @@ async fn measure(
          AES-128-GCM, tickets; by the processor time of the program, which has 1 core",
         args.rounds, args.seconds
     );
-    Ok(Report::new(title, unit, Better::Higher, settings).with(figures.await?, skipped).with_ratios())
+    Ok(Report::new(title, unit, Better::Higher, settings)
+        .with(figures.await?, skipped)
+        .with_ratios()
+        .with_wanted_ratio("nginx, TLS", 1.0)
+        .with_wanted_ratio("haproxy", 1.0))
 }
 
 async fn ready(program: &Running) -> anyhow::Result<()> {
