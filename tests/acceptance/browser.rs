@@ -90,11 +90,12 @@ impl Browser {
         self.call("POST", "/goog/cdp/execute", json!({ "cmd": command, "params": params })).unwrap()
     }
 
-    /// Sets the size of the page, in pixels.
+    /// Sets the size of the page, in pixels, and waits until the page has moved its parts, so that a click finds them.
     #[track_caller]
     pub(crate) fn resize(&self, width: u32, height: u32) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.devtools("Emulation.setDeviceMetricsOverride", size);
+        self.run("return new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))");
     }
 
     /// Shows the page as users with this choice of colors see it: `light` or `dark`.

@@ -23,12 +23,13 @@ fn open(browser: &Browser, cluster: &Cluster) {
 /// Sends a write from Tokyo, which the sample app replays to Virginia, and waits until the page shows its decisions.
 /// Returns them if the write failed.
 fn send_write(browser: &Browser) -> Result<(), Vec<String>> {
+    browser.wait_for("#send select[name=app]", "hello");
     browser.run("document.querySelector('#map-detail').replaceChildren()");
     browser.run(
         "const form = document.querySelector('#send'); form.method.value = 'POST'; form.from.value = 'nrt'; \
          form.app.value = 'hello'",
     );
-    browser.click("#send button");
+    browser.click("#send button:enabled");
     let words = eventually("the page shows the decisions", TIMEOUT, || {
         let words = browser.texts("#map-detail .words li");
         if words.iter().any(|step| step.contains("answered")) { Ok(words) } else { Err(words) }
@@ -112,7 +113,7 @@ fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
     browser.click(".machine-row summary");
     browser.wait_for(".machine-detail li", "not run while the Machine is stopped");
     browser.click("[data-view=map]");
-    browser.click("#send button");
+    browser.click("#send button:enabled");
 
     browser.wait_for("#map-detail .words li", "answered 200");
     browser.wait_for(".waterfall .label", "the app answers 200");
