@@ -2,6 +2,7 @@
 
 set positional-arguments := true
 
+static := "-Ctarget-feature=+crt-static"
 servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: laptop:: network:: package:: refusals::"
 
 [private]
@@ -101,43 +102,49 @@ sim-fit *args:
 sim-figures:
     cargo run --release --locked --quiet -p skein-sim -- figures --out docs/performance
 
-# The program for packages, as target/skein: optimized at link time and with a profile of its load. The first time takes three builds.
+# The program of the packages, as target/skein: static, and optimized at link time with a profile of its load. The first time takes three builds.
 release:
     #!/usr/bin/env bash
     set -euo pipefail
     pgo="{{ justfile_directory() }}/target/pgo"
     host=$(rustc -vV | sed -n 's/^host: //p')
-    build() { cargo build --profile dist --locked --bin skein --target "$host" --target-dir "$pgo"; }
+    build() { RUSTFLAGS="{{ static }} $1" cargo build --profile dist --locked --bin skein --target "$host" --target-dir "$pgo"; }
     if [ ! -s "$pgo/skein.profdata" ]; then
-        merge="$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata"
-        [ -x "$merge" ] || rustup component add llvm-tools
+        # The tool must be of the compiler's version of LLVM.
+        if ! merge=$(command -v "llvm-profdata-$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"); then
+            merge="$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata"
+            [ -x "$merge" ] || rustup component add llvm-tools
+        fi
         cargo build --release --locked -p skein-bench
+        build "-Cprofile-generate=$pgo/data"
         rm -rf "$pgo/data"
-        RUSTFLAGS="-Cprofile-generate=$pgo/data" build
-        target/release/skein-bench hop two-hops replay cached tls-bulk --peers none --rounds 2 --seconds 3 \
-            --skein "$pgo/$host/dist/skein"
+        # Code that these rows don't run is optimized for size.
+        rows=(hop two-hops replay cached tls-bulk tls-requests tcp-bulk datagrams dns)
+        if command -v h2load >/dev/null; then rows+=(browser); else echo "without h2load, HTTP/2 is not optimized" >&2; fi
+        target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/dist/skein"
         "$merge" merge -o "$pgo/skein.profdata" "$pgo"/data/*.profraw
     fi
-    RUSTFLAGS="-Cprofile-use=$pgo/skein.profdata" build
+    build "-Cprofile-use=$pgo/skein.profdata"
     ln -f "$pgo/$host/dist/skein" target/skein
 
-# A static program, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
-package profile="dist":
+# That program, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
+package: release
     #!/usr/bin/env bash
     set -euo pipefail
-    out=target/packages host=$(uname -m) runnable=
-    for cpu in "$host" $(printf 'x86_64\naarch64\n' | grep -vx "$host"); do
+    out=target/packages host=$(uname -m)
+    install -D target/skein "$out/skein-linux-$host"
+    packaging/pack target/skein "$out"
+    # A profile fits only the processor that it was recorded on.
+    for cpu in $(printf 'x86_64\naarch64\n' | grep -vx "$host"); do
         target=$cpu-unknown-linux-gnu
         if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
             echo "no package for $cpu: it needs \`rustup target add $target\` and $cpu-linux-gnu-gcc" >&2
             continue
         fi
-        [ "$cpu" = "$host" ] || export "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_GNU_LINKER=$cpu-linux-gnu-gcc"
-        RUSTFLAGS="-Ctarget-feature=+crt-static" cargo build --profile "$1" --locked --bin skein --target "$target" \
-            --target-dir target/static
-        install -D "target/static/$target/${1/#dev/debug}/skein" "$out/skein-linux-$cpu"
-        runnable=${runnable:-$out/skein-linux-$cpu}
-        packaging/pack "$out/skein-linux-$cpu" "$out" "$runnable"
+        export "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_GNU_LINKER=$cpu-linux-gnu-gcc"
+        RUSTFLAGS="{{ static }}" cargo build --profile dist --locked --bin skein --target "$target" --target-dir target/pgo
+        install "target/pgo/$target/dist/skein" "$out/skein-linux-$cpu"
+        packaging/pack "$out/skein-linux-$cpu" "$out" target/skein
     done
     ls "$out"
 
