@@ -68,7 +68,7 @@ impl Rounds {
         {
             let mut round = Vec::new();
             for program in programs {
-                round.push(Sample::measure(program, load(program), self.time).await?);
+                round.push(Sample::measure(program, programs, load(program), self.time).await?);
             }
             rounds.push(round);
         }
@@ -94,11 +94,17 @@ struct Sample {
 }
 
 impl Sample {
-    async fn measure(program: &Running, load: Load, time: Duration) -> anyhow::Result<Self> {
-        let (begin, before) = (Instant::now(), program.cpu_time()?);
+    /// Measures one of `all` programs. The others are idle on the same core, and their time is not counted.
+    async fn measure(program: &Running, all: &[Running], load: Load, time: Duration) -> anyhow::Result<Self> {
+        let time_of_all = || all.iter().map(Running::cpu_time).sum::<anyhow::Result<Duration>>();
+        let (begin, before, all_before) = (Instant::now(), program.cpu_time()?, time_of_all()?);
         let per_second = load.run_closed_loop(time).await?.per_second();
-        let used = program.cpu_time()?.saturating_sub(before);
-        Ok(Self { per_second, core_share: used.as_secs_f64() / begin.elapsed().as_secs_f64() })
+        let (used, elapsed) = (program.cpu_time()?.saturating_sub(before), begin.elapsed());
+        let available = elapsed.saturating_sub(time_of_all()?.saturating_sub(all_before + used));
+        Ok(Self {
+            per_second: per_second * elapsed.div_duration_f64(available),
+            core_share: used.div_duration_f64(available),
+        })
     }
 }
 
