@@ -54,8 +54,12 @@ pub(super) fn released_machines(
 ) -> impl Iterator<Item = (NodeNumber, MachineJson)> + use<> {
     let Some(latest) = facts.latest_release(app.id) else { return Vec::new().into_iter() };
     let current = facts.current_release(app.id).unwrap_or(latest);
-    let target =
-        std::cell::LazyCell::new(|| serde_json::from_slice::<Target>(&current.target).unwrap_or_default());
+    let target = std::cell::LazyCell::new(|| {
+        serde_json::from_slice::<Target>(&current.target).unwrap_or_else(|error| {
+            tracing::warn!(app = %app.name, %error, "a release can't be read; its Machines are listed without configuration");
+            Target::default()
+        })
+    });
     let machine = |(id, released): (&MachineId, &ReleasedMachine)| {
         let (node, time) = (facts.node(released.node)?, clock::rfc3339(released.version.0.timestamp_ms()));
         let config = skein_releases::expected_config(&target, &released.group, released.is_behind);
