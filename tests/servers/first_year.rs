@@ -12,7 +12,7 @@ const SHOP: &str = "shop.apps.example.net";
 #[test]
 fn three_commands_give_https_and_the_cluster_outlives_an_upgrade_and_its_servers() {
     require!(root);
-    require!("sshd", "ssh", "sudo", "nft", "pebble", "pebble-challtestsrv", "busybox", "weed");
+    require!("sshd", "ssh", "sudo", "nft", "pebble", "pebble-challtestsrv", "busybox", "weed", "skopeo");
     run_alone();
     let world = World::new();
     world.start_authority();
@@ -87,6 +87,16 @@ fn use_the_api_with_tls(world: &World, servers: &[Server; 3]) {
     world.refused(&format!("{job}; skein login {api}"), &["not trusted", "--ca"]);
     world.run(&format!("{job}; skein login {api} --ca /root/api.pem; unset SKEIN_API_TOKEN; skein deploy --regions iad,lhr,syd"));
     world.refused(&format!("{job}; skein apps create other"), &["limited to one app"]);
+    let push = format!(
+        "skopeo --insecure-policy copy --dest-creds x:{} oci:/srv/image:shop docker://{}:4443/shop:pushed",
+        token.trim(),
+        servers[2].ip
+    );
+    world.refused(&push, &["unknown authority"]);
+    world.run(&format!(
+        "mkdir /root/certs; cp /root/api.pem /root/certs/ca.crt; {push} --dest-cert-dir /root/certs"
+    ));
+    assert!(world.run("skein images list -a shop").contains("pushed"));
 
     let name = format!("skein.{BASE_DOMAIN}");
     world.set_dns(&name, &addresses(servers));
