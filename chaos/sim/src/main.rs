@@ -51,7 +51,7 @@ enum Command {
         #[arg(long)]
         out: std::path::PathBuf,
         /// The numbers of nodes.
-        #[arg(long, value_delimiter = ',', default_value = "25,100,500")]
+        #[arg(long, value_delimiter = ',', default_value = "25,100,200,500")]
         nodes: Vec<u32>,
         /// The shares of lost packets, in percent.
         #[arg(long, value_delimiter = ',', default_value = "0,2,5")]
