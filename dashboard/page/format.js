@@ -4,7 +4,8 @@
 export function duration(ms) {
   if (ms === null || ms === undefined) return "–";
   if (ms < 10) return `${Math.round(ms * 10) / 10} ms`;
-  if (ms < 10_000) return `${Math.round(ms)} ms`;
+  if (ms < 999.5) return `${Math.round(ms)} ms`;
+  if (ms < 10_000) return `${Math.round(ms / 10) / 100} s`;
   return `${Math.round(ms / 100) / 10} s`;
 }
 
