@@ -24,7 +24,8 @@ fn open(browser: &Browser, cluster: &Cluster) {
 /// Returns them if the write failed.
 fn send_write(browser: &Browser) -> Result<(), Vec<String>> {
     browser.wait_for("#send select[name=app]", "hello");
-    browser.run("document.querySelector('#map-detail').replaceChildren()");
+    // The page has scrolled to the previous request, and its header may cover the form.
+    browser.run("document.querySelector('#map-detail').replaceChildren(); scrollTo(0, 0)");
     browser.run(
         "const form = document.querySelector('#send'); form.method.value = 'POST'; form.from.value = 'nrt'; \
          form.app.value = 'hello'",
@@ -112,6 +113,7 @@ fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
     browser.wait_for(".app-links a", "https://shop.localhost:");
     browser.click(".machine-row summary");
     browser.wait_for(".machine-detail li", "not run while the Machine is stopped");
+    browser.resize(1_280, 950);
     browser.click("[data-view=map]");
     browser.click("#send button:enabled");
 
@@ -121,7 +123,6 @@ fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
     assert_eq!(bars.iter().filter(|bar| bar.contains("Machine starts")).count(), 1, "{bars:?}");
     assert!(bars.iter().all(|bar| !bar.contains("failed")), "{bars:?}");
     if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
-        browser.resize(1_280, 950);
         browser.take_picture(&folder.join("dashboard-cold-start.webp"));
     }
 }
@@ -252,8 +253,9 @@ fn pictures_for_the_documentation_can_be_taken() {
             }
             browser.take_picture(&folder.join(format!("{name}.webp")));
         };
-        browser.resize(1_280, 800);
+        browser.resize(1_280, 960);
         cut_link_and_send_write(&browser, send_write);
+        browser.run("scrollTo(0, 0)");
         picture("dashboard-request", "dark");
         browser.click("#map-detail .close");
         browser.resize(1_280, 1_140);
