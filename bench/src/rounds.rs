@@ -1,5 +1,6 @@
 //! Rounds: each round measures every program in turn, so that other activity on the host affects all of them.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -96,11 +97,15 @@ struct Sample {
 impl Sample {
     /// Measures one of `all` programs. The others are idle on the same core, and their time is not counted.
     async fn measure(program: &Running, all: &[Running], load: Load, time: Duration) -> anyhow::Result<Self> {
-        let time_of_all = || all.iter().map(Running::cpu_time).sum::<anyhow::Result<Duration>>();
-        let (begin, before, all_before) = (Instant::now(), program.cpu_time()?, time_of_all()?);
+        // Two programs of a row can be the same processes.
+        let others: BTreeSet<_> =
+            all.iter().flat_map(|other| &other.pids).filter(|pid| !program.pids.contains(pid)).collect();
+        let time_of_others =
+            || others.iter().map(|pid| process::cpu_time(**pid)).sum::<anyhow::Result<Duration>>();
+        let (begin, before, others_before) = (Instant::now(), program.cpu_time()?, time_of_others()?);
         let per_second = load.run_closed_loop(time).await?.per_second();
         let (used, elapsed) = (program.cpu_time()?.saturating_sub(before), begin.elapsed());
-        let available = elapsed.saturating_sub(time_of_all()?.saturating_sub(all_before + used));
+        let available = elapsed.saturating_sub(time_of_others()?.saturating_sub(others_before));
         Ok(Self {
             per_second: per_second * elapsed.div_duration_f64(available),
             core_share: used.div_duration_f64(available),
