@@ -21,6 +21,8 @@ const MAX_EXTRA_WAIT: f64 = 0.2;
 
 #[test]
 fn request_burst_starts_no_more_machines_than_needed() {
+    // It compares two times, and other tests that keep the disk busy would lengthen only one of them.
+    crate::support::run_alone();
     let requests = (REQUESTS * scale().min(4.0)).ceil() as usize;
     // The load needs three Machines.
     let soft = requests * 2 / 5;
@@ -58,9 +60,9 @@ fn request_burst_starts_no_more_machines_than_needed() {
             cluster.skein(&stop).expect_success();
         }
         let before = start_count(&cluster);
-        let waits_ms = send_burst(&cluster, &edges, requests);
-        let quantile =
-            |share: f64| waits_ms[((waits_ms.len() as f64 * share) as usize).min(waits_ms.len() - 1)];
+        let waits = send_burst(&cluster, &edges, requests);
+        let at = |share: f64| &waits[((waits.len() as f64 * share) as usize).min(waits.len() - 1)];
+        let quantile = |share: f64| at(share).ms;
         let started = start_count(&cluster) - before;
         let machines = cluster.machines("herd");
         let slowest = machines.iter().filter_map(|machine| machine["start_ms"].as_f64()).fold(0.0, f64::max);
@@ -79,7 +81,12 @@ fn request_burst_starts_no_more_machines_than_needed() {
         assert!(started + running > 0);
         assert!(slowest >= f64::from(BOOT_SECONDS) * 1e3, "the requests waited for a start");
         let max_wait = running_p99 + slowest * (1.0 + MAX_EXTRA_WAIT);
-        assert!(quantile(0.99) <= max_wait, "p99 is {:.0} ms, above {max_wait:.0} ms", quantile(0.99));
+        assert!(
+            quantile(0.99) <= max_wait,
+            "p99 is {:.0} ms, above {max_wait:.0} ms:\n{}",
+            quantile(0.99),
+            cluster.skein(&["explain", &at(0.99).request_id]).stdout
+        );
     }
 }
 
@@ -90,12 +97,18 @@ fn start_count(cluster: &Cluster) -> usize {
     events.filter(|event| event["source"] == "proxy" && event["status"] == "starting").count()
 }
 
-/// Sends all requests at once. Returns the response times beyond [`HOLD_MS`] in milliseconds, sorted.
-fn send_burst(cluster: &Cluster, edges: &[SocketAddr], requests: usize) -> Vec<f64> {
-    let (ready, waits_ms, failed) = (Barrier::new(requests), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+/// How long a request took beyond [`HOLD_MS`].
+struct Wait {
+    ms: f64,
+    request_id: String,
+}
+
+/// Sends all requests at once. Returns their waits, the shortest first.
+fn send_burst(cluster: &Cluster, edges: &[SocketAddr], requests: usize) -> Vec<Wait> {
+    let (ready, waits, failed) = (Barrier::new(requests), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for number in 0..requests {
-            let (edge, ready, waits_ms, failed) = (edges[number % edges.len()], &ready, &waits_ms, &failed);
+            let (edge, ready, waits, failed) = (edges[number % edges.len()], &ready, &waits, &failed);
             scope.spawn(move || {
                 ready.wait();
                 let sent_at = now();
@@ -103,7 +116,8 @@ fn send_burst(cluster: &Cluster, edges: &[SocketAddr], requests: usize) -> Vec<f
                 match request.send() {
                     Ok(reply) if reply.status == 200 => {
                         let ms = now().saturating_duration_since(sent_at).as_secs_f64() * 1e3;
-                        waits_ms.lock().unwrap().push(ms - HOLD_MS as f64);
+                        let request_id = reply.header("fly-request-id").unwrap().to_owned();
+                        waits.lock().unwrap().push(Wait { ms: ms - HOLD_MS as f64, request_id });
                     }
                     Ok(reply) => failed.lock().unwrap().push(reply.text()),
                     Err(error) => failed.lock().unwrap().push(error.to_string()),
@@ -115,7 +129,7 @@ fn send_burst(cluster: &Cluster, edges: &[SocketAddr], requests: usize) -> Vec<f
     if let Some(one) = failed.first() {
         panic!("{} of {requests} failed, such as {}", failed.len(), explain(cluster, one));
     }
-    let mut waits_ms = waits_ms.into_inner().unwrap();
-    waits_ms.sort_by(f64::total_cmp);
-    waits_ms
+    let mut waits = waits.into_inner().unwrap();
+    waits.sort_by(|a, b| a.ms.total_cmp(&b.ms));
+    waits
 }
