@@ -126,6 +126,11 @@ fn requests_wait_while_the_node_of_the_only_machine_restarts() {
     });
     assert!(requests >= 2, "one request waited for each restart");
     assert!(failed.is_empty(), "{} of {requests}: {:#?}", failed.len(), failed[0]);
+
+    // A request that waited at the node's own edge would hold up the drain, and with it all the others.
+    cluster.skein(&["node", "drain", "iad-1"]).expect_success();
+    let at_own_edge = Request::get(cluster.dedicated_endpoint("alone", "iad-1"), "/").timeout(TIMEOUT / 2);
+    assert_eq!(at_own_edge.send().unwrap().status, 503);
 }
 
 /// Sends one request after another until `stopped` is set. Returns the number of requests and the results of

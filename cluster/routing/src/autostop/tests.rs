@@ -287,6 +287,8 @@ fn machine(id: u64, region: &'static str, state: MachineState) -> TestMachine {
 }
 
 const WEB: AppId = AppId(Ulid(1));
+/// The node of the edge that decides. Each Machine is on the node with the number of its id.
+const EDGE: u64 = 99;
 /// The value of [`TestMachine::settings`] for a Machine whose configuration has not arrived.
 const NO_CONFIG: &str = " ";
 use MachineState::{Failed, Started, Starting, Stopped, Suspended};
@@ -512,8 +514,13 @@ fn decide_after_refusals(
         wait_history,
         has_preferred_machine: false,
     };
-    let context =
-        WakeContext { snapshot: &snapshot, proximity: &proximity, regions: &regions, now_ms: 100_000 };
+    let context = WakeContext {
+        snapshot: &snapshot,
+        node: NodeNumber(EDGE as u32),
+        proximity: &proximity,
+        regions: &regions,
+        now_ms: 100_000,
+    };
     let decision = decide_start(&verdicts, pick.as_ref(), request, context);
     if !wake::any_startable(&verdicts) && refused.is_empty() && !wait_history.waited_for_start {
         assert_eq!(
@@ -586,6 +593,8 @@ fn request_waits_for_a_restarting_node_if_no_other_machine_can_serve() {
         StartDecision::Wait(region("lhr")),
         "lhr can be started"
     );
+    let beside_the_edge = TestMachine { id: EDGE, ..draining(Started, 99_000) };
+    assert_eq!(decide(&[beside_the_edge]), StartDecision::Nothing, "the edge restarts too");
     assert_eq!(
         decide(&[draining(Started, 60_000)]),
         StartDecision::Nothing,

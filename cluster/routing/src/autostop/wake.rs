@@ -126,6 +126,8 @@ pub struct WakeRequest<'a> {
 pub struct WakeContext<'a> {
     /// The edge's snapshot of the cluster.
     pub snapshot: &'a Snapshot,
+    /// The edge's own node.
+    pub node: NodeNumber,
     /// The round trips to the nodes.
     pub proximity: &'a dyn Proximity,
     pub regions: &'a Regions,
@@ -341,6 +343,10 @@ fn will_return(
     request: WakeRequest<'_>,
     context: WakeContext<'_>,
 ) -> bool {
+    // The request can't outlast a restart of its own edge, and the drain before that restart would wait for it.
+    if machine.node == context.node {
+        return false;
+    }
     let node = context.snapshot.nodes.get(&machine.node);
     let draining_since = node.and_then(|node| node.draining_ms);
     let is_leaving = match passed_over {

@@ -164,8 +164,13 @@ impl<S: EdgeResources> Routing<S> {
             wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };
-        let RoutingInputs { snapshot, proximity, regions, now_ms, .. } = *inputs;
-        wake::decide_start(verdicts, pick, request, WakeContext { snapshot, proximity, regions, now_ms })
+        let RoutingInputs { snapshot, node, proximity, regions, now_ms, .. } = *inputs;
+        wake::decide_start(
+            verdicts,
+            pick,
+            request,
+            WakeContext { snapshot, node, proximity, regions, now_ms },
+        )
     }
 
     /// The error code if no Machine can take the request: PR02 if the requested Machine does not exist, else PR01.
