@@ -62,6 +62,8 @@ defaults
 
 const HTTP: &str = "  mode http
   option http-keep-alive
+  # No 400 for a connection that is closed without a request.
+  option http-ignore-probes
   option forwardfor
   http-reuse always
   unique-id-format %[uuid()]
