@@ -173,7 +173,9 @@ bench-flame row="hop":
     #!/usr/bin/env bash
     set -euo pipefail
     rm -rf target/flame && mkdir -p target/flame
-    just bench "{{ row }}" --rounds 1 --peers none --profile target/flame
+    # The installed program has no symbols.
+    cargo build --release --locked -p skein -p skein-bench --config profile.release.package.skein.strip=false
+    target/release/skein-bench "{{ row }}" --rounds 1 --peers none --profile target/flame
     perf script --no-inline -i target/flame/*.perf 2>/dev/null | inferno-collapse-perf |
         inferno-flamegraph --minwidth 0.2 --title "Skein, {{ row }}" >"docs/performance/{{ row }}.svg"
 
