@@ -60,7 +60,7 @@ pub(crate) fn send_over_tls(
 
 #[test]
 fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
-    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
+    let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let config = client_trusting(Path::new(&json_string(&cluster.up_output["ca"])));
     for (node, kind) in [("iad-1", HandshakeKind::Full), ("lhr-1", HandshakeKind::Resumed)] {
         let (answer, handshake) = get(edge(&cluster, node), "hello.localhost", &config).unwrap();
