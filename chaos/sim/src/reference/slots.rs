@@ -4,7 +4,7 @@
 use skein_model::{MachineId, NodeNumber};
 
 use super::queue::Waiter;
-use super::reservations::SlotState;
+use super::reservations::{Reservations, SlotState};
 use super::{CONFIGS_DELAY, LAG, Reference, Status, TrackedMachine};
 use crate::schedule::Micros;
 
@@ -74,9 +74,12 @@ impl Reference {
         (free, reservations.for_others(edge))
     }
 
-    /// Removes the reservations of a Machine whose node restarted.
+    /// Removes the reservations of a Machine whose node restarted. The time of the last one stays, because a refusal
+    /// that it caused may still be on its way.
     pub fn forget_reservations(&mut self, machine: MachineId) {
-        self.reservations.remove(&machine);
+        if let Some(reservations) = self.reservations.get_mut(&machine) {
+            *reservations = Reservations { last: reservations.last, ..Reservations::default() };
+        }
     }
 
     /// Returns the longest time for which a Machine had a free slot that `waiter` could have used while it
