@@ -15,6 +15,7 @@ pub mod clock;
 pub mod computer;
 pub mod configs;
 pub mod descriptors;
+pub mod disk;
 pub mod echo;
 pub mod entropy;
 pub mod gossip;

@@ -232,6 +232,9 @@ impl RegionFronts {
         if !reports.is_empty() {
             let combined = Arc::new(combine(reports.into_values().collect()));
             *cached = Some((Instant::now(), combined));
+        } else if let Some((at, _)) = &mut *cached {
+            // Otherwise each waiting connection would ask in turn, and their timeouts would add up.
+            *at = Instant::now();
         }
         cached.as_ref().map(|(_, reports)| Arc::clone(reports)).unwrap_or_default()
     }

@@ -15,6 +15,7 @@ use crate::error::TestbedError;
 use crate::node::{Node, NodeToml, ProcessState};
 use crate::process::Processes;
 use crate::spec::NodeSpec;
+use crate::task::blocking;
 
 /// The time that a node has from its start until its API listens.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +34,7 @@ impl Progress {
 
     /// Reports a step.
     pub fn print_line(&self, line: &str) {
-        (self.0)(line);
+        blocking(|| (self.0)(line));
     }
 }
 
@@ -108,13 +109,13 @@ impl Starter {
 
     /// As [`Self::start`], but never with the program of an earlier release.
     pub(crate) async fn start_current_program(&self, node: &Node) -> Result<RunningNodeJson, TestbedError> {
-        let started = self.spawn(node, &self.exe, config_path(node))?;
+        let started = blocking(|| self.spawn(node, &self.exe, config_path(node)))?;
         self.wait_for_addresses(node, started).await
     }
 
     pub(crate) fn begin(&self, node: &Node) -> Result<StartedProcess, TestbedError> {
         let (program, config) = self.program_and_config(node);
-        self.spawn(node, program, config)
+        blocking(|| self.spawn(node, program, config))
     }
 
     fn spawn(&self, node: &Node, program: &Path, config: PathBuf) -> Result<StartedProcess, TestbedError> {

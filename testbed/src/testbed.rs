@@ -18,7 +18,7 @@ use crate::home::{ClusterDir, Lock};
 use crate::node::{Node, NodeView, ProcessState};
 use crate::otlp::{Collector, Store};
 use crate::starter::{POLL_INTERVAL, Starter};
-use crate::task::boxed;
+use crate::task::{blocking, boxed};
 
 /// The timeout for a short call of a node's API.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -276,7 +276,7 @@ impl Testbed {
         tokio::time::sleep(COPY_AGE).await;
         self.change_registry(node).await?;
         self.end_for_restart(node).await?;
-        std::fs::write(&path, copy).map_err(TestbedError::io(format!("write {}", path.display())))?;
+        tokio::fs::write(&path, copy).await.map_err(TestbedError::io(format!("write {}", path.display())))?;
         self.start_again(node).await.map(drop)
     }
 
@@ -309,7 +309,7 @@ impl Testbed {
         let bound = self.0.starter.start(node).await?;
         self.watch(node);
         self.0.changes.send_modify(|count| *count += 1);
-        self.write_description()?;
+        blocking(|| self.write_description())?;
         let deadline = Instant::now() + self.ready_timeout();
         self.retry(node, deadline, "did not end its drain", || {
             self.call(node, CALL_TIMEOUT, Client::undrain)

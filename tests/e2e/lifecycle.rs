@@ -1,7 +1,9 @@
 //! Tests of starting and stopping clusters with `skein up` and `skein down`.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -108,6 +110,32 @@ fn node_stops_without_warnings_about_its_listeners() {
     for warning in ["could not be accepted", "connections that were just accepted may be reset"] {
         assert!(!log.contains(warning), "{log}");
     }
+}
+
+/// A stalled disk blocks the writes to a log file in the same way.
+#[test]
+fn node_serves_while_nothing_reads_its_log() {
+    let cluster = Cluster::up(&["--regions", "iad"]);
+    let log = cluster.data_dir("iad-1").join("node.log");
+    cluster.kill("iad-1");
+    fs::remove_file(&log).unwrap();
+    nix::unistd::mkfifo(&log, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut pipe =
+        fs::File::options().read(true).write(true).custom_flags(nix::libc::O_NONBLOCK).open(&log).unwrap();
+    while pipe.write(b"\n").is_ok() {}
+
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
+
+    let at = cluster.dedicated_endpoint("hello", "iad-1");
+    eventually("the app answers", TIMEOUT, || match crate::support::Request::get(at, "/").reply() {
+        reply if reply.status == 200 => Ok(()),
+        reply => Err(reply.text()),
+    });
+    let mut lines = String::new();
+    eventually("the lines have waited", TIMEOUT, || {
+        let read = pipe.read_to_string(&mut lines);
+        if lines.contains("node starts") { Ok(()) } else { Err(read) }
+    });
 }
 
 #[test]

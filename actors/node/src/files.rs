@@ -76,14 +76,14 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     };
-    let result = match write() {
+    let result = skein_cluster::disk::blocking(|| match write() {
         Err(error) if is_full(&error) => {
             // The disk is full. A temporary file that can't be removed does no harm.
             let _ignored = std::fs::remove_file(&temporary);
             overwrite_in_place(path, bytes)
         }
         result => result,
-    };
+    });
     result.with_context(|| format!("write {}", path.display()))
 }
 

@@ -46,7 +46,7 @@ async fn follow_registry(
     problems: &watch::Sender<Problems>,
 ) -> Infallible {
     loop {
-        if let Err(error) = reserve::create_if_missing(data_dir) {
+        if let Err(error) = skein_cluster::disk::blocking(|| reserve::create_if_missing(data_dir)) {
             tracing::warn!(%error, "no disk space could be reserved for a start on a full disk");
         }
         let trouble = registry.until_trouble().await;

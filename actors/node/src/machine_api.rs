@@ -56,7 +56,7 @@ struct SocketGuard {
 
 impl Drop for SocketGuard {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_file(&self.path) {
+        if let Err(error) = skein_cluster::disk::blocking(|| std::fs::remove_file(&self.path)) {
             tracing::debug!(path = %self.path.display(), %error, "a Machine's API socket no longer exists");
         }
     }

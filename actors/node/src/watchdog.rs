@@ -62,17 +62,13 @@ pub(super) fn run(runtimes: Vec<Handle>, delays: &Arc<Durations>, end: &Cancella
     while !end.is_cancelled() {
         for (core, probe) in probes.iter().enumerate() {
             match probe.check() {
-                MISSED_UNTIL_WARNING => log_without_waiting(move || {
-                    tracing::warn!(
-                        "the thread edge-{core} has handled no request for {MISSED_UNTIL_WARNING} s: it is stuck"
-                    );
-                }),
+                MISSED_UNTIL_WARNING => tracing::warn!(
+                    "the thread edge-{core} has handled no request for {MISSED_UNTIL_WARNING} s: it is stuck"
+                ),
                 MISSED_UNTIL_EXIT => {
-                    log_without_waiting(move || {
-                        tracing::error!(
-                            "the thread edge-{core} has been stuck for {MISSED_UNTIL_EXIT} s, so the node ends; start it again"
-                        );
-                    });
+                    tracing::error!(
+                        "the thread edge-{core} has been stuck for {MISSED_UNTIL_EXIT} s, so the node ends; start it again"
+                    );
                     std::thread::sleep(LOG_TIMEOUT);
                     // An orderly shutdown would wait for the stuck thread.
                     std::process::exit(EXIT_CODE);
@@ -82,12 +78,6 @@ pub(super) fn run(runtimes: Vec<Handle>, delays: &Arc<Durations>, end: &Cancella
         }
         std::thread::sleep(CHECK_INTERVAL);
     }
-}
-
-/// Logs in another thread. Writing to the log blocks while its pipe is full, and that may be why a thread is stuck.
-fn log_without_waiting(log: impl FnOnce() + Send + 'static) {
-    // Without a thread the line is lost, and the checks go on.
-    let _detached = std::thread::Builder::new().spawn(log);
 }
 
 #[cfg(test)]

@@ -34,6 +34,10 @@ pub(super) fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, IdentityFi
 
 /// Replaces the file atomically and durably, with mode 0600.
 pub(super) fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityFileError> {
+    crate::disk::blocking(|| replace(dir, name, bytes))
+}
+
+fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityFileError> {
     fs::create_dir_all(dir).map_err(io_error("create", dir))?;
     let (path, temporary) = (dir.join(name), dir.join(format!(".{name}.tmp")));
     // A temporary file left by a crash may have another mode.

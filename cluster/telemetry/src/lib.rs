@@ -5,6 +5,7 @@
 //! The output of Machines goes to the same collectors.
 
 use std::io::IsTerminal as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -24,6 +25,7 @@ mod collector;
 mod environment;
 mod export;
 mod failure_log;
+mod log_queue;
 mod machine_logs;
 
 use collector::Collector;
@@ -31,8 +33,9 @@ pub use collector::collector_url;
 use environment::Environment;
 pub use environment::sampling_of_environment;
 use export::Export;
+use log_queue::LogQueue;
 
-/// How long the shutdown of a node waits for the last spans to be sent.
+/// How long the shutdown of a node waits for the last spans, and again for the last log lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The paths by which filters of earlier releases name modules, and the crates that hold these modules.
@@ -69,16 +72,21 @@ pub struct TelemetryConfig {
     pub otlp_logs: bool,
 }
 
-/// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans.
+/// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans, and dropping it writes the remaining log lines.
 #[derive(Debug)]
-pub struct Telemetry(Option<Export>);
+pub struct Telemetry {
+    export: Option<Export>,
+    log: Arc<LogQueue>,
+}
 
 /// Installs the process-wide subscriber. Only the program calls this, once, and never a library.
 ///
 /// # Errors
 /// When the filter or the collector's address is not valid, or a subscriber is installed already.
 pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
-    let logs = logs(config)?;
+    let on_loss = |lines| tracing::warn!(lines, "log lines were dropped, because standard error took none");
+    let log = LogQueue::start(std::io::stderr(), on_loss).context("start the thread for the log")?;
+    let logs = logs(config, Arc::clone(&log))?;
     let environment = Environment::of_process();
     let export = export(config, &environment)?;
     let spans = export.as_ref().map(|export| spans(&export.provider));
@@ -91,7 +99,7 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
         .try_init()
         .context("install the subscriber")?;
     environment.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    Ok(Telemetry(export))
+    Ok(Telemetry { export, log })
 }
 
 /// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the crate.
@@ -108,7 +116,7 @@ fn log_filter(filter: &str) -> anyhow::Result<EnvFilter> {
 
 /// The layer that writes log lines. It disables spans that no log line would show, because the libraries below create
 /// one for each packet.
-fn logs<S>(config: &TelemetryConfig) -> anyhow::Result<impl Layer<S> + use<S>>
+fn logs<S>(config: &TelemetryConfig, queue: Arc<LogQueue>) -> anyhow::Result<impl Layer<S> + use<S>>
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
 {
@@ -117,9 +125,8 @@ where
     let no_spans = Targets::new()
         .with_default(tracing::Level::TRACE)
         .with_target(SPAN_TARGET, tracing::level_filters::LevelFilter::OFF);
-    // A line that can't be written, for example because the disk is full, is lost. The layer would report that error to
-    // standard error as well, and panic there.
-    let lines = fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
+    // The layer would report its own errors directly to standard error, and panic there if the disk is full.
+    let lines = fmt::layer().with_writer(queue).log_internal_errors(false);
     let lines = match config.log_format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
@@ -175,11 +182,17 @@ fn export(config: &TelemetryConfig, environment: &Environment) -> anyhow::Result
 impl Telemetry {
     /// Sends the remaining spans, for at most two seconds.
     pub fn shutdown(self) {
-        if let Some(export) = self.0
+        if let Some(export) = &self.export
             && let Err(error) = export.provider.shutdown_with_timeout(FLUSH_TIMEOUT)
         {
             tracing::warn!(%error, "the last spans were not sent");
         }
+    }
+}
+
+impl Drop for Telemetry {
+    fn drop(&mut self) {
+        self.log.wait_until_written(FLUSH_TIMEOUT);
     }
 }
 

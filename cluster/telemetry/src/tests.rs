@@ -24,15 +24,16 @@ fn error_about_an_invalid_filter_shows_the_filter() {
 fn spans_that_are_neither_logged_nor_exported_are_disabled() {
     let config = TelemetryConfig { otlp: vec!["http://127.0.0.1:9".into()], ..config("info") };
     let export = super::export(&config, &Environment::default()).unwrap().unwrap();
-    let subscriber =
-        tracing_subscriber::registry().with(logs(&config).unwrap()).with(spans(&export.provider));
+    let subscriber = tracing_subscriber::registry()
+        .with(logs(&config, Arc::default()).unwrap())
+        .with(spans(&export.provider));
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::trace_span!(target: "quinn_proto::connection", "recv").is_disabled());
         assert!(tracing::debug_span!(target: "skein::node", "fold").is_disabled());
         assert!(!tracing::info_span!(target: "skein::node", "start").is_disabled());
         assert!(!tracing::trace_span!(target: "skein::trace", "GET").is_disabled());
     });
-    Telemetry(Some(export)).shutdown();
+    Telemetry { export: Some(export), log: Arc::default() }.shutdown();
 }
 
 #[test]
@@ -82,7 +83,9 @@ async fn export_with(endpoints: Vec<String>, environment: &Environment) {
         });
     });
     // The shutdown blocks, and the test's collector needs the runtime in the meantime.
-    tokio::task::spawn_blocking(move || Telemetry(Some(export)).shutdown()).await.unwrap();
+    tokio::task::spawn_blocking(move || Telemetry { export: Some(export), log: Arc::default() }.shutdown())
+        .await
+        .unwrap();
 }
 
 fn assert_received(store: &Store) {

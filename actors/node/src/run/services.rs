@@ -137,7 +137,9 @@ impl Services {
                 isolation,
                 egress: Some(Arc::new(egress)),
                 router: Arc::clone(&private.filtering) as Arc<_>,
-                api: Some(ApiSockets(Arc::new(move |machine, app| api_sockets.open(machine, app)))),
+                api: Some(ApiSockets(Arc::new(move |machine, app| {
+                    skein_cluster::disk::blocking(|| api_sockets.open(machine, app))
+                }))),
                 adopt_grace: config.adopt_grace(),
                 proxy: Some(ProxyUrls(Arc::new(move |machine| proxy_secrets.url(machine, socks_port)))),
                 ..MachinesConfig::new(number, name.clone(), *region, data_dir.clone(), store.clone())
