@@ -20,6 +20,11 @@ use tokio::task::JoinSet;
 pub type Body = BoxBody<Bytes, std::io::Error>;
 type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;
 
+// With generic closures instead of these types, hyper and tokio's tasks would be compiled again for each test.
+type Handler = Arc<dyn Fn(&ReceivedRequest) -> Response<Body> + Send + Sync>;
+pub type Service = Arc<dyn Fn(Request<Incoming>) -> BoxFuture<Response<Body>> + Send + Sync>;
+type ConnectionHandler = Box<dyn Fn(TcpStream, usize) -> BoxFuture<()> + Send>;
+
 /// A request that a server received.
 #[derive(Debug, Clone)]
 pub struct ReceivedRequest {
@@ -57,7 +62,10 @@ impl Server {
     pub async fn with_handler(
         answer: impl Fn(&ReceivedRequest) -> Response<Body> + Send + Sync + 'static,
     ) -> Self {
-        let answer = Arc::new(answer);
+        Self::recording(Arc::new(answer)).await
+    }
+
+    async fn recording(answer: Handler) -> Self {
         let received: Arc<Mutex<Vec<ReceivedRequest>>> = Arc::default();
         let log = Arc::clone(&received);
         let mut server = Self::with_service(move |request| {
@@ -84,30 +92,22 @@ impl Server {
     pub async fn with_service(
         serve: impl Fn(Request<Incoming>) -> BoxFuture<Response<Body>> + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let connections: Arc<AtomicUsize> = Arc::default();
-        let (count, serve) = (Arc::clone(&connections), Arc::new(serve));
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut open = JoinSet::new();
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                count.fetch_add(1, Ordering::SeqCst);
-                let serve = Arc::clone(&serve);
-                open.spawn(async move {
-                    let service = service_fn(move |request| {
-                        let answer = serve(request);
-                        async move { Ok::<_, Infallible>(answer.await) }
-                    });
-                    let served = hyper::server::conn::http1::Builder::new()
-                        .serve_connection(TokioIo::new(stream), service);
-                    // The proxy may close the connection at any time.
-                    let _closed = served.await;
-                });
-            }
-        });
-        Self { address, received: Arc::default(), connections, _tasks: tasks }
+        Self::serving(Arc::new(serve)).await
+    }
+
+    async fn serving(serve: Service) -> Self {
+        Self::with_connections(move |stream, _| {
+            let serve = Arc::clone(&serve);
+            let service = service_fn(move |request| {
+                let answer = serve(request);
+                async move { Ok::<_, Infallible>(answer.await) }
+            });
+            let served =
+                hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+            // The proxy may close the connection at any time.
+            Box::pin(async { drop(served.await) })
+        })
+        .await
     }
 
     /// Echoes each byte immediately.
@@ -139,6 +139,10 @@ impl Server {
     pub async fn with_connections(
         handle: impl Fn(TcpStream, usize) -> BoxFuture<()> + Send + Sync + 'static,
     ) -> Self {
+        Self::accepting(Box::new(handle)).await
+    }
+
+    async fn accepting(handle: ConnectionHandler) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let connections: Arc<AtomicUsize> = Arc::default();

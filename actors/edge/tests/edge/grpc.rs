@@ -12,11 +12,11 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::backend::{Body, Server, full, read_head, send_raw, text};
+use crate::backend::{Body, Server, Service, full, read_head, send_raw, text};
 use crate::cluster::{TestCluster, eventually};
 use crate::http2::{connect, request};
 use crate::streaming::channel_body;
@@ -27,35 +27,15 @@ pub const H2C: &str = r#"{"internal_port":8080,"concurrency":{"type":"requests"}
 
 type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// An HTTP/2 server that counts its connections.
-pub struct Http2Server {
-    pub address: SocketAddr,
-    connections: Arc<AtomicUsize>,
-    _tasks: JoinSet<()>,
-}
-
-impl Http2Server {
-    /// Passes each connection and its number to `serve`.
-    async fn with_connections(serve: impl Fn(TcpStream, usize) -> BoxFuture<()> + Send + 'static) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let connections: Arc<AtomicUsize> = Arc::default();
-        let count = Arc::clone(&connections);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut open = JoinSet::new();
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                open.spawn(serve(stream, count.fetch_add(1, Ordering::SeqCst)));
-            }
-        });
-        Self { address, connections, _tasks: tasks }
-    }
-
-    pub async fn with_handler(
+/// Servers that speak HTTP/2.
+impl Server {
+    pub async fn with_h2_service(
         answer: impl Fn(Request<Incoming>) -> BoxFuture<Response<Body>> + Send + Sync + 'static,
     ) -> Self {
-        let answer = Arc::new(answer);
+        Self::serving_h2(Arc::new(answer)).await
+    }
+
+    async fn serving_h2(answer: Service) -> Self {
         Self::with_connections(move |stream, _| {
             let answer = Arc::clone(&answer);
             Box::pin(async move {
@@ -93,10 +73,6 @@ impl Http2Server {
         })
         .await
     }
-
-    fn connections(&self) -> usize {
-        self.connections.load(Ordering::SeqCst)
-    }
 }
 
 /// Two nodes, with the Machine on the node with this index. The client connects to the first node.
@@ -121,7 +97,7 @@ async fn unary_grpc_call_reaches_the_machine() {
     for node in [0, 1] {
         let received: Arc<Mutex<Vec<(Version, String, HeaderMap)>>> = Arc::default();
         let log = Arc::clone(&received);
-        let machine = Http2Server::with_handler(move |request| {
+        let machine = Server::with_h2_service(move |request| {
             let log = Arc::clone(&log);
             Box::pin(async move {
                 let (head, body) = request.into_parts();
@@ -158,7 +134,7 @@ async fn unary_grpc_call_reaches_the_machine() {
 #[tokio::test]
 async fn grpc_streams_in_both_directions_at_once() {
     for node in [0, 1] {
-        let machine = Http2Server::with_handler(|request| {
+        let machine = Server::with_h2_service(|request| {
             Box::pin(async move {
                 // The server echoes the body, so each message returns before the client sends the
                 // next one.
@@ -189,7 +165,7 @@ fn upload_expecting_continue(more_fields: &str) -> Vec<u8> {
 #[tokio::test]
 async fn http2_machine_can_refuse_an_upload_before_the_client_sends_it() {
     for node in [0, 1] {
-        let machine = Http2Server::with_handler(|request| {
+        let machine = Server::with_h2_service(|request| {
             Box::pin(async move {
                 assert_eq!(request.headers()["expect"], "100-continue");
                 if !request.headers().contains_key("authorization") {
@@ -219,7 +195,7 @@ async fn http2_machine_can_refuse_an_upload_before_the_client_sends_it() {
 #[tokio::test]
 async fn client_connection_closes_after_an_upload_that_was_refused_and_never_sent() {
     for node in [0, 1] {
-        let machine = Http2Server::with_connections(|stream, _| {
+        let machine = Server::with_connections(|stream, _| {
             Box::pin(async move {
                 let Ok(mut requests) = h2::server::handshake(stream).await else { return };
                 // The `h2` crate resets the stream of a request that is dropped.
@@ -245,7 +221,7 @@ async fn http2_requests_share_connections_of_100_streams() {
     let server_gate = Arc::clone(&gate);
     let in_flight: Arc<AtomicUsize> = Arc::default();
     let count = Arc::clone(&in_flight);
-    let machine = Http2Server::with_handler(move |_| {
+    let machine = Server::with_h2_service(move |_| {
         let (gate, count) = (Arc::clone(&server_gate), Arc::clone(&count));
         Box::pin(async move {
             count.fetch_add(1, Ordering::SeqCst);
@@ -287,7 +263,7 @@ async fn http2_requests_share_connections_of_100_streams() {
 async fn requests_continue_on_a_new_connection_after_goaway() {
     for node in [0, 1] {
         // Each connection sends GOAWAY after its third request, which is still answered.
-        let machine = Http2Server::with_h2_responses(|_, count, mut respond| {
+        let machine = Server::with_h2_responses(|_, count, mut respond| {
             let mut sending = respond.send_response(Response::new(()), false).unwrap();
             sending.send_data(Bytes::from_static(b"hello"), true).unwrap();
             count == 2
@@ -315,7 +291,7 @@ async fn requests_continue_on_a_new_connection_after_goaway() {
 #[tokio::test]
 async fn refused_stream_is_retried_for_any_method_but_a_reset_stream_is_not() {
     for node in [0, 1] {
-        let machine = Http2Server::with_h2_responses(|_, count, mut respond| {
+        let machine = Server::with_h2_responses(|_, count, mut respond| {
             if count == 0 {
                 respond.send_reset(h2::Reason::REFUSED_STREAM);
             } else {
@@ -333,7 +309,7 @@ async fn refused_stream_is_retried_for_any_method_but_a_reset_stream_is_not() {
 
         let received: Arc<AtomicUsize> = Arc::default();
         let count = Arc::clone(&received);
-        let machine = Http2Server::with_h2_responses(move |_, _, mut respond| {
+        let machine = Server::with_h2_responses(move |_, _, mut respond| {
             count.fetch_add(1, Ordering::SeqCst);
             respond.send_reset(h2::Reason::INTERNAL_ERROR);
             false
@@ -354,7 +330,7 @@ async fn refused_stream_is_retried_for_any_method_but_a_reset_stream_is_not() {
 #[tokio::test]
 async fn response_truncated_by_a_reset_is_not_complete_for_the_client() {
     for (node, reason) in [(0, h2::Reason::CANCEL), (0, h2::Reason::NO_ERROR), (1, h2::Reason::NO_ERROR)] {
-        let machine = Http2Server::with_h2_responses(move |_, _, mut respond| {
+        let machine = Server::with_h2_responses(move |_, _, mut respond| {
             let mut sending = respond.send_response(Response::new(()), false).unwrap();
             sending.send_data(Bytes::from_static(b"half"), false).unwrap();
             sending.send_reset(reason);

@@ -9,9 +9,9 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use tokio::time::Instant;
 
-use crate::backend::{Body, full, refusing_address, replay};
+use crate::backend::{Body, Server, full, refusing_address, replay};
 use crate::cluster::{TestCluster, eventually};
-use crate::grpc::{H2C, Http2Server, grpc};
+use crate::grpc::{H2C, grpc};
 use crate::http2::connect;
 use crate::streaming::channel_body;
 
@@ -35,8 +35,8 @@ fn grpc_response(body: Body) -> Response<Body> {
 }
 
 /// A server that answers with the whole request when it has ended.
-async fn collecting_server() -> Http2Server {
-    Http2Server::with_handler(|request| {
+async fn collecting_server() -> Server {
+    Server::with_h2_service(|request| {
         Box::pin(async move {
             grpc_response(full(
                 request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default(),
@@ -107,7 +107,7 @@ async fn client_stream_that_pauses_for_the_idle_timeout_is_unavailable() {
 async fn call_is_idle_only_when_both_directions_are() {
     // The Machine sends its head at once, and nothing more. The flow control of HTTP/2 lets the client send on.
     let open = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let machine = Http2Server::with_handler(move |request| {
+    let machine = Server::with_h2_service(move |request| {
         let (feed, body) = channel_body();
         open.lock().unwrap().push((request, feed));
         Box::pin(async { grpc_response(body) })
@@ -137,7 +137,7 @@ async fn response_that_breaks_off_ends_with_unavailable() {
     for node in [0, 1] {
         let streams = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
         let open = std::sync::Arc::clone(&streams);
-        let machine = Http2Server::with_h2_responses(move |_, _, mut respond| {
+        let machine = Server::with_h2_responses(move |_, _, mut respond| {
             let head =
                 Response::builder().header("content-type", "application/grpc").header("content-length", "99");
             let mut sending = respond.send_response(head.body(()).unwrap(), false).unwrap();
@@ -157,8 +157,8 @@ async fn response_that_breaks_off_ends_with_unavailable() {
 
 #[tokio::test]
 async fn stream_that_waits_for_a_response_is_replayed() {
-    let near = Http2Server::with_handler(|_| Box::pin(async { replay("region=lhr") })).await;
-    let far = Http2Server::with_handler(|request| {
+    let near = Server::with_h2_service(|_| Box::pin(async { replay("region=lhr") })).await;
+    let far = Server::with_h2_service(|request| {
         Box::pin(async move { grpc_response(request.into_body().map_err(std::io::Error::other).boxed()) })
     })
     .await;
