@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use skein_cluster::BoxFuture;
 use skein_cluster::identity::sha256;
-use skein_model::facts::{Command, Facts, Image, Work};
+use skein_model::facts::{Command, Facts, Image, Release, Work};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, NodeNumber, OrgId};
@@ -65,9 +65,18 @@ fn copiers(image: &Image, live: &BTreeSet<NodeNumber>) -> Vec<NodeNumber> {
 }
 
 /// The images that nothing keeps. `needed` are those in the configurations that the node knows.
-fn unused<'a>(images: &[&'a Image], needed: &BTreeSet<(AppId, Digest)>, now: Duration) -> Vec<&'a Image> {
+fn unused<'a>(
+    images: &[&'a Image],
+    releases: &[&Release],
+    needed: &BTreeSet<(AppId, Digest)>,
+    now: Duration,
+) -> Vec<&'a Image> {
     let parts: BTreeSet<_> =
         images.iter().flat_map(|index| index.parts.iter().map(|part| (index.app, *part))).collect();
+    let released: BTreeSet<_> = releases
+        .iter()
+        .flat_map(|release| release.images.iter().map(|digest| (release.app, *digest)))
+        .collect();
     let is_kept = |image: &Image| {
         let key = (image.app, image.digest);
         let is_young = now < Duration::from_millis(image.used_ms) + KEEP_UNUSED;
@@ -75,6 +84,7 @@ fn unused<'a>(images: &[&'a Image], needed: &BTreeSet<(AppId, Digest)>, now: Dur
             || !image.tags.is_empty()
             || !image.users.is_empty()
             || needed.contains(&key)
+            || released.contains(&key)
             || parts.contains(&key)
     };
     images.iter().copied().filter(|image| !is_kept(image)).collect()
@@ -118,14 +128,14 @@ impl Images {
             }
         }
         let images: Vec<&Image> = facts.images().map(|image| &**image).collect();
-        if registry.status().leader != Some(node) || unused(&images, &used, real_time()).is_empty() {
+        let releases: Vec<&Release> =
+            facts.apps().flat_map(|app| facts.releases_of(app.id)).map(|release| &**release).collect();
+        if registry.status().leader != Some(node) || unused(&images, &releases, &used, real_time()).is_empty()
+        {
             return Ok(());
         }
-        let releases = facts.apps().flat_map(|app| facts.releases_of(app.id));
-        let mut needed = self.needed(&facts);
-        needed
-            .extend(releases.flat_map(|release| release.images.iter().map(|digest| (release.app, *digest))));
-        for Image { app, digest, used_ms, .. } in unused(&images, &needed, real_time()) {
+        let needed = self.needed(&facts);
+        for Image { app, digest, used_ms, .. } in unused(&images, &releases, &needed, real_time()) {
             registry
                 .propose(Command::RemoveImage { app: *app, digest: *digest, if_used_ms: Some(*used_ms) })
                 .await?;
@@ -232,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn only_old_images_without_a_tag_a_node_a_machine_or_an_index_are_removed() {
+    fn only_old_images_without_a_tag_a_node_a_machine_a_release_or_an_index_are_removed() {
         let images = [
             image(0),
             Image { used_ms: 1, ..image(1) },
@@ -240,8 +250,24 @@ mod tests {
             Image { users: [NodeNumber(9)].into(), ..image(3) },
             image(4),
             image(5),
+            image(6),
         ];
+        let release = Release {
+            app: images[6].app,
+            number: 1,
+            status: skein_model::facts::ReleaseStatus::Complete,
+            driver: NodeNumber(1),
+            created_ms: 0,
+            who: String::new(),
+            by_operator: false,
+            description: String::new(),
+            target: Vec::new(),
+            images: vec![images[6].digest],
+            machines: Default::default(),
+            log: Vec::new(),
+            error: None,
+        };
         let needed = [(images[4].app, images[4].digest)].into();
-        assert_eq!(unused(&images.each_ref(), &needed, KEEP_UNUSED), [&images[0]]);
+        assert_eq!(unused(&images.each_ref(), &[&release], &needed, KEEP_UNUSED), [&images[0]]);
     }
 }
