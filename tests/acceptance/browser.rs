@@ -64,7 +64,7 @@ impl Browser {
 
     /// As [`Self::start`], for a user with this home folder.
     pub(crate) fn start_with_home(home: Option<&Path>) -> Result<Self, String> {
-        crate::support::run_beside_others();
+        crate::support::run_with_load();
         let chromium = program("chromium").ok_or("chromium is not installed")?;
         let chromedriver = program("chromedriver").ok_or("chromedriver is not installed")?;
         let started = (0..DRIVER_ATTEMPTS).find_map(|_| start_driver(&chromedriver, home));

@@ -137,6 +137,8 @@ fn start_scenario(browser: &Browser) {
 
 #[test]
 fn page_runs_a_scenario_and_shows_its_time_line_and_verdicts() {
+    // The verdict allows no late answer.
+    crate::support::run_alone();
     let browser = match Browser::start() {
         Ok(browser) => browser,
         Err(reason) => return skipped("scenarios in the dashboard", &reason),

@@ -46,6 +46,7 @@ fn skein(environment: &TestEnvironment, line: &str) -> String {
 fn chromium_opens_the_app_without_a_warning_and_at_the_same_address_after_a_stop() {
     require!(root);
     require!("chromium", "chromedriver", "certutil");
+    crate::support::run_with_load();
     let environment = TestEnvironment::new();
     let name = &environment.name;
     let up: serde_json::Value =

@@ -160,8 +160,13 @@ pub(crate) struct Graph {
 }
 
 impl Graph {
+    pub(crate) fn read() -> &'static Self {
+        static GRAPH: std::sync::OnceLock<Graph> = std::sync::OnceLock::new();
+        GRAPH.get_or_init(Self::ask_cargo)
+    }
+
     /// Reads the graph for this platform: crates for other platforms are neither built nor downloaded.
-    pub(crate) fn read() -> Self {
+    fn ask_cargo() -> Self {
         let version = Command::new(env!("CARGO")).arg("-vV").output().unwrap();
         let version = String::from_utf8(version.stdout).unwrap();
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap();

@@ -45,7 +45,7 @@ pub(crate) fn run_alone() {
 
 /// Lets fewer tests run beside this one.
 pub(crate) fn run_with_load() {
-    assert_eq!(take(LOAD), LOAD, "the test has already begun");
+    assert!(take(LOAD) >= LOAD, "the test has already begun");
 }
 
 /// Waits for the shares that the tests of this program usually need.
