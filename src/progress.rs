@@ -28,7 +28,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn show(&mut self, step: &str, done_bytes: u64, total_bytes: u64) {
-        if !BARS.is_hidden() && !out::is_muted() {
+        if has_bars() {
             let style =
                 ProgressStyle::with_template(TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar());
             let new = || BARS.add(ProgressBar::new(total_bytes).with_style(style.progress_chars("=> ")));
@@ -51,8 +51,18 @@ impl Drop for Progress {
     }
 }
 
+pub(crate) fn has_bars() -> bool {
+    !BARS.is_hidden() && !out::is_muted()
+}
+
+/// Prints a line above the bars.
+pub(crate) fn note(line: &str) {
+    BARS.suspend(|| out::note(line));
+}
+
+/// A small size is 0.1 MB, so that it does not look empty.
 pub(crate) fn megabytes(bytes: u64) -> String {
-    format!("{:.1} MB", bytes as f64 / 1e6)
+    format!("{:.1} MB", if bytes == 0 { 0.0 } else { (bytes as f64 / 1e6).max(0.1) })
 }
 
 /// Awaits `work`, and meanwhile shows what `ask` says about a pull. `subject` is who pulls.
@@ -75,6 +85,8 @@ where
                     pull.done_bytes,
                     pull.total_bytes,
                 );
+            } else {
+                progress = Progress::default();
             }
         }
     };

@@ -1,21 +1,24 @@
 //! `skein releases`: lists an app's releases, and returns to an earlier one. Other commands begin releases through this.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use skein_api_client::{CallError, Client};
+use skein_api_client::{Call, CallError, Client};
 use skein_api_types::releases::{Change, ReleaseJson, Strategy, Target};
 use skein_model::AppName;
 use skein_model::facts::ReleaseStatus;
+use skein_releases::PULL_NOTE;
 use tokio::time::{Instant, sleep};
 
 use crate::app_arg::AppArg;
 use crate::ctx::Ctx;
 use crate::out::{self, Table};
+use crate::progress;
 
-/// How long the API may be away before the command stops following a release.
-const FOLLOW_PATIENCE: Duration = Duration::from_secs(30);
+/// How long the API may be away before the command gives up beginning or following a release.
+const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// The arguments of `skein releases`.
@@ -115,28 +118,74 @@ pub(crate) async fn current_target(client: &Client, app: &AppName) -> anyhow::Re
 /// # Errors
 /// When it is refused or fails.
 pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
+    let call_id = fastrand::u64(..);
     let number = loop {
-        match client.begin_release(app, change).await {
+        match with_patience(|| client.begin_release(app, change, call_id)).await {
             Err(CallError::Refused { status: 409, .. }) => {}
             begun => break begun?.number,
         }
-        match client.releases(app).await?.first().filter(|other| !other.status.has_ended()) {
+        match with_patience(|| client.releases(app)).await?.first().filter(|other| !other.status.has_ended())
+        {
             Some(other) => {
                 out::note(&format!("waiting for release v{}, which is under way", other.number));
-                follow(client, app, other.number, |_| {}).await?;
+                follow(client, app, other.number, &|_| {}).await?;
             }
             None => sleep(RETRY_PAUSE).await,
         }
     };
     out::note(&format!("release v{number} has begun; the cluster finishes it also without this command"));
-    let release = follow(client, app, number, out::note).await?;
+    let release = follow_with_progress(client, app, number).await?;
     if let Some(error) = &release.error {
         bail!("release v{number} has failed: {error}");
     }
     Ok(release)
 }
 
-async fn follow(client: &Client, app: &AppName, number: u32, show: fn(&str)) -> anyhow::Result<ReleaseJson> {
+/// Repeats a call whose node has died, until another node takes it. That may need a new leader of the registry.
+async fn with_patience<T: Send + 'static>(call: impl Fn() -> Call<T>) -> Result<T, CallError> {
+    let mut deadline = None;
+    loop {
+        let result = call().await;
+        let may_pass = match &result {
+            Err(CallError::Unreachable { .. } | CallError::Refused { status: 502, .. }) => true,
+            Err(CallError::Refused { status: 503, .. }) => deadline.is_some(),
+            Ok(_) | Err(_) => false,
+        };
+        if !may_pass || *deadline.get_or_insert(Instant::now() + PATIENCE) < Instant::now() {
+            return result;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Prints the steps of a release. At a terminal, a bar replaces the lines about nodes that get the image.
+async fn follow_with_progress(client: &Client, app: &AppName, number: u32) -> anyhow::Result<ReleaseJson> {
+    let is_pulling = AtomicBool::new(false);
+    let show = |line: &str| {
+        if progress::has_bars() && line.starts_with(PULL_NOTE) {
+            is_pulling.store(true, Ordering::Relaxed);
+        } else {
+            progress::note(line);
+        }
+    };
+    // The list of Machines asks all their nodes, so it is read only during a transfer.
+    let pull = || async {
+        if !is_pulling.swap(false, Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let pull = client.machines(app).await?.machines.into_iter().find_map(|machine| machine.pull);
+        is_pulling.fetch_or(pull.is_some(), Ordering::Relaxed);
+        Ok(pull)
+    };
+    progress::while_pulling("a node", follow(client, app, number, &show), pull).await
+}
+
+async fn follow(
+    client: &Client,
+    app: &AppName,
+    number: u32,
+    show: &(dyn Fn(&str) + Sync),
+) -> anyhow::Result<ReleaseJson> {
     let (mut known_lines, mut last_answer) = (0, Instant::now());
     loop {
         match client.release(app, number, known_lines).await {
@@ -148,7 +197,7 @@ async fn follow(client: &Client, app: &AppName, number: u32, show: fn(&str)) -> 
                 }
             }
             // Another node of a testbed may not know the release yet.
-            Err(error) if last_answer.elapsed() < FOLLOW_PATIENCE && error.status() != Some(401) => {
+            Err(error) if last_answer.elapsed() < PATIENCE && error.status() != Some(401) => {
                 sleep(RETRY_PAUSE).await
             }
             Err(error) => {

@@ -9,7 +9,9 @@ use serde_json::Value;
 use skein_api_client::Client;
 use skein_api_types::releases::{Change, Group, GroupMount, Groups, Options, ReleaseCommand, Strategy};
 use skein_model::AppName;
-use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig, PROCESS_GROUP_KEY, Restart, RestartPolicy};
+use skein_model::machine::{
+    EXTERNAL_KEY, Init, MachineConfig, PROCESS_GROUP_KEY, Restart, RestartPolicy, StopConfig,
+};
 use skein_releases::RELEASE_GROUP;
 use skein_releases::target::SCALED_KEY;
 
@@ -131,6 +133,15 @@ fn machine_check(config: &MachineConfig, check: &Value) -> MachineConfig {
         cmd = super::command::shell(line);
     }
     let mut config = one_off_config(config, Init { entrypoint, cmd, ..Init::default() });
+    let of_app = config.stop_config.take().unwrap_or_default();
+    config.stop_config = Some(StopConfig {
+        signal: check["kill_signal"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
+            .or(of_app.signal),
+        timeout: serde_json::from_value(check["kill_timeout"].clone()).ok().or(of_app.timeout),
+    });
     if let Some(image) = check["image"].as_str().filter(|image| !image.is_empty()) {
         image.clone_into(&mut config.image);
         config.metadata.remove(skein_model::machine::FOLDER_KEY);

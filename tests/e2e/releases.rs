@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,8 +12,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::images::App;
-use crate::support::cluster::json_string;
-use crate::support::process::{ChildGuard, CommandResult};
+use crate::support::cluster::{COMMAND_TIMEOUT, json_string};
+use crate::support::process::{ChildGuard, CommandResult, run};
 use crate::support::rig::Rig;
 use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, eventually, now, scale};
 
@@ -219,6 +221,57 @@ fn machine_check_and_volumes_decide_whether_a_deploy_goes_on() {
         assert!(deploy(&app, &format!("--strategy {strategy}")).refused().contains("volumes"));
     }
     assert_eq!(app.page(), "good");
+}
+
+#[test]
+fn machine_check_that_takes_too_long_gets_its_kill_signal() {
+    require!(root);
+    let app = App::new("overdue");
+    let check = "[[machine_checks]]\nkill_signal = \"SIGUSR1\"\nkill_timeout = \"20s\"\n\
+                 command = [\"sh\", \"-c\", \"trap 'echo signal $((5 + 5)); exit' USR1; sleep 600 & wait\"]";
+    app.write("fly.toml", format!("app = \"overdue\"\n[processes]\napp = \"sleep 600\"\n{check}"));
+    let error = deploy(&app, "--wait-timeout 8s").refused();
+    assert!(error.contains("was ended after 8 s") && error.contains("signal 10"), "{error}");
+}
+
+#[test]
+fn command_that_loses_the_answer_about_its_release_begins_no_second_one() {
+    let cluster = Cluster::up(&["--regions", "iad"]);
+    let api = &cluster.up_output["api"];
+    let (url, was_lost) = lose_one_answer(&json_string(&api["url"]), b"POST /skein/v1/apps/hello/releases");
+    let mut scale = cluster.environment.command();
+    scale.env("SKEIN_API_URL", url).env("SKEIN_API_TOKEN", json_string(&api["token"]));
+
+    run(scale.args(["scale", "count", "2", "-a", "hello"]), COMMAND_TIMEOUT).expect_success();
+
+    assert!(was_lost.load(Ordering::Relaxed));
+    assert_eq!(cluster.skein_json(&["releases", "-a", "hello", "--json"])[0]["number"], 2);
+    assert_eq!(cluster.machines("hello").len(), 2);
+}
+
+/// Starts a proxy to `url` that closes the connection instead of answering the first request that begins with `request`.
+/// Returns its URL, and whether that has happened.
+fn lose_one_answer(url: &str, request: &'static [u8]) -> (String, Arc<AtomicBool>) {
+    let (listener, was_lost) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(AtomicBool::new(false)));
+    let result = (format!("http://{}", listener.local_addr().unwrap()), Arc::clone(&was_lost));
+    let address = url.trim_start_matches("http://").to_owned();
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            let sockets = Arc::new((client.unwrap(), TcpStream::connect(&address).unwrap()));
+            let (answers, was_lost) = (Arc::clone(&sockets), Arc::clone(&was_lost));
+            std::thread::spawn(move || std::io::copy(&mut &answers.1, &mut &answers.0));
+            std::thread::spawn(move || {
+                let mut bytes = [0; 4_096];
+                while let Ok(count @ 1..) = (&sockets.0).read(&mut bytes) {
+                    if bytes.starts_with(request) && !was_lost.swap(true, Ordering::Relaxed) {
+                        sockets.0.shutdown(Shutdown::Write).unwrap();
+                    }
+                    (&sockets.1).write_all(&bytes[..count]).unwrap();
+                }
+            });
+        }
+    });
+    result
 }
 
 #[test]

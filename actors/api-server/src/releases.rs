@@ -137,6 +137,7 @@ async fn begin(
     State(state): State<ApiState>,
     caller: Caller,
     Path(app): Path<String>,
+    params: Params,
     headers: HeaderMap,
     body: Result<JsonBody<Change>, ApiError>,
 ) -> Result<Response, ApiError> {
@@ -145,6 +146,11 @@ async fn begin(
     let JsonBody(change) = body?;
     if facts.level() < RELEASES_LEVEL {
         return Err(ApiError::not_supported("until every node is upgraded, a release"));
+    }
+    let call_id = params.get("call_id").map(|text| text.parse::<u64>()).transpose();
+    let call_id = call_id.map_err(|_| ApiError::bad_request("call_id must be a whole number"))?;
+    if let Some(begun) = call_id.and_then(|id| begun_by_call(&facts, app, id)) {
+        return Ok(ok(&json(&facts, begun)?));
     }
     let latest = facts.latest_release(app.id);
     if let Some(running) = latest.filter(|latest| !latest.status.has_ended()) {
@@ -160,6 +166,7 @@ async fn begin(
     let (base, seen) = (base.map(|base| read_target(base)).transpose()?, Seen::all(&machines, |_| false));
     let target = target::target(change, number, base, &seen)
         .map_err(|error| ApiError::unprocessable(error.to_string()))?;
+    let target = Target { call_id, ..target };
     check(&state, app, &target, &seen)?;
     let who = facts.token(caller.token).map(|token| token.name.clone()).filter(|name| !name.is_empty());
     let status = if target.options.release_command.is_some() {
@@ -179,6 +186,12 @@ async fn begin(
         tracing::warn!(app = %app.name, error = error.message, "the app gets no certificate by itself");
     }
     Ok(ok(&json(&facts, &release)?))
+}
+
+fn begun_by_call<'a>(facts: &'a Facts, app: &App, id: u64) -> Option<&'a Arc<Release>> {
+    facts
+        .releases_of(app.id)
+        .rfind(|release| read_target(release).is_ok_and(|target| target.call_id == Some(id)))
 }
 
 /// Orders a certificate for `<app>.<base domain>` if this release is the first with TLS at a public address. So one that

@@ -7,4 +7,4 @@ mod run;
 pub mod target;
 
 pub use machine::{RELEASE_GROUP, Role, Seen, expected_config, is_deployed, version_of};
-pub use run::{Report, Run};
+pub use run::{PULL_NOTE, Report, Run};

@@ -7,3 +7,4 @@ mod volumes;
 mod watch;
 
 pub use self::context::{Report, Run};
+pub use self::watch::PULL_NOTE;

@@ -37,7 +37,14 @@ pub fn target(
         Change::Deploy { groups, regions, is_default_region, options } => {
             let mut counts = counts(&groups, machines);
             counts.values_mut().for_each(|counts| fill(counts, &regions, is_default_region));
-            Target { version: number, has_new_version: true, groups, counts, options: *options }
+            Target {
+                version: number,
+                has_new_version: true,
+                groups,
+                counts,
+                options: *options,
+                call_id: None,
+            }
         }
         Change::Rollback { strategy, .. } => {
             let mut target = Target { version: number, has_new_version: true, ..base()? };

@@ -14,8 +14,9 @@ impl Client {
     }
 
     /// Returns at once; the cluster carries the release out. Fails with 409 while another one is under way.
-    pub fn begin_release(&self, app: &AppName, change: &Change) -> Call<ReleaseJson> {
-        self.post(&path!("/skein/v1/apps/{}/releases", app), change)
+    /// A repetition with the same `call_id` returns the release that the first call has begun.
+    pub fn begin_release(&self, app: &AppName, change: &Change, call_id: u64) -> Call<ReleaseJson> {
+        self.post(&path!("/skein/v1/apps/{}/releases?call_id={}", app, call_id), change)
     }
 
     /// Waits a while until the release has ended, or has more than `known_lines`.

@@ -107,6 +107,9 @@ pub struct Target {
     /// The numbers of Machines, by group and region.
     pub counts: BTreeMap<ProcessGroup, BTreeMap<String, u32>>,
     pub options: Options,
+    /// The id that the client gave its call. Another call with this id begins no second release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub call_id: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

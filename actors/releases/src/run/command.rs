@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use skein_api_types::machines::CreateMachine;
-use skein_model::machine::{MachineConfig, MachineJson};
+use skein_api_client::CallError;
+use skein_api_types::machines::{CreateMachine, StopMachine};
+use skein_model::MachineId;
+use skein_model::machine::{MachineConfig, MachineJson, MachineState};
 use tokio::time::sleep;
 
 use super::context::{Boxed, Run};
@@ -86,13 +88,33 @@ impl Run {
                 }
             }
         };
+        let exit_or_stop = async {
+            if let Ok(result) = tokio::time::timeout(timeout, self.showing_pull(id, exit)).await {
+                return result;
+            }
+            if let Err(error) = self.stop_command(id).await {
+                self.note(format!(
+                    "warning: Machine {id} can't be stopped, so it is killed: {}",
+                    error.message()
+                ));
+            }
+            Ok(false)
+        };
         let result = tokio::select! {
-            result = self.showing_pull(id, exit) => result,
-            () = sleep(timeout) => Ok(false),
+            result = exit_or_stop => result,
             () = self.until_dead(node.as_ref()) => Err(anyhow::anyhow!("its node has died")),
         };
         self.report_log(id).await;
         self.destroy(id).await.context("remove its Machine")?;
         result
+    }
+
+    /// Ends a command with its `kill_signal`. Its node kills it if that takes too long.
+    async fn stop_command(&self, id: MachineId) -> Result<(), CallError> {
+        self.client.stop_machine(&self.app, &id, &StopMachine::default()).await?;
+        while self.client.machine(&self.app, &id).await?.state == MachineState::Stopping {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 }

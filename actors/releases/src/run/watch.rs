@@ -15,6 +15,8 @@ use crate::health::{self, DEFAULT_WAIT, FAILING_CHECK_WAIT, Health, SMOKE_TIME};
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 const PULL_INTERVAL: Duration = Duration::from_secs(1);
+/// The beginning of the lines that tell how far a node is with getting an image.
+pub const PULL_NOTE: &str = "the node of Machine";
 
 impl Run {
     /// The error continues a sentence about the Machine.
@@ -103,7 +105,7 @@ impl Run {
                 // Each line is a write to the registry.
                 let quarter = Some((pull.step.clone(), pull.done_bytes * 4 / pull.total_bytes.max(1)));
                 if std::mem::replace(&mut reported, quarter.clone()) != quarter {
-                    self.note(format!("the node of Machine {id} is {pull}"));
+                    self.note(format!("{PULL_NOTE} {id} is {pull}"));
                 }
             }
         };
