@@ -18,6 +18,7 @@ use skein_routing::autostop::IdleAction;
 use skein_routing::autostop::decider::decides;
 use skein_routing::autostop::start::Demand;
 use skein_testing as testing;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -60,6 +61,7 @@ struct World {
     node: Node,
     demands: Demands,
     others: Arc<OtherNodes>,
+    resume: Arc<Notify>,
     _tasks: JoinSet<()>,
 }
 
@@ -70,6 +72,13 @@ impl World {
     }
 
     async fn at(node: Node, remote_machines: Vec<(u32, MachineRecord)>) -> Self {
+        let world = Self::paused(node, remote_machines);
+        world.resume.notify_one();
+        world
+    }
+
+    /// Decides nothing until `resume` is notified, so that a test can make a new Machine busy before it is stopped.
+    fn paused(node: Node, remote_machines: Vec<(u32, MachineRecord)>) -> Self {
         let (publisher, reader) = published_snapshot::channel(Snapshot::default());
         let mut records = node.machines.records();
         let machines = node.machines.clone();
@@ -104,8 +113,13 @@ impl World {
         let config =
             AutostopConfig { node: OWN, region: "iad".parse().unwrap(), interval: INTERVAL, batch: 1 };
         let (remote, reader): (_, SnapshotReader) = (Arc::clone(&others), reader);
-        tasks.spawn(run(config, owner, remote, reader, arrivals, CancellationToken::new()));
-        Self { node, demands, others, _tasks: tasks }
+        let resume = Arc::new(Notify::new());
+        let resumed = Arc::clone(&resume);
+        tasks.spawn(async move {
+            resumed.notified().await;
+            run(config, owner, remote, reader, arrivals, CancellationToken::new()).await;
+        });
+        Self { node, demands, others, resume, _tasks: tasks }
     }
 
     /// Creates an external Machine. It has no process, so it starts immediately.
@@ -137,10 +151,11 @@ impl World {
 
 #[tokio::test]
 async fn idle_machines_stop_and_busy_ones_stop_after_their_last_request() {
-    let world = World::new(Vec::new()).await;
+    let world = World::paused(Node::new().await, Vec::new());
     let stop = json!({"autostop": "stop"});
     let (busy, idle) = (world.machine(stop.clone()).await, world.machine(stop).await);
     let request = world.request(busy);
+    world.resume.notify_one();
     world.node.wait_for_state(idle, Stopped).await;
     assert_eq!(world.state(busy), Started, "a request is in flight");
     drop(request);
