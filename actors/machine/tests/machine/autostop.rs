@@ -130,7 +130,16 @@ impl World {
             "services": [merge(service, settings)],
         });
         let id = self.node.create(config).await.id;
-        self.node.wait_for_state(id, Started).await;
+        // Autostop may have stopped it again by now.
+        eventually(|| {
+            let events = self.node.machines.get(id).unwrap().events;
+            if events.iter().any(|event| event.status == "started") {
+                Ok(())
+            } else {
+                Err(format!("{events:?}"))
+            }
+        })
+        .await;
         id
     }
 
@@ -294,7 +303,7 @@ async fn machine_that_exits_with_0_stays_stopped_until_the_next_demand() {
 /// The deciding node asks the Machine's own node to stop the Machine.
 #[tokio::test]
 async fn autostop_also_stops_machines_of_other_nodes() {
-    let world = World::new(Vec::new()).await;
+    let world = World::paused(Node::new().await, Vec::new());
     let template = world.machine(json!({"autostop": "stop"})).await;
     let template = world.node.machines.records().borrow()[&template].clone();
     drop(world);
