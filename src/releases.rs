@@ -120,11 +120,14 @@ pub(crate) async fn current_target(client: &Client, app: &AppName) -> anyhow::Re
 pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
     let call_id = fastrand::u64(..);
     let number = loop {
-        match with_patience(|| client.begin_release(app, change, call_id)).await {
+        match retry_unanswered(|| client.begin_release(app, change, call_id)).await {
             Err(CallError::Refused { status: 409, .. }) => {}
             begun => break begun?.number,
         }
-        match with_patience(|| client.releases(app)).await?.first().filter(|other| !other.status.has_ended())
+        match retry_unanswered(|| client.releases(app))
+            .await?
+            .first()
+            .filter(|other| !other.status.has_ended())
         {
             Some(other) => {
                 out::note(&format!("waiting for release v{}, which is under way", other.number));
@@ -142,16 +145,21 @@ pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> 
 }
 
 /// Repeats a call whose node has died, until another node takes it. That may need a new leader of the registry.
-async fn with_patience<T: Send + 'static>(call: impl Fn() -> Call<T>) -> Result<T, CallError> {
+async fn retry_unanswered<T: Send + 'static>(call: impl Fn() -> Call<T>) -> Result<T, CallError> {
     let mut deadline = None;
     loop {
         let result = call().await;
-        let may_pass = match &result {
+        let is_transient = match &result {
             Err(CallError::Unreachable { .. } | CallError::Refused { status: 502, .. }) => true,
+            // As the first answer, 503 is a refusal with a reason, such as a full disk.
             Err(CallError::Refused { status: 503, .. }) => deadline.is_some(),
             Ok(_) | Err(_) => false,
         };
-        if !may_pass || *deadline.get_or_insert(Instant::now() + PATIENCE) < Instant::now() {
+        let begin_waiting = || {
+            out::note(&format!("the cluster does not answer; trying again for {} s", PATIENCE.as_secs()));
+            Instant::now() + PATIENCE
+        };
+        if !is_transient || *deadline.get_or_insert_with(begin_waiting) < Instant::now() {
             return result;
         }
         sleep(RETRY_PAUSE).await;

@@ -171,6 +171,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn machine_check_stops_by_its_own_settings_or_by_those_of_the_app() {
+        use serde_json::{from_value, json};
+        let app = from_value(json!({"stop_config": {"signal": "SIGTERM", "timeout": "9s"}})).unwrap();
+        for (check, expected) in [
+            (json!({"kill_signal": "SIGUSR1"}), json!({"signal": "SIGUSR1", "timeout": "9s"})),
+            (json!({"kill_signal": "", "kill_timeout": "2s"}), json!({"signal": "SIGTERM", "timeout": "2s"})),
+        ] {
+            assert_eq!(machine_check(&app, &check).stop_config, from_value(expected).unwrap(), "{check}");
+        }
+    }
+
+    #[test]
     fn release_command_has_the_environment_but_no_services() {
         let config: MachineConfig = serde_json::from_value(serde_json::json!({
             "env": {"A": "b"}, "init": {"exec": ["node"]}, "services": [{"internal_port": 80}],

@@ -216,6 +216,9 @@ fn machine_check_and_volumes_decide_whether_a_deploy_goes_on() {
     deploy(&app, "-e VERSION=good").expect_success();
     let error = deploy(&app, "-e VERSION=wrong").refused();
     assert!(error.contains("the machine check of"), "{error}");
+    app.write("fly.toml", config("checked", &format!("{check}\nkill_signal = \"SIGDONUT\"")));
+    let error = deploy(&app, "-e VERSION=good").refused();
+    assert!(error.contains("SIGDONUT") && !error.contains("has begun"), "{error}");
     app.write("fly.toml", config("checked", "[mounts]\nsource = \"data\"\ndestination = \"/data\""));
     for strategy in ["canary", "bluegreen"] {
         assert!(deploy(&app, &format!("--strategy {strategy}")).refused().contains("volumes"));

@@ -268,7 +268,10 @@ fn describe<'a>(
 /// Refuses what the API would refuse at a later step.
 fn check(state: &ApiState, app: &App, target: &Target, machines: &[Seen]) -> Result<(), ApiError> {
     for (name, group) in &target.groups {
-        check_and_set_defaults(&mut group.config.clone())?;
+        for config in std::iter::once(&group.config).chain(&group.checks) {
+            check_and_set_defaults(&mut config.clone())?;
+            skein_machine::life::Settings::of(config).map_err(ApiError::bad_request)?;
+        }
         if group.config.process_group() != *name {
             return Err(ApiError::bad_request(format!(
                 "the metadata of group {name} names another process group"

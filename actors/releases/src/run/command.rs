@@ -14,6 +14,8 @@ use crate::health::{self, DEFAULT_WAIT};
 use crate::machine::{Role, is_deployed};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Longer than a stop with the longest `kill_timeout`, which is 300 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(330);
 
 impl Run {
     /// Runs the target's release command, if it has one. One that an earlier deploy has left is ended first, because two
@@ -102,6 +104,7 @@ impl Run {
         };
         let result = tokio::select! {
             result = exit_or_stop => result,
+            () = sleep(timeout.saturating_add(STOP_TIMEOUT)) => Ok(false),
             () = self.until_dead(node.as_ref()) => Err(anyhow::anyhow!("its node has died")),
         };
         self.report_log(id).await;
