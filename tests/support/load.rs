@@ -31,8 +31,7 @@ impl Drop for Shares {
 /// Waits for the shares, unless the test has some already. Returns how many it has.
 fn take(count: u32) -> u32 {
     let wait = || {
-        // A test that runs alone lets all others pass. Otherwise the computer would idle beside each long test before it.
-        let _entrance = (count < ALL).then(|| ENTRANCE.lock().unwrap());
+        let _entrance = ENTRANCE.lock().unwrap();
         *TEST_ENDED.wait_while(FREE.lock().unwrap(), |free| *free < count).unwrap() -= count;
         Shares(count)
     };
