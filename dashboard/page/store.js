@@ -71,12 +71,13 @@ const TABLES = ["regions", "nodes", "apps", "machines", "links"];
 
 /** Applies a message of the stream. Returns the requests that are new. */
 export function apply(message, isFirst) {
+  // A table can be known and empty, as that of the apps in a new cluster.
+  const isKnown = !isFirst || TABLES.some((table) => store[table].size > 0);
   for (const table of TABLES) {
     const rows = message[table] ?? {};
     const earlier = store[table];
     if (isFirst) store[table] = new Map();
     // After an interruption, the differences to the last known state are events, too.
-    const isKnown = earlier.size > 0;
     if (isFirst && isKnown) {
       for (const [key, row] of earlier) if (!rows[key]) noteEvent(table, key, row, null, message.at_ms);
     }

@@ -127,6 +127,29 @@ fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
     }
 }
 
+#[test]
+fn first_app_of_a_cluster_gets_an_event_for_the_release_that_it_arrives_with() {
+    require!("node");
+    let folder = tempfile::tempdir().unwrap();
+    let script = "import { apply, store } from './store.js';
+        globalThis.requestAnimationFrame = () => {};
+        apply({ nodes: { 1: { name: 'iad-1' } } }, true);
+        apply({ apps: { shop: { release: 1 } } }, false);
+        console.log(store.events.map(({ text }) => text).join());";
+    for (name, text) in [
+        ("package.json", r#"{"type": "module"}"#),
+        ("store.js", include_str!("../../dashboard/page/store.js")),
+        ("format.js", include_str!("../../dashboard/page/format.js")),
+        ("test.js", script),
+    ] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+    }
+    let mut node = std::process::Command::new("node");
+    let events =
+        crate::support::process::run(node.arg(folder.path().join("test.js")), TIMEOUT).expect_success();
+    assert_eq!(events.trim(), "Release v1 of shop");
+}
+
 /// Runs the first scenario of the list in the view *Faults*, and waits until its time line shows the fault.
 fn start_scenario(browser: &Browser) {
     browser.click("[data-view=faults]");
