@@ -5,6 +5,7 @@ use std::{fs, io};
 use crate::error::TestbedError;
 use crate::node::Node;
 use crate::starter::{Starter, config_path};
+use crate::task::blocking;
 
 /// The words in the log of a copy that has found its original.
 const REFUSAL: &str = "runs already";
@@ -31,13 +32,14 @@ async fn start_once(starter: &Starter, original: &Node) -> Result<(), TestbedErr
     let name = &original.spec.name;
     let copy = Node::new(original.spec.clone(), original.dir.with_file_name(format!("{name}-copy")));
     let dir = copy.dir.clone();
-    let started = match copy_files(original, &copy) {
+    let started = match blocking(|| copy_files(original, &copy)) {
         Ok(()) => starter.start_current_program(&copy).await,
         Err(error) => Err(TestbedError::io(format!("copy the files of {name} to {}", dir.display()))(error)),
     };
     // Kills the process if it still runs.
     drop(copy);
-    let removed = fs::remove_dir_all(&dir).map_err(TestbedError::io(format!("remove {}", dir.display())));
+    let removed =
+        blocking(|| fs::remove_dir_all(&dir)).map_err(TestbedError::io(format!("remove {}", dir.display())));
     match started {
         Err(TestbedError::Died { tail, .. }) if tail.contains(REFUSAL) => removed,
         Err(error) => Err(error),
