@@ -105,6 +105,7 @@ fn under_load(app: &App, rate: u32, work: impl FnOnce()) -> Duration {
 #[test]
 fn strategies_and_broken_versions_fail_no_request() {
     require!(root);
+    crate::support::run_with_load();
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--no-demo", "--isolation", "netns"]);
     let app = server(App::of(Arc::new(cluster), "loaded"));
     deploy(&app, "--regions iad:2,lhr:2,nrt:2 -e VERSION=first").expect_success();

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment, json_string};
 use crate::support::process::{ChildGuard, CommandResult, run, signal};
-use crate::support::{Cluster, Request, TIMEOUT, eventually};
+use crate::support::{Cluster, Request, TIMEOUT, eventually, run_with_load};
 
 /// A scenario of five seconds in which a node dies.
 const NODE_DIES: &str = "title = \"A server dies\"\n\
@@ -32,6 +32,7 @@ fn run_scenario(environment: &TestEnvironment, text: &str, args: &[&str]) -> Com
 
 #[test]
 fn app_survives_the_death_of_a_node() {
+    run_with_load();
     let environment = TestEnvironment::new();
     let (page, xml) = (environment.path().join("report.html"), environment.path().join("report.xml"));
     let reports = ["--report", page.to_str().unwrap(), "--report", xml.to_str().unwrap()];
@@ -236,6 +237,7 @@ mod scenario_of_the_library_survives {
     tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server stale_edge bad_deploy death_in_a_deploy closed_laptop);
 
     fn assert_survives(test: &str) {
+        run_with_load();
         let (environment, name) = (TestEnvironment::new(), test.replace('_', "-"));
         let result = run(environment.command().args(["chaos", "run", &name, "--seed", "1"]), COMMAND_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
