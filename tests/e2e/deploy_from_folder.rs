@@ -247,8 +247,7 @@ fn app_behind_a_shell_gets_the_variables_and_the_stop_signal_of_its_dockerfile()
         ("app.py", GRACEFUL_APP),
         ("npm", npm),
     ] {
-        fs::write(folder.join(name), text).unwrap();
-        crate::support::cluster::allow_all_users(&folder.join(name));
+        crate::support::process::write_program(&folder.join(name), text);
     }
     let mut images = std::collections::BTreeSet::new();
     for (signal, command) in [("SIGTERM", "A=1 python3 /app/app.py; echo next"), ("SIGINT", "./npm start")] {

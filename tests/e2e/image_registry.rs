@@ -177,9 +177,10 @@ fn cluster_pulls_each_blob_once_and_names_what_a_registry_refuses() {
     );
 
     let helper = app.folder.join("docker-credential-test");
-    fs::write(&helper, "#!/bin/sh\nread -r host; echo '{\"Username\": \"me\", \"Secret\": \"secret\"}'")
-        .unwrap();
-    crate::support::cluster::allow_all_users(&helper);
+    crate::support::process::write_program(
+        &helper,
+        "#!/bin/sh\nread -r host; echo '{\"Username\": \"me\", \"Secret\": \"secret\"}'",
+    );
     for config in
         [json!({"auths": {&registry.host: {"auth": "bWU6c2VjcmV0"}}}), json!({"credsStore": "test"})]
     {

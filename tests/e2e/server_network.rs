@@ -2,6 +2,7 @@
 //! ends, and which of their sockets public clients reach.
 
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::process::Stdio;
 
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::external_hosts::{command_in, two_hosts};
 use crate::support::cluster::{TestEnvironment, allow_all_users, json_string};
-use crate::support::process::{ChildGuard, pids_with_env, run, signal};
+use crate::support::process::{ChildGuard, pids_with_env, run, signal, write_program};
 use crate::support::{TIMEOUT, eventually};
 
 /// A node with Machines in namespaces, on a host whose only neighbour is `other_host`.
@@ -48,16 +49,19 @@ impl Server {
 
     /// Sets what the node's `systemctl is-system-running` prints.
     fn set_system_state(&self, state: &str) {
-        fs::write(self.path("systemctl"), format!("#!/bin/sh\necho {state}\n")).unwrap();
-        allow_all_users(&self.path("systemctl"));
+        write_program(&self.path("systemctl"), &format!("#!/bin/sh\necho {state}\n"));
     }
 
-    fn start_node(&mut self) {
+    fn spawn_node(&self) -> ChildGuard {
         let log = fs::File::options().create(true).append(true).open(self.path("node.log")).unwrap();
         let path = format!("{}:{}", self.environment.path().display(), crate::support::env("PATH").unwrap());
         let mut command = self.environment.command();
         command.args(["node", "run", "--config"]).arg(self.path("node.toml")).env("PATH", path);
-        self.node = Some(ChildGuard::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log)));
+        ChildGuard::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log))
+    }
+
+    fn start_node(&mut self) {
+        self.node = Some(self.spawn_node());
         eventually("the node is ready", TIMEOUT, || {
             let ready =
                 run(command_in(&self.host, "curl").args(["-sf", "http://127.0.0.1:4280/ready"]), TIMEOUT);
@@ -254,6 +258,30 @@ fn machines_get_their_stop_sequence_when_the_server_shuts_down() {
     assert_eq!(server.notes(), ["running", "stopping", "stopped"]);
     server.start_node();
     server.wait_for("running", 2);
+}
+
+#[test]
+fn machines_get_their_stop_sequence_when_the_server_shuts_down_while_the_node_starts() {
+    require!(root);
+    let mut server = Server::start(60_000);
+    server.create_machine(DATABASE, database_config(0));
+    server.wait_for("running", 1);
+    server.end_node("TERM");
+    server.set_system_state("stopping");
+
+    // The node reads this file after it has restored its Machines. A pipe holds it there until the pipe is closed.
+    let (pipe, file) = (server.path("pipe"), server.path("data/mappings.json"));
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    fs::rename(pipe, &file).unwrap();
+    let mut node = server.spawn_node();
+    let open = || fs::File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(&file);
+    let writer = eventually("the node reads the file", TIMEOUT, open);
+    signal(node.pid(), "TERM");
+    drop(writer);
+
+    let status = eventually("the node ends", TIMEOUT, || node.0.try_wait().unwrap().ok_or("it runs"));
+    assert_eq!(server.notes(), ["running", "stopping", "stopped"]);
+    assert!(status.success(), "{status}");
 }
 
 #[test]

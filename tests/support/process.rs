@@ -176,3 +176,12 @@ pub(crate) fn program(name: &str) -> Option<std::path::PathBuf> {
     let path = super::env("PATH")?;
     std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file())
 }
+
+/// Creates a program that all users may run.
+///
+/// Another process writes the file. If this one had it open while another test starts a process, that process would
+/// inherit the descriptor for a moment, and the program could not be run ("text file busy").
+pub(crate) fn write_program(path: &std::path::Path, text: &str) {
+    let script = r#"printf %s "$1" >"$0" && chmod 777 "$0""#;
+    run(Command::new("sh").args(["-c", script]).arg(path).arg(text), super::TIMEOUT).expect_success();
+}

@@ -26,7 +26,7 @@ use self::cluster::Cluster;
 use self::prepare::Prepared;
 pub use self::serve::{ApiRouter, ApiTask};
 use self::services::Services;
-use self::shutdown::{ShutdownCause, stop};
+use self::shutdown::{ShutdownCause, Signals, stop};
 use self::sockets::Sockets;
 use super::config::NodeConfig;
 use super::{bootstrap, cores, files};
@@ -69,6 +69,9 @@ pub async fn run(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
     let cluster = Cluster::join(&prepared, found, backhaul).await?;
     files::write(&prepared.data_dir.join("ports.json"), &ports)?;
 
+    // Until here a signal ends the process at once, also while a join waits for other nodes. From here on the node has
+    // Machines and clients, so it finishes its start and then shuts down in order.
+    let signals = Signals::listen().context("listen for signals")?;
     let (publisher, reader) = published_snapshot::channel(Snapshot::default());
     let tasks = TaskGroup::new();
     let socks_port = socks.local_addr()?.port();
@@ -79,7 +82,7 @@ pub async fn run(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
     let node =
         serve::serve(&prepared, &cluster, services, listeners, (publisher, reader), &tasks, router).await?;
 
-    let cause = ShutdownCause::wait(&prepared.config, &node, &cluster.root).await?;
+    let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
     stop(cause, &prepared.config, &node, &cluster.root, &tasks).await;
     telemetry.shutdown();
     cause.result(&node)

@@ -229,7 +229,6 @@ pub(super) async fn serve(
         Box::pin(own_address::publish_entrance(entrance_registry.clone(), entrance.clone(), cancel))
     })
     .await?;
-    serve_api(listeners.api, router, tasks)?;
 
     let api = format!("http://{}", node.record.borrow().api);
     let bound = RunningNodeJson {
@@ -242,7 +241,9 @@ pub(super) async fn serve(
         wireguard: Some(wireguard.at.to_string()),
         data_dir: data_dir.clone(),
     };
+    // Whoever gets an answer from the API finds this process in the file, and not the previous one.
     files::write(&data_dir.join("bound.json"), &bound)?;
+    serve_api(listeners.api, router, tasks)?;
     tracing::info!(node = %name, api = bound.api, "node serves");
     Ok(node)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ractor::ActorRef;
 use skein_machine::Machines;
 use skein_supervise::{SupervisorMessage, TaskGroup};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
@@ -36,13 +36,14 @@ pub(super) enum ShutdownCause {
 impl ShutdownCause {
     /// Waits for a cause to shut down.
     pub(super) async fn wait(
+        signals: Signals,
         config: &NodeConfig,
         node: &NodeHandle,
         root: &ActorRef<SupervisorMessage>,
     ) -> anyhow::Result<Self> {
         let own = node.record.borrow().backhaul;
         let mut cause = tokio::select! {
-            cause = wait_for_signal(config.exit_with_stdin) => cause?,
+            cause = wait_for_signal(signals, config.exit_with_stdin) => cause?,
             address = own_address::run(node.registry.clone(), node.backhaul.clone(), node.number, own) => {
                 Self::Replaced(address)
             }
@@ -104,11 +105,27 @@ async fn is_server_shutting_down() -> bool {
     }
 }
 
+/// The signals that shut a node down.
+pub(super) struct Signals {
+    terminate: Signal,
+    quit: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    /// From now on, these signals do not end the process, and are kept for [`ShutdownCause::wait`].
+    pub(super) fn listen() -> std::io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            quit: signal(SignalKind::quit())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
+    }
+}
+
 /// Waits for a signal, or for the end of the standard input.
-async fn wait_for_signal(exit_with_stdin: bool) -> anyhow::Result<ShutdownCause> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut quit = signal(SignalKind::quit())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+async fn wait_for_signal(signals: Signals, exit_with_stdin: bool) -> anyhow::Result<ShutdownCause> {
+    let Signals { mut terminate, mut quit, mut interrupt } = signals;
     let (launcher_alive, mut launcher_gone) = tokio::sync::oneshot::channel::<()>();
     // Without a launcher to follow, the sender is kept, so the channel never closes.
     let mut launcher_alive = Some(launcher_alive);
