@@ -9,6 +9,7 @@ mod support;
 
 mod browser;
 mod chaos_express;
+mod crashed_node;
 mod curl;
 mod dashboard;
 mod every_day;
@@ -20,7 +21,6 @@ mod grpc;
 mod h2load;
 mod images;
 mod install;
-mod killed_node;
 mod limits;
 mod litefs;
 mod pebble;
