@@ -21,13 +21,10 @@ use skein_api_types::STREAM_PROTOCOL;
 
 use crate::call::{Call, Exchange};
 use crate::error::{CallError, FailedCall, TlsError, TransportError};
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, is_read};
 
 /// The default timeout of a call. It is longer than the greatest timeout that a call can ask the API for.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// The ends of the paths at which a POST request changes nothing.
-const POSTS_THAT_READ: [&str; 4] = ["/barrier", "/endpoints", "/check", "/backups/search"];
 
 /// The body of a POST or PUT request that needs no data.
 pub(crate) const EMPTY: &[u8] = b"{}";
@@ -246,11 +243,7 @@ impl Client {
     }
 
     fn request(&self, method: Method, path: &str) -> request::Builder {
-        let changes = !method.is_safe()
-            && !POSTS_THAT_READ
-                .iter()
-                .any(|read| path.split('?').next().is_some_and(|path| path.ends_with(read)));
-        if let Some(announce) = self.before_change.filter(|_| changes) {
+        if let Some(announce) = self.before_change.filter(|_| !is_read(&method, path)) {
             announce();
         }
         Request::builder()

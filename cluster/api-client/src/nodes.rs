@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response, Uri, request};
+use http::{Method, Request, Response, StatusCode, Uri, request};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -23,6 +23,13 @@ use crate::error::TransportError;
 const SWITCH_AFTER: Duration = Duration::from_secs(3);
 /// The same where there is one URL. Its host name can have several addresses, which share the time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often a read is repeated after the status 502.
+const MAX_REPEATS: u32 = 3;
+/// The first pause before that; later ones are longer. The socket of a killed node still takes connections for a moment.
+const REPEAT_PAUSE: Duration = Duration::from_millis(200);
+/// The ends of the paths at which a POST request changes nothing.
+const POSTS_THAT_READ: [&str; 4] = ["/barrier", "/endpoints", "/check", "/backups/search"];
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 type Https = HttpsConnector<HttpConnector>;
@@ -82,7 +89,7 @@ impl Nodes {
         &self.urls[self.current.load(Ordering::Relaxed)]
     }
 
-    /// Sends a request whose URI is a path. One that may have arrived is repeated only if its method is safe.
+    /// Sends a request whose URI is a path. One that may have arrived is repeated only if it changes nothing.
     pub(crate) fn send(
         &self,
         request: request::Builder,
@@ -91,15 +98,23 @@ impl Nodes {
         let Self { http, urls, current } = self.clone();
         Box::pin(async move {
             let ((head, ()), first) = (request.body(())?.into_parts(), current.load(Ordering::Relaxed));
-            let mut index = first;
+            let is_read = is_read(&head.method, head.uri.path());
+            let (mut index, mut repeats) = (first, 0);
             loop {
                 let mut request = Request::from_parts(head.clone(), Full::new(body.clone()));
                 *request.uri_mut() =
                     format!("{}{}", urls[index], head.uri).parse().map_err(http::Error::from)?;
                 let next = (index + 1) % urls.len();
                 match http.request(request).await {
-                    Err(error) if next != first && (error.is_connect() || head.method.is_safe()) => {
-                        index = next
+                    Err(error) if next != first && (error.is_connect() || is_read) => index = next,
+                    // A proxy in front of the nodes, such as that of a testbed, has lost one, and now takes another.
+                    Ok(response)
+                        if response.status() == StatusCode::BAD_GATEWAY
+                            && is_read
+                            && repeats < MAX_REPEATS =>
+                    {
+                        repeats += 1;
+                        tokio::time::sleep(REPEAT_PAUSE * repeats).await;
                     }
                     result => {
                         current.store(index, Ordering::Relaxed);
@@ -109,4 +124,13 @@ impl Nodes {
             }
         })
     }
+}
+
+/// Whether a call changes nothing. The path may have a query.
+pub(crate) fn is_read(method: &Method, path: &str) -> bool {
+    let path = path.split_once('?').map_or(path, |(path, _)| path);
+    // In the Machines API, a path can end with a name that a user has chosen.
+    let is_own_post =
+        method == Method::POST && (path.starts_with("/skein/") || path.contains("/certificates/"));
+    method.is_safe() || (is_own_post && POSTS_THAT_READ.iter().any(|end| path.ends_with(end)))
 }

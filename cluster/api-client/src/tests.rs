@@ -138,14 +138,41 @@ async fn call_goes_to_the_next_node_unless_the_first_may_have_carried_it_out() {
     };
     let calls = async {
         let after_refusal = client(&down_url);
-        after_refusal.barrier().await.unwrap();
+        after_refusal.post::<()>("/v1/apps", &()).await.unwrap();
         assert_eq!(after_refusal.url(), working_url);
         client(&breaking_url).get::<()>("/ready").await.unwrap();
-        client(&breaking_url).barrier().await.unwrap_err();
+        client(&breaking_url).barrier().await.unwrap();
+        client(&breaking_url).post::<()>("/v1/apps", &()).await.unwrap_err();
+        client(&breaking_url).post::<()>("/v1/apps/shop/secrets/check", &()).await.unwrap_err();
+        client(&breaking_url).delete::<()>("/v1/apps/barrier").await.unwrap_err();
     };
     tokio::select! {
         () = calls => {}
         () = serve(breaking, b"") => {}
         () = serve(working, b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n") => {}
+    }
+}
+
+#[tokio::test]
+async fn only_a_read_is_repeated_after_a_proxy_has_lost_its_node() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    for (path, failures, expected) in [
+        ("/skein/v1/barrier?gossip_only", 2, Ok(())),
+        ("/skein/v1/barrier", 4, Err(Some(502))),
+        ("/v1/apps", 1, Err(Some(502))),
+    ] {
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::internal(&format!("http://{}", proxy.local_addr().unwrap()), "t");
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(async move {
+            for status in std::iter::repeat_n("502 Bad Gateway", failures).chain(["200 OK"]) {
+                let (mut connection, _) = proxy.accept().await.unwrap();
+                assert!(connection.read(&mut [0; 4_096]).await.unwrap() > 0);
+                let answer = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+                connection.write_all(answer.as_bytes()).await.unwrap();
+            }
+        });
+        assert_eq!(client.post::<()>(path, &()).await.map_err(|error| error.status()), expected, "{path}");
     }
 }
