@@ -114,6 +114,8 @@ END"
 
     /// Starts SeaweedFS with the bucket `backups`, and gives the laptop its credentials.
     pub(crate) fn start_s3(&self, weed: &std::path::Path) {
+        // A symbolic link could lead nowhere in the files of another computer.
+        let weed = &weed.canonicalize().unwrap();
         let Self { internet, laptop, .. } = self;
         fs::hard_link(weed, internet.path("/opt/bin/weed"))
             .or_else(|_| fs::copy(weed, internet.path("/opt/bin/weed")).map(drop))
