@@ -28,8 +28,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_REPEATS: u32 = 3;
 /// The first pause before that; later ones are longer. The socket of a killed node still takes connections for a moment.
 const REPEAT_PAUSE: Duration = Duration::from_millis(200);
-/// The ends of the paths at which a POST request changes nothing.
-const POSTS_THAT_READ: [&str; 4] = ["/barrier", "/endpoints", "/check", "/backups/search"];
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 type Https = HttpsConnector<HttpConnector>;
@@ -129,8 +127,13 @@ impl Nodes {
 /// Whether a call changes nothing. The path may have a query.
 pub(crate) fn is_read(method: &Method, path: &str) -> bool {
     let path = path.split_once('?').map_or(path, |(path, _)| path);
-    // In the Machines API, a path can end with a name that a user has chosen.
-    let is_own_post =
-        method == Method::POST && (path.starts_with("/skein/") || path.contains("/certificates/"));
-    method.is_safe() || (is_own_post && POSTS_THAT_READ.iter().any(|end| path.ends_with(end)))
+    // Whole routes are compared, because users choose the names in a path.
+    let is_reading_route = matches!(
+        Vec::from_iter(path.split('/').skip(1))[..],
+        ["skein", "v1", "barrier" | "endpoints"]
+            | ["skein", "v1", "backups", "search"]
+            | ["skein", "v1", "nodes", _, "check"]
+            | ["v1", "apps", _, "certificates", _, "check"]
+    );
+    method.is_safe() || (method == Method::POST && is_reading_route)
 }

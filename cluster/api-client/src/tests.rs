@@ -160,6 +160,8 @@ async fn only_a_read_is_repeated_after_a_proxy_has_lost_its_node() {
     for (path, failures, expected) in [
         ("/skein/v1/barrier?gossip_only", 2, Ok(())),
         ("/skein/v1/barrier", 4, Err(Some(502))),
+        ("/v1/apps/shop/certificates/example.org/check", 1, Ok(())),
+        ("/v1/apps/certificates/secrets/check", 1, Err(Some(502))),
         ("/v1/apps", 1, Err(Some(502))),
     ] {
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
