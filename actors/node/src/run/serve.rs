@@ -241,7 +241,7 @@ pub(super) async fn serve(
         wireguard: Some(wireguard.at.to_string()),
         data_dir: data_dir.clone(),
     };
-    // Whoever gets an answer from the API finds this process in the file, and not the previous one.
+    // `bound.json` is written first, so that it no longer names the node's previous process once the API answers.
     files::write(&data_dir.join("bound.json"), &bound)?;
     serve_api(listeners.api, router, tasks)?;
     tracing::info!(node = %name, api = bound.api, "node serves");
