@@ -132,8 +132,7 @@ pub async fn wait_until_seen(
     }
 }
 
-/// Runs both rounds. `own` is the version of this node. Returns the versions that every live node
-/// has seen.
+/// Runs both rounds. `own` is the version of this node. Returns the versions that the nodes reported.
 ///
 /// # Errors
 /// [`BarrierError`] with the nodes that are behind at the deadline.
@@ -154,15 +153,33 @@ pub async fn run(
     let answers = round(reader, &others, deadline, |node| peers.version(node, peer_deadline)).await?;
     let required: Vec<NodeVersions> = std::iter::once(own).chain(answers).collect();
 
-    let own_result = wait_until_seen(reader, &required, deadline);
+    let remaining = || without_dead_nodes(&reader.load(), own.node, &required);
+    let own_result = async {
+        loop {
+            let until = deadline.min(Instant::now() + ANSWER_TIMEOUT);
+            match wait_until_seen(reader, &remaining(), until).await {
+                Err(_) if until < deadline => time::sleep_until(until).await,
+                result => return result,
+            }
+        }
+    };
     let peer_results =
-        round(reader, &others, deadline, |node| peers.barrier(node, required.clone(), peer_deadline));
+        round(reader, &others, deadline, |node| peers.barrier(node, remaining(), peer_deadline));
     let (own_result, peer_results) = tokio::join!(own_result, peer_results);
     let mut behind = peer_results.err().map(|error| error.behind).unwrap_or_default();
     behind
         .extend(own_result.err().map(|missing| LaggingNode { node: own.node, reason: missing.to_string() }));
     behind.sort_by_key(|behind| behind.node);
     if behind.is_empty() { Ok(required) } else { Err(BarrierError { behind }) }
+}
+
+/// A node that has died after its answer may never gossip the version that it reported. Its entries of the registry
+/// are still required.
+fn without_dead_nodes(snapshot: &Snapshot, own: NodeNumber, required: &[NodeVersions]) -> Vec<NodeVersions> {
+    let applied = required.iter().map(|versions| versions.applied).max().unwrap_or_default();
+    let lives = |node| node == own || snapshot.nodes.get(&node).is_some_and(|node| node.alive);
+    let living = required.iter().filter(|versions| lives(versions.node));
+    living.map(|versions| NodeVersions { applied, ..*versions }).collect()
 }
 
 /// Asks all nodes concurrently. Each is asked until it answers, dies, or the deadline passes.

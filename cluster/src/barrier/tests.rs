@@ -180,6 +180,20 @@ async fn node_that_dies_during_the_barrier_is_left_out() {
     assert_eq!(run.await, Ok(vec![versions_of(1, 5, 3)]));
 }
 
+#[tokio::test(start_paused = true)]
+async fn version_of_a_node_that_dies_before_it_gossips_is_not_awaited() {
+    let (publisher, reader) = published_snapshot::channel(snapshot(3, &[(1, 5, true), (2, 7, true)]));
+    let nodes = BTreeMap::from([(NodeNumber(2), (versions_of(2, 8, 4), reader.clone()))]);
+    let peers = Peers { nodes, ..Peers::default() };
+    let run = run(&reader, versions_of(1, 5, 3), &peers, in_five_seconds());
+    tokio::pin!(run);
+    for applied in [3, 4] {
+        assert!(time::timeout(Duration::from_millis(1_500), &mut run).await.is_err());
+        publisher.publish(snapshot(applied, &[(1, 5, true), (2, 7, false)]));
+    }
+    run.await.unwrap();
+}
+
 /// A node with gossip and a publisher.
 struct TestNode {
     gossip: Gossip,
