@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use skein_backups::Backups;
 use skein_cluster::backhaul::{Backhaul, Peers};
-use skein_cluster::gossip::{Gossip, Membership as _};
+use skein_cluster::gossip::Gossip;
 use skein_cluster::identity::Identity;
 use skein_cluster::metrics::Durations;
 use skein_cluster::publish::PublishStatus;
@@ -99,6 +99,9 @@ impl NodeHandle {
     /// # Errors
     /// When gossip has ended.
     pub async fn own_versions(&self) -> anyhow::Result<NodeVersions> {
+        // The tasks that do this may not have run since the last change.
+        crate::propagate::gossip_machines(&self.machines, &self.gossip);
+        crate::propagate::gossip_record(&self.record.subscribe(), &self.gossip);
         let (generation, version) = self.gossip.own_version().await.context("gossip has ended")?;
         Ok(NodeVersions { node: self.number, generation, version, applied: self.registry.applied() })
     }
@@ -155,12 +158,6 @@ impl NodeHandle {
     pub async fn announce_drain(&self, timeout: Duration) -> anyhow::Result<()> {
         self.leave().await?;
         self.set_draining(true);
-        {
-            // The barrier covers only records that gossip already has. The borrow is held meanwhile, so that this
-            // record cannot overwrite a later one.
-            let record = self.record.borrow();
-            self.gossip.set_node(&record).context("this node's record can't be gossiped")?;
-        }
         self.gossip_barrier(timeout).await
     }
 

@@ -63,14 +63,27 @@ pub(super) async fn nodes(
     }
 }
 
+/// Gives gossip the current records of the Machines. They stay borrowed meanwhile, so that they cannot overwrite later ones.
+pub(super) fn gossip_machines(machines: &Machines, gossip: &Gossip) {
+    let result = gossip.set_machines(&machines.records().borrow());
+    if let Err(error) = result {
+        tracing::error!(%error, "a Machine's record can't be gossiped");
+    }
+}
+
+/// As [`gossip_machines`], for the node's own record.
+pub(super) fn gossip_record(record: &watch::Receiver<NodeRecord>, gossip: &Gossip) {
+    let result = gossip.set_node(&record.borrow());
+    if let Err(error) = result {
+        tracing::error!(%error, "this node's record can't be gossiped");
+    }
+}
+
 /// Publishes the records of this node's Machines through gossip until cancelled.
 pub(super) async fn machines(machines: Machines, gossip: Gossip, cancel: CancellationToken) {
     let mut records = machines.records();
     loop {
-        let current = records.borrow_and_update().clone();
-        if let Err(error) = gossip.set_machines(&current) {
-            tracing::error!(%error, "a Machine's record can't be gossiped");
-        }
+        gossip_machines(&machines, &gossip);
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = records.changed() => if changed.is_err() { return },
@@ -85,10 +98,7 @@ pub(super) async fn record(
     cancel: CancellationToken,
 ) {
     loop {
-        let current = record.borrow_and_update().clone();
-        if let Err(error) = gossip.set_node(&current) {
-            tracing::error!(%error, "this node's record can't be gossiped");
-        }
+        gossip_record(&record, &gossip);
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = record.changed() => if changed.is_err() { return },

@@ -11,12 +11,13 @@ use skein_cluster::configs;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_cluster::gossip::Membership as _;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{SnapshotPublisher, SnapshotReader, publish};
+use skein_cluster::{SnapshotPublisher, SnapshotReader, barrier, publish};
 use skein_model::key::{NodeRecord, WireGuardEndpoint};
 use skein_storage::config_cache::ConfigCache;
 use skein_storage::registry::Registry as _;
 use skein_supervise::TaskGroup;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use super::background_tasks;
 use super::cluster::Cluster;
@@ -230,6 +231,7 @@ pub(super) async fn serve(
     })
     .await?;
 
+    wait_for_own_snapshot(&node).await?;
     let api = format!("http://{}", node.record.borrow().api);
     let bound = RunningNodeJson {
         name: name.clone(),
@@ -246,6 +248,15 @@ pub(super) async fn serve(
     serve_api(listeners.api, router, tasks)?;
     tracing::info!(node = %name, api = bound.api, "node serves");
     Ok(node)
+}
+
+/// Waits until the node is in its own snapshot. Before that, the API would find no place for a Machine.
+async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
+    let (own, deadline) = (node.own_versions().await?, Instant::now() + barrier::ANSWER_TIMEOUT);
+    if let Err(error) = barrier::wait_until_seen(&node.reader, &[own], deadline).await {
+        tracing::warn!(%error, "the API begins with an incomplete snapshot");
+    }
+    Ok(())
 }
 
 /// Starts the thread that merges gossip and the registry into snapshots. Returns the queues for the configurations that
