@@ -30,7 +30,7 @@ pub(crate) async fn restart_app(client: &Client, app: &AppName) -> anyhow::Resul
             unreachable.push(format!("{id} ({region})"));
             absent.extend(machine.node);
         } else if state == MachineState::Suspended {
-            let stopped = client.change_machine(app, &id, MachineVerb::Stop).await;
+            let stopped = change(client, app, &machine, MachineVerb::Stop, MachineState::Stopped).await;
             stopped.with_context(|| format!("stop the suspended Machine {id}"))?;
             out::note(&format!("Machine {id} in {region} was suspended, and is stopped now"));
         } else {
@@ -54,13 +54,23 @@ pub(crate) async fn restart_app(client: &Client, app: &AppName) -> anyhow::Resul
     Ok(())
 }
 
-async fn restart_machine(client: &Client, app: &AppName, machine: &MachineJson) -> anyhow::Result<()> {
-    client.change_machine(app, &machine.id, MachineVerb::Restart).await?;
-    // Only events after the last known one belong to the new process.
+/// Applies `verb`, and waits until the Machine has entered `state` because of it.
+async fn change(
+    client: &Client,
+    app: &AppName,
+    machine: &MachineJson,
+    verb: MachineVerb,
+    state: MachineState,
+) -> anyhow::Result<()> {
+    client.change_machine(app, &machine.id, verb).await?;
     let after_event = machine.events.first().map(|event| event.id.as_str());
-    let wait =
-        Wait { states: &[MachineState::Started], version: None, after_event, timeout: RESTART_TIMEOUT };
+    let wait = Wait { states: &[state], version: None, after_event, timeout: RESTART_TIMEOUT };
     client.wait(app, &machine.id, wait).await?;
+    Ok(())
+}
+
+async fn restart_machine(client: &Client, app: &AppName, machine: &MachineJson) -> anyhow::Result<()> {
+    change(client, app, machine, MachineVerb::Restart, MachineState::Started).await?;
     wait_until_serving(client, app, machine.id).await?;
     // The next Machine stops only when all edges use this one again.
     if let Err(error) = client.gossip_barrier().await {
