@@ -248,6 +248,9 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     let lhr = cluster.machines_in("hello", "lhr")[0].clone();
     let edge = cluster.dedicated_endpoint("hello", "lhr-1");
 
+    // The node was restarted for its upstream.
+    json(&format!("/v1/apps/hello/machines/{lhr}/wait"));
+    cluster.api("POST", "/skein/v1/barrier").expect_success();
     let before = pids_with_env("FLY_MACHINE_ID", &lhr);
     let crashed_ms = unix_ms();
     cluster.skein(&["chaos", "inject", "crash", "hello", "lhr"]).expect_success();
