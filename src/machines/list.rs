@@ -15,7 +15,12 @@ pub(super) async fn app_of(client: &Client, id: &str, named: Option<&AppName>) -
     }
     // A malformed id is treated like an unknown one.
     let Ok(machine_id) = id.parse::<MachineId>() else { bail!(no_machine(id)) };
-    let views = client.seen_machine(machine_id).await?;
+    let mut views = client.seen_machine(machine_id).await?;
+    if views.is_empty() {
+        // Gossip may not have delivered a new Machine yet.
+        client.gossip_barrier().await.with_context(|| format!("ask the other nodes for Machine {id}"))?;
+        views = client.seen_machine(machine_id).await?;
+    }
     views.into_iter().find_map(|machine| machine.app).with_context(|| no_machine(id))
 }
 

@@ -10,6 +10,21 @@ use crate::support::process::{pids_with_env, program};
 use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, eventually, skipped};
 
 #[test]
+fn effect_of_an_api_call_shows_in_the_next_command() {
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
+    cluster.skein(&["apps", "create", "brief"]).expect_success();
+    let path = "/v1/apps/brief/machines";
+    for region in ["iad", "lhr"].repeat(3) {
+        let body = json!({"region": region, "config": {"init": {"exec": ["sleep", "600"]}}});
+        let id = cluster.api("POST", path).body(body.to_string()).expect_success().field("id");
+        cluster.skein(&["machines", "status", &id]).expect_success();
+        cluster.api("GET", &format!("{path}/{id}/wait")).expect_success();
+        cluster.api("DELETE", &format!("{path}/{id}?force=true")).expect_success();
+        assert_eq!(cluster.api("GET", path).expect_success().json(), json!([]));
+    }
+}
+
+#[test]
 fn machine_runs_a_command_and_can_be_stopped_started_and_destroyed() {
     let Some(node) = program("node") else { return skipped("machine run", "node is not installed") };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);

@@ -99,6 +99,8 @@ pub(super) async fn destroy(
     let force = params.flag("force") || params.flag("kill");
     state.node().machines.destroy(target.id, force).await.map_err(precondition_as_conflict)?;
     state.leases(|leases| leases.forget(target.id));
+    // The caller's next list must not show the Machine.
+    state.node().machines.wait_while_destroying(target.id).await;
     Ok(ok_true())
 }
 

@@ -21,6 +21,7 @@ use crate::state::message::{Call, Message};
 
 /// How long a command waits for the end of a pause. Nodes that forward a command wait 10 s for its start.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
+const DESTROY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks that the node has enough file descriptors for one more process.
 pub(super) fn check_capacity() -> Result<(), MachineError> {
@@ -113,6 +114,16 @@ impl Machines {
     /// Destroys a Machine. One that runs is only destroyed, and its process killed, with `force`.
     pub async fn destroy(&self, id: MachineId, force: bool) -> Result<(), MachineError> {
         self.call(id, Call::Destroy { force }).await.map(drop)
+    }
+
+    /// Waits while a Machine is `destroying`, but not for a process that the kernel can't end.
+    pub async fn wait_while_destroying(&self, id: MachineId) {
+        let Some(entry) = self.shared.table.entry(id) else { return };
+        let mut views = entry.view.subscribe();
+        let destroyed = views.wait_for(|view| view.stored.state != MachineState::Destroying);
+        if tokio::time::timeout(DESTROY_TIMEOUT, destroyed).await.is_err() {
+            tracing::warn!(machine = %id, "the Machine was killed, but its processes have not ended yet");
+        }
     }
 
     /// Takes a Machine out of routing.

@@ -18,8 +18,7 @@ use crate::state::stored::StoredMachine;
 use crate::volumes::files;
 use crate::volumes::records::{self, FolderRecord, store_error};
 
-/// How long [`Machines::lock_unused_volume`] waits for the end of a copy, and of a Machine that is being
-/// destroyed.
+/// How long [`Machines::lock_unused_volume`] waits for the end of a copy.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A volume that no Machine has. Until this is dropped, no Machine gets it and it is not copied.
@@ -38,12 +37,8 @@ impl Machines {
                 "volume {id} is attached to machine {machine}; destroy the machine first"
             ))),
         };
-        let machine = machine_with_volume(&self.shared, id.as_str(), None);
-        if let Some(entry) = machine.and_then(|machine| self.shared.table.entry(machine)) {
-            let mut views = entry.view.subscribe();
-            let destroyed = views.wait_for(|view| view.stored.state != MachineState::Destroying);
-            // After the timeout the Machine still has the volume, which is reported below.
-            drop(tokio::time::timeout(RELEASE_TIMEOUT, destroyed).await);
+        if let Some(machine) = machine_with_volume(&self.shared, id.as_str(), None) {
+            self.wait_while_destroying(machine).await;
         }
         check_unused()?;
         let lock = tokio::time::timeout(RELEASE_TIMEOUT, self.shared.volume_locks.lock(id.to_string())).await;
