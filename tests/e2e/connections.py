@@ -128,14 +128,14 @@ def connect(how, host, port, request):
 
 
 def run(how, host, port, name, client_steps, server_steps):
-    key = uuid.uuid4().hex
+    key, client = uuid.uuid4().hex, None
     try:
         connection = connect(how, host, port, [key, server_steps])
         read_line(connection)
         client = carry_out(connection, client_steps)
         server = read_line(connect(how, host, port, [key, None]))
     except (AssertionError, OSError) as error:
-        client, server = f"connect: {error!r}", ""
+        client, server = (f"connect: {error!r}", "") if client is None else (client, f"ask for the result: {error!r}")
     for end, result in ("client", client), ("server", server):
         if result:
             print(f"{name}: {end}: {result}\n", end="")
