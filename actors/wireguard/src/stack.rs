@@ -18,10 +18,13 @@ use smoltcp::iface::{Config, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
 use smoltcp::time::Instant as StackInstant;
-use smoltcp::wire::{HardwareAddress, IpEndpoint};
+use smoltcp::wire::{HardwareAddress, IpEndpoint, TcpControl, TcpPacket, TcpSeqNumber};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+use crate::packets::reply;
+use crate::packets::transport::parse_ip;
 
 /// The buffer of a connection in each direction, in bytes. A larger one needs window scaling, whose rounding can take a
 /// byte of the window back. smoltcp would cut that byte off the last segment, and still accept its FIN.
@@ -30,6 +33,8 @@ const BUFFER_SIZE: usize = u16::MAX as usize;
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// The time without an answer after which the connection ends.
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of duplicate acknowledgements that cause a retransmission (RFC 5681, section 3.2).
+const DUPLICATE_ACKS: usize = 3;
 
 /// Delivers a packet to the Machine; `false` if it is gone.
 pub(crate) trait Deliver: Fn(&[u8]) -> bool {}
@@ -92,13 +97,44 @@ impl<D: Deliver> Device for PacketDevice<D> {
     }
 }
 
+/// What a segment of the Machine says about its end of the connection.
+#[derive(Clone, Copy)]
+struct Acknowledgement {
+    next_to_send: TcpSeqNumber,
+    next_to_receive: TcpSeqNumber,
+    window: u16,
+}
+
+impl Acknowledgement {
+    fn parse(packet: &[u8]) -> Option<Self> {
+        let (.., payload) = parse_ip(packet)?;
+        let segment =
+            TcpPacket::new_checked(payload).ok().filter(|segment| segment.ack() && !segment.syn())?;
+        Some(Self {
+            next_to_send: segment.seq_number() + segment.segment_len(),
+            next_to_receive: segment.ack_number(),
+            window: segment.window_len(),
+        })
+    }
+
+    fn to_packet(self, FlowAddresses { from, to }: FlowAddresses) -> Option<Vec<u8>> {
+        let Self { next_to_send, next_to_receive, window } = self;
+        reply::empty_segment(from, to, TcpControl::None, next_to_send, Some(next_to_receive), window)
+    }
+}
+
 /// The state of a connection, which its stream and its driver share.
 struct Stack<F> {
     interface: Interface,
     device: PacketDevice<F>,
     sockets: SocketSet<'static>,
     socket: SocketHandle,
+    addresses: FlowAddresses,
     begun: Instant,
+    /// The newest acknowledgement in the current burst of packets.
+    acknowledgement: Option<Acknowledgement>,
+    /// Whether this node has closed its direction. The socket may be told later.
+    is_shut_down: bool,
     /// Whether the Machine has closed its direction.
     received_fin: bool,
     /// Whether the stream was dropped.
@@ -168,7 +204,10 @@ pub(crate) fn open<F: Deliver>(
         device,
         sockets,
         socket,
+        addresses,
         begun: Instant::now(),
+        acknowledgement: None,
+        is_shut_down: false,
         received_fin: false,
         is_orphan: false,
         has_ended: false,
@@ -203,6 +242,7 @@ async fn drive<F: Deliver>(stack: Arc<Mutex<Stack<F>>>, mut packets: mpsc::Recei
                 stack.receive(packet);
             }
             stack.poll_interface();
+            stack.resume_retransmission();
             if stack.has_ended {
                 return Poll::Ready(());
             }
@@ -234,6 +274,10 @@ impl<F: Deliver> Stack<F> {
         if packet.is_none() {
             self.socket().abort();
         }
+        let acknowledgements =
+            self.acknowledgement.into_iter().chain(packet.as_deref().and_then(Acknowledgement::parse));
+        self.acknowledgement = acknowledgements
+            .reduce(|old, new| if new.next_to_receive < old.next_to_receive { old } else { new });
         self.device.received = packet;
         // The driver has the stack send after the last packet of a burst, so that one acknowledgement answers all of them.
         if self.socket().state() == State::Established {
@@ -247,11 +291,32 @@ impl<F: Deliver> Stack<F> {
         wake(&mut self.writer);
     }
 
+    /// Has the stack send unacknowledged bytes again if it has no timer for them.
+    ///
+    /// When a socket of Linux is out of memory, it discards segments and closes its window. smoltcp then stops its
+    /// retransmission timer, and does not start it when the window opens. Duplicate acknowledgements do that.
+    fn resume_retransmission(&mut self) {
+        let Some(acknowledgement) = self.acknowledgement.take().filter(|last| last.window > 0) else {
+            return;
+        };
+        if self.socket().send_queue() > 0 && self.poll_delay().is_none_or(|delay| delay > KEEP_ALIVE / 2) {
+            for _ in 0..DUPLICATE_ACKS {
+                self.device.received = acknowledgement.to_packet(self.addresses);
+                self.poll_interface();
+            }
+        }
+    }
+
     /// Has the stack read the received packet, and send what is due.
     fn poll_interface(&mut self) {
         // At the end of TIME-WAIT, smoltcp would discard the bytes that were not read yet.
         if self.has_ended {
             return;
+        }
+        // In LAST-ACK, smoltcp ignores the Machine's window, so that state must not begin while bytes are left.
+        if self.is_shut_down && (self.socket().state() != State::CloseWait || self.socket().send_queue() == 0)
+        {
+            self.socket().close();
         }
         let now = self.now();
         packet_batch::run(|| self.interface.poll(now, &mut self.device, &mut self.sockets));
@@ -315,11 +380,9 @@ impl<F: Deliver> Drop for MachineStream<F> {
     fn drop(&mut self) {
         let mut stack = lock(&self.stack);
         if self.resets_on_drop {
-            stack.socket().abort()
-        } else {
-            stack.socket().close()
+            stack.socket().abort();
         }
-        stack.is_orphan = true;
+        (stack.is_shut_down, stack.is_orphan) = (true, true);
         stack.poll_interface();
         wake(&mut stack.driver);
     }
@@ -364,6 +427,9 @@ impl<F: Deliver> AsyncWrite for MachineStream<F> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let mut stack = lock(&self.stack);
         ready!(stack.poll_established(cx))?;
+        if stack.is_shut_down {
+            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
+        }
         let length = stack.socket().send_slice(buf).map_err(|_| io::ErrorKind::NotConnected)?;
         if length == 0 && !buf.is_empty() {
             stack.writer = Some(cx.waker().clone());
@@ -380,7 +446,8 @@ impl<F: Deliver> AsyncWrite for MachineStream<F> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut stack = lock(&self.stack);
         ready!(stack.poll_established(cx))?;
-        stack.socket().close();
+        stack.is_shut_down = true;
+        stack.poll_interface();
         wake(&mut stack.driver);
         Poll::Ready(Ok(()))
     }
@@ -422,5 +489,107 @@ mod tests {
         drivers.join_all().await;
         tokio::time::sleep(TIMEOUT * 2).await;
         assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), 50_000);
+    }
+
+    /// The Machine's end of a connection, played packet by packet.
+    struct Machine {
+        to_stack: mpsc::Sender<Vec<u8>>,
+        from_stack: mpsc::Receiver<Vec<u8>>,
+        addresses: FlowAddresses,
+        next_to_send: TcpSeqNumber,
+        next_to_receive: TcpSeqNumber,
+        _driver: JoinSet<()>,
+    }
+
+    impl Machine {
+        async fn accept(window: u16) -> (Self, impl Stream) {
+            let addresses = FlowAddresses {
+                from: "[fdaa::2]:80".parse().unwrap(),
+                to: "[fdaa::1]:40000".parse().unwrap(),
+            };
+            let ((to_stack, packets), (to_machine, mut from_stack)) =
+                (mpsc::channel(256), mpsc::channel(256));
+            let deliver = move |bytes: &[u8]| to_machine.try_send(bytes.to_vec()).is_ok();
+            let (stream, driver) = open(addresses, Opening::Connect, packets, deliver).unwrap();
+            let next_to_receive = segment(&from_stack.recv().await.unwrap()).seq_number() + 1;
+            let (next_to_send, _driver) = (TcpSeqNumber(0), JoinSet::from_iter([driver]));
+            let mut machine =
+                Self { to_stack, from_stack, addresses, next_to_send, next_to_receive, _driver };
+            machine.send(TcpControl::Syn, window).await;
+            (machine, stream)
+        }
+
+        async fn send(&mut self, control: TcpControl, window: u16) {
+            let (FlowAddresses { from, to }, ack) = (self.addresses, Some(self.next_to_receive));
+            let packet = reply::empty_segment(from, to, control, self.next_to_send, ack, window).unwrap();
+            self.next_to_send += control.len();
+            self.to_stack.send(packet).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+
+        /// Opens the window, and takes the segments that come in order, up to the end of the stream.
+        async fn read_to_end(&mut self) -> Vec<u8> {
+            let mut received = Vec::new();
+            self.send(TcpControl::None, 9_000).await;
+            loop {
+                let packet = tokio::time::timeout(KEEP_ALIVE / 2, self.from_stack.recv()).await;
+                let packet = packet.expect("the connection stalls").unwrap();
+                let segment = segment(&packet);
+                if segment.seq_number() == self.next_to_receive && segment.segment_len() > 0 {
+                    received.extend(segment.payload());
+                    if segment.fin() {
+                        return received;
+                    }
+                    self.next_to_receive += segment.segment_len();
+                    self.send(TcpControl::None, 9_000).await;
+                }
+            }
+        }
+    }
+
+    fn segment(packet: &[u8]) -> TcpPacket<&[u8]> {
+        TcpPacket::new_checked(parse_ip(packet).unwrap().3).unwrap()
+    }
+
+    /// Linux discards segments and closes the window when a socket is out of memory.
+    async fn assert_discarded_bytes_are_sent_again(control_of_machine: TcpControl) {
+        let (mut machine, mut stream) = Machine::accept(9_000).await;
+        machine.send(control_of_machine, 9_000).await;
+        stream.write_all(&[7; 3_000]).await.unwrap();
+        stream.shutdown().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+
+        machine.next_to_receive += 1_000;
+        machine.send(TcpControl::None, 0).await;
+        while machine.from_stack.try_recv().is_ok() {}
+
+        assert_eq!(machine.read_to_end().await, [7; 2_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn discarded_bytes_are_sent_again_when_the_window_opens() {
+        assert_discarded_bytes_are_sent_again(TcpControl::None).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn discarded_bytes_are_sent_again_to_a_machine_that_has_half_closed() {
+        assert_discarded_bytes_are_sent_again(TcpControl::Fin).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn machine_that_has_half_closed_can_pause_for_longer_than_the_timeout() {
+        let (mut machine, mut stream) = Machine::accept(0).await;
+        machine.send(TcpControl::Fin, 0).await;
+        stream.write_all(&[7; 3_000]).await.unwrap();
+        drop(stream);
+
+        let resumes_at = Instant::now() + TIMEOUT * 3;
+        while let Ok(packet) = tokio::time::timeout_at(resumes_at, machine.from_stack.recv()).await {
+            if segment(&packet.expect("the connection has ended")).segment_len() > 0 {
+                machine.send(TcpControl::None, 0).await;
+            }
+        }
+
+        assert_eq!(machine.read_to_end().await, [7; 3_000]);
     }
 }

@@ -65,22 +65,23 @@ pub fn reset(bytes: &[u8]) -> Option<Vec<u8>> {
         None => (TcpSeqNumber(0), Some(segment.seq_number + segment.segment_len())),
     };
     let (from, to) = ((from, segment.src_port).into(), (to, segment.dst_port).into());
-    empty_segment(to, from, TcpControl::Rst, seq_number, ack_number)
+    empty_segment(to, from, TcpControl::Rst, seq_number, ack_number, 0)
 }
 
 /// A TCP segment without data. Unless the `random` sequence number is in its window, the receiver answers with an
 /// acknowledgement, and the connection stays as it is (RFC 9293 section 3.10.7.4).
 pub fn stray_segment(from: SocketAddr, to: SocketAddr, random: u32) -> Option<Vec<u8>> {
     let number = TcpSeqNumber(random.cast_signed());
-    empty_segment(from, to, TcpControl::None, number, Some(number))
+    empty_segment(from, to, TcpControl::None, number, Some(number), 0)
 }
 
-fn empty_segment(
+pub(crate) fn empty_segment(
     from: SocketAddr,
     to: SocketAddr,
     control: TcpControl,
     seq_number: TcpSeqNumber,
     ack_number: Option<TcpSeqNumber>,
+    window_len: u16,
 ) -> Option<Vec<u8>> {
     let segment = TcpRepr {
         src_port: from.port(),
@@ -88,7 +89,7 @@ fn empty_segment(
         control,
         seq_number,
         ack_number,
-        window_len: 0,
+        window_len,
         window_scale: None,
         max_seg_size: None,
         sack_permitted: false,

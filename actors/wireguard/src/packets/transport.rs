@@ -29,7 +29,7 @@ pub enum TransportPacket<'p> {
 
 /// Parses a complete IP packet: source, destination, protocol and payload. Returns `None` for an IPv4
 /// fragment. For an IPv6 fragment, the protocol is `Ipv6Frag`.
-pub(super) fn parse_ip(bytes: &[u8]) -> Option<(IpAddr, IpAddr, IpProtocol, &[u8])> {
+pub(crate) fn parse_ip(bytes: &[u8]) -> Option<(IpAddr, IpAddr, IpProtocol, &[u8])> {
     if let Some(packet) = parse_v4(bytes) {
         let repr = Ipv4Repr::parse(&packet, &ChecksumCapabilities::default()).ok()?;
         if packet.more_frags() || packet.frag_offset() != 0 {
