@@ -107,7 +107,12 @@ fn order_of_responses(endpoint: SocketAddr) -> Vec<u8> {
     }
     let mut buffer = [0; 1_472];
     let responses = std::iter::from_fn(|| client.recv(&mut buffer).ok().map(|length| (length, buffer[0])));
-    responses.filter(|(length, _)| *length > 1).map(|(_, number)| number).collect()
+    let mut numbers = responses.filter(|(length, _)| *length > 1).map(|(_, number)| number);
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let first: Vec<u8> = numbers.by_ref().take(2).collect();
+    // Some datagrams of a burst may be lost.
+    client.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    first.into_iter().chain(numbers).collect()
 }
 
 /// Sends payloads of different lengths through all edges to a Machine with this isolation.
