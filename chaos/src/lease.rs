@@ -15,7 +15,7 @@ use axum::routing::{post, put};
 use axum::{Json, Router};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use skein_api_client::{CallError, Client, MachineVerb, path};
+use skein_api_client::{CallError, Client, MachineVerb, Wait, path};
 use skein_api_types::SeenMachineJson;
 use skein_model::machine::MachineState;
 use skein_model::{AppName, MachineId};
@@ -33,6 +33,7 @@ const LIFETIME: Duration = Duration::from_secs(5);
 /// The time between two renewals, and the timeout of each.
 const RENEWAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the end of a lease, which may restart several nodes.
 const END_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -102,7 +103,7 @@ async fn begin(State(runs): State<Runs>, body: Result<Json<BeginRun>, JsonReject
     if let Err(refused) = check_apps_are_new(runs.0.faults.testbed(), &apps).await {
         return refused;
     }
-    let machines = match front(runs.0.faults.testbed()).seen_machines().await {
+    let machines = match current_machines(&front(runs.0.faults.testbed())).await {
         Ok(machines) => machines,
         Err(error) => return refusal(StatusCode::BAD_GATEWAY, &format!("list the Machines: {error}")),
     };
@@ -220,7 +221,7 @@ impl Runs {
                 Err(error) => failed = failed.or(Some(format!("destroy the app {app}: {error}"))),
             }
         }
-        let now = match client.seen_machines().await {
+        let now = match current_machines(&client).await {
             Ok(now) => now,
             Err(error) => return Err(failed.unwrap_or(format!("list the Machines: {error}"))),
         };
@@ -228,7 +229,7 @@ impl Runs {
             let Some(before) = ending.machines.get(&machine.id) else { continue };
             for verb in restoring_verbs(before, &machine) {
                 let Some(app) = &machine.app else { continue };
-                if let Err(error) = client.change_machine(app, &machine.id, verb).await {
+                if let Err(error) = restore(&client, app, &machine, verb).await {
                     failed = failed.or(Some(format!("{verb} the Machine {}: {error}", machine.id)));
                 }
             }
@@ -241,11 +242,39 @@ fn front(testbed: &Testbed) -> Client {
     testbed.client(testbed.api_url(), CALL_TIMEOUT)
 }
 
+/// The Machines, with the changes that other nodes have made just now.
+async fn current_machines(client: &Client) -> Result<Vec<SeenMachineJson>, CallError> {
+    if let Err(error) = client.with_timeout(CALL_TIMEOUT / 2).gossip_barrier().await {
+        tracing::warn!(%error, "the states of some Machines may be out of date");
+    }
+    client.seen_machines().await
+}
+
+async fn restore(
+    client: &Client,
+    app: &AppName,
+    machine: &SeenMachineJson,
+    verb: MachineVerb,
+) -> Result<(), CallError> {
+    if verb == MachineVerb::Start
+        && matches!(machine.state, MachineState::Stopping | MachineState::Suspending)
+    {
+        // A request may start the Machine again before this call does.
+        let states = &[MachineState::Stopped, MachineState::Suspended, MachineState::Started];
+        let wait = Wait { states, timeout: STOP_TIMEOUT, ..Wait::default() };
+        client.with_extra_time(STOP_TIMEOUT).wait(app, &machine.id, wait).await?;
+    }
+    client.change_machine(app, &machine.id, verb).await
+}
+
 /// The calls that start a Machine, and uncordon or cordon it, as before the run. A Machine that was stopped
 /// before and runs now keeps running.
 fn restoring_verbs(before: &SeenMachineJson, now: &SeenMachineJson) -> Vec<MachineVerb> {
     let ran = before.state == MachineState::Started;
-    let rests = matches!(now.state, MachineState::Stopped | MachineState::Suspended);
+    let rests = matches!(
+        now.state,
+        MachineState::Stopping | MachineState::Stopped | MachineState::Suspending | MachineState::Suspended
+    );
     let mut verbs = Vec::new();
     if ran && rests {
         verbs.push(MachineVerb::Start);
@@ -349,6 +378,7 @@ mod tests {
             restoring_verbs(&started, &machine(MachineState::Stopped, true)),
             [MachineVerb::Start, MachineVerb::Uncordon]
         );
+        assert_eq!(restoring_verbs(&started, &machine(MachineState::Stopping, false)), [MachineVerb::Start]);
         assert!(restoring_verbs(&started, &started).is_empty());
         assert!(restoring_verbs(&machine(MachineState::Stopped, false), &started).is_empty());
     }
