@@ -27,8 +27,9 @@ test *args:
 test-all *tasks:
     cargo test --workspace --locked --no-run --lib --bins --test '*'
     .ci/count-tests .ci/with-idle-work 'just {{ tasks }} simulations' \
-        sh -c 'cargo test --workspace && cargo test --workspace --no-fail-fast --test acceptance --test soak && \
-            cargo test --workspace --test servers -- first_year:: anycast:: geo_dns:: laptop::'
+        sh -c 'status=0; cargo test --workspace || status=$?; \
+            cargo test --workspace --no-fail-fast --test acceptance --test soak || status=$?; \
+            cargo test --workspace --test servers -- first_year:: anycast:: geo_dns:: laptop:: && exit $status'
 
 [private]
 simulations:
