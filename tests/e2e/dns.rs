@@ -175,6 +175,7 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
         OpenOptions::new().append(true).open(cluster.data_dir("iad-1").join("node.toml")).unwrap();
     writeln!(config, "[dns]\nupstreams = [\"{}\"]", silent.local_addr().unwrap()).unwrap();
     cluster.skein(&["node", "restart", "iad-1"]).expect_success();
+    cluster.wait_for_app("hello", "iad-1");
     cluster
         .skein(&["machine", "run", "-a", "hello", "--region", "iad", "--image", "skein/hello"])
         .expect_success();

@@ -126,11 +126,7 @@ fn node_serves_while_nothing_reads_its_log() {
 
     cluster.skein(&["node", "restart", "iad-1"]).expect_success();
 
-    let at = cluster.dedicated_endpoint("hello", "iad-1");
-    eventually("the app answers", TIMEOUT, || match crate::support::Request::get(at, "/").reply() {
-        reply if reply.status == 200 => Ok(()),
-        reply => Err(reply.text()),
-    });
+    cluster.wait_for_app("hello", "iad-1");
     let mut lines = String::new();
     eventually("the lines have waited", TIMEOUT, || {
         let read = pipe.read_to_string(&mut lines);

@@ -161,7 +161,7 @@ fn two_node_cluster_recovers_from_the_loss_of_its_only_voter() {
     cluster.skein(&["node", "restart", "lhr-1"]).expect_success();
     cluster.skein(&["apps", "create", "after"]).expect_success();
     assert_eq!(
-        cluster.get("hello", "lhr-1", "/").field("region"),
+        cluster.wait_for_app("hello", "lhr-1").field("region"),
         "lhr",
         "the Machines of the node serve again"
     );

@@ -321,6 +321,16 @@ impl Cluster {
         Request::get(self.dedicated_endpoint(app, node), path).expect_success()
     }
 
+    /// Waits until an app answers at a node, and returns the response. A restarted node is ready before its Machines are.
+    #[track_caller]
+    pub(crate) fn wait_for_app(&self, app: &str, node: &str) -> Reply {
+        let at = self.dedicated_endpoint(app, node);
+        super::eventually("the app answers", TIMEOUT, || match Request::get(at, "/").reply() {
+            reply if reply.status == 200 => Ok(reply),
+            reply => Err(reply.text()),
+        })
+    }
+
     /// Returns the Machines of an app, as the API shows them.
     #[track_caller]
     pub(crate) fn machines(&self, app: &str) -> Vec<Value> {
