@@ -128,10 +128,16 @@ fn dirty_pages(path: &Path) -> Option<u64> {
 #[test]
 fn finished_copy_is_on_the_disk() {
     let Folders { volume, copy, _dir, .. } = folders();
-    fs::write(volume.join("db"), vec![1; 1 << 20]).unwrap();
-    if dirty_pages(&volume.join("db")).is_none_or(|pages| pages == 0) {
+    // Another test may sync the file system between the write and the count.
+    let reports_pages = (0..20).any(|attempt| {
+        let new = volume.join(format!("new-{attempt}"));
+        fs::write(&new, [1]).unwrap();
+        dirty_pages(&new).is_some_and(|pages| pages > 0)
+    });
+    if !reports_pages {
         return skipped("copy on the disk", "the temporary folder does not report unwritten pages");
     }
+    fs::write(volume.join("db"), vec![1; 1 << 20]).unwrap();
     copy_all(&volume, &copy).unwrap();
     assert_eq!(dirty_pages(&copy.join("db")), Some(0));
 }
