@@ -416,10 +416,10 @@ pub const HTTP: &str = r#"{"internal_port":8080,"concurrency":{"type":"requests"
 /// Waits until `condition` holds; panics after 30 seconds.
 pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = clock::now() + Duration::from_secs(30);
-    let mut tick = tokio::time::interval(Duration::from_millis(2));
     while !condition() {
         assert!(clock::now() < deadline, "still false after 30 seconds: {description}");
-        tick.tick().await;
+        // The nodes run on this thread. An interval would leave them no time if the condition takes longer than it.
+        tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 

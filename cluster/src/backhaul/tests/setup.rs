@@ -19,7 +19,6 @@ pub(super) fn number(number: u32) -> NodeNumber {
 /// Waits until the condition is fulfilled. Panics with the last state after the deadline.
 pub(super) async fn eventually<T: std::fmt::Debug>(mut state: impl FnMut() -> T, holds: impl Fn(&T) -> bool) {
     let deadline = clock::now() + DEADLINE;
-    let mut ticks = tokio::time::interval(Duration::from_millis(5));
     loop {
         let current = state();
         if holds(&current) {
@@ -29,7 +28,7 @@ pub(super) async fn eventually<T: std::fmt::Debug>(mut state: impl FnMut() -> T,
             clock::now() < deadline,
             "the condition did not hold within {DEADLINE:?}; last state: {current:?}"
         );
-        ticks.tick().await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
