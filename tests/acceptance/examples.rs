@@ -89,7 +89,7 @@ fn flask_guestbook_reaches_a_local_postgresql_as_db_internal() {
     let data = environment.path().join("postgres");
     fs::create_dir(&data).unwrap();
     allow_all_users(&data);
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = skein_testing::unused_address().port();
     let script = format!(
         "cd {0} && {1} -D data -U app -A trust --locale=C -E UTF8 --no-sync >initdb.log 2>&1 && \
          exec {2} -D data -p {port} -k {0} -c listen_addresses=127.0.0.1 >postgres.log 2>&1",

@@ -6,7 +6,7 @@
 //! round-robin DNS would.
 
 use std::fs::{self, File};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -22,19 +22,6 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually, scale, skipped};
 /// The HMAC key of the external account that pebble requires.
 const EXTERNAL_ACCOUNT_KEY: &str = "c2tlaW4tcGViYmxlLWV4dGVybmFsLWFjY291bnQta2V5LTMyYnl0ZXM";
 const NODES: [&str; 3] = ["iad-1", "lhr-1", "nrt-1"];
-
-/// Returns free ports, for TCP and UDP. Other programs are configured with them before they listen.
-fn free_ports<const N: usize>() -> [u16; N] {
-    let sockets = [(); N].map(|()| {
-        loop {
-            let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-            if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()) {
-                break (tcp, udp);
-            }
-        }
-    });
-    sockets.map(|(tcp, _)| tcp.local_addr().unwrap().port())
-}
 
 /// A TCP proxy that forwards each connection to the next edge in turn.
 struct RoundRobinProxy {
@@ -125,7 +112,8 @@ impl AcmeSetup {
         };
         let folder = tempfile::tempdir().unwrap();
         certify(folder.path());
-        let [directory, dns, customers, management] = free_ports();
+        let [directory, dns, customers, management] =
+            [(); 4].map(|()| skein_testing::unused_address().port());
         let address = |port: u16| format!("127.0.0.1:{port}");
         let log = |name: &str| Stdio::from(File::create(folder.path().join(name)).unwrap());
         let mut server = Command::new(names);

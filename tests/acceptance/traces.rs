@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -126,7 +126,7 @@ fn external_collector_has_one_trace_for_a_replayed_request() {
         Ok(module) => module,
         Err(reason) => return skipped("rotel", &reason),
     };
-    let [grpc, http] = free_ports();
+    let [grpc, http] = [(); 2].map(|()| skein_testing::unused_address().port());
     let log = environment.path().join("rotel.txt");
     let mut rotel = Command::new(module.join("rotel-agent"));
     rotel.args([
@@ -157,11 +157,6 @@ fn external_collector_has_one_trace_for_a_replayed_request() {
         if is_complete { Ok(spans) } else { Err(spans) }
     });
     assert_single_trace(&spans, &reply, "nrt-1", "iad-1", &replica);
-}
-
-fn free_ports() -> [u16; 2] {
-    let sockets = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    sockets.map(|socket| socket.local_addr().unwrap().port())
 }
 
 /// Parses the spans that rotel logged.

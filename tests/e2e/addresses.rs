@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 
 use serde_json::Value;
@@ -180,7 +180,7 @@ fn public_node_serves_apps_on_their_configured_ports() {
         node.arg(&folder).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log),
     );
     // This port was free a moment ago, and no other test binds a fixed port.
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = skein_testing::unused_address().port();
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     assert!(TcpStream::connect(address).is_err(), "the port is free");
     cluster.skein(&["apps", "create", "web"]).expect_success();

@@ -1,7 +1,7 @@
 //! Tests of the ports that a node with `public_bind` opens for apps.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
@@ -37,17 +37,11 @@ fn wait_until(port: u16, is_open: bool) {
     });
 }
 
-fn free_ports() -> [u16; 2] {
-    [(); 2]
-        .map(|()| TcpListener::bind("127.0.0.1:0").unwrap())
-        .map(|socket| socket.local_addr().unwrap().port())
-}
-
 #[test]
 fn port_is_open_only_while_an_app_has_it_and_may_have_it() {
     let environment = TestEnvironment::new();
     let node = start(&environment, "");
-    let [kept, other] = free_ports();
+    let [kept, other] = [(); 2].map(|()| skein_testing::unused_address().port());
     node.call_as_operator("POST", "/v1/apps", json!({"name": "web", "org_slug": "personal"}));
     node.call_as_operator("POST", "/v1/apps/web/ip_assignments", json!({"type": "v4"}));
     let id = json_string(&node.call_as_operator("POST", MACHINES, machine(&[kept, other]))["id"]);
@@ -88,7 +82,7 @@ fn tenant_gets_no_public_port_of_the_servers_own_services() {
     assert_eq!(allocate(), 403);
 
     let path = format!("{MACHINES}/{id}");
-    assert_eq!(status(&path, machine(&free_ports())), 200);
+    assert_eq!(status(&path, machine(&[(); 2].map(|()| skein_testing::unused_address().port()))), 200);
     eventually("the app gets an address", TIMEOUT, || if allocate() == 200 { Ok(()) } else { Err(()) });
     assert_eq!([MACHINES, &path].map(|path| status(path, machine(&[DOCKER]))), [403, 403]);
     node.stop();

@@ -67,9 +67,7 @@ fn error_recommends_commands_for_the_app() {
 
 #[tokio::test]
 async fn error_for_an_unreachable_api_names_the_url_and_the_next_step() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    drop(listener);
+    let url = format!("http://{}", skein_testing::unused_address());
     let client = Client::new(Target::new(&url, "t")).unwrap();
     let error = client.status().await.unwrap_err().to_string();
     assert!(error.contains(&url) && error.contains("skein up"), "{error}");

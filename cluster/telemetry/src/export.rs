@@ -269,8 +269,7 @@ mod tests {
         // While only one subscriber exists, another test's thread can disable a call site for all threads.
         let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let _default = tracing::subscriber::set_default(lines);
-        // The listener is closed, so connections to its address are refused.
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = skein_testing::unused_address();
         for path in ["", "/v1/traces"] {
             let collector = Collector::parse(&format!("http://{address}{path}")).unwrap();
             exporter(collector).unwrap().export(Vec::new()).await.unwrap_err();

@@ -6,12 +6,14 @@
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod geo_database;
+mod ports;
 
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 pub use geo_database::geo_database;
+pub use ports::unused_address;
 use skein_model::facts::{Command, Facts, JoinToken, Proposal, Scope, Settings, Token};
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;

@@ -27,7 +27,7 @@ async fn address_outside_the_pools_is_treated_as_the_shared_address() {
             .await;
     let mut cluster = TestCluster::new(&["iad"]);
     let app = cluster.app("web");
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = skein_testing::unused_address().port();
     cluster.machine(0, app, server.address, &service(port, r#""http""#));
     cluster.publish();
     let address = SocketAddr::from(([127, 0, 0, 1], port));

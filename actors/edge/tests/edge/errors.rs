@@ -11,7 +11,7 @@ use skein_model::{AppId, MachineId};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::backend::{Body, Server, read_head, refusing_address, replay, request, send, send_raw, text};
+use crate::backend::{Body, Server, read_head, replay, request, send, send_raw, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
 use crate::explain::wait_for_explanation;
 
@@ -152,7 +152,7 @@ async fn case(code: &str, node: usize) -> ErrorCase {
     let (mut address, mut services) = (server.address, HTTP);
     servers.push(server);
     match code {
-        "PC01" | "PR03" => address = refusing_address().await,
+        "PC01" | "PR03" => address = skein_testing::unused_address(),
         // The operating system refuses to connect to the broadcast address.
         "PC06" => address = "255.255.255.255:9".parse().unwrap(),
         "PC05" => {

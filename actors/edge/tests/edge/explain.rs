@@ -15,9 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::backend::{
-    ReceivedRequest, ReceivedResponse, Server, get, refusing_address, replay, request, send, text,
-};
+use crate::backend::{ReceivedRequest, ReceivedResponse, Server, get, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
 
 /// Waits until the request has ended, and returns its explanation.
@@ -44,7 +42,7 @@ async fn explanation_lists_each_failed_attempt_and_its_reason() {
     let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
     let app = cluster.app("hello");
     let stopped = cluster.machine(0, app, server.address, HTTP);
-    let refusing = cluster.machine(1, app, refusing_address().await, HTTP);
+    let refusing = cluster.machine(1, app, skein_testing::unused_address(), HTTP);
     let answering = cluster.machine(2, app, server.address, HTTP);
     let cordoned = cluster.machine(0, app, server.address, HTTP);
     cluster.change(cordoned, |machine| machine.cordoned = true);

@@ -16,7 +16,7 @@ use skein_routing::{budget, outlier};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, Semaphore};
 
-use crate::backend::{Server, get, read_head, refusing_address, request, send, text};
+use crate::backend::{Server, get, read_head, request, send, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
 use crate::relays::cut_links;
 
@@ -100,7 +100,7 @@ async fn refused_connection_is_retried_elsewhere_or_reported_as_pc01() {
         let right = Server::with_handler(|_| text(200, "right")).await;
         let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
         let app = cluster.app("hello");
-        cluster.machine(node, app, refusing_address().await, HTTP);
+        cluster.machine(node, app, skein_testing::unused_address(), HTTP);
         let second = cluster.machine(2, app, right.address, HTTP);
         cluster.publish();
         let edge = cluster.map_shared(0, 80).await;
@@ -372,7 +372,7 @@ async fn machine_that_refuses_connections_is_skipped_for_a_while() {
     let right = Server::with_handler(|_| text(200, "right")).await;
     let mut cluster = TestCluster::new(&["iad", "lhr"]);
     let app = cluster.app("hello");
-    let wrong = cluster.machine(0, app, refusing_address().await, HTTP);
+    let wrong = cluster.machine(0, app, skein_testing::unused_address(), HTTP);
     cluster.machine(1, app, right.address, HTTP);
     cluster.publish();
     let edge = cluster.map_shared(0, 80).await;

@@ -9,7 +9,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use tokio::time::Instant;
 
-use crate::backend::{Body, Server, full, refusing_address, replay};
+use crate::backend::{Body, Server, full, replay};
 use crate::cluster::{TestCluster, eventually};
 use crate::grpc::{H2C, grpc};
 use crate::http2::connect;
@@ -57,7 +57,7 @@ fn status(fields: &HeaderMap) -> &str {
 
 #[tokio::test]
 async fn error_before_the_response_is_only_a_status() {
-    let refusing = refusing_address().await;
+    let refusing = skein_testing::unused_address();
     let redirecting = H2C.replace(r#""port":80"#, r#""port":80,"force_https":true"#);
     for (services, host, expected, text) in [
         (H2C, "hello", "14", "PC01: "),

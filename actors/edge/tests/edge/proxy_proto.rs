@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Server, refusing_address};
+use crate::backend::Server;
 use crate::cluster::TestCluster;
 use crate::tls::{TLS_1_2_AND_1_3, cluster_with_certificates, connect_tls};
 
@@ -44,7 +44,7 @@ async fn proxy_header_names_the_client_and_the_public_address() {
         let mut cluster = TestCluster::new(&["iad", "lhr"]);
         let app = cluster.app("hello");
         // This Machine refuses connections. The retry must still send each byte exactly once.
-        cluster.machine(0, app, refusing_address().await, &service_with_proxy_header(""));
+        cluster.machine(0, app, skein_testing::unused_address(), &service_with_proxy_header(""));
         cluster.machine(node, app, server.address, &service_with_proxy_header(""));
         let dedicated = cluster.dedicated(app);
         let IpAddr::V6(v6) = cluster.dedicated_v6(app) else { panic!("an IPv6 address was expected") };

@@ -4,7 +4,7 @@ use skein_model::machine::MachineState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Server, refusing_address};
+use crate::backend::Server;
 use crate::cluster::{TestCluster, eventually};
 use crate::queue::waiting;
 
@@ -18,7 +18,7 @@ async fn raw_tcp_forwards_bytes_and_half_close_unchanged() {
         let server = Server::reversing().await;
         let mut cluster = TestCluster::new(&["iad", "lhr"]);
         let app = cluster.app("hello");
-        cluster.machine(0, app, refusing_address().await, RAW_TCP_SERVICE);
+        cluster.machine(0, app, skein_testing::unused_address(), RAW_TCP_SERVICE);
         let machine = cluster.machine(node, app, server.address, RAW_TCP_SERVICE);
         let dedicated = cluster.dedicated(app);
         cluster.publish();

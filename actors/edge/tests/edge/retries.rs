@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::backend::{Server, read_head, refusing_address, request, send, text};
+use crate::backend::{Server, read_head, request, send, text};
 use crate::cluster::{HTTP, TestCluster};
 
 /// How the first Machine fails.
@@ -143,7 +143,7 @@ async fn only_idempotent_requests_are_retried_after_the_app_received_them() {
                 let host: http::HeaderValue = format!("{name}.localhost").parse().unwrap();
                 let app = cluster.app(&name);
                 let address = if matches!(failure, RefusesConnection) {
-                    refusing_address().await
+                    skein_testing::unused_address()
                 } else {
                     first.address
                 };
@@ -243,7 +243,7 @@ async fn post_requests_are_executed_at_most_once_under_failures() {
     for (turn, server) in servers.iter().enumerate() {
         cluster.machine(turn % 2, app, server.address, HTTP);
     }
-    cluster.machine(0, app, refusing_address().await, HTTP);
+    cluster.machine(0, app, skein_testing::unused_address(), HTTP);
     cluster.publish();
     let edge = cluster.map_shared(0, 80).await;
     let mut clients = tokio::task::JoinSet::new();

@@ -194,9 +194,7 @@ mod tests {
         sockets: Vec<SocketAddr>,
         suspended: watch::Receiver<bool>,
     ) -> (SocketAddr, JoinSet<()>, mpsc::UnboundedReceiver<Result<(), String>>) {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        drop(listener);
+        let address = skein_testing::unused_address();
         let (sender, reports) = mpsc::unbounded_channel();
         let mut tasks = JoinSet::new();
         tasks.spawn(wait_until_listening(

@@ -55,7 +55,7 @@ async fn top_level_check_is_reported_but_does_not_affect_routing() {
 #[tokio::test]
 async fn external_machine_has_no_process_and_follows_its_checks() {
     let node = Node::new().await;
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = tokio::net::TcpListener::bind(skein_testing::unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap();
     let service = json!([{"internal_port": 8080, "checks": [{"type": "tcp", "interval": "1s"}]}]);
     let config = json!({"image": "skein/external", "metadata": {"skein_external": address.to_string()}, "services": service});

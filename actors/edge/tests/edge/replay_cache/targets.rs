@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use skein_model::MachineId;
 
 use super::{Apps, cacheable_replay, last_cache_status, status};
-use crate::backend::{refusing_address, request};
+use crate::backend::request;
 use crate::cluster::HTTP;
 
 /// The edge removes the cached instruction and forwards the request, with its whole body, to the
@@ -42,7 +42,7 @@ async fn request_goes_back_to_the_app_when_the_cached_target_is_gone() {
             TargetLoss::MachineDestroyed => apps.cluster.destroy(machine),
             TargetLoss::AppDestroyed => apps.cluster.destroy_app(app),
             TargetLoss::ConnectionRefused => {
-                let address = refusing_address().await;
+                let address = skein_testing::unused_address();
                 apps.cluster.change(machine, |machine| machine.address = address);
             }
         }
@@ -95,7 +95,7 @@ async fn cached_instruction_is_not_applied_to_another_organizations_app() {
 async fn cache_hits_count_towards_the_retry_budget_of_the_target() {
     let mut apps = Apps::new(|_| cacheable_replay("app=target", "/x", "60")).await;
     apps.get("/x").await;
-    let address = refusing_address().await;
+    let address = skein_testing::unused_address();
     apps.cluster.change(MachineId::from_bits(2), |machine| machine.address = address);
     let target = apps.cluster.snapshot(0).app_by_name("target").unwrap().app.id;
     apps.cluster.machine(1, target, address, HTTP);

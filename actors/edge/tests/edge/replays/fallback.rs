@@ -18,9 +18,7 @@ use tokio::task::JoinSet;
 
 use super::json::json;
 use super::{Body, ONE_REQUEST_LIMIT};
-use crate::backend::{
-    ReceivedRequest, Server, get, read_head, refusing_address, replay, request, send, text,
-};
+use crate::backend::{ReceivedRequest, Server, get, read_head, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
 use crate::errors::full_backlog;
 use crate::explain::explanation_of;
@@ -126,9 +124,13 @@ async fn failed_replay_returns_the_original_request_to_the_source() {
 #[tokio::test]
 async fn fallback_reason_is_retries_exhausted_when_connections_are_refused() {
     let source = replaying_source("app=worker;region=lhr;fallback=force_self").await;
-    let (_cluster, edge) =
-        source_and_workers(&source, &[refusing_address().await, refusing_address().await], HTTP, |_| {})
-            .await;
+    let (_cluster, edge) = source_and_workers(
+        &source,
+        &[skein_testing::unused_address(), skein_testing::unused_address()],
+        HTTP,
+        |_| {},
+    )
+    .await;
     assert_eq!(send(edge, order_request()).await.status, 418);
     let received = &source.requests()[1];
     assert_eq!(

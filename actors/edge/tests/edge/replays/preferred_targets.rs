@@ -10,9 +10,7 @@ use skein_routing::explain::{RecordedStep, Verdict};
 use tokio::task::JoinSet;
 
 use super::{Body, ONE_REQUEST_LIMIT, near_and_far};
-use crate::backend::{
-    ReceivedRequest, Server, get, read_head, refusing_address, replay, request, send, text,
-};
+use crate::backend::{ReceivedRequest, Server, get, read_head, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
 use crate::explain::explanation_of;
 
@@ -110,7 +108,7 @@ async fn preferred_machine_that_is_unreachable_or_stopped_is_replaced() {
         let free = Server::with_handler(|_| text(200, "free")).await;
         let mut cluster = TestCluster::new(&["iad"]);
         let app = cluster.app("hello");
-        let unavailable = cluster.machine(0, app, refusing_address().await, HTTP);
+        let unavailable = cluster.machine(0, app, skein_testing::unused_address(), HTTP);
         cluster.machine(0, app, free.address, HTTP);
         if stopped {
             cluster.change(unavailable, |machine| machine.state = MachineState::Stopped);
@@ -194,7 +192,7 @@ async fn forced_machine_is_tried_up_to_five_times() {
     let (mut cluster, _servers, edge) = three_machines("", HTTP).await;
     let app = cluster.snapshot(0).app_by_name("hello").unwrap().app.id;
     let flaky = cluster.machine(1, app, late.address, HTTP).to_string();
-    let refusing = cluster.machine(1, app, refusing_address().await, HTTP).to_string();
+    let refusing = cluster.machine(1, app, skein_testing::unused_address(), HTTP).to_string();
     let unhealthy_machine = cluster.machine(1, app, late.address, HTTP);
     cluster.change(unhealthy_machine, |machine| machine.healthy = false);
     cluster.publish();
