@@ -11,9 +11,10 @@ use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 
 use skein_model::Random;
 
-/// The first port of the range, and its length.
-const FIRST: u16 = 20_000;
-const COUNT: u16 = 12_000;
+/// The first port of the range, and its length. It ends before [`skein_model::local_ports`], which are opened without a
+/// reservation.
+const FIRST: u16 = 10_000;
+const COUNT: u16 = 10_000;
 /// How many ports are tried.
 const TRIES: usize = 2_000;
 
@@ -64,6 +65,13 @@ mod tests {
         let port = reserved.port;
         drop(reserved);
         assert!(try_reserve(port).is_some());
+    }
+
+    #[test]
+    fn no_port_of_a_testbed_is_in_the_range_of_machines() {
+        let mut usual =
+            (0..1_000).flat_map(|name| skein_model::local_ports::candidates(&[&name.to_string()]));
+        assert_eq!(usual.find(|port| (FIRST..FIRST + COUNT).contains(port)), None);
     }
 
     #[test]
