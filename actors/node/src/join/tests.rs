@@ -210,7 +210,8 @@ async fn a_refused_join_writes_nothing_to_the_log() {
     assert_eq!(used_up, refusal(Refusal::JoinTokenUsed));
     assert_eq!(registry.applied(), before);
     founder.join(&key, SECRET).await.unwrap();
-    assert_eq!(registry.applied(), before + 1, "an accepted join writes one entry");
+    let written = registry.applied() - before;
+    assert!(matches!(written, 1 | 2), "one entry for the join, and soon one for the new learner: {written}");
     founder.close().await;
 }
 
