@@ -15,7 +15,7 @@ use skein_edge::{EdgeConfig, MachineStarter};
 use skein_model::machine::MachineState;
 use skein_model::machine::MachineState::{Started, Starting, Stopped};
 use skein_model::{MachineId, NodeNumber};
-use skein_routing::autostop::decider::decides;
+use skein_routing::autostop::decider::deciders;
 use skein_routing::autostop::start::{Demand, RegionalPort, Starter};
 use skein_routing::explain::{Awaited, RecordedStep};
 use tokio::sync::mpsc;
@@ -60,6 +60,8 @@ struct AutostartCluster {
     cluster: TestCluster,
     messages: mpsc::UnboundedReceiver<StartMessage>,
     starter: Starter,
+    /// Whether the thread of all nodes may be so busy that an edge takes the deciding node for silent, and asks the next.
+    is_overloaded: bool,
     starts: BTreeMap<MachineId, u32>,
 }
 
@@ -79,7 +81,7 @@ impl AutostartCluster {
             configure(config);
         };
         let cluster = TestCluster::with_backhaul(regions, configure, configure_backhaul);
-        Self { cluster, messages, starter: Starter::default(), starts: BTreeMap::new() }
+        Self { cluster, messages, starter: Starter::default(), is_overloaded: false, starts: BTreeMap::new() }
     }
 
     fn set_state(&mut self, id: MachineId, state: MachineState) {
@@ -94,7 +96,11 @@ impl AutostartCluster {
                 self.starter.report_demand(now, edge, port, demand);
                 let snapshot = self.cluster.snapshot(0);
                 let app = &snapshot.apps[&port.0];
-                assert!(decides(decider, app, port.2, snapshot), "{decider} does not decide");
+                let rank = deciders(app, port.2, snapshot).iter().position(|node| *node == decider);
+                assert!(
+                    rank.is_some_and(|rank| rank == 0 || self.is_overloaded),
+                    "{decider} does not decide"
+                );
                 self.starter.take_due_starts(now, port, snapshot).iter().map(|machine| machine.id).collect()
             }
             StartMessage::Start { owner, machine } => {

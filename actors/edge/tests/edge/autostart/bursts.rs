@@ -33,6 +33,7 @@ async fn machines_started_by_burst(running: usize, requests: usize) -> usize {
     })
     .await;
     let mut autostart = AutostartCluster::new(&["iad"; 5], |_| {});
+    autostart.is_overloaded = requests > 100;
     let app = autostart.cluster.app("hello");
     let soft = r#"{"type":"requests","soft_limit":20}"#;
     let services = HTTP.replacen(r#"{"type":"requests"}"#, soft, 1);
