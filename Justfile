@@ -67,7 +67,7 @@ testbed regions="iad,lhr,nrt" *args:
 
 # The simulator: one seed (a fresh one, which is printed, when none is given). Its log is stdout.
 sim *args:
-    cargo run --locked --quiet -p skein-sim -- run "$@"
+    cargo run --profile test --locked --quiet -p skein-sim -- run "$@"
 
 # Each bug of chaos/sim/mutations, or those named, must be found by the simulator.
 sim-planted *names:

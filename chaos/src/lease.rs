@@ -19,9 +19,9 @@ use skein_api_client::{CallError, Client, MachineVerb, Wait, path};
 use skein_api_types::SeenMachineJson;
 use skein_model::machine::MachineState;
 use skein_model::{AppName, MachineId};
-use skein_testbed::{Testbed, TestbedError, boxed, refusal};
+use skein_tasks::{TaskSet, boxed};
+use skein_testbed::{Testbed, TestbedError, refusal};
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::engine::Faults;
@@ -61,7 +61,7 @@ struct LeasedFaults {
     faults: Faults,
     /// Locked until the effects of a run are undone, so that the next run begins with a whole cluster.
     current: tokio::sync::Mutex<Option<Current>>,
-    tasks: Mutex<JoinSet<()>>,
+    tasks: Mutex<TaskSet<()>>,
 }
 
 /// The run that has the lease.
@@ -294,7 +294,7 @@ pub struct Lease {
     client: Client,
     path: String,
     /// The task that renews the lease. It ends when the testbed has taken the lease back.
-    renewal: JoinSet<()>,
+    renewal: TaskSet<()>,
 }
 
 impl Lease {
@@ -307,9 +307,9 @@ impl Lease {
         let begun = client.with_timeout(CALL_TIMEOUT).post(RUNS, &body).await;
         let run: RunJson = begun.map_err(|error| error.message())?;
         let path = path!("{RUNS}/{}", run.id);
-        let mut renewal = JoinSet::new();
+        let mut renewal = TaskSet::new();
         let (renewing, renewed_path) = (client.with_timeout(RENEWAL), path.clone());
-        renewal.spawn(boxed(async move {
+        renewal.spawn(async move {
             loop {
                 tokio::time::sleep(RENEWAL).await;
                 // The lease outlasts a failed renewal, and the next one follows soon. The timeout is short, because a
@@ -319,7 +319,7 @@ impl Lease {
                     return;
                 }
             }
-        }));
+        });
         Ok(Self { client, path, renewal })
     }
 
@@ -349,7 +349,7 @@ mod tests {
         let testbed = Router::new()
             .route(RUNS, post(async || Json(RunJson { id: "r1".into() })))
             .fallback(async || refuse_ended_run());
-        let mut server = JoinSet::new();
+        let mut server = TaskSet::new();
         server.spawn(async move { axum::serve(listener, testbed).await.unwrap() });
         let client = Client::internal(&api, "");
         let mut lease = Lease::take(client, "test", Vec::new()).await.unwrap();

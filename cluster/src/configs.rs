@@ -16,8 +16,9 @@ use ring::digest::{SHA256, digest};
 use skein_model::machine::MachineConfig;
 use skein_model::snapshot::Snapshot;
 use skein_model::{ConfigHash, NodeNumber, Random};
+use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
-use tokio::task::{self, JoinSet};
+use tokio::task::{self};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -94,7 +95,7 @@ pub fn verify(hash: ConfigHash, json: &[u8]) -> Result<MachineConfig, BadConfig>
     if found != hash {
         return Err(BadConfig::Hash(found));
     }
-    serde_json::from_slice(json)
+    MachineConfig::from_json(json)
         .map_err(|error| BadConfig::Json { line: error.line(), column: error.column() })
 }
 
@@ -194,7 +195,7 @@ pub async fn run(
     let mut rng = Entropy::default();
     let mut versions = reader.watch();
     let mut states: BTreeMap<ConfigHash, MissingConfig> = BTreeMap::new();
-    let mut in_flight: JoinSet<(NodeNumber, Option<Bytes>)> = JoinSet::new();
+    let mut in_flight: TaskSet<(NodeNumber, Option<Bytes>)> = TaskSet::new();
     let mut requests: HashMap<task::Id, (ConfigHash, NodeNumber)> = HashMap::new();
     loop {
         let now = Instant::now();

@@ -9,12 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use skein_tasks::BoxFuture;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// A boxed future that can be sent between threads.
-pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Starts the task; each call starts it again. The task ends soon after the token is cancelled.
 /// `Ok` means that it has finished for good, an error is the reason of a failure.

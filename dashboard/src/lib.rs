@@ -1,9 +1,11 @@
-//! The files of the dashboard, a page that shows the cluster.
+//! The files of the dashboard, a page that shows the cluster, and the filters that keep secrets out of its snapshots.
 //!
 //! The files in `page/` are embedded as they are: plain ES modules without a build step. They contain no data. The page
 //! calls the API with the token of its user, which is in the fragment of the address (`#token=…`) and therefore reaches
 //! neither a server nor its logs.
 
+mod secret_filter;
+pub mod shape;
 mod snapshot;
 
 use axum::Router;
@@ -11,6 +13,7 @@ use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+pub use secret_filter::SecretFilter;
 pub use snapshot::snapshot;
 
 pub const PATH: &str = "/dashboard/";
@@ -103,6 +106,14 @@ fn response(name: &str) -> Response {
         Some(_) | None => "text/plain; charset=utf-8",
     };
     (HEADERS, [(header::CONTENT_TYPE, content_type)], *content).into_response()
+}
+
+/// Returns the page with a snapshot as an HTML file.
+pub fn snapshot_html(json: &str) -> Response {
+    let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+    // Only as a file: on this address, its script could use the token of the dashboard.
+    let disposition = (header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    ([content_type, disposition], snapshot(json)).into_response()
 }
 
 #[cfg(test)]

@@ -15,16 +15,15 @@ use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
 use skein_model::{AppName, NodeName, NodeNumber, RegionCode, proxy_header};
 use skein_splice::{Stream as _, splice};
+use skein_tasks::{TaskSet, boxed};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::TestbedError;
 use crate::node::NodeView;
 use crate::ports::LocalPort;
-use crate::task::boxed;
 use crate::testbed::Testbed;
 
 /// The time for which the nodes' reports about each other are cached.
@@ -61,7 +60,7 @@ struct RegionFronts {
     testbed: Testbed,
     regions: Regions,
     fronts: tokio::sync::Mutex<BTreeMap<FrontKey, SocketAddr>>,
-    listeners: Mutex<JoinSet<()>>,
+    listeners: Mutex<TaskSet<()>>,
     /// The last reports of the nodes about each other, and their time.
     nodes: tokio::sync::Mutex<Option<(Instant, Arc<Vec<NodeJson>>)>>,
     /// The last incarnation of each node that has been ready for clients. A later one lets its clients wait.
@@ -122,7 +121,7 @@ impl Anycast {
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
         listeners.spawn(boxed(async move {
-            let mut connections = JoinSet::new();
+            let mut connections = TaskSet::new();
             loop {
                 let accepted = listener.accept().await;
                 while connections.try_join_next().is_some() {}
@@ -135,7 +134,7 @@ impl Anycast {
                             continue;
                         };
                         let key = key.clone();
-                        connections.spawn(boxed(async move {
+                        connections.spawn(async move {
                             let _permit = permit;
                             let Some(edge) = shared.open(&key, client).await else { return };
                             // A connection must not keep the testbed alive, because the testbed ends when
@@ -145,7 +144,7 @@ impl Anycast {
                             let _slower = (stream.set_nodelay(true), edge.set_nodelay(true));
                             // Both sides see how the connection ends, so the result is not needed.
                             let _ended = splice(stream, edge).await;
-                        }));
+                        });
                     }
                     Err(error) => {
                         tracing::warn!(%error, "a front could not accept a connection");
@@ -213,7 +212,7 @@ impl RegionFronts {
         self.note_started(&views).await;
         let (ready, others): (Vec<_>, Vec<_>) = views.iter().partition(|view| view.ready);
         let running = ready.into_iter().chain(others).filter(|view| view.api().is_some());
-        let mut calls = JoinSet::new();
+        let mut calls = TaskSet::new();
         for (index, view) in running.take(REPORTERS).enumerate() {
             let nodes = self.testbed.client(view.api().unwrap_or_default(), CALL_TIMEOUT).nodes();
             let name = view.spec.name.clone();
@@ -246,19 +245,19 @@ impl RegionFronts {
 
     /// Asks the nodes that were starting whether they are ready now.
     async fn note_started(&self, views: &[NodeView]) {
-        let mut calls = JoinSet::new();
+        let mut calls = TaskSet::new();
         for view in views.iter().filter(|view| self.is_starting(view)) {
             let Some(api) = view.api() else { continue };
             let ready = self.testbed.client(api, CALL_TIMEOUT).ready();
             let node = (view.spec.name.clone(), view.incarnation);
-            calls.spawn(boxed(async move {
+            calls.spawn(async move {
                 // An earlier release without this route refuses the call with another status.
                 let is_starting = matches!(
                     ready.await,
                     Err(CallError::Refused { status: 503, .. } | CallError::Unreachable { .. })
                 );
                 (!is_starting).then_some(node)
-            }));
+            });
         }
         let ready = calls.join_all().await.into_iter().flatten();
         self.started.lock().unwrap_or_else(PoisonError::into_inner).extend(ready);

@@ -15,16 +15,17 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use http_body_util::Empty;
-use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use skein_api_client::ErrorChain;
 use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson, UrlsJson};
+use skein_http::Exchange;
+use skein_tasks::{TaskSet, boxed};
 use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::anycast::Anycast;
@@ -32,7 +33,6 @@ use crate::error::TestbedError;
 use crate::node::{NodeView, ProcessState};
 use crate::send::{self, SendJson};
 use crate::target::{PreferredNodes, targets};
-use crate::task::boxed;
 use crate::testbed::Testbed;
 
 /// The maximum size of an endpoint request and of its response, in bytes.
@@ -44,7 +44,7 @@ const MAX_TRACE_WAIT: Duration = Duration::from_secs(60);
 
 /// The running API front. Dropping it stops the server.
 #[derive(Debug)]
-pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] JoinSet<()>);
+pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] TaskSet<()>);
 
 #[derive(Clone)]
 struct FrontParts {
@@ -59,10 +59,10 @@ impl Front {
     pub fn serve(testbed: &Testbed, extra_routes: Router) -> Result<Self, TestbedError> {
         let listener = testbed.take_listener().ok_or(TestbedError::AlreadyServed)?;
         let router = router(testbed.clone(), extra_routes);
-        let mut tasks = JoinSet::new();
+        let mut tasks = TaskSet::new();
         tasks.spawn(boxed(async move {
             // `serve` returns only if it fails.
-            if let Err(error) = axum::serve(listener, router).await {
+            if let Err(error) = skein_http::serve(listener, router, |_| (), CancellationToken::new()).await {
                 tracing::error!(%error, "the API front ended");
             }
         }));
@@ -317,7 +317,7 @@ async fn forward(State(shared): State<FrontParts>, mut request: Request) -> Resp
         request.extensions().get().cloned().or_else(|| PreferredNodes::of_path(request.uri().path()));
     for (node, address) in targets(&nodes, preferred.as_ref()) {
         let io = match TcpStream::connect(&address).await {
-            Ok(stream) => TokioIo::new(stream),
+            Ok(stream) => stream,
             Err(error) => {
                 failure = Some(format!("{}: {error}", node.spec.name));
                 continue;
@@ -356,19 +356,13 @@ async fn forward_upgrade(
         refusal(StatusCode::BAD_GATEWAY, &format!("node {} did not answer: {error}", node.spec.name))
     };
     let io = match TcpStream::connect(&address).await {
-        Ok(stream) => TokioIo::new(stream),
+        Ok(stream) => stream,
         Err(error) => return bad_gateway(&error),
     };
-    let (mut sender, connection) = match http1::handshake(io).await {
-        Ok(halves) => halves,
-        Err(error) => return bad_gateway(&error),
-    };
-    // The request and the upgraded stream report the same error to the caller.
-    shared.tasks.spawn(boxed(async move { drop(connection.with_upgrades().await) }));
     let mut request = copy_head(&request);
     request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     request.headers_mut().insert(header::UPGRADE, protocol);
-    let mut response = match sender.send_request(request).await {
+    let mut response = match exchange(shared, io, request).await {
         Ok(response) => response,
         Err(error) => return bad_gateway(&error),
     };
@@ -383,7 +377,7 @@ async fn forward_upgrade(
             }
         }));
     }
-    response.map(Body::new)
+    response
 }
 
 /// Returns a request with the same method, URI and headers, and without a body.
@@ -397,18 +391,19 @@ fn copy_head(request: &Request) -> Request {
 
 async fn send_to_node(
     shared: &FrontParts,
-    io: TokioIo<TcpStream>,
+    io: TcpStream,
     request: Request,
 ) -> Result<Response, hyper::Error> {
-    let (mut sender, connection) = http1::handshake(io).await?;
-    shared.tasks.spawn(boxed(async move {
-        // The request and the response body report the same error to the caller.
-        if let Err(error) = connection.await {
-            tracing::debug!(error = %ErrorChain(&error), "a connection to a node ended");
-        }
-    }));
-    let mut response = sender.send_request(request).await?;
+    let mut response = exchange(shared, io, request).await?;
     response.headers_mut().remove(header::CONNECTION);
+    Ok(response)
+}
+
+async fn exchange(shared: &FrontParts, io: TcpStream, request: Request) -> hyper::Result<Response> {
+    let Exchange { response, connection } = skein_http::send_http1(Box::new(io), request).await?;
+    shared.tasks.spawn(boxed(async {
+        connection.join_all().await;
+    }));
     Ok(response.map(Body::new))
 }
 

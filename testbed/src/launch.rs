@@ -121,7 +121,7 @@ impl Testbed {
         }
         .map_err(TestbedError::io(format!("clear {}", dir.path().display())))?;
 
-        let collector = Collector::start(StoreLimits::default()).await?;
+        let collector = Collector::start(StoreLimits::default())?;
         let listener = LocalPort::usual(&[options.name.as_str()], "the API", &progress).await;
         let listener = listener.map_err(TestbedError::io("listen on loopback for the API"))?.ipv4;
         let processes = Processes::new().map_err(TestbedError::io("watch child processes"))?;

@@ -37,5 +37,4 @@ pub use otlp::{Collector, CollectorError, Store, StoreLimits};
 pub use process::adopt_orphans;
 pub use spec::{MAX_NODES, NodeSpec, SpecError, by_count, by_regions, default_nodes};
 pub use starter::Progress;
-pub use task::boxed;
 pub use testbed::{RESTART_TIMEOUT, Testbed};

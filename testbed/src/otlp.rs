@@ -47,12 +47,14 @@ impl Collector {
     ///
     /// # Errors
     /// If no port can be opened.
-    pub async fn start(limits: StoreLimits) -> Result<Self, CollectorError> {
+    pub fn start(limits: StoreLimits) -> Result<Self, CollectorError> {
         let store = Store::new(limits);
-        let (grpc, http) =
-            (TcpListener::bind(("127.0.0.1", 0)).await?, TcpListener::bind(("127.0.0.1", 0)).await?);
+        let listen = || {
+            let listener = std::net::TcpListener::bind(("127.0.0.1", 0))?;
+            listener.set_nonblocking(true).map(|()| listener)
+        };
+        let (grpc, http) = (listen()?, listen()?);
         let (grpc_address, http_address) = (grpc.local_addr()?, http.local_addr()?);
-        let (grpc, http) = (grpc.into_std()?, http.into_std()?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stop_requested) = oneshot::channel::<()>();
         let (end_guard, ended) = oneshot::channel::<()>();

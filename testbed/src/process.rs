@@ -11,16 +11,15 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use skein_tasks::TaskSet;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::node::ProcessState;
-use crate::task::boxed;
 
 #[derive(Debug)]
 pub(crate) struct Processes {
     table: Arc<Mutex<Table>>,
-    _watcher: JoinSet<()>,
+    _watcher: TaskSet<()>,
 }
 
 #[derive(Debug, Default)]
@@ -48,13 +47,13 @@ impl Processes {
     pub(crate) fn new() -> io::Result<Self> {
         let table = Arc::new(Mutex::new(Table::default()));
         let mut signals = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child())?;
-        let mut watcher = JoinSet::new();
+        let mut watcher = TaskSet::new();
         let watched_table = table.clone();
-        watcher.spawn(boxed(async move {
+        watcher.spawn(async move {
             while signals.recv().await.is_some() {
                 with(&watched_table, Table::update);
             }
-        }));
+        });
         Ok(Self { table, _watcher: watcher })
     }
 

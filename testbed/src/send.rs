@@ -8,21 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http1;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
+use skein_http::{Body, Exchange, Stream};
 use skein_model::AppName;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio_rustls::client::TlsStream;
-use tokio_util::either::Either;
 
 use crate::launch::BASE_DOMAIN;
-use crate::task::boxed;
 
 /// The timeout for the complete response.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,10 +85,7 @@ async fn secure(
 ) -> Result<TlsStream<TcpStream>, Box<dyn std::error::Error + Send + Sync>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority)?)?;
-    let config =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config =
-        config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+    let config = skein_http::trusting(roots);
     let name = format!("{app}.{BASE_DOMAIN}").try_into()?;
     Ok(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
 }
@@ -107,18 +100,14 @@ pub(crate) async fn send(
     let failed = |error: &dyn std::fmt::Display| SendError::Failed(error.to_string());
     let exchange = async {
         let stream = TcpStream::connect(to).await.map_err(|error| failed(&error))?;
-        let stream = match authority {
+        let stream: Box<dyn Stream> = match authority {
             Some(authority) => {
-                Either::Left(secure(stream, &json.app, authority).await.map_err(|error| failed(&error))?)
+                Box::new(secure(stream, &json.app, authority).await.map_err(|error| failed(&error))?)
             }
-            None => Either::Right(stream),
+            None => Box::new(stream),
         };
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
-        let mut tasks = JoinSet::new();
-        // The request reports the same error.
-        tasks.spawn(boxed(async move { drop(connection.await) }));
-        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
+        let Exchange { response, connection: _open } =
+            skein_http::send_http1(stream, request.map(Body::new)).await.map_err(|error| failed(&error))?;
         let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
         let (request_id, location) = (header("fly-request-id"), header(LOCATION.as_str()));
         let status = response.status().as_u16();

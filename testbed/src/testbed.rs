@@ -8,9 +8,9 @@ use skein_api_client::{Call, CallError, Client, ErrorChain};
 use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
 use skein_model::NodeName;
 use skein_model::isolation::Isolation;
+use skein_tasks::{TaskSet, boxed};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::TestbedError;
@@ -18,7 +18,7 @@ use crate::home::{ClusterDir, Lock};
 use crate::node::{Node, NodeView, ProcessState};
 use crate::otlp::{Collector, Store};
 use crate::starter::{POLL_INTERVAL, Starter};
-use crate::task::{blocking, boxed};
+use crate::task::blocking;
 
 /// The timeout for a short call of a node's API.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ struct Inner {
     api_url: String,
     changes: Arc<watch::Sender<u64>>,
     ending: watch::Sender<bool>,
-    watchers: Mutex<JoinSet<()>>,
+    watchers: Mutex<TaskSet<()>>,
 }
 
 /// The parts from which a testbed is assembled.
@@ -85,7 +85,7 @@ impl Testbed {
             api_url: format!("http://{address}"),
             changes: Arc::new(watch::Sender::new(0)),
             ending: watch::Sender::new(false),
-            watchers: Mutex::new(JoinSet::new()),
+            watchers: Mutex::new(TaskSet::new()),
         }));
         for node in &testbed.0.nodes {
             testbed.watch(node);
@@ -525,7 +525,7 @@ impl Testbed {
     /// If a process cannot be ended or the directory cannot be removed.
     pub async fn down(&self) -> Result<(), TestbedError> {
         self.request_shutdown();
-        let mut terminations = JoinSet::new();
+        let mut terminations = TaskSet::new();
         for index in 0..self.0.nodes.len() {
             let testbed = self.clone();
             terminations.spawn(async move { testbed.terminate(&testbed.0.nodes[index]).await });

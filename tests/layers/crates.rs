@@ -11,8 +11,8 @@ use serde_json::Value;
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and snapshots.
 const LAYERS: &[&[&str]] = &[
-    &["fly-toml", "skein-dashboard", "skein-splice"],
-    &["skein-model"],
+    &["fly-toml", "skein-dashboard", "skein-splice", "skein-tasks"],
+    &["skein-http", "skein-model"],
     &["skein-testing"],
     &["folder-tree", "skein-routing", "skein-supervise"],
     &["skein-api-types", "skein-app-config", "skein-cluster"],
@@ -22,12 +22,20 @@ const LAYERS: &[&[&str]] = &[
     &["skein-certs", "skein-dns", "skein-edge", "skein-machine", "skein-wireguard"],
     &["skein-backups"],
     &["skein-node"],
-    &["skein-api-server"],
+    &["skein-api-server", "skein-cli"],
     &["skein", "skein-bench", "skein-bench-core", "skein-sim"],
 ];
 
 /// The clients of the API, and what they share.
-const CLIENTS: &[&str] = &["fly-toml", "skein-api-client", "skein-api-types", "skein-model", "skein-routing"];
+const CLIENTS: &[&str] = &[
+    "fly-toml",
+    "skein-api-client",
+    "skein-api-types",
+    "skein-http",
+    "skein-model",
+    "skein-routing",
+    "skein-tasks",
+];
 
 /// Crates with a narrower rule: the only crates of the workspace that they may depend on, and the reason.
 const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
@@ -62,7 +70,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
     ("boringtun", &["skein-wireguard"], "its README announces changes, so only one crate uses its types"),
     ("chitchat", &["skein-cluster"], "its types stay behind skein-cluster's own, so it can be replaced"),
     ("hickory-resolver", &["skein-certs", "skein-dns"], "only these crates ask name servers"),
-    ("hickory-server", &["skein-dns"], "only one crate reads and writes packets of DNS"),
+    ("hickory-proto", &["skein-dns"], "only one crate reads and writes packets of DNS"),
     ("instant-acme", &["skein-certs"], "only one crate orders certificates"),
     ("object_store", &["skein-backups"], "only one crate writes to stores of backups"),
     ("openraft", &["skein-storage"], "its types stay behind skein-storage's own, so it can be replaced"),
@@ -77,8 +85,10 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
             "skein-bench",
             "skein-certs",
             "skein-chaos",
+            "skein-cli",
             "skein-cluster",
             "skein-edge",
+            "skein-http",
             "skein-images",
             "skein-machine",
             "skein-node",

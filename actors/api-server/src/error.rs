@@ -8,6 +8,7 @@ use skein_api_types::address_check::AddressMismatch;
 use skein_backups::BackupError;
 use skein_images::ImageError;
 use skein_machine::MachineError;
+use skein_machine::validate::InvalidConfig;
 use skein_model::facts::Refusal;
 use skein_model::wire::TerminalRefusal;
 use skein_storage::registry::ProposeError;
@@ -81,6 +82,17 @@ impl ApiError {
     /// 500: an internal error of Skein.
     pub(crate) fn internal(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+}
+
+impl From<InvalidConfig> for ApiError {
+    fn from(error: InvalidConfig) -> Self {
+        let text = format!("invalid machine config: {error}");
+        match error {
+            InvalidConfig::Run(error) => error.into(),
+            InvalidConfig::Unsupported { .. } => Self::new(axum::http::StatusCode::NOT_IMPLEMENTED, text),
+            InvalidConfig::Handlers { .. } | InvalidConfig::Problem { .. } => Self::unprocessable(text),
+        }
     }
 }
 

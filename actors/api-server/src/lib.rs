@@ -32,7 +32,6 @@ mod skein;
 mod state;
 #[cfg(test)]
 mod test_nodes;
-mod validate;
 mod volumes;
 
 use axum::Router;
@@ -41,22 +40,11 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use error::ApiError;
-pub use skein::{SecretFilter, select, snapshot_html};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_model::machine::MachineConfig;
 use skein_model::{RequestId, TokenId};
 use skein_node::{ApiTask, NodeHandle};
 use state::{ApiState, READ_YOUR_WRITES};
-use validate::InvalidConfig;
-
-/// Checks whether the API would accept a Machine with this configuration.
-///
-/// # Errors
-/// The reason for which the API would refuse the configuration.
-pub fn check_config(config: &MachineConfig) -> Result<(), InvalidConfig> {
-    validate::check_and_set_defaults(&mut config.clone())
-}
 
 /// All routes of a node, and the tasks that carry out releases.
 pub fn router(node: NodeHandle) -> (Router, Vec<(&'static str, ApiTask)>) {

@@ -16,6 +16,7 @@ use skein_api_types::releases::{Change, ReleaseJson, Target};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_images::{CLUSTER_REGISTRY, ImageName};
+use skein_machine::validate::check_and_set_defaults;
 use skein_model::facts::{App, Command, DueRestart, Facts, RELEASES_LEVEL, Refusal, Release, ReleaseStatus};
 use skein_model::machine::FOLDER_KEY;
 use skein_model::{NodeName, TokenId};
@@ -28,7 +29,6 @@ use crate::auth::Caller;
 use crate::body::{JsonBody, Params, ok, ok_true};
 use crate::error::ApiError;
 use crate::route::{Access, Route, get, post};
-use crate::validate::check_and_set_defaults;
 use crate::{ApiState, machines, placement, silence};
 
 /// How long a call waits for news of a release.

@@ -20,8 +20,8 @@ use skein_machine::{ExportedMachine, VolumeCopy};
 use skein_model::facts::{Command, Volume};
 use skein_model::wire::Query;
 use skein_model::{AppId, NodeNumber, SnapshotId, VolumeId, codec};
+use skein_tasks::spawn_blocking;
 use tokio::io::AsyncWriteExt as _;
-use tokio::task::spawn_blocking;
 use tokio_util::io::ReaderStream;
 
 use crate::error::BackupError;

@@ -1,23 +1,17 @@
 //! Connects `object_store` to a bucket, with the HTTP client and the cryptography that the rest of Skein uses.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http_body_util::BodyExt as _;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::{self, connect};
-use hyper_util::rt::TokioExecutor;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
-    HttpResponseBody, HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
 };
 use object_store::{ClientOptions, RetryConfig};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
 use skein_api_types::backups::BackupStore;
+use skein_http::Body;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for sending a request, which can have a part of 16 MiB, and for the head of its response.
@@ -56,29 +50,16 @@ pub(crate) fn bucket(store: &BackupStore, name: &str) -> Result<AmazonS3, String
 }
 
 #[derive(Debug, Clone)]
-struct Http(legacy::Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);
+struct Http(skein_http::Client);
 
 impl Http {
     /// Trusts the public authorities, and those of the server.
     fn new() -> Result<Self, String> {
-        let mut roots: RootCertStore = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
-        if let Some(file) = openssl_probe::probe().cert_file {
-            let unreadable = |error| format!("the certificates in {} can't be read: {error}", file.display());
-            roots.add_parsable_certificates(
-                CertificateDer::pem_file_iter(&file).map_err(unreadable)?.flatten(),
-            );
-        }
-        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let tls = tls.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let mut tcp = connect::HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.enforce_http(false);
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls.with_root_certificates(roots).with_no_client_auth());
-        Ok(Self(
-            legacy::Client::builder(TokioExecutor::new())
-                .build(https.https_or_http().enable_http1().wrap_connector(tcp)),
-        ))
+        let mut roots = skein_http::public_roots();
+        skein_http::add_system_roots(&mut roots)?;
+        let options =
+            skein_http::ClientOptions { connect_timeout: Some(CONNECT_TIMEOUT), ..Default::default() };
+        Ok(Self(skein_http::Client::new(skein_http::trusting(roots), options)))
     }
 }
 
@@ -91,7 +72,7 @@ impl HttpConnector for Http {
 #[async_trait]
 impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.0.request(request)).await;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.0.request(request.map(Body::new))).await;
         let response =
             response.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(|error| {
                 HttpError::new(

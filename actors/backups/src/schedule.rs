@@ -5,6 +5,7 @@ use std::time::Duration;
 use skein_cluster::{BoxFuture, clock};
 use skein_model::NodeNumber;
 use skein_model::facts::{BackupPlan, Facts};
+use skein_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::handle::Backups;
@@ -61,7 +62,7 @@ impl Backups {
                 let (facts, tick_ms) = (self.facts(), clock::monotonic_ms());
                 if tick_ms - swept_ms > SWEEP_MS {
                     let this = self.clone();
-                    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || this.sweep()).await {
+                    if let Ok(Err(error)) = spawn_blocking(move || this.sweep()).await {
                         tracing::warn!(%error, "old archives remain on the disk");
                     }
                     swept_ms = tick_ms;

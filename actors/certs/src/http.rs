@@ -11,15 +11,10 @@ use bytes::Bytes;
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
-use rustls::{ClientConfig, RootCertStore};
 use skein_cluster::clock;
+use skein_http::{Body, Client, ClientOptions};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response in bytes. A certificate chain has about 5 KB.
@@ -30,7 +25,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 /// An HTTP client for certificate authorities.
 #[derive(Clone)]
 pub(crate) struct Http {
-    client: Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
+    client: Client,
     /// The time at which the authority accepts further requests, in milliseconds since the Unix epoch, or
     /// 0.
     retry_at_ms: Arc<AtomicU64>,
@@ -39,17 +34,12 @@ pub(crate) struct Http {
 impl Http {
     /// Returns a client that trusts the public root certificates and those in `extra`.
     pub(crate) fn new(extra: &[CertificateDer<'static>]) -> Result<Self, String> {
-        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+        let mut roots = skein_http::public_roots();
         for root in extra {
             roots.add(root.clone()).map_err(|error| error.to_string())?;
         }
-        let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
-        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let options = ClientOptions { https_only: true, ..ClientOptions::default() };
+        let client = Client::new(skein_http::trusting(roots), options);
         Ok(Self { client, retry_at_ms: Arc::default() })
     }
 
@@ -65,7 +55,8 @@ impl HttpClient for Http {
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let (response, retry_at_ms) = (self.client.request(request), Arc::clone(&self.retry_at_ms));
+        let (response, retry_at_ms) =
+            (self.client.request(request.map(Body::new)), Arc::clone(&self.retry_at_ms));
         let exchange = async move {
             let (head, body) = response.await.map_err(|error| Error::Other(Box::new(error)))?.into_parts();
             // In other responses `Retry-After` is the polling interval, which `instant_acme` handles.

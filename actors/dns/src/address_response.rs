@@ -1,20 +1,16 @@
 //! Writes the most frequent response, a few addresses of the name that was asked, without hickory's records. Making and
 //! encoding those is a tenth of a query's time.
 
-use hickory_server::server::Request;
-
 use crate::answer::{Answer, Data};
-use crate::message::MAX_UDP;
+use crate::message::{MAX_UDP, MIN_UDP, Request};
 
-/// A response of this length fits every client.
-const MAX_LENGTH: usize = 512;
 /// Points to the name of the question, which follows the header (RFC 1035, section 4.1.4).
 const QUESTION_NAME: [u8; 2] = [0xc0, 12];
 
 /// Returns the response if `answer` consists of addresses, and the response is short.
 pub(crate) fn write(request: &Request, answer: &Answer, is_recursive: bool) -> Option<Vec<u8>> {
     let Answer::Records { records, ttl, truncated: false, .. } = answer else { return None };
-    let (asked, mut bytes) = (&request.metadata, Vec::with_capacity(MAX_LENGTH));
+    let (asked, mut bytes) = (&request.metadata, Vec::with_capacity(usize::from(MIN_UDP)));
     // An authoritative response, which repeats the bits "recursion desired" and "checking disabled".
     let flags = 0x8400
         | u16::from(asked.recursion_desired) << 8
@@ -22,7 +18,7 @@ pub(crate) fn write(request: &Request, answer: &Answer, is_recursive: bool) -> O
         | u16::from(asked.checking_disabled) << 4;
     let header = [asked.id, flags, 1, u16::try_from(records.len()).ok()?, 0, request.edns.is_some().into()];
     bytes.extend_from_slice(header.map(u16::to_be_bytes).as_flattened());
-    bytes.extend_from_slice(request.queries.as_bytes());
+    bytes.extend_from_slice(&request.question);
     for record in records {
         let mut add = |kind: u8, address: &[u8]| {
             let [a, b, c, d] = ttl.to_be_bytes();
@@ -53,15 +49,15 @@ pub(crate) fn write(request: &Request, answer: &Answer, is_recursive: bool) -> O
         // The record OPT, without options (RFC 6891, section 6.1.2).
         bytes.extend_from_slice(&[0, 0, 41, high, low, 0, 0, u8::from(edns.flags().dnssec_ok) << 7, 0, 0, 0]);
     }
-    (bytes.len() <= MAX_LENGTH).then_some(bytes)
+    (bytes.len() <= usize::from(MIN_UDP)).then_some(bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
 
-    use hickory_server::proto::op::{Edns, Message, Query};
-    use hickory_server::proto::rr::{Name, RecordType};
+    use hickory_proto::op::{Edns, Message, Query};
+    use hickory_proto::rr::{Name, RecordType};
     use proptest::prelude::*;
 
     use super::*;
@@ -88,7 +84,7 @@ mod tests {
             let rewritten = |bytes: &[u8]| Message::from_vec(bytes).unwrap().to_vec().unwrap();
             match written {
                 Some(written) => prop_assert_eq!(rewritten(&written), rewritten(&expected)),
-                None => prop_assert!(expected.len() > MAX_LENGTH),
+                None => prop_assert!(expected.len() > usize::from(MIN_UDP)),
             }
         }
     }

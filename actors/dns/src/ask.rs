@@ -1,9 +1,9 @@
 //! Resolves a single name for the program itself, through the same code as queries from the network: for
 //! `skein dig`, and for connections that the API or the SOCKS proxy opens to a name.
 
-use hickory_server::proto::ProtoError;
-use hickory_server::proto::op::{Message, Query, ResponseCode};
-use hickory_server::proto::rr::{Name, RData, RecordType};
+use hickory_proto::ProtoError;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RData, RecordType};
 use skein_model::NodeName;
 
 use crate::answer::{Answer, Data, Kind};

@@ -7,9 +7,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
-use hickory_server::proto::op::ResponseCode;
-use hickory_server::proto::rr::{LowerName, Name};
-use hickory_server::server::Request;
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::{LowerName, Name};
 use skein_cluster::{SnapshotReader, clock};
 use skein_model::RegionCode;
 use skein_model::edges::Edges;
@@ -20,7 +19,7 @@ use skein_model::tls::is_local;
 use crate::answer::{Answer, Kind, NameServer, PublicZone, QueryContext, Question};
 use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
-use crate::message::{self, InvalidQuery, Reply};
+use crate::message::{self, InvalidQuery, Reply, Request};
 use crate::steering::{Origin, Steering};
 use crate::upstream::Forwarder;
 use crate::waiting::{WaitingQueries, WaitingQuery};
@@ -171,10 +170,10 @@ impl Dns {
         if !message::supports_edns_version(&request) {
             return done(&Reply::code(ResponseCode::BADVERS), Outcome::Refused);
         }
-        let Some(query) = request.queries.queries().first().filter(|query| message::is_ordinary(query))
-        else {
+        let query = &request.query;
+        if !message::is_ordinary(query) {
             return done(&Reply::code(ResponseCode::Refused), Outcome::Refused);
-        };
+        }
         let (kind, rotation) = (message::kind(query.query_type()), request.metadata.id);
         let (answer, subnet) = match (client, message::client_subnet(&request)) {
             (DnsClient::Public(_), Err(code)) => return done(&Reply::code(code), Outcome::Malformed),
@@ -315,7 +314,7 @@ pub(crate) struct Forward {
 impl Forward {
     /// Waits for the upstream servers and returns the response.
     pub(crate) async fn finish(self) -> Option<Vec<u8>> {
-        let query = self.request.queries.queries().first()?;
+        let query = &self.request.query;
         let is_own = |name: &Name| {
             let name = Name::from(LowerName::new(name));
             self.dns.decide(&name, Kind::Other, 0, self.client) != Answer::NotInZone

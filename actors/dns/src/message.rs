@@ -1,16 +1,13 @@
 //! Parses DNS queries and writes responses.
 
-use std::net::{Ipv4Addr, SocketAddr};
-
-use hickory_server::net::xfer::Protocol;
-use hickory_server::proto::ProtoError;
-use hickory_server::proto::op::{Edns, LowerQuery, Metadata, ResponseCode};
-use hickory_server::proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
-use hickory_server::proto::rr::rdata::{CAA, NS, SOA, TXT};
-use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use hickory_server::proto::serialize::binary::BinEncoder;
-use hickory_server::server::{Request, ResponseInfo};
-use hickory_server::zone_handler::MessageResponseBuilder;
+use hickory_proto::ProtoError;
+use hickory_proto::op::{
+    Edns, Header, LowerQuery, Message, Metadata, OpCode, ResponseCode, emit_message_parts,
+};
+use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
+use hickory_proto::rr::rdata::{CAA, NS, SOA, TXT};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder, BinEncoder};
 use ipnet::IpNet;
 
 use crate::answer::{Answer, Data, Kind, Zone};
@@ -19,11 +16,23 @@ use crate::{Transport, answer as dns};
 /// The maximum length of a response over UDP, in bytes. It avoids fragmentation on IPv6 links (DNS Flag Day
 /// 2020).
 pub(crate) const MAX_UDP: u16 = 1_232;
+/// A response of this length fits every client.
+pub(crate) const MIN_UDP: u16 = 512;
 /// The length of a message header (RFC 1035, section 4.1.1).
 const HEADER: usize = 12;
 /// Bits of the header's third byte.
 const RESPONSE: u8 = 0x80;
 const OPCODE: u8 = 0x78;
+
+/// A message with one question.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) metadata: Metadata,
+    pub(crate) query: LowerQuery,
+    /// The bytes of `query`, as the client sent them.
+    pub(crate) question: Box<[u8]>,
+    pub(crate) edns: Option<Edns>,
+}
 
 /// The reason why bytes are not a valid query.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,9 +61,15 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Request, InvalidQuery> {
     if count(4) != 1 || count(6) != 0 || count(8) != 0 || count(10) > 2 {
         return Err(malformed());
     }
-    // The parser requires a sender address, but this crate does not use it.
-    let unused_sender = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    Request::from_bytes(bytes.to_vec(), unused_sender, Protocol::Udp).map_err(|_| malformed())
+    decode(&mut BinDecoder::new(bytes)).map_err(|_| malformed())
+}
+
+fn decode(decoder: &mut BinDecoder<'_>) -> Result<Request, ProtoError> {
+    let Header { metadata, counts } = Header::read(decoder)?;
+    let query = LowerQuery::read(decoder)?;
+    let question = decoder.slice_from(HEADER)?.into();
+    let (_, edns, _) = Message::read_records(decoder, counts.additionals.into(), true, OpCode::Query)?;
+    Ok(Request { metadata, query, question, edns })
 }
 
 /// Returns a response that consists only of a header, for the query with this header.
@@ -166,7 +181,7 @@ pub(crate) fn write(
     recursive: bool,
 ) -> Result<Vec<u8>, ProtoError> {
     let limit = match transport {
-        Transport::Udp => request.max_payload().min(MAX_UDP),
+        Transport::Udp => request.edns.as_ref().map_or(0, Edns::max_payload).clamp(MIN_UDP, MAX_UDP),
         Transport::Tcp => u16::MAX,
     };
     let edns = request.edns.as_ref().map(|request_edns| {
@@ -186,27 +201,21 @@ pub(crate) fn write(
     metadata.authoritative = reply.authoritative;
     metadata.recursion_available = recursive;
     metadata.truncation = reply.truncated;
-    let encode = |metadata: Metadata,
-                  answers: &[Record],
-                  authority: &[Record]|
-     -> Result<(ResponseInfo, Vec<u8>), ProtoError> {
-        let mut bytes = Vec::with_capacity(512);
-        let mut encoder = BinEncoder::new(&mut bytes);
-        encoder.set_max_size(limit);
-        let none: [&Record; 0] = [];
-        let message = MessageResponseBuilder::new(&request.queries, edns.as_ref());
-        let written =
-            message.build(metadata, answers, authority, none, none).destructive_emit(&mut encoder)?;
-        Ok((written, bytes))
-    };
-    let (written, bytes) = encode(metadata, &reply.answers, &reply.authority)?;
-    if !written.truncation || reply.truncated || edns.is_none() {
-        return Ok(bytes);
-    }
-    // A truncated response must contain the EDNS record too (RFC 6891, section 7).
-    metadata.truncation = true;
-    let fitted = usize::from(written.counts().answers).saturating_sub(1);
-    Ok(encode(metadata, &reply.answers[..fitted.min(reply.answers.len())], &[])?.1)
+    let mut bytes = Vec::with_capacity(MIN_UDP.into());
+    let mut encoder = BinEncoder::new(&mut bytes);
+    encoder.set_max_size(limit);
+    // It keeps room for the EDNS record, which a truncated response must contain too (RFC 6891, section 7).
+    emit_message_parts(
+        &metadata,
+        &mut std::iter::once(request.query.original()),
+        &mut reply.answers.iter(),
+        &mut reply.authority.iter(),
+        &mut std::iter::empty::<&Record>(),
+        edns.as_ref(),
+        None,
+        &mut encoder,
+    )?;
+    Ok(bytes)
 }
 
 /// The subnet of the resolver's client, if the query names one.
@@ -224,7 +233,7 @@ pub(crate) fn client_subnet(request: &Request) -> Result<Option<IpNet>, Response
 }
 
 pub(crate) fn supports_edns_version(request: &Request) -> bool {
-    request.version() == 0
+    request.edns.as_ref().is_none_or(|edns| edns.version() == 0)
 }
 
 /// Whether the query has the internet class and asks for records, not for a zone transfer or the

@@ -13,6 +13,7 @@ use maxminddb::{MaxMindDbError, Reader};
 use serde::Deserialize;
 use skein_cluster::metrics::Families;
 use skein_model::region::Place;
+use skein_tasks::spawn_blocking;
 
 /// How often the file is checked for a change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -106,10 +107,7 @@ impl Places {
 
     async fn load(&self, file: &Path) {
         let path = file.to_owned();
-        match tokio::task::spawn_blocking(move || read(path))
-            .await
-            .unwrap_or_else(|error| Err(error.to_string()))
-        {
+        match spawn_blocking(move || read(path)).await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(database) => {
                 tracing::info!(file = %file.display(), "the database of places is loaded");
                 self.database.store(Some(Arc::new(database)));

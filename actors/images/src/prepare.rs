@@ -10,7 +10,7 @@ use skein_cluster::BoxFuture;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest, PinnedImage};
 use skein_model::{AppId, MachineId};
-use tokio::task::spawn_blocking;
+use skein_tasks::spawn_blocking;
 
 use crate::error::ImageError;
 use crate::handle::Images;

@@ -79,7 +79,7 @@ impl Images {
     pub fn answer<'a>(&'a self, peer: NodeNumber, query: &'a str) -> BoxFuture<'a, Result<Bytes, String>> {
         Box::pin(async move {
             // The message of the error could quote credentials.
-            match serde_json::from_str(query)
+            match serde_json::from_slice(query.as_bytes())
                 .map_err(|_| "this release does not know the query".to_owned())?
             {
                 ImageQuery::Copy { app, org, image, blobs } => {

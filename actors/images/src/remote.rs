@@ -88,7 +88,7 @@ impl Remote {
         let base = format!("{}/v2/{}/", origin.trim_end_matches('/').trim_end_matches("/v2"), name.path());
         let base = Url::parse(&base)
             .map_err(|error| ImageError::Invalid(format!("{host} is no registry: {error}")))?;
-        let connector = Connector::new(check, mirror.map(|_| base.origin()))?;
+        let connector = Connector::new(check, mirror.map(|_| base.origin()));
         Ok(Self { name: name.clone(), base, connector, credentials, authorization: None })
     }
 

@@ -13,7 +13,7 @@ use skein_model::facts::{Command, Facts, Image, Release, Work};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, NodeNumber, OrgId};
-use tokio::task::spawn_blocking;
+use skein_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::ImageError;
@@ -153,7 +153,7 @@ impl Images {
             .filter_map(|machine| Some((machine.record.app, machine.config.as_ref()?.pinned_image()?)));
         let waiting = facts.nodes().flat_map(|node| facts.deferred_for(node.number)).filter_map(|deferred| {
             let Work::Update { config, .. } = &deferred.work else { return None };
-            Some((deferred.app, serde_json::from_slice::<MachineConfig>(config).ok()?.pinned_image()?))
+            Some((deferred.app, MachineConfig::from_json(config).ok()?.pinned_image()?))
         });
         running.chain(waiting).map(|(app, image)| (app, image.digest)).collect()
     }

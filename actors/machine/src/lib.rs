@@ -17,7 +17,7 @@
 //! | [`checks`] | health checks |
 //! | [`life`] | the lifecycle of a Machine, which is pure |
 //! | [`init`] | the program that owns the processes of a Machine |
-//! | [`protocol`], [`user_namespace`], `error`, `faults` | shared by the other modules |
+//! | [`protocol`], [`user_namespace`], `error`, `faults`, `proc_files` | shared by the other modules |
 
 pub mod autostop;
 pub mod checks;
@@ -34,6 +34,7 @@ mod error;
 mod faults;
 mod log;
 mod machines;
+mod proc_files;
 mod processes;
 mod run;
 mod state;
@@ -41,7 +42,7 @@ mod volumes;
 
 pub use config::{
     ApiSocketFolder, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
-    OWN_PROGRAM, ProxyUrls, StartError, Update, VolumeApps, files, limits, plan, privileged,
+    OWN_PROGRAM, ProxyUrls, StartError, Update, VolumeApps, files, limits, plan, privileged, validate,
 };
 pub use error::MachineError;
 pub use init::machine_init_main;

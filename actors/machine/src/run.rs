@@ -6,6 +6,7 @@ use std::time::Instant;
 use skein_cluster::statics::StaticFiles;
 use skein_cluster::{BoxFuture, Upstream, clock};
 use skein_model::machine::CheckStatus;
+use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -129,8 +130,7 @@ impl Run {
         if !ports.is_empty() {
             let (machine, send) = (stored.id, send.clone());
             let sockets = move || async move {
-                let listen_addresses =
-                    tokio::task::spawn_blocking(move || listing::listen_addresses(machine)).await;
+                let listen_addresses = spawn_blocking(move || listing::listen_addresses(machine)).await;
                 // After a failure the process counts as not listening.
                 listen_addresses.unwrap_or_default()
             };

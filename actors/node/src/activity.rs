@@ -12,8 +12,9 @@ use skein_model::NodeNumber;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_routing::explain::Cursor;
+use skein_tasks::TaskSet;
 use tokio::sync::{Notify, watch};
-use tokio::task::{self, JoinSet};
+use tokio::task::{self};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -162,7 +163,7 @@ struct Collection {
 /// The queries in flight, at most one to each node.
 #[derive(Default)]
 struct Queries {
-    tasks: JoinSet<Result<NodeReport, String>>,
+    tasks: TaskSet<Result<NodeReport, String>>,
     /// The node that each task asks.
     nodes: BTreeMap<task::Id, NodeNumber>,
 }

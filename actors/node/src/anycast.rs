@@ -14,6 +14,7 @@ use skein_cluster::netlink::Netlink;
 use skein_cluster::tun;
 use skein_model::edges::Route;
 use skein_model::facts::{Facts, is_placeholder};
+use skein_tasks::spawn_blocking;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
@@ -58,7 +59,7 @@ impl Announcer {
             return Route::NoPrefix;
         }
         // The kernel takes tens of milliseconds to remove an interface.
-        let changed = tokio::task::spawn_blocking(move || apply(device, is_wanted, &prefixes)).await;
+        let changed = spawn_blocking(move || apply(device, is_wanted, &prefixes)).await;
         match changed.unwrap_or_else(|error| Err(error.into())) {
             Ok(device) => {
                 (self.device, self.failure) = (device, None);

@@ -11,8 +11,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::Router;
 use axum::extract::ConnectInfo;
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -20,6 +18,7 @@ use skein_cluster::certificates::ClusterCertificates;
 use skein_cluster::clock;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_cluster::identity::{Authority, DataKey, is_due_for_renewal};
+use skein_http::ServerOptions;
 use skein_model::HostName;
 use skein_model::facts::Entrance;
 use skein_storage::registry::RaftRegistry;
@@ -27,7 +26,6 @@ use skein_supervise::TaskGroup;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
-use tower::ServiceExt as _;
 
 use crate::handle::NodeHandle;
 
@@ -182,19 +180,11 @@ async fn serve_connection(
 ) -> anyhow::Result<()> {
     stream.set_nodelay(true)?;
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
-    let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+    let identify = Box::new(move |request: &mut http::Request<_>| {
         request.extensions_mut().insert(ConnectInfo(from));
-        router.clone().oneshot(request)
     });
-    let mut builder = hyper::server::conn::http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
-    let mut connection =
-        std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    if let Some(result) = shutdown.run_until_cancelled(connection.as_mut()).await {
-        return Ok(result?);
-    }
-    connection.as_mut().graceful_shutdown();
-    Ok(connection.await?)
+    let options = ServerOptions { head_timeout: Some(HEAD_TIMEOUT), allows_upgrades: true, shutdown };
+    Ok(skein_http::serve_connection(Box::new(stream), router, identify, options).await?)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use skein_machine::privileged::Author;
 use skein_machine::{MachineError, Machines, Update};
 use skein_model::NodeNumber;
 use skein_model::facts::{Command, Deferred, Work};
+use skein_model::machine::MachineConfig;
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +67,7 @@ async fn perform(machines: &Machines, deferred: &Deferred) -> Result<(), Machine
             result => result,
         },
         Work::Update { version, config, by_operator } => {
-            let config = serde_json::from_slice(config)
+            let config = MachineConfig::from_json(config)
                 .map_err(|error| MachineError::Invalid(format!("it can't be read: {error}")))?;
             let update = Update {
                 config,

@@ -16,6 +16,7 @@ use skein_model::facts::{AppAuthority, Command, NewAuthorities};
 use skein_model::wire::{ClusterKeys, Query};
 use skein_model::{NodeNumber, codec};
 use skein_storage::registry::Registry as _;
+use skein_tasks::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -47,7 +48,7 @@ pub(crate) async fn answer(
 
 async fn accept(node: &NodeHandle, keys: ClusterKeys) -> anyhow::Result<()> {
     let (identity, data_dir) = (node.identity.clone(), node.config.data_dir.clone());
-    Ok(tokio::task::spawn_blocking(move || identity.accept_keys(&data_dir, keys)).await??)
+    Ok(spawn_blocking(move || identity.accept_keys(&data_dir, keys)).await??)
 }
 
 async fn keys_of(node: &NodeHandle, other: NodeNumber) -> anyhow::Result<ClusterKeys> {
@@ -162,7 +163,7 @@ async fn follow(node: &NodeHandle) -> anyhow::Result<()> {
     let renew = || {
         let (identity, data_dir, settings) =
             (identity.clone(), node.config.data_dir.clone(), settings.clone());
-        tokio::task::spawn_blocking(move || identity.renew(&data_dir, &settings))
+        spawn_blocking(move || identity.renew(&data_dir, &settings))
     };
     // Only a node whose files are an older copy lacks the key.
     let mut others = facts.nodes().filter(|other| other.number != node.number);

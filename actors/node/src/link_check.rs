@@ -8,7 +8,7 @@ use skein_cluster::{BoxFuture, clock, echo, join};
 use skein_model::NodeNumber;
 use skein_model::facts::Node;
 use skein_model::wire::Query;
-use tokio::task::JoinSet;
+use skein_tasks::TaskSet;
 
 use crate::handle::NodeHandle;
 
@@ -23,7 +23,7 @@ pub fn check_all(node: &NodeHandle) -> BoxFuture<'_, Vec<LinkCheckJson>> {
         let others = facts.nodes().filter(|other| other.number != node.number);
         let mut checks = others
             .map(|other| check(node.clone(), Arc::clone(other)))
-            .collect::<JoinSet<_>>()
+            .collect::<TaskSet<_>>()
             .join_all()
             .await;
         checks.sort_by(|a, b| a.to.cmp(&b.to));

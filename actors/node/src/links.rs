@@ -89,6 +89,10 @@ impl LinkRules {
     fn change(&self, change: impl FnOnce(&mut Inner)) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut inner);
+        self.apply(&inner);
+    }
+
+    fn apply(&self, inner: &Inner) {
         let distances = inner.peers.iter().map(|(number, (_, region))| (*number, self.distance(*region)));
         self.table.set_distances(
             distances.filter(|(_, rule)| !rule.is_noop() && !inner.are_distances_held).collect(),

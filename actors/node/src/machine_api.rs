@@ -8,23 +8,17 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use axum::body::Body;
 use http::Request;
 use http::header::AUTHORIZATION;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use skein_cluster::clock;
 use skein_cluster::descriptors::DescriptorUse;
 use skein_cluster::identity::DataKey;
+use skein_http::ServerOptions;
 use skein_machine::ApiSocketFolder;
 use skein_model::{AppId, MachineId};
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::boxed;
+use skein_tasks::TaskSet;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
-use tower::ServiceExt as _;
 
 use super::outside_network::NodeServers;
 use super::trusted_roots::TrustedRoots;
@@ -51,7 +45,7 @@ pub(super) struct MachineApiSockets {
 struct SocketGuard {
     path: PathBuf,
     /// Accepts connections. Dropping it also closes the open connections.
-    _accepting: JoinSet<()>,
+    _accepting: TaskSet<()>,
 }
 
 impl Drop for SocketGuard {
@@ -82,14 +76,14 @@ impl MachineApiSockets {
         // Every user inside the Machine may connect. Users outside cannot enter the directory.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))?;
         let this = self.clone();
-        let mut accepting = JoinSet::new();
-        accepting.spawn(boxed(async move {
-            let mut connections = JoinSet::new();
+        let mut accepting = TaskSet::new();
+        accepting.spawn(async move {
+            let mut connections = TaskSet::new();
             loop {
                 while connections.try_join_next().is_some() {}
                 match listener.accept().await {
                     Ok((stream, _)) if connections.len() < MAX_CONNECTIONS && DescriptorUse::Client.may_keep(&stream) => {
-                        connections.spawn(boxed(this.clone().serve(stream, machine, app)));
+                        connections.spawn(this.clone().serve(stream, machine, app));
                     }
                     Ok(_) => tracing::debug!(%machine, "a connection to the API was closed: there are too many"),
                     Err(error) => {
@@ -98,7 +92,7 @@ impl MachineApiSockets {
                     }
                 }
             }
-        }));
+        });
         Ok(ApiSocketFolder {
             folder,
             variables,
@@ -108,14 +102,15 @@ impl MachineApiSockets {
 
     async fn serve(self, stream: UnixStream, machine: MachineId, app: AppId) {
         let Some(NodeServers { api, .. }) = self.servers.get() else { return };
-        let service = service_fn(|mut request: Request<Incoming>| {
+        let identify = Box::new(move |request: &mut Request<_>| {
             let token = machine_token::token(&self.data_key, app, clock::unix_ms());
             request.headers_mut().insert(AUTHORIZATION, token);
             // Unlike the token, this is not forwarded to other nodes.
             request.extensions_mut().insert(CallingMachine(machine));
-            api.clone().oneshot(request.map(Body::new))
         });
-        if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await {
+        let serving =
+            skein_http::serve_connection(Box::new(stream), api.clone(), identify, ServerOptions::default());
+        if let Err(error) = serving.await {
             tracing::debug!(%error, "the connection of a Machine to the API failed");
         }
     }

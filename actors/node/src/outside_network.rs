@@ -7,16 +7,14 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::ConnectInfo;
-use axum::{Extension, Router};
-use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
 use skein_cluster::descriptors::{self, DescriptorUse};
 use skein_cluster::local::LocalMachine;
 use skein_cluster::{BoxFuture, LocalReader, Peers, SnapshotReader, Upstream};
 use skein_dns::{Dns, DnsClient, Transport};
 use skein_edge::Edge;
+use skein_http::ServerOptions;
 use skein_model::region::Regions;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::suspicion::Proximity;
@@ -295,10 +293,13 @@ impl OutsideConnector {
 /// loopback, because callers on loopback have more rights.
 fn serve_api(tasks: &TaskGroup, api: Router, client: SocketAddr) -> DuplexStream {
     let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);
-    let service = TowerToHyperService::new(api.layer(Extension(ConnectInfo(client))));
+    let identify = Box::new(move |request: &mut http::Request<_>| {
+        request.extensions_mut().insert(ConnectInfo(client));
+    });
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(async move {
-        let serving = http1::Builder::new().serve_connection(TokioIo::new(server_end), service);
+        let serving =
+            skein_http::serve_connection(Box::new(server_end), api, identify, ServerOptions::default());
         if let Some(Err(error)) = shutdown.run_until_cancelled(serving).await {
             tracing::debug!(%error, %client, "the connection of a Machine to the API failed");
         }

@@ -19,10 +19,9 @@ use skein_dns::{Dns, DnsClient, QueryType};
 use skein_model::MachineId;
 use skein_model::sixpn::PrivateAddress;
 use skein_splice::splice;
-use skein_supervise::boxed;
+use skein_tasks::{TaskSet, boxed};
 use skein_wireguard::PacketRouter;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,7 +68,7 @@ impl Socks {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "the SOCKS proxy for the private network failed"),
         };
-        let (this, mut connections) = (Arc::new(self), JoinSet::new());
+        let (this, mut connections) = (Arc::new(self), TaskSet::new());
         loop {
             while connections.try_join_next().is_some() {}
             let accepted = tokio::select! {

@@ -11,8 +11,8 @@ use skein_cluster::supervision::{self, TaskSupervisor};
 use skein_cluster::{BoxFuture, clock};
 use skein_supervise::{
     ActorTasks, AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, Supervised, SupervisorMessage,
-    boxed,
 };
+use skein_tasks::boxed;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skein_cluster::clock;
 use skein_cluster::metrics::Durations;
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 

@@ -21,4 +21,4 @@ pub use supervisor::{
     AddError, Supervisor, SupervisorMessage, add, count_restarts, crash, is_removed, report, shutdown, spawn,
     until_removed,
 };
-pub use task_group::{TaskGroup, boxed};
+pub use task_group::TaskGroup;

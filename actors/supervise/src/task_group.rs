@@ -3,15 +3,10 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use skein_tasks::boxed;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// Boxes a task for a `spawn` off the hot path. Tokio's code for tasks is compiled again for each type of future, and
-/// boxed tasks share one copy.
-pub fn boxed(task: impl Future<Output = ()> + Send + 'static) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-    Box::pin(task)
-}
 
 /// A group of tasks that end together.
 ///

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_splice::{Stream, splice};
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -7,14 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::{self};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use skein_http::ClientOptions;
 use skein_model::{AppName, RegionCode};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -51,7 +48,7 @@ pub(super) struct Endpoint {
 /// The clients of one load in one region.
 #[derive(Debug)]
 pub(super) struct Client {
-    http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    http: skein_http::Client,
     connections: Semaphore,
     request: RequestTemplate,
     answer_contains: String,
@@ -102,18 +99,12 @@ impl Client {
             let name = name.parse::<http::HeaderName>().map_err(|error| format!("{name:?}: {error}"))?;
             headers.insert(name, value.parse().map_err(|error| format!("{value:?}: {error}"))?);
         }
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        connector.enforce_http(false);
-        let mut tls = tls.map_or_else(plain_tls, Ok)?;
+        let mut tls = tls.unwrap_or_else(|| skein_http::trusting(rustls::RootCertStore::empty()));
         // Clones share their sessions, and a client that resumes a session is shown no certificate.
         tls.resumption = rustls::client::Resumption::in_memory_sessions(MAX_SESSIONS);
-        let builder = HttpsConnectorBuilder::new().with_tls_config(tls);
         let name = rustls::pki_types::ServerName::try_from(host).map_err(|error| error.to_string())?;
-        let builder = builder.https_or_http().with_server_name_resolver(FixedServerNameResolver::new(name));
-        let connector = builder.enable_http1().wrap_connector(connector);
-        let mut builder = legacy::Client::builder(TokioExecutor::new());
-        builder.pool_timer(TokioTimer::new()).retry_canceled_requests(false).set_host(false);
+        let options =
+            ClientOptions { server_name: Some(name), single_attempt: true, ..ClientOptions::default() };
         let request = RequestTemplate {
             method: load.method.parse().map_err(|error| format!("{}: {error}", load.method))?,
             uri: uri.parse().map_err(|error| format!("{uri}: {error}"))?,
@@ -122,7 +113,7 @@ impl Client {
             text: format!("{} {}", load.method, load.path),
         };
         Ok(Self {
-            http: builder.build(connector),
+            http: skein_http::Client::new(tls, options),
             connections: Semaphore::new(load.connections as usize),
             request,
             answer_contains: load.answer_contains.clone(),
@@ -215,7 +206,7 @@ impl Client {
 
     /// Sends the request once, and returns the head of the answer.
     async fn send_once(&self) -> Result<Response<Incoming>, Broken> {
-        let mut request = Request::new(Full::new(self.request.body.clone()));
+        let mut request = Request::new(self.request.body.clone().into());
         *request.method_mut() = self.request.method.clone();
         *request.uri_mut() = self.request.uri.clone();
         *request.headers_mut() = self.request.headers.clone();
@@ -282,18 +273,6 @@ fn cause(error: &dyn Error) -> String {
         cause = next;
     }
     format!("the connection broke: {cause}")
-}
-
-/// The configuration of a connector that only uses plain HTTP.
-fn plain_tls() -> Result<rustls::ClientConfig, String> {
-    tls(rustls::RootCertStore::empty())
-}
-
-/// A TLS configuration that trusts `roots`.
-pub(super) fn tls(roots: rustls::RootCertStore) -> Result<rustls::ClientConfig, String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    Ok(config.map_err(|error| error.to_string())?.with_root_certificates(roots).with_no_client_auth())
 }
 
 #[cfg(test)]

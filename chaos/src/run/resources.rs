@@ -73,7 +73,9 @@ fn parents() -> BTreeMap<u32, u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let parent = |entry: fs::DirEntry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        // The name of a process need not be UTF-8.
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
         // The name of the process is in parentheses before the other fields, and can contain any character.
         let mut rest = stat.rsplit_once(')')?.1.split_whitespace();
         let is_zombie = rest.next()? == "Z";

@@ -12,7 +12,7 @@ use skein_model::machine::MachineJson;
 use skein_model::{AppName, MachineId, NetworkId, RegionCode, sixpn};
 
 use super::RunError;
-use super::client::{Endpoint, tls};
+use super::client::Endpoint;
 use crate::scenario::{CalledMachine, Load};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -109,5 +109,5 @@ async fn cluster_tls(client: &Client) -> Result<rustls::ClientConfig, RunError> 
         let certificate = certificate.map_err(|error| unreadable(&error))?;
         roots.add(certificate).map_err(|error| unreadable(&error))?;
     }
-    tls(roots).map_err(RunError::Client)
+    Ok(skein_http::trusting(roots))
 }

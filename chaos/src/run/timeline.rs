@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_model::random::Seed;
-use skein_testbed::boxed;
+use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -48,8 +47,8 @@ pub(super) async fn play(
     let began = context.began;
     let (_load_tasks, mut finished) = start_load(context, clients);
     let (observation_sender, mut observations) = mpsc::channel(4);
-    let mut observers = JoinSet::new();
-    observers.spawn(boxed(observe::observe(context.client.clone(), began, observation_sender)));
+    let mut observers = TaskSet::new();
+    observers.spawn(observe::observe(context.client.clone(), began, observation_sender));
 
     let mut timeline = Timeline::new(context);
     let mut seconds = tokio::time::interval_at(began + Duration::from_secs(1), Duration::from_secs(1));
@@ -87,14 +86,14 @@ pub(super) async fn play(
 fn start_load(
     context: &Context<'_>,
     clients: Vec<Vec<Arc<Client>>>,
-) -> (JoinSet<()>, mpsc::Receiver<Finished>) {
+) -> (TaskSet<()>, mpsc::Receiver<Finished>) {
     let (sender, finished) = mpsc::channel(1_024);
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new();
     for (index, (load, clients)) in context.scenario.loads.iter().zip(clients).enumerate() {
         let end = load.end.unwrap_or(context.scenario.duration);
         let schedule = Schedule { began: context.began, rate: load.rate, start: load.start, end };
         let random = Seed::new(context.options.seed).child(&format!("load {index}"));
-        tasks.spawn(boxed(load::send_all(clients, schedule, random, sender.clone())));
+        tasks.spawn(load::send_all(clients, schedule, random, sender.clone()));
     }
     (tasks, finished)
 }
@@ -106,8 +105,8 @@ struct Timeline<'a> {
     plan: Vec<(Duration, Planned<'a>)>,
     /// The faults that have begun, by their index in the record.
     injected: Vec<&'a TimedFault>,
-    tasks: JoinSet<Event>,
-    explanations: JoinSet<Event>,
+    tasks: TaskSet<Event>,
+    explanations: TaskSet<Event>,
 }
 
 impl<'a> Timeline<'a> {
@@ -116,7 +115,7 @@ impl<'a> Timeline<'a> {
         let steps = context.scenario.steps.iter().map(|step| (step.at, Planned::Step(step)));
         let mut plan: Vec<(Duration, Planned<'a>)> = faults.chain(steps).collect();
         plan.sort_by_key(|(at, _)| Reverse(*at));
-        Self { context, plan, injected: Vec::new(), tasks: JoinSet::new(), explanations: JoinSet::new() }
+        Self { context, plan, injected: Vec::new(), tasks: TaskSet::new(), explanations: TaskSet::new() }
     }
 
     /// Whether nothing is to come, and all tasks have ended.
@@ -139,14 +138,14 @@ impl<'a> Timeline<'a> {
                 let (index, entry) = state.on_inject(at, &timed.fault, timed.lasts);
                 self.injected.push(timed);
                 let result = inject::inject(client, timed.clone());
-                self.tasks.spawn(boxed(async move { Event::Injected(index, result.await) }));
+                self.tasks.spawn(async move { Event::Injected(index, result.await) });
                 Some(entry)
             }
             Planned::Step(step) => {
                 let (index, entry) = state.on_step(at, step);
                 let runner = self.context.options.runner.clone();
                 let result = step::run_all(runner, client, step.clone());
-                self.tasks.spawn(boxed(async move { Event::StepEnded(index, result.await) }));
+                self.tasks.spawn(async move { Event::StepEnded(index, result.await) });
                 Some(entry)
             }
         }
@@ -158,7 +157,7 @@ impl<'a> Timeline<'a> {
         let Context { client, cluster, options, .. } = self.context;
         let apis = explain::record_holders(cluster, failed.request_id.as_deref());
         let explained = explain::explain(client.clone(), apis, failed.request_id.clone(), options.time_text);
-        self.explanations.spawn(boxed(async move { Event::Explained(failed, explained.await) }));
+        self.explanations.spawn(async move { Event::Explained(failed, explained.await) });
     }
 
     /// Applies the result of a task. An injected fault is healed at its time.
@@ -170,7 +169,7 @@ impl<'a> Timeline<'a> {
                     let client = self.context.client.clone();
                     let heals_at = self.context.began + timed.at + timed.lasts.unwrap_or_default();
                     let healed = inject::heal(client, active.id.clone(), active.active.then_some(heals_at));
-                    self.tasks.spawn(boxed(async move { Event::Healed(index, healed.await) }));
+                    self.tasks.spawn(async move { Event::Healed(index, healed.await) });
                 }
                 state.on_injected(index, at, result.map(|active| active.fault))
             }

@@ -135,7 +135,7 @@ pub enum TransportError {
     InProcess(Box<dyn std::error::Error + Send + Sync>),
     /// The connection could not be opened.
     #[error(transparent)]
-    Connect(#[from] hyper_util::client::legacy::Error),
+    Connect(#[from] skein_http::ClientError),
     /// The connection broke.
     #[error(transparent)]
     Broken(#[from] hyper::Error),

@@ -3,19 +3,13 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, Uri, request};
-use http_body_util::Full;
+use http::{Method, Request, Response, StatusCode, request};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use rustls::{ClientConfig, RootCertStore};
-use tower::Service;
+use rustls::RootCertStore;
+use skein_http::{Client, ClientOptions};
 
 use crate::error::TransportError;
 
@@ -30,31 +24,11 @@ const MAX_REPEATS: u32 = 3;
 const REPEAT_PAUSE: Duration = Duration::from_millis(200);
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-type Https = HttpsConnector<HttpConnector>;
-
-/// Limits the time for the handshake too: the kernel accepts connections for a node that hangs.
-#[derive(Clone)]
-struct Connector(Https, Duration);
-
-impl Service<Uri> for Connector {
-    type Response = <Https as Service<Uri>>::Response;
-    type Error = <Https as Service<Uri>>::Error;
-    type Future = BoxFuture<Result<Self::Response, Self::Error>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, url: Uri) -> Self::Future {
-        let connecting = tokio::time::timeout(self.1, self.0.call(url));
-        Box::pin(async { connecting.await? })
-    }
-}
 
 /// The nodes of one cluster. Clones share their connections, and their choice of a node.
 #[derive(Debug, Clone)]
 pub(crate) struct Nodes {
-    http: Arc<legacy::Client<Connector, Full<Bytes>>>,
+    http: Client,
     /// Not empty.
     urls: Arc<[String]>,
     current: Arc<AtomicUsize>,
@@ -62,25 +36,13 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn new(roots: RootCertStore, urls: Arc<[String]>) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let tls = tls.expect("invariant: ring supports the default versions of TLS");
-        let (mut tcp, timeout) =
-            (HttpConnector::new(), if urls.len() > 1 { SWITCH_AFTER } else { CONNECT_TIMEOUT });
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(timeout));
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls.with_root_certificates(roots).with_no_client_auth());
-        let connector = Connector(https.https_or_http().enable_http1().wrap_connector(tcp), timeout);
-        Self {
-            http: Arc::new(legacy::Client::builder(TokioExecutor::new()).build(connector)),
-            urls,
-            current: Arc::default(),
-        }
+        let timeout = if urls.len() > 1 { SWITCH_AFTER } else { CONNECT_TIMEOUT };
+        let options = ClientOptions { connect_timeout: Some(timeout), ..ClientOptions::default() };
+        Self { http: Client::new(skein_http::trusting(roots), options), urls, current: Arc::default() }
     }
 
     pub(crate) fn only(&self, url: &str) -> Self {
-        Self { http: Arc::clone(&self.http), urls: [url.to_owned()].into(), current: Arc::default() }
+        Self { http: self.http.clone(), urls: [url.to_owned()].into(), current: Arc::default() }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -99,7 +61,7 @@ impl Nodes {
             let is_read = is_read(&head.method, head.uri.path());
             let (mut index, mut repeats) = (first, 0);
             loop {
-                let mut request = Request::from_parts(head.clone(), Full::new(body.clone()));
+                let mut request = Request::from_parts(head.clone(), body.clone().into());
                 *request.uri_mut() =
                     format!("{}{}", urls[index], head.uri).parse().map_err(http::Error::from)?;
                 let next = (index + 1) % urls.len();

@@ -287,6 +287,14 @@ pub const ROLE_KEY: &str = "skein_role";
 pub const COMMAND_IMAGE: &str = "skein/command";
 
 impl MachineConfig {
+    /// Reads a configuration as nodes store and send it. All crates share the large reader that is compiled for this.
+    ///
+    /// # Errors
+    /// If the bytes are not such a configuration.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
     /// The process group that the metadata names, or `app` without a valid name.
     pub fn process_group(&self) -> crate::ProcessGroup {
         self.metadata

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_model::ConfigHash;
 use skein_model::snapshot::Snapshot;
+use skein_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -54,7 +55,7 @@ impl ConfigCache {
     }
 
     async fn read(path: PathBuf) -> Result<(Self, Configs), StoreError> {
-        let opened = tokio::task::spawn_blocking(move || Store::open(&path)).await;
+        let opened = spawn_blocking(move || Store::open(&path)).await;
         let store = opened.map_err(|_| StoreError::Cancelled)??;
         let listing = store.list::<String>(TABLE).await?;
         let mut configs = Configs::new();

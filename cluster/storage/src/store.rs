@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 use skein_model::codec;
 use skein_model::codec::{CodecError, Encoded};
 use skein_model::node_faults::DiskFaults;
+use skein_tasks::spawn_blocking;
 
 use crate::database::{self, DiskSpace};
 
@@ -217,7 +218,7 @@ impl Store {
         work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = self.clone();
-        tokio::task::spawn_blocking(move || work(&store)).await.map_err(|_| StoreError::Cancelled)?
+        spawn_blocking(move || work(&store)).await.map_err(|_| StoreError::Cancelled)?
     }
 
     /// Begins a write transaction. Fails at once while the disk is full, because callers wait for

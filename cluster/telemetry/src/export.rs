@@ -4,38 +4,26 @@
 //! the proxy for that time. So the exporters and their connections have threads of their own, which run when the proxy
 //! is idle. Each collector has a queue of its own, so that an unreachable collector does not delay the others.
 
-use std::error::Error;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use async_trait::async_trait;
-use bytes::Bytes;
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
-use http::{HeaderMap, Request, Response};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use opentelemetry_http::{HttpClient, HttpError};
-use opentelemetry_otlp::{
-    Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
-};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::transform::common::tonic::ResourceAttributesWithSchema;
+use opentelemetry_proto::transform::trace::tonic::group_spans_by_resource_and_scope;
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider};
-use rustls::crypto::ring;
-use rustls::pki_types::TrustAnchor;
-use rustls::{ClientConfig, RootCertStore};
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData, SpanExporter,
+};
+use skein_tasks::TaskSet;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
-use tonic::metadata::MetadataMap;
-use tonic::transport::Endpoint;
 
-use super::collector::{Collector, Transport};
-use super::failure_log::{FailureLog, LoggedExporter};
+use super::collector::Collector;
+use super::failure_log::FailureLog;
 use super::machine_logs::MachineLogs;
+use super::sender::{Batch, Sender};
 
 /// How long a span may wait for the rest of its batch.
 pub(super) const BATCH_DELAY: Duration = Duration::from_millis(200);
@@ -46,8 +34,6 @@ const BATCH_SPANS: usize = 64;
 /// bytes per span.
 const QUEUE_SPANS: usize = 4_096;
 const LOWEST_PRIORITY: i32 = 19;
-/// The largest accepted response of a collector.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The exporters, and the thread that runs their connections until this is dropped.
 #[derive(Debug)]
@@ -61,7 +47,7 @@ impl Export {
     /// Starts the export to these collectors.
     ///
     /// # Errors
-    /// If an exporter or its thread cannot be started.
+    /// If its thread cannot be started.
     pub(super) fn start(
         collectors: Vec<Collector>,
         for_logs: Vec<Collector>,
@@ -76,14 +62,11 @@ impl Export {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(provider_sender.send(Err(error.into()))),
             };
-            let mut tasks = JoinSet::new();
-            let provider = runtime.block_on(async {
-                let (logs, exporters) = MachineLogs::new(for_logs, &resource)?;
-                tasks.extend(exporters);
-                anyhow::Ok((provider(collectors, resource)?, logs))
-            });
+            let _entered = runtime.enter();
+            let (logs, exporters) = MachineLogs::new(for_logs, &resource);
+            let _tasks = TaskSet::from_iter(exporters);
             // `start` waits for this message, so sending it cannot fail.
-            drop(provider_sender.send(provider));
+            drop(provider_sender.send(anyhow::Ok((provider(collectors, resource), logs))));
             // The loop ends when the sender is dropped.
             let _ended = runtime.block_on(ended);
         };
@@ -96,12 +79,11 @@ impl Export {
     }
 }
 
-fn provider(collectors: Vec<Collector>, resource: Resource) -> anyhow::Result<SdkTracerProvider> {
+fn provider(collectors: Vec<Collector>, resource: Resource) -> SdkTracerProvider {
     // The edge decides about sampling, so every span is exported.
     let mut provider = SdkTracerProvider::builder().with_sampler(Sampler::AlwaysOn).with_resource(resource);
     for collector in collectors {
-        let url = collector.url.to_string();
-        let exporter = exporter(collector).with_context(|| format!("send traces to {url}"))?;
+        let exporter = Exporter::new(collector);
         let batches = BatchConfigBuilder::default()
             .with_scheduled_delay(BATCH_DELAY)
             .with_max_export_batch_size(BATCH_SPANS)
@@ -110,101 +92,43 @@ fn provider(collectors: Vec<Collector>, resource: Resource) -> anyhow::Result<Sd
         provider = provider
             .with_span_processor(BatchSpanProcessor::builder(exporter).with_batch_config(batches).build());
     }
-    Ok(provider.build())
+    provider.build()
 }
 
-fn exporter(collector: Collector) -> anyhow::Result<LoggedExporter<SpanExporter>> {
-    let log = Arc::new(FailureLog::new(collector.origin(), "spans"));
-    let Collector { url, transport, headers, timeout, roots } = collector.clone();
-    let protocol = match transport {
-        Transport::Grpc => {
-            let channel =
-                Endpoint::from(url).timeout(timeout).connect_with_connector_lazy(connector(true, roots)?);
-            // The library adds the headers of its environment variables to the requests of every exporter.
-            let replace_headers = move |mut request: tonic::Request<()>| {
-                *request.metadata_mut() = MetadataMap::from_headers(headers.clone());
-                Ok(request)
-            };
-            let exporter =
-                SpanExporter::builder().with_tonic().with_channel(channel).with_interceptor(replace_headers);
-            return Ok(LoggedExporter::new(exporter.with_timeout(timeout).build()?, log));
-        }
-        Transport::Http => Protocol::HttpBinary,
-        Transport::HttpJson => Protocol::HttpJson,
-    };
-    let sender = Sender::new(&collector, Arc::clone(&log))?;
-    let exporter = SpanExporter::builder().with_http().with_http_client(sender).with_protocol(protocol);
-    let exporter = exporter.with_endpoint(url.to_string()).with_timeout(timeout).build()?;
-    Ok(LoggedExporter::new(exporter, log))
-}
-
-/// Connects by HTTP or HTTPS. Trusts these root certificates, or the public ones if there are none.
-pub(super) fn connector(
-    http2: bool,
-    mut roots: Vec<TrustAnchor<'static>>,
-) -> anyhow::Result<HttpsConnector<HttpConnector>> {
-    if roots.is_empty() {
-        roots = webpki_roots::TLS_SERVER_ROOTS.to_vec();
-    }
-    let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(RootCertStore { roots })
-        .with_no_client_auth();
-    let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
-    Ok(if http2 { connector.enable_http2().build() } else { connector.enable_http1().build() })
-}
-
-/// The HTTP/1.1 client of an exporter.
 #[derive(Debug)]
-pub(super) struct Sender {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
-    headers: HeaderMap,
-    timeout: Duration,
-    /// Runs the connections. The exporters block on threads without a runtime.
+struct Exporter {
+    sender: Arc<Sender>,
+    resource: ResourceAttributesWithSchema,
+    /// Runs the requests. The SDK waits for them on a thread without a runtime.
     runtime: Handle,
-    log: Arc<FailureLog>,
+    log: FailureLog,
 }
 
-#[async_trait]
-impl HttpClient for Sender {
-    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let response = self.send(request).await;
-        self.log.set_cause(response.as_ref().err().map(|error| &**error as &(dyn Error + 'static)));
-        response
-    }
-}
-
-impl Sender {
-    pub(super) fn new(collector: &Collector, log: Arc<FailureLog>) -> anyhow::Result<Self> {
-        let client = Client::builder(TokioExecutor::new()).build(connector(false, collector.roots.clone())?);
-        Ok(Self {
-            client,
-            headers: collector.headers.clone(),
-            timeout: collector.timeout,
+impl Exporter {
+    fn new(collector: Collector) -> Self {
+        Self {
+            log: FailureLog::new(collector.origin(), "spans"),
+            sender: Arc::new(Sender::new(collector)),
+            resource: ResourceAttributesWithSchema::default(),
             runtime: Handle::current(),
-            log,
-        })
+        }
+    }
+}
+
+impl SpanExporter for Exporter {
+    async fn export(&self, spans: Vec<SpanData>) -> OTelSdkResult {
+        let resource_spans = group_spans_by_resource_and_scope(spans, &self.resource);
+        let (batch, sender) =
+            (Batch::Spans(ExportTraceServiceRequest { resource_spans }), Arc::clone(&self.sender));
+        let sent =
+            self.runtime.spawn(async move { sender.send(&batch).await.map_err(|failure| failure.cause) });
+        let sent = sent.await.unwrap_or_else(|error| Err(error.to_string()));
+        self.log.add(sent.clone().err());
+        sent.map_err(OTelSdkError::InternalFailure)
     }
 
-    pub(super) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let (mut head, body) = request.into_parts();
-        // Removes headers from the library's environment variables: only the content type and the collector's own
-        // headers are sent.
-        let mut headers = self.headers.clone();
-        for name in [CONTENT_TYPE, CONTENT_ENCODING] {
-            if let Some(value) = head.headers.remove(&name) {
-                headers.insert(name, value);
-            }
-        }
-        head.headers = headers;
-        let response = self.client.request(Request::from_parts(head, Full::new(body)));
-        let response_with_body = async move {
-            let (head, body) = response.await?.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
-            Ok::<_, HttpError>(Response::from_parts(head, body))
-        };
-        let timeout = self.timeout;
-        self.runtime.spawn(async move { tokio::time::timeout(timeout, response_with_body).await }).await??
+    fn set_resource(&mut self, resource: &Resource) {
+        self.resource = resource.into();
     }
 }
 
@@ -212,7 +136,7 @@ impl Sender {
 mod tests {
     use std::io::{Read as _, Write as _};
 
-    use opentelemetry_sdk::trace::SpanExporter as _;
+    use rustls::crypto::ring;
     use rustls::pki_types::PrivateKeyDer;
     use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -256,7 +180,7 @@ mod tests {
                 "OTEL_EXPORTER_OTLP_CERTIFICATE" => certificate.map(str::to_owned),
                 _ => None,
             });
-            let exporter = exporter(environment.collector.unwrap()).unwrap();
+            let exporter = Exporter::new(environment.collector.unwrap());
             let result = exporter.export(Vec::new()).await;
             assert_eq!(result.is_ok(), is_trusted, "{result:?}");
         }
@@ -272,7 +196,7 @@ mod tests {
         let address = skein_testing::unused_address();
         for path in ["", "/v1/traces"] {
             let collector = Collector::parse(&format!("http://{address}{path}")).unwrap();
-            exporter(collector).unwrap().export(Vec::new()).await.unwrap_err();
+            Exporter::new(collector).export(Vec::new()).await.unwrap_err();
         }
         let log = std::fs::read_to_string(log.path()).unwrap();
         let warnings = log.lines().filter(|line| line.contains("can't be sent"));

@@ -1,49 +1,11 @@
 //! Logs when spans or log lines cannot be sent to a collector, and when they can be sent again.
 
-use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
 
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use skein_cluster::clock;
 
 /// The minimum time between two warnings about a collector, in milliseconds.
 const WARNING_INTERVAL_MS: u64 = 60_000;
-
-/// An exporter that logs its failures.
-#[derive(Debug)]
-pub(super) struct LoggedExporter<E> {
-    exporter: E,
-    log: Arc<FailureLog>,
-}
-
-impl<E> LoggedExporter<E> {
-    pub(super) fn new(exporter: E, log: Arc<FailureLog>) -> Self {
-        Self { exporter, log }
-    }
-}
-
-impl<E: SpanExporter> SpanExporter for LoggedExporter<E> {
-    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let result = self.exporter.export(batch).await;
-        self.log.add(result.as_ref().err().map(ToString::to_string));
-        result
-    }
-
-    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
-        self.exporter.shutdown_with_timeout(timeout)
-    }
-
-    fn force_flush(&self) -> OTelSdkResult {
-        self.exporter.force_flush()
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.exporter.set_resource(resource);
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct FailureLog {
@@ -56,8 +18,6 @@ pub(super) struct FailureLog {
 
 #[derive(Debug, Default)]
 struct LastFailure {
-    /// The cause of the last request's failure, which the errors of exporters over HTTP do not include.
-    cause: Option<String>,
     /// Whether the last line was a warning.
     has_warned: bool,
     last_warning_ms: Option<u64>,
@@ -85,34 +45,18 @@ impl FailureLog {
         Self { collector, what, state: Mutex::default() }
     }
 
-    /// Stores the error of the last request over HTTP, `None` if there was a response.
-    pub(super) fn set_cause(&self, error: Option<&(dyn Error + 'static)>) {
-        let mut cause = error;
-        // The text of a hyper error does not include its source.
-        while let Some(source) = cause.and_then(|error| error.source()) {
-            cause = Some(source);
-        }
-        self.lock().cause = cause.map(|error| error.to_string());
-    }
-
     /// Logs the result of an export if it is due.
     pub(super) fn add(&self, error: Option<String>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = state.is_due(error.is_some(), clock::monotonic_ms());
-        let cause = state.cause.take();
         drop(state);
         match error {
             None if is_due => tracing::info!(collector = %self.collector, "{} can be sent again", self.what),
-            Some(error) if is_due => {
-                let cause = cause.unwrap_or(error);
+            Some(cause) if is_due => {
                 tracing::warn!(collector = %self.collector, %cause, "{} can't be sent and are lost", self.what);
             }
             None | Some(_) => {}
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LastFailure> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

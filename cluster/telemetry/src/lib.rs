@@ -24,9 +24,11 @@ use tracing_subscriber::{Layer, fmt};
 mod collector;
 mod environment;
 mod export;
+mod failure;
 mod failure_log;
 mod log_queue;
 mod machine_logs;
+mod sender;
 
 use collector::Collector;
 pub use collector::collector_url;

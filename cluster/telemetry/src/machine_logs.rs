@@ -3,30 +3,24 @@
 //! Each collector has a queue of its own. One that answers that it takes no logs, as Jaeger does, gets no more.
 
 use std::fmt::Debug;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::header::CONTENT_TYPE;
-use http::{Request, StatusCode};
 use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
-use opentelemetry_proto::tonic::collector::logs::v1::logs_service_client::LogsServiceClient;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
 use opentelemetry_proto::tonic::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
 use opentelemetry_proto::tonic::resource::v1::Resource;
-use prost::Message as _;
 use skein_cluster::clock;
 use skein_model::attr;
 use tokio::sync::mpsc;
-use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
 use tracing::field::{Field, Visit};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-use super::collector::{Collector, Transport};
-use super::export::{BATCH_DELAY, Sender, connector};
+use super::collector::Collector;
+use super::export::BATCH_DELAY;
+use super::failure::Retry;
 use super::failure_log::FailureLog;
+use super::sender::{Batch, Sender};
 
 /// The target of the events with which a node logs the output of Machines.
 pub(super) const TARGET: &str = "machine";
@@ -86,7 +80,7 @@ impl MachineLogs {
     pub(super) fn new(
         collectors: Vec<Collector>,
         resource: &opentelemetry_sdk::Resource,
-    ) -> anyhow::Result<(Self, Vec<impl Future<Output = ()> + use<>>)> {
+    ) -> (Self, Vec<impl Future<Output = ()> + use<>>) {
         let attributes =
             resource.iter().map(|(key, value)| attribute(key.as_str(), value.to_string())).collect();
         let (resource, mut queues, mut tasks) =
@@ -94,78 +88,26 @@ impl MachineLogs {
         for collector in collectors {
             let (queue, lines) = mpsc::channel(QUEUE_LINES);
             queues.push(queue);
-            tasks.push(Exporter::new(collector)?.run(lines, resource.clone()));
+            tasks.push(export(collector, lines, resource.clone()));
         }
-        Ok((Self(queues), tasks))
+        (Self(queues), tasks)
     }
 }
 
-enum Connection {
-    Grpc(LogsServiceClient<Channel>),
-    Http(Box<Sender>),
-}
-
-struct Exporter {
-    collector: Collector,
-    connection: Connection,
-    log: Arc<FailureLog>,
-}
-
-impl Exporter {
-    fn new(collector: Collector) -> anyhow::Result<Self> {
-        let log = Arc::new(FailureLog::new(collector.origin(), "log lines"));
-        let connection = if collector.transport == Transport::Grpc {
-            let endpoint = Endpoint::from(collector.url.clone()).timeout(collector.timeout);
-            let channel = endpoint.connect_with_connector_lazy(connector(true, collector.roots.clone())?);
-            Connection::Grpc(LogsServiceClient::new(channel))
-        } else {
-            Connection::Http(Box::new(Sender::new(&collector, Arc::clone(&log))?))
-        };
-        Ok(Self { collector, connection, log })
-    }
-
-    async fn run(mut self, mut lines: mpsc::Receiver<LogRecord>, resource: Resource) {
-        let mut batch = Vec::new();
-        while lines.recv_many(&mut batch, BATCH_LINES).await > 0 {
-            let pause = if batch.len() < BATCH_LINES { BATCH_DELAY } else { Duration::ZERO };
-            let scope_logs =
-                vec![ScopeLogs { log_records: std::mem::take(&mut batch), ..ScopeLogs::default() }];
-            let logs =
-                ResourceLogs { resource: Some(resource.clone()), scope_logs, ..ResourceLogs::default() };
-            match self.send(ExportLogsServiceRequest { resource_logs: vec![logs] }).await {
-                Ok(false) => {
-                    return tracing::info!(collector = %self.collector.origin(), "the collector takes no logs");
-                }
-                result => self.log.add(result.err().map(|error| format!("{error:#}"))),
+async fn export(collector: Collector, mut lines: mpsc::Receiver<LogRecord>, resource: Resource) {
+    let origin = collector.origin();
+    let (sender, log) = (Sender::new(collector), FailureLog::new(origin.clone(), "log lines"));
+    let mut batch = Vec::new();
+    while lines.recv_many(&mut batch, BATCH_LINES).await > 0 {
+        let pause = if batch.len() < BATCH_LINES { BATCH_DELAY } else { Duration::ZERO };
+        let scope_logs = vec![ScopeLogs { log_records: std::mem::take(&mut batch), ..ScopeLogs::default() }];
+        let logs = ResourceLogs { resource: Some(resource.clone()), scope_logs, ..ResourceLogs::default() };
+        match sender.send(&Batch::Logs(ExportLogsServiceRequest { resource_logs: vec![logs] })).await {
+            Err(failure) if failure.retry == Retry::Unsupported => {
+                return tracing::info!(collector = %origin, "the collector takes no logs");
             }
-            tokio::time::sleep(pause).await;
+            sent => log.add(sent.err().map(|failure| failure.cause)),
         }
-    }
-
-    /// Returns `false` if the collector takes no logs.
-    async fn send(&mut self, logs: ExportLogsServiceRequest) -> anyhow::Result<bool> {
-        let sender = match &mut self.connection {
-            Connection::Http(sender) => sender,
-            Connection::Grpc(client) => {
-                let mut request = tonic::Request::new(logs);
-                *request.metadata_mut() = MetadataMap::from_headers(self.collector.headers.clone());
-                return match client.export(request).await {
-                    Err(status) if status.code() == tonic::Code::Unimplemented => Ok(false),
-                    result => Ok(result.map(|_| true)?),
-                };
-            }
-        };
-        let (kind, body) = match self.collector.transport {
-            Transport::HttpJson => ("application/json", serde_json::to_vec(&logs)?),
-            Transport::Http | Transport::Grpc => ("application/x-protobuf", logs.encode_to_vec()),
-        };
-        let request =
-            Request::post(self.collector.url.clone()).header(CONTENT_TYPE, kind).body(Bytes::from(body))?;
-        let status = sender.send(request).await.map_err(anyhow::Error::from_boxed)?.status();
-        anyhow::ensure!(
-            status.is_success() || status == StatusCode::NOT_FOUND,
-            "the collector answered {status}"
-        );
-        Ok(status.is_success())
+        tokio::time::sleep(pause).await;
     }
 }

@@ -103,14 +103,14 @@ fn assert_received(store: &Store) {
 /// The shutdown sends the remaining spans.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spans_for_export_reach_a_collector_over_grpc() {
-    let collector = Collector::start(StoreLimits::default()).await.unwrap();
+    let collector = Collector::start(StoreLimits::default()).unwrap();
     export(vec![collector.grpc_url()]).await;
     assert_received(collector.store());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spans_for_export_reach_a_collector_over_http() {
-    let collector = Collector::start(StoreLimits::default()).await.unwrap();
+    let collector = Collector::start(StoreLimits::default()).unwrap();
     export(vec![format!("{}/v1/traces", collector.http_url())]).await;
     assert_received(collector.store());
 }
@@ -119,8 +119,8 @@ async fn spans_for_export_reach_a_collector_over_http() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_collector_gets_every_span() {
     let [one, two] = [
-        Collector::start(StoreLimits::default()).await.unwrap(),
-        Collector::start(StoreLimits::default()).await.unwrap(),
+        Collector::start(StoreLimits::default()).unwrap(),
+        Collector::start(StoreLimits::default()).unwrap(),
     ];
     export(vec![one.grpc_url(), format!("{}/v1/traces", two.http_url())]).await;
     assert_received(one.store());

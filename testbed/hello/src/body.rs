@@ -1,6 +1,7 @@
 //! The response bodies of the sample app. They are generated while they are sent.
 
 use std::pin::Pin;
+use std::sync::LazyLock;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -8,16 +9,9 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Interval, MissedTickBehavior};
 
 /// A repeating text that compresses well; 64 KiB so that a chunk fills a socket buffer.
-static LOREM: [u8; 65_536] = {
-    let line = b"the quick brown fox jumps over the lazy dog 0123456789\n";
-    let mut block = [0; 65_536];
-    let mut index = 0;
-    while index < block.len() {
-        block[index] = line[index % line.len()];
-        index += 1;
-    }
-    block
-};
+static LOREM: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    b"the quick brown fox jumps over the lazy dog 0123456789\n".iter().copied().cycle().take(65_536).collect()
+});
 
 pub(super) enum HelloBody {
     /// A complete body in memory.

@@ -7,8 +7,8 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
-use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use super::Store;
@@ -32,9 +32,8 @@ pub(super) async fn serve(listener: TcpListener, store: Store) {
     let service = TraceServiceServer::new(Service(store))
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MAX_MESSAGE);
-    let incoming = TcpIncoming::from(listener);
-    let served = tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await;
-    if let Err(error) = served {
+    let router = axum::Router::new().fallback_service(service);
+    if let Err(error) = skein_http::serve(listener, router, |_| (), CancellationToken::new()).await {
         tracing::error!(%error, "the gRPC receiver of traces ended");
     }
 }

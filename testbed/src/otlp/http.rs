@@ -11,6 +11,7 @@ use axum::routing::post;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use prost::Message as _;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
 use super::Store;
 use super::convert::{self, MAX_MESSAGE};
@@ -20,7 +21,7 @@ pub(super) async fn serve(listener: TcpListener, store: Store) {
         .route("/v1/traces", post(export))
         .layer(DefaultBodyLimit::max(MAX_MESSAGE))
         .with_state(store);
-    if let Err(error) = axum::serve(listener, router).await {
+    if let Err(error) = skein_http::serve(listener, router, |_| (), CancellationToken::new()).await {
         tracing::error!(%error, "the HTTP receiver of traces ended");
     }
 }

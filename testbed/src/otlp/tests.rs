@@ -53,7 +53,7 @@ fn message(trace: u8, spans: &[(u8, Option<u8>)]) -> ExportTraceServiceRequest {
 }
 
 async fn collector(limits: StoreLimits) -> Collector {
-    Collector::start(limits).await.unwrap()
+    Collector::start(limits).unwrap()
 }
 
 /// Sends a request on a connection of its own, and reads the whole response.

@@ -10,6 +10,7 @@ use skein_api_types::address_check::check_ports_for_shared_address;
 use skein_api_types::machines::CreateMachine;
 use skein_machine::Create;
 use skein_machine::privileged::Privileged;
+use skein_machine::validate::check_and_set_defaults;
 use skein_model::facts::{AddressKind, App, IMAGES_LEVEL};
 use skein_model::machine::{MachineConfig, MachineJson};
 use skein_model::wire::ApiCall;
@@ -23,7 +24,6 @@ use crate::forward::Forwarded;
 use crate::images::ImageRequest;
 use crate::ips::check_app_ports;
 use crate::placement::choose_node;
-use crate::validate::check_and_set_defaults;
 use crate::volumes::mounts::node_for_new_machine;
 use crate::{ApiState, READ_YOUR_WRITES, forward};
 

@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use serde::Serialize;
 use skein_api_types::machines::{SendSignal, StopMachine, UpdateMachine};
+use skein_machine::validate::check_and_set_defaults;
 use skein_machine::{MachineError, Update};
 use skein_model::machine::{GoDuration, MachineConfig, MachineJson, MachineState};
 
@@ -19,7 +20,6 @@ use crate::ApiState;
 use crate::body::{JsonBody, Params, ok, ok_true};
 use crate::error::ApiError;
 use crate::images::ImageRequest;
-use crate::validate::check_and_set_defaults;
 use crate::volumes::mounts::node_of_volumes;
 
 pub(super) async fn show(State(state): State<ApiState>, target: TargetMachine) -> Result<Response, ApiError> {

@@ -11,7 +11,7 @@ use skein_model::{AppId, MachineId};
 use skein_releases::plan::Step;
 use skein_releases::{Role, is_deployed, version_of};
 use skein_storage::registry::Registry as _;
-use tokio::task::JoinSet;
+use skein_tasks::TaskSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_TIME: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
-    let (node, mut tasks) = (api.state.node(), JoinSet::new());
+    let (node, mut tasks) = (api.state.node(), TaskSet::new());
     let (mut records, mut states) = (node.machines.records(), node.registry.watch());
     // An app whose Machines are slow must not delay the others.
     let (mut due, mut busy) = (BTreeSet::new(), BTreeMap::new());

@@ -19,8 +19,6 @@ mod streams;
 mod urls;
 mod view;
 
-pub use snapshot::{SecretFilter, html as snapshot_html, select};
-
 use super::route::{Access, Route, delete, get, post, put};
 
 /// The routes below `/skein/v1`, the dashboard, `/metrics` and `/ready`.

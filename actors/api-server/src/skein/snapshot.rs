@@ -1,14 +1,11 @@
 //! `GET /skein/v1/snapshot`: the state of the cluster, its latest requests and the ends of its logs, without secrets.
 
 mod collect;
-mod secret_filter;
-mod shape;
 
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, header};
-use axum::response::{IntoResponse, Response};
-pub use secret_filter::SecretFilter;
-pub use shape::select;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use skein_tasks::spawn_blocking;
 
 use crate::ApiState;
 use crate::auth::Caller;
@@ -25,7 +22,7 @@ pub(super) async fn snapshot(
 ) -> Result<Response, ApiError> {
     let (snapshot, filter) = collect::collect(&state, caller, &headers).await?;
     // Searching megabytes of text takes longer than a task may hold its thread.
-    let filtered = tokio::task::spawn_blocking(move || {
+    let filtered = spawn_blocking(move || {
         let mut snapshot = snapshot;
         snapshot.responses.values_mut().for_each(|response| filter.apply(response));
         snapshot
@@ -35,13 +32,5 @@ pub(super) async fn snapshot(
         return Ok(ok(&snapshot));
     }
     let json = serde_json::to_string(&snapshot).map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(html(&json))
-}
-
-/// Returns the page with a snapshot as an HTML file.
-pub fn html(json: &str) -> Response {
-    let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
-    // Only as a file: on this address, its script could use the token of the dashboard.
-    let disposition = (header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
-    ([content_type, disposition], skein_dashboard::snapshot(json)).into_response()
+    Ok(skein_dashboard::snapshot_html(&json))
 }

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use hickory_server::proto::op::Message;
-use hickory_server::proto::rr::RecordType;
+use hickory_proto::op::Message;
+use hickory_proto::rr::RecordType;
 use skein_dns::Sockets;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_server::proto::op::Message;
-use hickory_server::proto::rr::RecordType;
-use hickory_server::proto::rr::rdata::opt::{EdnsCode, EdnsOption};
+use hickory_proto::op::Message;
+use hickory_proto::rr::RecordType;
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use skein_cluster::published_snapshot;
 use skein_dns::{Dns, DnsClient, DnsConfig, Transport};
 use skein_model::edges::{Edge, Edges, KnownEdge};

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_server::proto::op::{Edns, Message, Query};
-use hickory_server::proto::rr::{Name, RecordType};
+use hickory_proto::op::{Edns, Message, Query};
+use hickory_proto::rr::{Name, RecordType};
 use ractor::ActorRef;
 use skein_cluster::{clock, published_snapshot};
 use skein_dns::answer::NameServer;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use hickory_server::proto::op::{Message, MessageType, ResponseCode};
-use hickory_server::proto::rr::rdata::CNAME;
-use hickory_server::proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::op::{Message, MessageType, ResponseCode};
+use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ractor::ActorRef;
 use skein_dns::{Dns, DnsClient, DnsServer, Transport, Upstream};
 use skein_model::node_faults::DnsFaults;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::error::{BodyError, check_end};

@@ -19,7 +19,7 @@ use skein_routing::autostop::decider::deciders;
 use skein_routing::autostop::start::Demand;
 use skein_routing::autostop::wake::StartTarget;
 use skein_routing::estimate::Estimates;
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::shared::estimates::SharedEstimates;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use http::header::EXPECT;
 use http::{HeaderMap, HeaderValue, Request};
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::{BufferedBody, RequestBody};

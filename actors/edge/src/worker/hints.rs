@@ -11,7 +11,7 @@ use skein_cluster::{LocalMachine, LocalReader, clock};
 use skein_model::region::Regions;
 use skein_model::wire::{FreeSlot, Query, Target};
 use skein_model::{MachineId, NodeNumber, RegionCode, codec};
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 

@@ -8,15 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, USER_AGENT};
 use http::{HeaderMap, Request, StatusCode};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncRead, AsyncWrite};
+use rustls::pki_types::ServerName;
+use skein_http::{Exchange, Stream};
+use skein_tasks::TaskSet;
 use tokio::net::{TcpStream, lookup_host};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use url::{Origin, Position, Url};
@@ -29,10 +26,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the address to connect to, or the reason why that is forbidden.
 pub type AddressCheck = fn(SocketAddr) -> io::Result<SocketAddr>;
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 pub(super) struct Connector {
     tls: TlsConnector,
@@ -48,28 +41,17 @@ pub(super) struct Reply {
     url: Url,
     body: Incoming,
     /// Drives the connection until it is dropped.
-    _connection: JoinSet<hyper::Result<()>>,
+    _connection: TaskSet<()>,
 }
 
 impl Connector {
     /// Trusts the public authorities and those of this computer.
-    pub(super) fn new(check: Option<AddressCheck>, mirror: Option<Origin>) -> Result<Self, ImageError> {
-        let mut roots: RootCertStore = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
-        if let Some(file) = openssl_probe::probe().cert_file {
-            match CertificateDer::pem_file_iter(&file) {
-                Ok(certificates) => drop(roots.add_parsable_certificates(certificates.flatten())),
-                Err(error) => {
-                    tracing::warn!(file = %file.display(), %error, "the trusted certificates can't be read")
-                }
-            }
+    pub(super) fn new(check: Option<AddressCheck>, mirror: Option<Origin>) -> Self {
+        let mut roots = skein_http::public_roots();
+        if let Err(error) = skein_http::add_system_roots(&mut roots) {
+            tracing::warn!(%error, "only the public authorities are trusted");
         }
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-        Ok(Self {
-            tls: Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into(),
-            check,
-            mirror,
-        })
+        Self { tls: Arc::new(skein_http::trusting(roots)).into(), check, mirror }
     }
 
     /// Sends a GET request, or a POST request with a form.
@@ -87,17 +69,20 @@ impl Connector {
         if form.is_some() {
             request = request.method("POST").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         }
-        let mut request = request
-            .body(Full::<Bytes>::from(form.unwrap_or_default()))
-            .map_err(|error| failed(url, &error))?;
+        let mut request =
+            request.body(form.unwrap_or_default().into()).map_err(|error| failed(url, &error))?;
         request.headers_mut().extend(headers);
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-        let (mut sender, connection) = handshake.await.map_err(|error| failed(url, &error))?;
-        let mut driver = JoinSet::new();
-        driver.spawn(connection);
-        let response = timeout(IDLE_TIMEOUT, sender.send_request(request)).await.map_err(|_| silent(url))?;
-        let (head, body) = response.map_err(|error| failed(url, &error))?.into_parts();
-        Ok(Reply { status: head.status, headers: head.headers, url: url.clone(), body, _connection: driver })
+        let sent =
+            timeout(IDLE_TIMEOUT, skein_http::send_http1(stream, request)).await.map_err(|_| silent(url))?;
+        let Exchange { response, connection } = sent.map_err(|error| failed(url, &error))?;
+        let (head, body) = response.into_parts();
+        Ok(Reply {
+            status: head.status,
+            headers: head.headers,
+            url: url.clone(),
+            body,
+            _connection: connection,
+        })
     }
 
     async fn connect(&self, url: &Url) -> Result<Box<dyn Stream>, ImageError> {

@@ -5,18 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::uri::Scheme;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use http_body_util::{BodyExt, Limited};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use skein_cluster::descriptors::DescriptorShortage;
 use skein_cluster::{Destination, Upstream};
-use tokio::io::{AsyncRead, AsyncWrite};
+use skein_http::{Body, Exchange, Stream};
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
@@ -89,7 +85,9 @@ impl Prober {
         };
         let bad = |what: &str| Failure::Unhealthy(format!("{method} {path}: {what}"));
         let (Some(connector), Some(tls)) = (&self.connector, tls) else {
-            return self.send_request(stream, self.is_http2.then_some(Scheme::HTTP), address, deadline).await;
+            return self
+                .send_request(Box::new(stream), self.is_http2.then_some(Scheme::HTTP), address, deadline)
+                .await;
         };
         let name = tls.name.clone().unwrap_or_else(|| ServerName::from(address.ip()));
         let server_name = name.to_str().into_owned();
@@ -99,29 +97,23 @@ impl Prober {
             .map_err(timeout_error)?;
         let tls_stream = tls_stream.map_err(|error| bad(&format!("TLS with {server_name}: {error}")))?;
         let is_http2 = tls_stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        self.send_request(tls_stream, is_http2.then_some(Scheme::HTTPS), address, deadline).await
+        self.send_request(Box::new(tls_stream), is_http2.then_some(Scheme::HTTPS), address, deadline).await
     }
 
     /// Sends the request over HTTP/2 with `http2_scheme`, or without it over HTTP/1.1.
-    async fn send_request<S>(
+    async fn send_request(
         &self,
-        stream: S,
+        stream: Box<dyn Stream>,
         http2_scheme: Option<Scheme>,
         address: SocketAddr,
         deadline: Instant,
-    ) -> Result<String, Failure>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    ) -> Result<String, Failure> {
         let Kind::Http { method, path, headers, .. } = &self.kind else {
             return Ok(String::new());
         };
         let bad = |what: &str| Failure::Unhealthy(format!("{method} {path}: {what}"));
         let timeout_error =
             |_| Failure::Unhealthy(format!("no answer within {} ms", self.timeout.as_millis()));
-        // Holds the task of the connection. When this future ends, the task is aborted, which closes the
-        // connection.
-        let mut tasks = JoinSet::new();
         let mut request = http::Request::builder()
             .method(method.as_str())
             .uri(path.as_str())
@@ -134,24 +126,15 @@ impl Prober {
                 request = request.header(&header.name, value);
             }
         }
-        let mut request = request.body(Empty::<Bytes>::new()).map_err(|error| bad(&error.to_string()))?;
+        let mut request = request.body(Body::empty()).map_err(|error| bad(&error.to_string()))?;
         if let Some(scheme) = &http2_scheme {
             move_host_to_uri(&mut request, scheme.clone()).map_err(|error| bad(&error.to_string()))?;
         }
-        let exchange = async {
-            if http2_scheme.is_some() {
-                let (mut sender, connection) =
-                    http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-                tasks.spawn(connection);
-                return sender.send_request(request).await;
-            }
-            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-            tasks.spawn(connection);
-            sender.send_request(request).await
-        };
-        let result = timeout_at(deadline, exchange).await.map_err(timeout_error)?;
+        let send = if http2_scheme.is_some() { skein_http::send_http2 } else { skein_http::send_http1 };
+        let result = timeout_at(deadline, send(stream, request)).await.map_err(timeout_error)?;
         let protocol = if http2_scheme.is_some() { " (over HTTP/2, because of `h2_backend`)" } else { "" };
-        let response = result.map_err(|error| bad(&format!("{error}{protocol}")))?;
+        let Exchange { response, connection: _open } =
+            result.map_err(|error| bad(&format!("{error}{protocol}")))?;
         let status = response.status();
         // The body is only part of the output. If it is too long or incomplete, the result stays the same.
         let body = Limited::new(response.into_body(), MAX_BODY).collect();
@@ -189,8 +172,10 @@ fn connector(tls: &Tls, roots: impl FnOnce() -> RootCertStore) -> TlsConnector {
 
 #[cfg(test)]
 mod tests {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
+    use tokio::task::JoinSet;
 
     use super::*;
 

@@ -13,6 +13,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
+use crate::proc_files::{self, Stat};
+
 /// A process. The start time tells it from a later process with the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Process {
@@ -42,13 +44,9 @@ pub(super) struct ObservedProcess {
 }
 
 impl ObservedProcess {
-    /// Reads a line of `/proc/<pid>/stat`. The name is in parentheses and may contain anything. After it, the
-    /// state is the first field, the parent the second, and the start time the twentieth.
+    /// Reads a line of `/proc/<pid>/stat`.
     fn of(pid: i32, line: &str) -> Option<Self> {
-        let mut fields = line.rsplit_once(')')?.1.split_ascii_whitespace();
-        let state = fields.next()?.chars().next()?;
-        let parent = fields.next()?.parse().ok()?;
-        let started = fields.nth(17)?.parse().ok()?;
+        let Stat { state, parent, started_ticks: started, .. } = Stat::parse(line)?;
         Some(Self { process: Process { pid, started }, state, parent })
     }
 
@@ -63,7 +61,7 @@ impl ObservedProcess {
 
     fn read(pid: i32) -> Option<Self> {
         // Fails if the process has ended.
-        Self::of(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+        Self::of(pid, &proc_files::read(&format!("{pid}/stat")).ok()?)
     }
 }
 
@@ -158,8 +156,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn process_whose_name_is_cut_within_a_letter_is_found() {
+        let observe = || {
+            nix::sys::prctl::set_name(c"обработчик").unwrap();
+            ObservedProcess::read(nix::unistd::gettid().as_raw())
+        };
+        assert_eq!(std::thread::spawn(observe).join().unwrap().map(|observed| observed.state), Some('R'));
+    }
+
+    #[test]
     fn process_name_may_contain_any_characters() {
-        let fields = "12 12 0 -1 4194304 116 0 0 0 1 0 0 0 20 0 1 0 8123 2719744";
+        let fields = "12 12 0 -1 4194304 116 0 0 0 1 0 0 0 20 0 1 0 8123 2719744 224";
         let parse = |name: &str| ObservedProcess::of(12, &format!("12 ({name}) S 7 {fields}"));
         let expected = ObservedProcess { process: Process { pid: 12, started: 8123 }, state: 'S', parent: 7 };
         for name in ["sh", "a) 9 (b", "a b\n"] {

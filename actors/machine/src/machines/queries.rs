@@ -9,6 +9,7 @@ use skein_cluster::{LocalMachine, clock};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::record::MachineRecord;
 use skein_model::{AppId, AppName, ConfigHash, MachineId, RegionCode};
+use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
 
 use super::handle::Machines;
@@ -136,7 +137,7 @@ impl Machines {
     pub async fn processes(&self, id: MachineId) -> Result<Vec<ProcessStat>, MachineError> {
         self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?;
         let now_ms = clock::unix_ms();
-        let listed = tokio::task::spawn_blocking(move || listing::list(id, now_ms)).await;
+        let listed = spawn_blocking(move || listing::list(id, now_ms)).await;
         listed
             .map_err(|error| MachineError::Unavailable(format!("the processes could not be listed: {error}")))
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skein_cluster::{LocalPublisher, clock};
 use skein_supervise::TaskGroup;
+use skein_tasks::{TaskSet, spawn_blocking};
 
 use super::handle::Machines;
 use super::volumes;
@@ -45,7 +46,7 @@ impl Machines {
         };
         let lost = rows.iter().filter(|(_, row)| !is_adoptable(row));
         let ids = lost.filter_map(|(key, _)| key.parse().ok()).collect();
-        let killed = tokio::task::spawn_blocking(move || orphans::kill_all(&ids)).await;
+        let killed = spawn_blocking(move || orphans::kill_all(&ids)).await;
         if let Ok(count @ 1..) = killed {
             tracing::warn!(count, "processes of the node's previous run were killed");
         }
@@ -82,7 +83,7 @@ impl Machines {
     pub async fn save_logs(&self) -> std::io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let logs: Vec<_> = shared.table.entries().values().map(|entry| Arc::clone(&entry.log)).collect();
-        tokio::task::spawn_blocking(move || shared.log_files.save(&logs)).await?
+        spawn_blocking(move || shared.log_files.save(&logs)).await?
     }
 
     /// Stops all Machines as [`Self::stop_all`] does, and ends their actors.
@@ -96,7 +97,7 @@ impl Machines {
     /// `timeout` are killed. The desired states stay, so that the Machines start again with the node.
     pub async fn stop_all(&self, timeout: Duration) {
         let entries = self.shared.table.entries();
-        let mut closing = tokio::task::JoinSet::new();
+        let mut closing = TaskSet::new();
         for entry in entries.values() {
             let Some(actor) = entry.actor.load_full() else { continue };
             closing.spawn(async move {

@@ -7,15 +7,15 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use procfs::net::TcpState;
-use procfs::process::Process;
 use skein_cluster::NamespaceSockets;
 use skein_cluster::interface::{Interface, Router};
 use skein_cluster::statics::StaticFiles;
 use skein_model::sixpn::{FlowAddresses, GLOBAL_SERVICES_V6};
 use skein_model::{MachineId, NetworkId};
+use skein_tasks::spawn_blocking;
 
 use crate::config::ApiSocketFolder;
+use crate::proc_files::TcpSocket;
 use crate::protocol::ToInit;
 
 /// How often the connections of an adopted Machine are listed at least, and at most. The kernel can leave a connection
@@ -94,7 +94,7 @@ impl NetworkAccess {
     async fn reset_stale_connections(&self, interface: &Interface, init: i32) -> io::Result<()> {
         let (min_rounds, max_rounds) = RESET_ROUNDS;
         for round in 1..=max_rounds {
-            let connections = tokio::task::spawn_blocking(move || external_connections(init)).await??;
+            let connections = spawn_blocking(move || external_connections(init)).await??;
             let mut stale = 0;
             for batch in connections.chunks(RESET_BATCH) {
                 stale += batch
@@ -124,20 +124,14 @@ impl NetworkAccess {
 
 /// The TCP connections in the network of a process whose other end is outside of it. Reads `/proc`, which blocks.
 fn external_connections(pid: i32) -> io::Result<Vec<FlowAddresses>> {
-    let list = || {
-        let process = Process::new(pid)?;
-        Ok::<_, procfs::ProcError>([process.tcp()?, process.tcp6()?].concat())
-    };
     let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-    let sockets = list().map_err(io::Error::other)?.into_iter();
+    let sockets = TcpSocket::in_network_of(pid)?.into_iter();
     // In the other states, the kernel has sent the last packet or repeats one by itself.
     let waiting = sockets.filter(|socket| {
-        matches!(socket.state, TcpState::Established | TcpState::FinWait2 | TcpState::CloseWait)
+        matches!(socket.state, TcpSocket::ESTABLISHED | TcpSocket::FIN_WAIT_2 | TcpSocket::CLOSE_WAIT)
     });
-    let connections = waiting.map(|socket| FlowAddresses {
-        from: canonical(socket.local_address),
-        to: canonical(socket.remote_address),
-    });
+    let connections =
+        waiting.map(|socket| FlowAddresses { from: canonical(socket.local), to: canonical(socket.remote) });
     Ok(connections
         .filter(|FlowAddresses { from, to }| from.ip() != to.ip() && !to.ip().is_loopback())
         .collect())

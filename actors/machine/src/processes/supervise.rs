@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use skein_model::MachineId;
+use skein_tasks::spawn_blocking;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -114,7 +115,7 @@ pub(crate) async fn adopt(
 /// machine-init are killed before.
 async fn finish(machine: MachineId, event: ProcessEvent, report: impl Fn(ProcessEvent)) {
     if matches!(event, ProcessEvent::Lost(_)) {
-        let killed = tokio::task::spawn_blocking(move || orphans::kill_all(&BTreeSet::from([machine]))).await;
+        let killed = spawn_blocking(move || orphans::kill_all(&BTreeSet::from([machine]))).await;
         // Fails only while the runtime shuts down. The node looks for orphans again at its next start.
         if let Ok(count @ 1..) = killed {
             tracing::warn!(%machine, count, "processes without their machine-init were killed");

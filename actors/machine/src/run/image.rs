@@ -11,6 +11,7 @@ use skein_images::{Images, Ownership, PreparedImage, Scratch};
 use skein_model::image::PinnedImage;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, MachineId};
+use skein_tasks::spawn_blocking;
 
 use crate::config::files;
 use crate::config::image::{self, ImageUsers};
@@ -90,7 +91,7 @@ impl ImageSource {
                 let mounted = self.set_mounts(machine, &mut launch, prepared, &variables)?;
                 Ok((launch, mounted))
             };
-            tokio::task::spawn_blocking(complete).await.map_err(|error| error.to_string())?
+            spawn_blocking(complete).await.map_err(|error| error.to_string())?
         })
     }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use skein_model::codec::{CodecError, Encoded, Format};
+use skein_model::machine::MachineConfig;
 use skein_model::machine::MachineState;
 use skein_model::{AppId, AppName, MachineId, NetworkId, VersionId, codec};
 
@@ -95,8 +96,8 @@ impl Encoded for Row {
 impl Row {
     /// Reads the privileged settings from the configuration, where the first release stored them.
     fn of_first_release(first: RowV1) -> Result<Self, CodecError> {
-        let config =
-            serde_json::from_str(&first.config).map_err(|error| CodecError::Malformed(error.to_string()))?;
+        let config = MachineConfig::from_json(first.config.as_bytes())
+            .map_err(|error| CodecError::Malformed(error.to_string()))?;
         // That release had no folder and no `PATH`: such metadata was the organization's own.
         let Privileged { user, external, .. } = Privileged::named_in(&config);
         let privileged = Privileged { user, external, has_unknown_author: true, ..Privileged::default() };

@@ -86,7 +86,7 @@ impl StoredMachine {
 
     pub(crate) fn from_row(row: Row) -> Result<Self, serde_json::Error> {
         let Row { first: row, privileged } = row;
-        let config: MachineConfig = serde_json::from_str(&row.config)?;
+        let config = MachineConfig::from_json(row.config.as_bytes())?;
         let config_json = Bytes::from(row.config);
         Ok(Self {
             id: row.id,
@@ -108,7 +108,7 @@ impl StoredMachine {
             changed_ms: row.changed_ms,
             start_ms: row.start_ms,
             resume_ms: row.resume_ms,
-            events: serde_json::from_str(&row.events)?,
+            events: serde_json::from_slice(row.events.as_bytes())?,
             adopt: row.adopt,
         })
     }

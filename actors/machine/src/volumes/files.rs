@@ -4,10 +4,11 @@ use std::path::Path;
 use std::{fs, io};
 
 use folder_tree::unfinished_name;
+use skein_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    spawn_blocking(work).await?
 }
 
 /// Copies a folder, unless `cancel` comes first. The copy is on the disk when this returns. `pause` is dropped

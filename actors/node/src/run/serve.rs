@@ -1,10 +1,9 @@
 //! The fourth phase of a start: the node publishes its record and begins to serve.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use axum::serve::ListenerExt as _;
 use skein_api_types::RunningNodeJson;
 use skein_backups::{Backups, BackupsConfig};
 use skein_cluster::configs;
@@ -302,17 +301,15 @@ fn serve_api(listener: TcpListener, router: axum::Router, tasks: &TaskGroup) -> 
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(async move {
-        let service = router.into_make_service_with_connect_info::<SocketAddr>();
-        let listener = listener.tap_io(|stream| {
+        let on_accept = |stream: &mut tokio::net::TcpStream| {
             if !DescriptorUse::Api.may_keep(&*stream) {
                 DescriptorShortage::log("a connection to the API was closed");
                 // After the shutdown the server reads the end of the stream and closes the connection. An error means
                 // that the client has already disconnected.
                 let _gone = socket2::SockRef::from(&*stream).shutdown(std::net::Shutdown::Both);
             }
-        });
-        let result = axum::serve(listener, service).with_graceful_shutdown(shutdown.cancelled_owned()).await;
-        if let Err(error) = result {
+        };
+        if let Err(error) = skein_http::serve(listener, router, on_accept, shutdown).await {
             tracing::error!(%error, "the API ended");
         }
     });

@@ -9,7 +9,7 @@ use skein_api_types::machines::{CreateMachine, UNREACHABLE, UpdateMachine};
 use skein_api_types::releases::Group;
 use skein_model::machine::{FOLDER_KEY, MachineJson, MachineState};
 use skein_model::{MachineId, ProcessGroup};
-use tokio::task::JoinSet;
+use skein_tasks::TaskSet;
 
 use super::context::{Boxed, Run};
 use crate::health;
@@ -66,7 +66,7 @@ impl Run {
 
     /// Lets all steps that have begun end, so that none changes a Machine after a failure is reported.
     async fn perform_stage(&self, stage: Stage, machines: &[MachineJson]) -> anyhow::Result<()> {
-        let (mut waiting, mut running, mut result) = (stage.into_iter(), JoinSet::new(), Ok(()));
+        let (mut waiting, mut running, mut result) = (stage.into_iter(), TaskSet::new(), Ok(()));
         loop {
             while let Some(step) =
                 (result.is_ok() && running.len() < MAX_STEPS).then(|| waiting.next()).flatten()

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use skein_model::{NodeNumber, Random as _};
+use skein_tasks::spawn_blocking;
 use ulid::Ulid;
 
 use super::RegistryError;
@@ -40,7 +41,7 @@ async fn on_thread<T: Send + 'static>(
     work: impl FnOnce(&Path) -> Result<T, RegistryError> + Send + 'static,
 ) -> Result<T, RegistryError> {
     let path = path.to_owned();
-    let done = tokio::task::spawn_blocking(move || work(&path)).await;
+    let done = spawn_blocking(move || work(&path)).await;
     done.map_err(|error| RegistryError::Start(error.to_string()))?
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote};
 use skein_model::codec::Format;
+use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
 
 use super::disk::{Disk, DiskError, LOG, Meta, set_meta};
@@ -71,7 +72,7 @@ impl Log {
             })
         };
         // The read may block behind a write that waits for disk space.
-        tokio::task::spawn_blocking(read).await.unwrap_or(Err(DiskError::Closed))
+        spawn_blocking(read).await.unwrap_or(Err(DiskError::Closed))
     }
 
     /// Waits until the facts include `entry`. openraft purges the log while a received snapshot is still being

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 use skein_model::codec::Format;
+use skein_tasks::spawn_blocking;
 use ulid::Ulid;
 
 use super::types::Id;
@@ -152,7 +153,7 @@ impl Mark {
 
     async fn on_thread(&self, work: fn(&MarkFile) -> io::Result<()>) -> io::Result<()> {
         let file = Arc::clone(&self.0);
-        tokio::task::spawn_blocking(move || work(&file)).await.map_err(io::Error::other)?
+        spawn_blocking(move || work(&file)).await.map_err(io::Error::other)?
     }
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use openraft::Vote;
 use skein_model::facts::{Fact, Facts};
 use skein_model::{Random, codec};
+use skein_tasks::spawn_blocking;
 use ulid::Ulid;
 
 use super::link::{CallError, Link};
@@ -28,8 +29,7 @@ pub(super) async fn send(link: &Link, vote: Vote<Id>, snapshot: Snapshot) -> Res
 
 async fn send_parts(link: &Link, vote: Vote<Id>, snapshot: Snapshot) -> Result<Vote<Id>, CallError> {
     let facts = *snapshot.snapshot;
-    let parts =
-        tokio::task::spawn_blocking(move || split(&facts.0)).await.map_err(|error| link.error(error))?;
+    let parts = spawn_blocking(move || split(&facts.0)).await.map_err(|error| link.error(error))?;
     let random = u128::from(Entropy::default().next_u64());
     let transfer = Ulid::from_parts(clock::unix_ms(), random);
     let count = parts.len();

@@ -9,6 +9,7 @@ use openraft::{EntryPayload, LogId, RaftSnapshotBuilder, StorageError};
 use redb::{ReadableTable, WriteTransaction};
 use skein_model::codec;
 use skein_model::facts::{Fact, FactKey, Facts};
+use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
 use ulid::Ulid;
 
@@ -200,7 +201,7 @@ impl RaftStateMachine<Types> for StateMachine {
         });
         written.await.map_err(disk_failed)?;
         let state = snapshot.0.clone();
-        let applied = tokio::task::spawn_blocking(move || AppliedLog::new(position, state)).await;
+        let applied = spawn_blocking(move || AppliedLog::new(position, state)).await;
         self.last_snapshot.store(Some(Arc::new(Snapshot { meta: meta.clone(), snapshot })));
         self.publish(applied.map_err(disk_failed)?);
         Ok(())

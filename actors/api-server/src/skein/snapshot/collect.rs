@@ -11,13 +11,13 @@ use skein_api_types::SnapshotJson;
 use skein_api_types::activity::{Scope, View};
 use skein_api_types::events::EventJson;
 use skein_cluster::clock;
+use skein_dashboard::SecretFilter;
+use skein_dashboard::shape::{self, select};
 use skein_model::facts;
 use skein_model::wire::ApiAnswer;
-use tokio::task::JoinSet;
+use skein_tasks::TaskSet;
 use tower::ServiceExt as _;
 
-use super::secret_filter::SecretFilter;
-use super::shape::{self, select};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::{ApiState, forward};
@@ -157,7 +157,7 @@ impl Collected {
     async fn add_explanations(&mut self, api: &Api, requests: &[Value]) {
         let ids = requests.iter().filter_map(|request| request["id"].as_str());
         let mut paths: VecDeque<String> = ids.map(|id| format!("/skein/v1/explain/{id}")).collect();
-        let (mut bytes, mut calls) = (0, JoinSet::new());
+        let (mut bytes, mut calls) = (0, TaskSet::new());
         while bytes < MAX_EXPLAINED_BYTES {
             while calls.len() < MAX_CALLS
                 && let Some(path) = paths.pop_front()

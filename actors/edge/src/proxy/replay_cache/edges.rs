@@ -13,7 +13,7 @@ use skein_cluster::backhaul::Backhaul;
 use skein_model::wire::{Invalidation, Query, Route};
 use skein_model::{AppId, NodeNumber};
 use skein_routing::replay::cache::invalidation::Outbox;
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 

@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::SendRequest;
 use skein_cluster::Destination;
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::RequestBody;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use skein_cluster::{Destination, clock};
-use skein_supervise::boxed;
+use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::worker::upstream::h1_connection::H1Connection;

@@ -1,0 +1,8 @@
+//! The one type of connection for which hyper is compiled.
+
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// A connection of any kind, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}

@@ -1,0 +1,132 @@
+//! `skein node check`: tests the network between the nodes, and says what to change.
+
+use anyhow::ensure;
+use skein_api_client::Client;
+use skein_api_types::servers::LinkCheckJson;
+use skein_tasks::TaskSet;
+
+use crate::ctx::Ctx;
+use crate::out::{self, Table};
+
+/// The smallest MTU that links between servers may have.
+const MIN_MTU: u16 = 1_280;
+/// The greatest difference between two clocks that is in order, in milliseconds.
+const MAX_CLOCK_MS: f64 = 1_000.0;
+
+pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
+    let check = |node: skein_api_types::NodeJson| {
+        let call = client.check_node(&node.name);
+        async move { (node.name, call.await) }
+    };
+    let mut answers = client.nodes().await?.into_iter().map(check).collect::<TaskSet<_>>().join_all().await;
+    answers.sort_by(|(a, _), (b, _)| a.cmp(b));
+    let (mut links, mut changes) = (Vec::new(), Vec::new());
+    for (name, answer) in answers {
+        match answer {
+            Ok(of_node) => links.extend(of_node),
+            Err(error) if error.status() == Some(503) => {
+                changes.push(format!("start {name}, or open its ports: {error}"))
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    changes.extend(links.iter().flat_map(advice));
+    if ctx.json {
+        out::json(&serde_json::json!({ "links": links, "changes": changes }))?;
+    } else {
+        table(&links).print()?;
+        changes.iter().for_each(|change| out::note(change));
+    }
+    ensure!(changes.is_empty(), "the network between the nodes is not in order");
+    out::note("all nodes reach each other, and their clocks agree");
+    Ok(())
+}
+
+fn table(links: &[LinkCheckJson]) -> Table {
+    let mut table = Table::new(&["FROM", "TO", "BACKHAUL", "PRIVATE NETWORK", "MTU", "CLOCK"]);
+    let state = |is_reached| if is_reached { "ok" } else { "blocked" }.to_owned();
+    for link in links {
+        table.row([
+            link.from.to_string(),
+            link.to.to_string(),
+            state(link.backhaul_error.is_none()),
+            state(link.mtu.is_some()),
+            link.mtu.map(|mtu| mtu.to_string()).unwrap_or_default(),
+            link.clock_ahead_ms.map(|ms| format!("{:+} ms", ms.round() as i64)).unwrap_or_default(),
+        ]);
+    }
+    table
+}
+
+/// What the operator has to change about one link.
+fn advice(link: &LinkCheckJson) -> Vec<String> {
+    let LinkCheckJson { from, to, backhaul, .. } = link;
+    let mut changes = Vec::new();
+    if let Some(error) = &link.backhaul_error {
+        changes.push(format!(
+            "{from} does not reach {to} at {backhaul} ({error}): open UDP port {} of {to} in every firewall between them; \
+             behind NAT, `advertise` of {to} must be its public address",
+            backhaul.port()
+        ));
+    }
+    match (link.wireguard, link.mtu) {
+        (Some(address), None) if address.ip().is_loopback() && !backhaul.ip().is_loopback() => {
+            changes.push(format!("the private network of {to} listens on {address}: set `wireguard_bind` in its node.toml"));
+        }
+        (Some(address), None) => changes.push(format!(
+            "packets of Machines do not get from {from} to {to} at {address}: open UDP port {} of {to}",
+            address.port()
+        )),
+        (_, Some(mtu)) if mtu < MIN_MTU => changes.push(format!(
+            "the path from {from} to {to} carries packets of about {mtu} bytes: raise the MTU of its links to {MIN_MTU} or more"
+        )),
+        (None, None) | (_, Some(_)) => {}
+    }
+    // Each pair is reported once, by the node that is behind.
+    if let Some(ms) = link.clock_ahead_ms.filter(|ms| *ms > MAX_CLOCK_MS) {
+        let seconds = ms / 1e3;
+        changes.push(format!("the clock of {to} is {seconds:.1} s ahead of that of {from}: run `timedatectl set-ntp true` on both"));
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_problem_of_a_link_has_its_own_advice() {
+        let good = LinkCheckJson {
+            from: "iad-1".parse().unwrap(),
+            to: "lhr-1".parse().unwrap(),
+            backhaul: "192.0.2.1:4281".parse().unwrap(),
+            backhaul_error: None,
+            wireguard: "192.0.2.1:51820".parse().ok(),
+            mtu: Some(MIN_MTU),
+            clock_ahead_ms: Some(900.0),
+        };
+        assert!(advice(&good).is_empty());
+        for (link, expected) in [
+            (
+                LinkCheckJson { backhaul_error: Some("late".into()), ..good.clone() },
+                "open UDP port 4281 of lhr-1",
+            ),
+            (LinkCheckJson { mtu: None, ..good.clone() }, "open UDP port 51820 of lhr-1"),
+            (
+                LinkCheckJson { mtu: None, wireguard: "127.0.0.1:9".parse().ok(), ..good.clone() },
+                "set `wireguard_bind`",
+            ),
+            (LinkCheckJson { mtu: Some(1_240), ..good.clone() }, "raise the MTU"),
+            (
+                LinkCheckJson { clock_ahead_ms: Some(5_000.0), ..good.clone() },
+                "lhr-1 is 5.0 s ahead of that of iad-1",
+            ),
+        ] {
+            assert!(
+                matches!(&advice(&link)[..], [change] if change.contains(expected)),
+                "{:?}",
+                advice(&link)
+            );
+        }
+    }
+}

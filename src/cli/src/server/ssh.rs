@@ -1,0 +1,227 @@
+//! Runs commands on a server, with the user's `ssh` and its configuration.
+
+use std::net::IpAddr;
+use std::process::Stdio;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+
+use super::program::{Program, REMEDY};
+use super::protocol::{GREETING, HELPER_SUBCOMMAND, PROGRAM, Request};
+use crate::progress::Progress;
+
+/// The oldest Linux that runs images.
+const MIN_KERNEL: (u32, u32) = (5, 6);
+/// The exit code of `ssh` itself for all its failures.
+const SSH_FAILED: i32 = 255;
+/// The end of the line with which `sha256sum` confirms a file.
+const COPY_IS_WHOLE: &str = ": OK";
+const UPLOAD_CHUNK: usize = 1 << 20;
+
+/// Prints a line with the facts of [`Server`]. The scripts here have no `'`, `\` or `!`, so every login shell passes them on.
+const SURVEY: &str = "s=no; if [ \"$(id -u)\" = 0 ]; then s=root; elif sudo -n true; then s=sudo; fi; \
+    d=no; [ -d /run/systemd/system ] && d=yes; h=$(sha256sum 2>/dev/null < /usr/local/bin/skein); \
+    echo; echo skein-survey $(uname -s) $(uname -m) $(uname -r) $s $d ${h%% *}";
+
+/// A server, as a first look has found it.
+#[derive(Debug)]
+pub(super) struct Server {
+    /// As `ssh` names it.
+    pub(super) destination: String,
+    pub(super) architecture: String,
+    pub(super) has_systemd: bool,
+    needs_sudo: bool,
+    /// The SHA-256 of the installed program.
+    pub(super) installed: Option<String>,
+}
+
+fn ssh(options: &[&str], destination: &str) -> Command {
+    let mut command = Command::new("ssh");
+    command.args([
+        "-T",
+        "-o",
+        "ConnectTimeout=20",
+        "-o",
+        "ServerAliveInterval=10",
+        "-o",
+        "RemoteCommand=none",
+    ]);
+    command.args(options).arg("--").arg(destination).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+const NO_SSH: &str = "run `ssh`; install OpenSSH's client";
+
+fn last_lines(stderr: &[u8]) -> String {
+    let text = String::from_utf8_lossy(stderr);
+    let lines: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.ends_with(COPY_IS_WHOLE))
+        .collect();
+    match &lines[lines.len().saturating_sub(3)..] {
+        [] => "no message".to_owned(),
+        last => last.join("; "),
+    }
+}
+
+fn is_recent(kernel: &str) -> bool {
+    let mut numbers =
+        kernel.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= MIN_KERNEL
+}
+
+impl Server {
+    /// Looks at a server, and changes nothing.
+    pub(super) async fn survey(destination: &str) -> anyhow::Result<Self> {
+        let output = ssh(&[], destination).arg(format!("sh -c '{SURVEY}'")).output().await.context(NO_SSH)?;
+        let (text, said) = (String::from_utf8_lossy(&output.stdout), last_lines(&output.stderr));
+        let words = text.lines().find_map(|line| line.strip_prefix("skein-survey "));
+        let words: Vec<&str> = words.unwrap_or_default().split_whitespace().collect();
+        let [system, architecture, kernel, rights, systemd, ref installed @ ..] = words[..] else {
+            let next = if said.contains("Permission denied") {
+                format!("give it your key with `ssh-copy-id {destination}`, or name the right user")
+            } else {
+                format!("check the name and the server, until `ssh {destination}` gives you a shell")
+            };
+            bail!("{destination} can't be reached with ssh: {said}{}; {next}", text.trim());
+        };
+        let (major, minor) = MIN_KERNEL;
+        ensure!(
+            system == "Linux" && is_recent(kernel),
+            "{destination} runs {system} {kernel}; install a system with Linux {major}.{minor} or later"
+        );
+        ensure!(
+            rights != "no",
+            "the user of {destination} can't become root without a password ({said}); log in as root, or allow that user \
+             `NOPASSWD: ALL` in a file below /etc/sudoers.d"
+        );
+        Ok(Self {
+            destination: destination.to_owned(),
+            architecture: architecture.to_owned(),
+            has_systemd: systemd == "yes",
+            needs_sudo: rights == "sudo",
+            installed: installed.first().map(|hash| (*hash).to_owned()),
+        })
+    }
+
+    /// The addresses of the host that `ssh` connects to, those of IPv4 first.
+    pub(super) async fn addresses(&self) -> anyhow::Result<Vec<IpAddr>> {
+        let output = ssh(&["-G"], &self.destination).output().await.context(NO_SSH)?;
+        let settings = String::from_utf8_lossy(&output.stdout);
+        let host = settings.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or_default();
+        let advice =
+            || format!("this computer knows no public address of {host:?}; name it with --advertise IP");
+        let found = tokio::net::lookup_host((host, 0)).await.with_context(advice)?;
+        let mut addresses: Vec<IpAddr> =
+            found.map(|address| address.ip()).filter(|ip| !ip.is_loopback()).collect();
+        addresses.sort_by_key(IpAddr::is_ipv6);
+        ensure!(!addresses.is_empty(), advice());
+        Ok(addresses)
+    }
+
+    /// Starts the helper as root: `program`, or else the one that is installed.
+    pub(super) async fn helper(&self, program: Option<&Program>) -> anyhow::Result<Helper> {
+        let copied = program.filter(|program| self.installed.as_ref() != Some(&program.sha256));
+        let script = match copied {
+            None => format!("{PROGRAM} {HELPER_SUBCOMMAND}"),
+            // The copy is in the folder of its final name: other folders may forbid programs.
+            Some(Program { bytes, sha256, .. }) => format!(
+                "set -e; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
+                 head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; $f {HELPER_SUBCOMMAND}",
+                bytes.len()
+            ),
+        };
+        let sudo = if self.needs_sudo { "sudo -n " } else { "" };
+        let mut command = ssh(&[], &self.destination);
+        let mut child =
+            command.arg(format!("{sudo}sh -c '{script}'")).stdin(Stdio::piped()).spawn().context(NO_SSH)?;
+        let (input, output) =
+            child.stdin.take().zip(child.stdout.take()).context("invariant: both are pipes")?;
+        let (destination, output) = (self.destination.clone(), BufReader::new(output).lines());
+        let mut helper = Helper { destination, child: Some(child), input: Some(input), output };
+        let (bytes, mut progress) = (copied.map_or(&[][..], |program| &program.bytes), Progress::default());
+        for (index, chunk) in bytes.chunks(UPLOAD_CHUNK).enumerate() {
+            progress.show("copying the program", (index * UPLOAD_CHUNK) as u64, bytes.len() as u64);
+            helper.write(chunk).await?;
+        }
+        drop(progress);
+        while helper.line().await? != GREETING {}
+        Ok(helper)
+    }
+}
+
+/// The helper on a server. It ends when this is dropped, unless it is changing the server.
+pub(super) struct Helper {
+    destination: String,
+    child: Option<Child>,
+    input: Option<ChildStdin>,
+    output: Lines<BufReader<ChildStdout>>,
+}
+
+impl Helper {
+    pub(super) async fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> anyhow::Result<T> {
+        self.write(format!("{}\n", serde_json::to_string(request)?).as_bytes()).await?;
+        let answer: Result<T, String> =
+            serde_json::from_slice(self.line().await?.as_bytes()).context("read the server's answer")?;
+        answer.map_err(|error| anyhow!("{}: {error}", self.destination))
+    }
+
+    /// Ends the helper, and waits until its temporary copy is removed.
+    pub(super) async fn close(&mut self) -> anyhow::Result<std::process::Output> {
+        self.input = None;
+        self.child
+            .take()
+            .context("the connection has ended")?
+            .wait_with_output()
+            .await
+            .context("wait for ssh")
+    }
+
+    async fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        match self.input.as_mut().context("the connection has ended")?.write_all(bytes).await {
+            Ok(()) => Ok(()),
+            Err(_) => Err(self.ended().await?),
+        }
+    }
+
+    async fn line(&mut self) -> anyhow::Result<String> {
+        match self.output.next_line().await {
+            Ok(Some(line)) => Ok(line),
+            Ok(None) | Err(_) => Err(self.ended().await?),
+        }
+    }
+
+    /// Why the helper has ended early.
+    async fn ended(&mut self) -> anyhow::Result<anyhow::Error> {
+        let output = self.close().await?;
+        let (destination, said) = (&self.destination, last_lines(&output.stderr));
+        Ok(match output.status.code() {
+            None | Some(SSH_FAILED) => anyhow!(
+                "the connection to {destination} broke ({said}); the server completes or undoes its last step by itself, \
+                 so repeat the command"
+            ),
+            Some(_) if String::from_utf8_lossy(&output.stderr).contains(COPY_IS_WHOLE) => {
+                anyhow!("the program does not run on {destination} ({said}); {REMEDY}")
+            }
+            Some(_) => anyhow!(
+                "the program can't be copied to {destination} or run there: {said}; mend that, and repeat the command"
+            ),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_is_compared_by_numbers() {
+        let kernels =
+            ["5.4.0-150-generic", "4.19.0", "", "5.6", "5.15.0-1051-aws", "6.1.0-18-cloud-amd64", "10.0"];
+        assert_eq!(kernels.map(is_recent), [false, false, false, true, true, true, true]);
+    }
+}
