@@ -13,7 +13,6 @@ use crate::place::Place;
 /// The name that stands for the node that leads the registry when a fault is injected.
 pub const LEADER: &str = "leader";
 
-/// A fault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Fault {
@@ -39,9 +38,7 @@ pub enum Fault {
     Drain { node: String },
     /// The packets of some links are dropped, delayed, duplicated, reordered or limited to a rate.
     Link {
-        /// The senders.
         from: Place,
-        /// The receivers.
         to: Place,
         /// Whether packets in the other direction are unaffected.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]

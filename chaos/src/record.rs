@@ -47,7 +47,6 @@ pub struct RunRecord {
 pub struct TimelineEntry {
     /// When it happened.
     pub at_ms: u64,
-    /// What kind of entry this is.
     pub kind: TimelineEntryKind,
     /// What happened.
     pub text: String,

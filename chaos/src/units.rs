@@ -4,9 +4,6 @@ use std::fmt;
 use std::time::Duration;
 
 /// Parses a duration such as `200ms`, `1.5s`, `10us` or `2m`, with a precision of one microsecond.
-///
-/// # Errors
-/// A description of the problem.
 pub fn duration(text: &str) -> Result<Duration, String> {
     micros(text).map(Duration::from_micros)
 }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::record::{FailureKind, RunRecord, ViolationRecord};
 use crate::scenario::ExpectedCount;
 
-/// The verdicts of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Verdicts {
     /// Whether nodes and links confirm every fault, one finding for each.

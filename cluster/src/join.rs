@@ -97,9 +97,6 @@ pub struct OtherFamily {
 }
 
 /// Checks that a new node has the version of IP of some member.
-///
-/// # Errors
-/// [`OtherFamily`].
 pub fn check_family(own: IpAddr, members: &[SocketAddr]) -> Result<(), OtherFamily> {
     let is_v4 = |ip: IpAddr| ip.to_canonical().is_ipv4();
     match members.first() {

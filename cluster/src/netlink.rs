@@ -27,7 +27,6 @@ const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
 /// The same for a request that may be repeated.
 const REPLACE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
 
-/// An address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostAddress {
     pub interface: u32,
@@ -47,7 +46,6 @@ impl Netlink {
         Ok(Self(socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?))
     }
 
-    /// Brings an interface up.
     pub fn bring_up(&self, index: u32) -> io::Result<()> {
         let mut link = LinkMessage::default();
         (link.header.index, link.header.flags, link.header.change_mask) =

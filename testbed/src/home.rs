@@ -103,7 +103,6 @@ impl ClusterDir {
         &self.name
     }
 
-    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -247,9 +246,6 @@ impl ClusterDir {
     }
 
     /// Removes the files that a killed daemon left. The daemon's log is kept.
-    ///
-    /// # Errors
-    /// If a file cannot be removed.
     pub fn clear(&self, held: &Lock) -> io::Result<()> {
         self.mark_stopped(held)?;
         self.forget()?;
@@ -267,9 +263,6 @@ impl ClusterDir {
     }
 
     /// Removes the directory. The lock file is removed last.
-    ///
-    /// # Errors
-    /// If a file cannot be removed.
     pub fn remove(&self, held: Lock) -> io::Result<()> {
         self.clear(&held)?;
         ignore_not_found(fs::remove_file(self.daemon_log()))?;

@@ -54,7 +54,6 @@ pub enum Latency {
     None,
 }
 
-/// The options of a launch.
 #[derive(Debug, Clone)]
 pub struct LaunchOptions {
     pub name: ClusterName,

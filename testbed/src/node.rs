@@ -15,10 +15,8 @@ use crate::spec::NodeSpec;
 /// The name of a node's log in its data directory.
 pub const NODE_LOG: &str = "node.log";
 
-/// The state of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessState {
-    /// The process runs.
     Running,
     /// The process is paused by a signal and can be resumed.
     Paused,

@@ -147,9 +147,6 @@ impl Drop for Process {
 /// Makes this process inherit the processes that killed nodes leave behind, so that it can wait for them.
 /// Only for a daemon that starts no other child processes. This works on Linux; on other systems the first
 /// process of the system inherits them.
-///
-/// # Errors
-/// If the kernel refuses.
 pub fn adopt_orphans() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     orphans::adopt()?;

@@ -121,7 +121,6 @@ impl Testbed {
         watchers.spawn(boxed(task));
     }
 
-    /// Returns the testbed's directory.
     pub fn dir(&self) -> &ClusterDir {
         &self.0.dir
     }

@@ -10,7 +10,6 @@ use skein_cluster::clock::unix_us;
 use crate::support::process::{ChildGuard, program};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 
-/// The duration of the load, in seconds.
 const LOAD_SECONDS: u64 = 8;
 /// The number of connections of each `wrk`, which limits the requests in flight.
 const CONNECTIONS: u64 = 16;

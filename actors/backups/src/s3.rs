@@ -17,8 +17,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for sending a request, which can have a part of 16 MiB, and for the head of its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// # Errors
-/// What is wrong with the settings.
 pub(crate) fn bucket(store: &BackupStore, name: &str) -> Result<AmazonS3, String> {
     // Without credentials, the library would ask the metadata service of the server.
     let (Some(id), Some(secret)) = (&store.access_key_id, &store.secret_access_key) else {

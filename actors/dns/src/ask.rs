@@ -21,7 +21,6 @@ pub enum QueryType {
     Txt,
 }
 
-/// The result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueryResult {
     /// The response code as `dig` writes it, for example `NXDOMAIN`.

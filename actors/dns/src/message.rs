@@ -82,7 +82,6 @@ fn header_only(header: &[u8; HEADER], code: ResponseCode) -> Vec<u8> {
     answer
 }
 
-/// Converts a record type.
 pub(crate) fn kind(record: RecordType) -> Kind {
     #[expect(clippy::wildcard_enum_match_arm, reason = "this server has no records of the other types")]
     match record {

@@ -63,18 +63,12 @@ impl Sockets {
     }
 
     /// Returns the address of the sockets.
-    ///
-    /// # Errors
-    /// If the system returns an error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
 }
 
 /// Answers queries on these sockets for ever. All queries belong to `client`.
-///
-/// # Errors
-/// If the sockets cannot be used.
 pub(crate) async fn serve(dns: &Dns, sockets: &Sockets, client: DnsClient) -> io::Result<()> {
     let udp = UdpSocket::from_std(sockets.udp.try_clone()?)?;
     let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
@@ -155,9 +149,6 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, client: DnsClient) {
 impl Dns {
     /// Answers the queries on a connection as their answers become ready (RFC 7766, section 6.2.1.1), until the client
     /// closes the connection, is idle for too long, or sends a message that gets no answer.
-    ///
-    /// # Errors
-    /// If the connection fails.
     pub async fn serve_connection(
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin,

@@ -177,8 +177,6 @@ impl PartialBlob {
         written
     }
 
-    /// # Errors
-    /// When the file can't be removed.
     pub fn discard(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }

@@ -59,8 +59,6 @@ impl fmt::Debug for Images {
 }
 
 impl Images {
-    /// # Errors
-    /// When the folders can't be created.
     pub fn open(config: ImagesConfig) -> io::Result<Self> {
         let folder = create_private(config.folder.clone())?;
         Ok(Self(Arc::new(ImageParts {

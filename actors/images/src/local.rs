@@ -51,8 +51,6 @@ pub struct LocalBlob {
 }
 
 impl LocalBlob {
-    /// # Errors
-    /// When the file can't be opened.
     pub fn open(&self) -> io::Result<io::Take<File>> {
         self.place.open()
     }

@@ -31,7 +31,6 @@ pub struct RunAs {
     pub gid: u32,
 }
 
-/// The program of a process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Program {
     /// A command, which is looked up in the `PATH` of the process.
@@ -205,7 +204,6 @@ pub enum ToInit {
 /// An output of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Output {
-    /// Standard output.
     Stdout,
     /// Standard error.
     Stderr,

@@ -55,10 +55,7 @@ impl Exit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
     /// Restart the process after a delay.
-    Restart {
-        /// The delay.
-        after: Duration,
-    },
+    Restart { after: Duration },
     /// Leave the process stopped, as its policy requires.
     Stay,
     /// Leave the process stopped, because it reached the limit for restarts.

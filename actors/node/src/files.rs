@@ -53,17 +53,11 @@ pub fn read_or_default<T: DeserializeOwned + Default>(
 }
 
 /// Writes a JSON file that only its owner may read.
-///
-/// # Errors
-/// When it can't be written.
 pub fn write(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     write_bytes(path, &serde_json::to_vec_pretty(value)?)
 }
 
 /// Writes a file that only its owner may read.
-///
-/// # Errors
-/// When it can't be written.
 pub fn write_bytes(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let temporary = path.with_extension("tmp");
     let write = || -> std::io::Result<()> {

@@ -13,7 +13,6 @@ use subtle::ConstantTimeEq as _;
 pub struct TokenText {
     /// The token's public id.
     pub id: TokenId,
-    /// The secret bytes.
     secret: [u8; 32],
 }
 

@@ -34,7 +34,6 @@ pub trait Supervised: Actor {
     fn report(reply: RpcReplyPort<String>) -> Self::Msg;
 }
 
-/// The definition of a child.
 #[derive(Clone)]
 pub struct Child {
     /// The name in logs and reports. It is unique within the supervisor and not registered with ractor.

@@ -49,10 +49,7 @@ pub enum ExitReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartDecision {
     /// Restart the child after a wait.
-    Restart {
-        /// The wait.
-        after: Duration,
-    },
+    Restart { after: Duration },
     /// Do not restart the child, because its work is done.
     Ignore,
     /// Do not restart the child, because it has reached the maximum rate of restarts. The supervisor must

@@ -30,7 +30,6 @@ pub enum AddError {
     Closing,
 }
 
-/// The messages of a supervisor.
 #[derive(Debug)]
 pub enum SupervisorMessage {
     /// Starts and supervises a child. The reply is sent after the first start.
@@ -89,7 +88,6 @@ fn answer<T>(reply: RpcReplyPort<T>, value: T) {
     let _abandoned = reply.send(value);
 }
 
-/// The supervisor's state.
 pub struct SupervisorState {
     children: BTreeMap<String, ChildState>,
     /// The children that have failed too often, by name.

@@ -22,7 +22,6 @@ pub struct TaskGroup {
 }
 
 impl TaskGroup {
-    /// Returns an empty group.
     pub fn new() -> Self {
         Self::default()
     }

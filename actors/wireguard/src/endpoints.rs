@@ -25,13 +25,11 @@ impl MeshSecret {
         Self(StaticSecret::from(secret))
     }
 
-    /// The public key.
     pub fn public(&self) -> [u8; 32] {
         PublicKey::from(&self.0).to_bytes()
     }
 }
 
-/// The remote side of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TunnelRemote {
     /// Another node.

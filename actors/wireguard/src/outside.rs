@@ -22,15 +22,9 @@ pub struct OutboundFlow {
 /// The outer end of a UDP flow.
 pub trait UdpFlow: Send {
     /// Sends a datagram to the destination.
-    ///
-    /// # Errors
-    /// If the flow cannot go on.
     fn send<'a>(&'a mut self, payload: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
     /// Waits for what the destination sends. The future can be dropped without loss.
-    ///
-    /// # Errors
-    /// If the flow cannot go on.
     fn receive(&mut self) -> BoxFuture<'_, io::Result<UdpEvent>>;
 }
 

@@ -114,7 +114,6 @@ impl ChitchatCluster {
         real
     }
 
-    /// Returns the time.
     pub fn now(&self) -> Micros {
         micros(self.shared.epoch.elapsed())
     }

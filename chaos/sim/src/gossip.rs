@@ -100,7 +100,6 @@ pub struct DigestMessage(Digest);
 /// A message with its receiver and its length.
 #[derive(Debug, Clone)]
 pub struct Outgoing {
-    /// The receiver.
     pub to: NodeNumber,
     pub message: Message,
     /// Its length in bytes.

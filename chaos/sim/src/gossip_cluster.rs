@@ -84,7 +84,6 @@ impl GossipCluster {
         cluster
     }
 
-    /// Returns the time.
     pub fn now(&self) -> Micros {
         self.schedule.now()
     }

@@ -22,9 +22,7 @@ pub enum Event {
     Evaluate(NodeNumber, u64),
     /// A message arrives. It is delivered even if the receiver has restarted since it was sent.
     Arrive {
-        /// The sender.
         from: NodeNumber,
-        /// The receiver.
         to: NodeNumber,
         message: Message,
     },

@@ -36,7 +36,6 @@ pub enum Class {
     Stream,
 }
 
-/// Traffic totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traffic {
     pub messages: u64,

@@ -185,7 +185,6 @@ pub(crate) type Answer = Result<(Outcome, u64), ProposeError>;
 /// A running node's handles to gossip and to the registry. As in a real node, each task has its own
 /// receiver.
 pub(crate) struct NodeHandles {
-    /// The handle to gossip.
     pub(crate) membership: Arc<dyn Membership>,
     registry: Arc<dyn Registry>,
     /// Receives the members that are folded into the snapshot.

@@ -36,7 +36,6 @@ impl Clock {
         self.now.store(now, Ordering::Relaxed);
     }
 
-    /// Returns the time.
     pub fn now(&self) -> Micros {
         self.now.load(Ordering::Relaxed)
     }

@@ -30,7 +30,6 @@ pub struct QueueGuard {
 }
 
 impl Queue {
-    /// Returns empty queues.
     pub fn new(bounds: Bounds) -> Self {
         Self { queues: RefCell::new(Queues::new(bounds)), woken: RefCell::default() }
     }

@@ -201,7 +201,6 @@ impl RegistryReplicas {
         Some((replica.applied as u64, Arc::clone(&replica.state)))
     }
 
-    /// Returns the nodes that vote.
     pub fn voters(&self) -> &BTreeSet<NodeNumber> {
         &self.voters
     }

@@ -114,7 +114,6 @@ pub enum Action {
     TookRetry(AppId),
 }
 
-/// An attempt that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Failed {
     /// The Machine that the attempt addressed.

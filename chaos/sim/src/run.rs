@@ -80,7 +80,6 @@ pub fn run_trace(seed: u64, setup: Setup, trace: Vec<(usize, (Micros, Input))>) 
 pub struct RunResult {
     /// The log, with one line for each event.
     pub log: String,
-    /// The totals.
     pub counts: Counts,
     /// The number of failures, by what failed and by the cause.
     pub causes: IncidentCounts,

@@ -10,7 +10,6 @@ use std::time::Duration;
 /// Microseconds since the run began.
 pub type Micros = u64;
 
-/// One millisecond.
 pub const MS: Micros = 1_000;
 pub const SECOND: Micros = 1_000_000;
 

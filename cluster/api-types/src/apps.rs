@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 use skein_model::AppName;
 
-/// The request that creates an app.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateApp {

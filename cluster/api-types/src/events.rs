@@ -42,7 +42,6 @@ pub struct EventJson {
     pub traffic: Option<TrafficJson>,
 }
 
-/// A region.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RegionRow {
     /// The city.
@@ -72,17 +71,14 @@ pub struct NodeRow {
     pub clients: String,
 }
 
-/// An app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppRow {
-    /// The app's organization.
     pub org: Option<OrgSlug>,
     /// The number of its latest release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<u32>,
 }
 
-/// A Machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineRow {
     pub app: Option<AppName>,

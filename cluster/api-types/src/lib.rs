@@ -286,7 +286,6 @@ pub struct EndpointJson {
     pub public_bind: Option<SocketAddr>,
 }
 
-/// An organization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrgJson {
     pub slug: OrgSlug,
@@ -361,7 +360,6 @@ pub struct CreateToken {
     pub ttl_seconds: Option<u64>,
 }
 
-/// The request that creates a join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CreateJoinToken {

@@ -23,7 +23,6 @@ pub struct UpdateSecrets {
     pub values: BTreeMap<String, Option<String>>,
 }
 
-/// The request that sets one secret.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SetSecret {

@@ -19,7 +19,6 @@ pub struct TraceJson {
     pub dropped_spans: u64,
 }
 
-/// One span.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct SpanJson {
     /// The span id: 16 hexadecimal digits.

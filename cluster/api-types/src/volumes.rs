@@ -30,7 +30,6 @@ pub struct VolumeJson {
     pub app_name: String,
 }
 
-/// The request that creates a volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateVolume {

@@ -12,7 +12,6 @@ use crate::{conflicts, read, syntax};
 /// The longest file that is read, in bytes. A longer one is an error.
 pub const MAX_BYTES: usize = 1 << 20;
 
-/// The format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// `fly.toml`.

@@ -11,7 +11,6 @@ macro_rules! codes {
         pub enum ErrorCode { $(#[doc = $help] $code,)* }
 
         impl ErrorCode {
-            /// Every code.
             pub const ALL: &'static [Self] = &[$(Self::$code,)*];
             /// The code as it appears in headers, logs and metrics.
             pub fn as_str(self) -> &'static str {

@@ -44,7 +44,6 @@ fn is_zero_share(value: &f64) -> bool {
 /// What happens to one packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketVerdict {
-    /// The packet is dropped.
     Drop,
     /// The packet is sent `copies` times, after `delay`.
     Send {

@@ -288,9 +288,6 @@ pub const COMMAND_IMAGE: &str = "skein/command";
 
 impl MachineConfig {
     /// Reads a configuration as nodes store and send it. All crates share the large reader that is compiled for this.
-    ///
-    /// # Errors
-    /// If the bytes are not such a configuration.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(json)
     }

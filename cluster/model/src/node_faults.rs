@@ -64,7 +64,6 @@ pub struct DnsFaults {
     pub delay_ms: u64,
 }
 
-/// The faults of a Machine.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MachineFaults {

@@ -107,20 +107,13 @@ pub enum InvalidPolicy {
     /// The selector selects nothing.
     #[error("selector is empty; it needs \"all\": true, \"machines\" or \"metadata\"")]
     EmptySelector,
-    /// There are no rules.
     #[error("rules is empty; a policy without rules changes nothing")]
     NoRules,
     #[error("rules[{rule}]: port 0 does not exist; ports are 1 to 65535")]
     PortZero { rule: usize },
     /// A range ends before it begins.
     #[error("rules[{rule}]: the range {first}-{last} is empty; its first port is above its last")]
-    ReversedRange {
-        rule: usize,
-        /// The first port.
-        first: u16,
-        /// The last port.
-        last: u16,
-    },
+    ReversedRange { rule: usize, first: u16, last: u16 },
     /// The policy exceeds a limit.
     #[error("the policy has {count} {what}; the maximum is {max}")]
     TooMany {
@@ -128,7 +121,6 @@ pub enum InvalidPolicy {
         what: &'static str,
         /// The number given.
         count: usize,
-        /// The limit.
         max: usize,
     },
 }

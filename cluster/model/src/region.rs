@@ -85,7 +85,6 @@ pub enum Continent {
     SouthAmerica,
 }
 
-/// The properties of a region.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Region {
     pub code: RegionCode,

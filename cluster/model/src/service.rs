@@ -27,7 +27,6 @@ impl From<u16> for PublicPort {
     }
 }
 
-/// The chain of handlers of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum HandlerChain {
     Raw,

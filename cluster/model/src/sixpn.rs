@@ -114,7 +114,6 @@ fn halves(value: u32) -> [u16; 2] {
 pub struct FlowAddresses {
     /// The sender. For a flow, this is the Machine or WireGuard peer, whichever side opened it.
     pub from: SocketAddr,
-    /// The destination.
     pub to: SocketAddr,
 }
 

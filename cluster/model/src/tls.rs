@@ -19,7 +19,6 @@ pub const SUITES: [u16; 6] = [
 /// The longest name of an ALPN protocol, in bytes (RFC 7301 section 3.1).
 const LONGEST_ALPN: usize = 255;
 
-/// The TLS settings of a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsSettings {
     /// Whether TLS 1.2 is enabled. At least one version is enabled.

@@ -25,7 +25,6 @@ const HEADER: usize = 1 + 8 + 2 * ADDRESS;
 /// The length of an encoded address.
 const ADDRESS: usize = 18;
 
-/// The direction of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     ToMachine,

@@ -37,7 +37,6 @@ impl Default for Bounds {
     }
 }
 
-/// The queue is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many requests wait already")]
 pub struct QueueFull;
@@ -168,7 +167,6 @@ pub struct Queues<W> {
 }
 
 impl<W: Clone> Queues<W> {
-    /// Creates empty queues.
     pub fn new(bounds: Bounds) -> Self {
         Self { bounds, joined: 0, waiting: 0, services: BTreeMap::new() }
     }

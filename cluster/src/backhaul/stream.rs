@@ -154,7 +154,6 @@ pub fn raw_stream(sender: FrameSender, receiver: FrameReceiver) -> impl Stream +
     RawStream { sender: sender.into_raw_sender(), receiver: receiver.into_raw() }
 }
 
-/// Sends frames.
 #[derive(Debug)]
 pub struct FrameSender {
     /// `None` after the stream was finished or reset, or after a write failed.
@@ -286,7 +285,6 @@ impl Drop for ResetOnDrop {
     }
 }
 
-/// Receives frames.
 #[derive(Debug)]
 pub struct FrameReceiver {
     /// `None` after the switch to raw bytes.

@@ -76,7 +76,6 @@ pub struct PeerRecord {
     pub key_hash: [u8; 32],
 }
 
-/// The configuration of backhaul.
 #[derive(Debug, Clone)]
 pub struct BackhaulConfig {
     /// The address to listen on.
@@ -138,7 +137,6 @@ pub enum BackhaulError {
     /// The UDP socket could not be opened.
     #[error("backhaul cannot listen on {bind} (UDP): {reason}")]
     Bind {
-        /// The address.
         bind: SocketAddr,
         /// The error from the operating system.
         reason: String,

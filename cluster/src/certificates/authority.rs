@@ -110,9 +110,6 @@ impl RootCa {
     }
 
     /// Writes the certificate and the key, which only the owner can read, to an empty folder.
-    ///
-    /// # Errors
-    /// If a file can't be written.
     pub fn save(&self, folder: &Path) -> std::io::Result<()> {
         let pem = certificate_pem(&self.certificate);
         let files = [

@@ -67,7 +67,6 @@ fn list_names(names: &[String]) -> String {
     }
 }
 
-/// The kind of a certificate's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyKind {
     /// RSA. The certificate is served over TLS 1.3 only.

@@ -40,9 +40,6 @@ pub(super) struct Collector {
 impl Collector {
     /// A collector whose protocol follows from its address: OTLP over HTTP at port 4318 and for paths that end in
     /// `/v1/traces`, otherwise over gRPC.
-    ///
-    /// # Errors
-    /// A message about the invalid address.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let url = url(text)?;
         let is_http = url.port_u16() == Some(HTTP_PORT) || url.path().ends_with(TRACES);
@@ -100,9 +97,6 @@ fn invalid_address(text: &str) -> String {
 }
 
 /// Parses the value of `--otlp`.
-///
-/// # Errors
-/// A message about the invalid address.
 pub fn collector_url(text: &str) -> Result<String, String> {
     Collector::parse(text).map(|_| text.to_owned())
 }

@@ -45,9 +45,6 @@ pub(super) struct Export {
 
 impl Export {
     /// Starts the export to these collectors.
-    ///
-    /// # Errors
-    /// If its thread cannot be started.
     pub(super) fn start(
         collectors: Vec<Collector>,
         for_logs: Vec<Collector>,

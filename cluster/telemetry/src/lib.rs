@@ -47,7 +47,6 @@ const RELEASED_PATHS: [(&str, &str); 3] = [
     ("skein::telemetry", "skein_telemetry"),
 ];
 
-/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {

@@ -90,9 +90,6 @@ pub(crate) struct Web {
 
 impl Web {
     /// Finds the addresses of an app; `None` when it does not serve HTTP on port 80.
-    ///
-    /// # Errors
-    /// When the API refuses.
     pub(crate) async fn of(client: &Client, app: &AppName) -> anyhow::Result<Option<Self>> {
         let machines = machines::list(client, app).await?;
         let force_https = |machine: &skein_model::machine::MachineJson| {

@@ -114,9 +114,6 @@ pub(crate) async fn current_target(client: &Client, app: &AppName) -> anyhow::Re
 }
 
 /// Begins a release once no other is under way, and prints its steps until it has ended.
-///
-/// # Errors
-/// When it is refused or fails.
 pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
     let call_id = fastrand::u64(..);
     let number = loop {

@@ -33,7 +33,6 @@ pub enum Kind {
     Other,
 }
 
-/// A DNS question.
 #[derive(Debug, Clone, Copy)]
 pub struct Question<'a> {
     /// The labels of the name in lower case, without the empty root label. Labels can contain any bytes.
@@ -45,7 +44,6 @@ pub struct Question<'a> {
     pub rotation: u16,
 }
 
-/// The data of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Data {
     /// An IPv4 address.
@@ -75,7 +73,6 @@ pub struct Zone {
     pub ttl: u32,
 }
 
-/// An answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// The name has records of the requested type.

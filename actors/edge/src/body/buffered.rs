@@ -54,7 +54,6 @@ struct BufferedSource<B> {
     unbuffered: Option<(Bytes, NotReplayable)>,
     trailers: Option<HeaderMap>,
     ended: bool,
-    /// Whether new chunks are buffered.
     is_buffering: bool,
     /// Set once a byte was sent that is not buffered, or once the client failed.
     not_replayable: Option<NotReplayable>,

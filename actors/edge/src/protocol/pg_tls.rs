@@ -29,7 +29,6 @@ const TLS_HANDSHAKE: u8 = 22;
 /// The maximum number of bytes that a decision needs.
 pub const MAX_DECISION_BYTES: usize = 8;
 
-/// The state of the negotiation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Negotiation {
     /// Whether the client requested GSSAPI encryption and was refused.

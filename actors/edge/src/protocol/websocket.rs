@@ -64,7 +64,6 @@ impl FrameTracker {
         taken
     }
 
-    /// Consumes all bytes.
     pub fn take_all(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             bytes = &bytes[self.take(bytes)..];

@@ -71,7 +71,6 @@ pub(crate) struct AttemptGuards {
     pub(crate) in_flight: Option<InFlight>,
     /// The task that sends the rest of the request's body to another node.
     pub(crate) _upload: Option<AbortOnDrop>,
-    /// The span of the attempt.
     pub(crate) _trace: Option<Trace>,
 }
 

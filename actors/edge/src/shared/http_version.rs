@@ -19,7 +19,6 @@ const MAX_READ: usize = 1 << 10;
 pub(crate) enum HttpVersion {
     /// HTTP/1.0 and 1.1.
     Http1,
-    /// HTTP/2.
     Http2,
 }
 
@@ -33,9 +32,6 @@ pub(crate) struct DetectedVersion {
 }
 
 /// Reads until the version is known: at most the first line, and at most 1 KiB. The caller limits the time.
-///
-/// # Errors
-/// The errors of the stream.
 pub(crate) async fn detect<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<DetectedVersion> {
     let mut first = BytesMut::with_capacity(MAX_READ);
     loop {
@@ -57,7 +53,6 @@ enum Detection {
     /// More bytes are needed.
     Incomplete,
     HttpVersion(HttpVersion),
-    /// The bytes are not HTTP.
     NotHttp,
 }
 

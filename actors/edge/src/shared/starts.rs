@@ -21,8 +21,5 @@ pub trait MachineStarter: Debug + Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), String>>;
 
     /// Asks a node to start one of its Machines.
-    ///
-    /// # Errors
-    /// The reason why the Machine is not started.
     fn start(&self, owner: NodeNumber, machine: MachineId) -> BoxFuture<'static, Result<(), String>>;
 }

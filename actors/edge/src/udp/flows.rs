@@ -101,7 +101,6 @@ impl<T> Flows<T> {
         self.answered.iter_mut().chain(self.unanswered.iter_mut()).map(|(_, flow)| &mut flow.value)
     }
 
-    /// The number of flows.
     pub(crate) fn len(&self) -> usize {
         self.answered.len() + self.unanswered.len()
     }

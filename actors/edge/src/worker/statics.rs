@@ -162,7 +162,6 @@ fn media_type(path: &Path) -> &'static str {
     known.map_or("application/octet-stream", |(_, media_type)| media_type)
 }
 
-/// A part of a file.
 #[derive(Debug)]
 pub(super) struct FileBody {
     file: tokio::fs::File,

@@ -25,7 +25,6 @@ type Handler = Arc<dyn Fn(&ReceivedRequest) -> Response<Body> + Send + Sync>;
 pub type Service = Arc<dyn Fn(Request<Incoming>) -> BoxFuture<Response<Body>> + Send + Sync>;
 type ConnectionHandler = Box<dyn Fn(TcpStream, usize) -> BoxFuture<()> + Send>;
 
-/// A request that a server received.
 #[derive(Debug, Clone)]
 pub struct ReceivedRequest {
     pub method: Method,
@@ -176,7 +175,6 @@ pub fn replay(instruction: &str) -> Response<Body> {
     response
 }
 
-/// A response that a client received.
 #[derive(Debug, Clone)]
 pub struct ReceivedResponse {
     pub status: u16,

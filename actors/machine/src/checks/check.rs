@@ -159,7 +159,6 @@ fn tls(check_name: &str, check: &Check) -> Result<Tls, MachineError> {
     Ok(Tls { name: name.transpose()?, verify: !check.tls_skip_verify.unwrap_or(false) })
 }
 
-/// The status of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
     /// No probe has counted yet.

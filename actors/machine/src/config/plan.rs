@@ -19,7 +19,6 @@ use crate::protocol::Program;
 pub enum Plan {
     Process {
         program: Program,
-        /// Its arguments.
         args: Vec<String>,
         /// Environment variables of this process, besides those of the Machine.
         env: BTreeMap<String, String>,

@@ -28,9 +28,6 @@ const EXTERNAL_IMAGE: &str = "skein/external";
 const CONCURRENCY_TYPES: [&str; 3] = ["", "connections", "requests"];
 
 /// Checks whether the API would accept a Machine with this configuration.
-///
-/// # Errors
-/// The reason for which the API would refuse the configuration.
 pub fn check_config(config: &MachineConfig) -> Result<(), InvalidConfig> {
     check_and_set_defaults(&mut config.clone())
 }

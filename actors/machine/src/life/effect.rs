@@ -55,7 +55,6 @@ pub struct StateChange {
     /// `unreachable`.
     pub kind: &'static str,
     pub state: MachineState,
-    /// The origin of the change.
     pub source: Source,
     /// The member `request` of the event.
     pub request: Option<Value>,

@@ -13,7 +13,6 @@ pub(super) enum AfterRun {
 /// The step that a run has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// There is no run.
     NoRun,
     /// There is no run. The next run starts at that time.
     Backoff(Instant),

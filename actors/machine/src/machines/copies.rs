@@ -94,9 +94,6 @@ impl Machines {
     }
 
     /// Creates the folder of a new volume from the output of [`folder_tree::pack`]. It is on the disk when this returns.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn unpack_volume(
         &self,
         archive: Box<dyn Read + Send>,

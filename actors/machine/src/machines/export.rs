@@ -47,9 +47,6 @@ impl Machines {
 
     /// Adds a Machine of another node, unless this node has it. It keeps its id, gets a new private address, and starts
     /// if it ran before. Its volumes must be here.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub async fn import(&self, exported: &ExportedMachine) -> Result<(), MachineError> {
         if self.shared.table.entry(exported.id).is_some() {
             return Ok(());

@@ -30,7 +30,6 @@ pub const MAX_SNAPSHOTS: usize = 100;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// A snapshot of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSnapshot {
     /// Its id, which names its folder.

@@ -55,9 +55,6 @@ pub fn are_used_by(pid: u32) -> bool {
 
 impl Cgroups {
     /// Takes the group of this process, which must have no children yet.
-    ///
-    /// # Errors
-    /// [`NoCgroups`].
     pub fn claim() -> Result<Self, NoCgroups> {
         let own = group_of("self").filter(|_| exist()).ok_or(NoCgroups::Missing)?;
         let top = own.parent().filter(|_| own.ends_with(NODE)).unwrap_or(&own).to_owned();

@@ -35,7 +35,6 @@ pub struct ProcessStat {
     pub listen_sockets: Vec<ListenSocket>,
 }
 
-/// A listening socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ListenSocket {
     /// `tcp`.

@@ -27,7 +27,6 @@ pub(crate) const MAX_ORDERS: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ProcessEvent {
-    /// The process runs.
     Running,
     /// The process could not be started, with the reason.
     LaunchFailed(String),

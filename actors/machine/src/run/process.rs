@@ -42,7 +42,6 @@ use crate::volumes::folders;
 /// Where the process of a run comes from.
 #[derive(Debug)]
 pub(crate) enum Origin {
-    /// A new process.
     New,
     /// The process that an earlier process of this node left running, or a new one if it has ended.
     AdoptedOrNew(Adoptable),

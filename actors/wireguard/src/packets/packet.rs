@@ -28,9 +28,7 @@ pub enum PacketAction {
     /// Deliver it to a Machine of this node, if the Machine exists, or to a WireGuard peer, which may be
     /// connected to another node.
     Here {
-        /// The source.
         from: PrivateAddress,
-        /// The destination.
         to: PrivateAddress,
     },
     /// Send it to another node. If the packet came from a node, this node acts as an intermediate node (see

@@ -60,7 +60,6 @@ pub struct TunnelHealth {
     lost: bool,
 }
 
-/// A change in the state of the tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelChange {
     /// The other end is heard but hears nothing. The tunnel must be set up again.

@@ -16,7 +16,6 @@ use crate::schedule::{MS, Micros, SECOND};
 /// The operations that both the model and the real implementation support.
 #[expect(async_fn_in_trait, reason = "both are used on one thread")]
 pub trait MeasuredCluster {
-    /// Returns the time.
     fn now(&self) -> Micros;
     fn traffic(&self) -> Traffic;
     async fn run(&mut self, time: Micros);

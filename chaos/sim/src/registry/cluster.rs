@@ -42,7 +42,6 @@ impl RegistryCluster {
         Self { schedule: Schedule::default(), network, registries, handles: BTreeMap::new(), last_app: 1_000 }
     }
 
-    /// Returns the time.
     pub fn now(&self) -> Micros {
         self.schedule.now()
     }

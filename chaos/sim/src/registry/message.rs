@@ -80,13 +80,7 @@ pub enum Event {
     /// The next attempt of a write is due.
     Retry(NodeNumber, u64, Ulid),
     /// A message arrives. It is delivered even if the receiver has restarted since it was sent.
-    Arrive {
-        /// The sender.
-        from: NodeNumber,
-        /// The receiver.
-        to: NodeNumber,
-        message: Message,
-    },
+    Arrive { from: NodeNumber, to: NodeNumber, message: Message },
 }
 
 impl Event {

@@ -66,7 +66,6 @@ struct Link {
 /// The sums of a period.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Period {
-    /// The length of the period in milliseconds.
     length_ms: u64,
     apps: BTreeMap<AppId, Sums>,
     nodes: BTreeMap<NodeNumber, Sums>,

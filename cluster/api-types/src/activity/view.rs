@@ -12,9 +12,7 @@ use crate::events::EventJson;
 pub struct Activity {
     /// The time in milliseconds since 1970.
     pub at_ms: u64,
-    /// The rows.
     pub tables: Tables,
-    /// The last requests.
     pub recent: RecentRequests,
     /// The sums of the last period.
     pub period: Arc<Period>,

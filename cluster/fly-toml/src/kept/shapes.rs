@@ -7,7 +7,6 @@ pub(crate) type Keys = &'static [(&'static str, Shape)];
 pub(crate) enum Shape {
     /// Anything: a key of an older version whose type is not documented.
     Any,
-    /// A string.
     Text,
     /// A string, or a number, flag or date in its place.
     Scalar,
@@ -22,7 +21,6 @@ pub(crate) enum Shape {
     /// A size of at least 1 GB, or a number of gigabytes.
     Gigabytes,
     TextList,
-    /// A string or a list of strings.
     TextOrList,
     /// A table with these keys, or with any.
     Table(Option<Keys>),

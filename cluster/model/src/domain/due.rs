@@ -32,7 +32,6 @@ pub enum Need {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueHost {
     pub host: HostName,
-    /// The action.
     pub need: Need,
     /// When the action is due, in milliseconds since 1970; 0 means now.
     pub at_ms: u64,

@@ -17,7 +17,6 @@ impl Facts {
         self.orgs.values()
     }
 
-    /// The organization of that id.
     pub fn org(&self, id: OrgId) -> Option<&Arc<Org>> {
         self.orgs.get(&id)
     }

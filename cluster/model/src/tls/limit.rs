@@ -50,7 +50,6 @@ impl<K: Ord> Buckets<K> {
         true
     }
 
-    /// Number of buckets.
     pub fn len(&self) -> usize {
         self.full_at.len()
     }

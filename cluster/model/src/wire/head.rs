@@ -14,7 +14,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 
 use crate::codec::CodecError;
 
-/// The head of an HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestHead {
     pub method: Method,
@@ -24,7 +23,6 @@ pub struct RequestHead {
     pub headers: HeaderMap,
 }
 
-/// The head of an HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResponseHead {
     pub status: u16,
@@ -94,9 +92,6 @@ impl RequestHead {
     }
 
     /// Decodes a head. Its values share the memory of `payload`.
-    ///
-    /// # Errors
-    /// [`CodecError`] if `payload` is not a valid head.
     pub(super) fn decode(payload: Bytes) -> Result<Self, CodecError> {
         let mut decoder = HeadDecoder::new(payload)?;
         let method = decoder.read_bytes().and_then(|method| Method::from_bytes(&method).ok());
@@ -117,9 +112,6 @@ impl ResponseHead {
     }
 
     /// Decodes a head. Its values share the memory of `payload`.
-    ///
-    /// # Errors
-    /// [`CodecError`] if `payload` is not a valid head.
     pub(super) fn decode(payload: Bytes) -> Result<Self, CodecError> {
         let mut decoder = HeadDecoder::new(payload)?;
         let Some(&[s0, s1, l0, l1, l2, l3, head_only @ (0 | 1)]) = decoder.read_array() else {

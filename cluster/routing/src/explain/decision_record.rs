@@ -12,7 +12,6 @@ use smallvec::SmallVec;
 use super::{MAX_TEXT, bounded};
 use crate::balance::{PassedOver, PickReason};
 
-/// A routing decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionRecord {
     /// When the decision was made, in microseconds since the request's head.

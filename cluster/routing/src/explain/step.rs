@@ -58,7 +58,6 @@ impl RecordedStep {
     }
 }
 
-/// A failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failed {
     /// When the attempt ended, in microseconds since the request's head.
@@ -146,7 +145,6 @@ impl Awaited {
     }
 }
 
-/// A replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replayed {
     /// When the Machine responded, in microseconds since the request's head.
@@ -203,7 +201,6 @@ pub struct ReplayFallback {
 pub struct Cached {
     /// When the event happened, in microseconds since the request's head.
     pub at_us: u32,
-    /// The kind of event.
     pub what: CacheEvent,
     /// The key of the cache entry: a path, or a path and the name of a cookie or header. At most half of
     /// [`MAX_TEXT`](super::MAX_TEXT) bytes.

@@ -20,7 +20,6 @@ pub const MAX_STALE: u32 = 3;
 /// The error text for a request that a Machine did not answer within the idle timeout.
 const IDLE_TIMEOUT_TEXT: &str = "the Machine received the request and sent nothing within `idle_timeout`";
 
-/// A failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Failed {
     pub failure: Failure,
@@ -32,7 +31,6 @@ pub struct Failed {
     pub is_stale: bool,
     /// Whether the retry was already taken from the app's budget, by [`AttemptTarget::try_abandon_silent_hop`].
     pub is_budget_charged: bool,
-    /// Duration of the attempt.
     pub took: Duration,
 }
 

@@ -8,7 +8,6 @@ use ulid::Ulid;
 use crate::id::{AppId, AppName, NetworkId, NetworkName, NodeName, NodeNumber, OrgId, OrgSlug, TokenId};
 use crate::region::RegionCode;
 
-/// An organization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Org {
     pub id: OrgId,

@@ -62,7 +62,6 @@ impl Source {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub host: HostName,
-    /// The origin of the certificate.
     pub source: Source,
     /// The certificate chain, DER, the host's own certificate first.
     pub chain: Vec<Vec<u8>>,
@@ -100,7 +99,6 @@ pub enum ChallengeKind {
 pub struct Challenge {
     /// The host name of the certificate, including a leading `*.`.
     pub host: HostName,
-    /// The type of the challenge.
     pub kind: ChallengeKind,
     pub token: String,
     /// The expected response: for HTTP-01 the key authorization, otherwise its SHA-256 hash in base64url

@@ -132,7 +132,6 @@ pub struct Table {
 }
 
 impl Table {
-    /// Creates an empty table.
     pub fn new(bounds: Bounds) -> Self {
         Self {
             bounds,
