@@ -371,7 +371,7 @@ pub fn host_name(bytes: &[u8]) {
             cname: "web.example.net".into(),
             acme_challenge: Some("target.example.net".into()),
             ownership: ["app-01A".into(), "org-01B".into()],
-            given: false,
+            needs_no_proof: false,
             local: false,
         };
         let proof = expected.proof(&records);
