@@ -1,6 +1,5 @@
 //! Sends a request to the node that answered last, and to the next one if that node is down.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use http::{Method, Request, Response, StatusCode, request};
 use hyper::body::Incoming;
 use rustls::RootCertStore;
 use skein_http::{Client, ClientOptions};
+use skein_tasks::BoxFuture;
 
 use crate::error::TransportError;
 
@@ -22,8 +22,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_REPEATS: u32 = 3;
 /// The first pause before that; later ones are longer. The socket of a killed node still takes connections for a moment.
 const REPEAT_PAUSE: Duration = Duration::from_millis(200);
-
-type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The nodes of one cluster. Clones share their connections, and their choice of a node.
 #[derive(Debug, Clone)]
@@ -54,7 +52,7 @@ impl Nodes {
         &self,
         request: request::Builder,
         body: Bytes,
-    ) -> BoxFuture<Result<Response<Incoming>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Response<Incoming>, TransportError>> {
         let Self { http, urls, current } = self.clone();
         Box::pin(async move {
             let ((head, ()), first) = (request.body(())?.into_parts(), current.load(Ordering::Relaxed));
