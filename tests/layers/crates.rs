@@ -81,11 +81,9 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
         &[
             "skein",
             "skein-api-client",
-            "skein-backups",
             "skein-bench",
             "skein-certs",
             "skein-chaos",
-            "skein-cli",
             "skein-cluster",
             "skein-edge",
             "skein-http",
@@ -95,7 +93,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
             "skein-telemetry",
             "skein-testbed",
         ],
-        "edges, nodes, health checks, certificate orders, pulls, backups, benchmarks, the dashboard's requests and the load of scenarios use TLS",
+        "edges, nodes, health checks, certificate orders, pulls, benchmarks, the dashboard's requests and the load of scenarios use TLS",
     ),
     (
         "ractor",
