@@ -92,10 +92,10 @@ impl DnsState {
     fn serve(&mut self, port: Port) {
         self.ports.push(port.clone());
         let dns = self.dns.clone();
-        self.tasks.spawn(Box::pin(async move {
+        self.tasks.spawn(async move {
             let result = socket::serve(&dns, &port.sockets, port.client).await;
             result.map_err(|error| format!("the DNS server failed: {error}"))
-        }));
+        });
     }
 
     fn describe(&self) -> String {
@@ -125,15 +125,15 @@ impl Actor for DnsActor {
         });
         let mut tasks = ActorTasks::new(myself.get_cell());
         if dns.upstream().is_some_and(|upstream| upstream.is_of_system) {
-            tasks.spawn(Box::pin(async move {
+            tasks.spawn(async move {
                 let mut file = ResolvConf::default();
                 while myself.cast(DnsMessage::NewUpstream(file.next().await)).is_ok() {}
                 Ok(())
-            }));
+            });
         }
         if let Some(file) = dns.config().geo_database.clone() {
             let dns = dns.clone();
-            tasks.spawn(Box::pin(async move { match dns.steering().places.follow(&file).await {} }));
+            tasks.spawn(async move { match dns.steering().places.follow(&file).await {} });
         }
         let mut state = DnsState { dns, ports: Vec::new(), upstream, tasks };
         ports.into_iter().for_each(|port| state.serve(port));

@@ -2,7 +2,7 @@
 //!
 //! [`answer_private`] answers Machines and WireGuard peers, which only see names of their own network.
 //! [`answer_public`] answers questions for the cluster's base domain, of these and of public clients. Both work on
-//! parsed questions; `message.rs` reads and writes the DNS messages.
+//! parsed questions; `zones.rs` connects them to hickory-server.
 //!
 //! Source: `networking/private-networking` of `superfly/docs`; RFC 1035; RFC 2308 (negative answers); RFC
 //! 8020 (no names exist below a name that does not exist).

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use hickory_proto::op::ResponseCode;
 use skein_cluster::metrics::{Durations, Families};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +22,18 @@ pub(crate) enum Outcome {
     Malformed,
     /// Dropped, or sent to TCP, because the client's network has exceeded its rate.
     Limited,
+}
+
+impl Outcome {
+    /// The outcome of a query that got this error instead of an answer.
+    pub(crate) fn of_error(code: ResponseCode) -> Self {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "the other errors name what is not supported")]
+        match code {
+            ResponseCode::FormErr => Self::Malformed,
+            ResponseCode::ServFail => Self::Failed,
+            _ => Self::Refused,
+        }
+    }
 }
 
 const NAMES: [(Outcome, &str); 7] = [

@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
-use hickory_proto::op::ResponseCode;
+use futures_util::FutureExt as _;
+use hickory_proto::op::{LowerQuery, Query, ResponseCode};
+use hickory_proto::rr::rdata::opt::ClientSubnet;
 use hickory_proto::rr::{LowerName, Name};
-use skein_cluster::{SnapshotReader, clock};
+use skein_cluster::{BoxFuture, SnapshotReader, clock};
 use skein_model::RegionCode;
 use skein_model::edges::Edges;
 use skein_model::snapshot::Snapshot;
@@ -19,11 +21,11 @@ use skein_model::tls::is_local;
 use crate::answer::{Answer, Kind, NameServer, PublicZone, QueryContext, Question};
 use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
-use crate::message::{self, InvalidQuery, Reply, Request};
+use crate::request::{ClientRequest, InvalidRequest};
 use crate::steering::{Origin, Steering};
-use crate::upstream::Forwarder;
-use crate::waiting::{WaitingQueries, WaitingQuery};
-use crate::{Upstream, address_response, answer as dns};
+use crate::upstream::{Forwarder, Reply};
+use crate::waiting::WaitingQueries;
+use crate::{Upstream, address_response, answer as dns, records, response, zones};
 
 /// The configuration of the DNS server.
 #[derive(Debug, Clone)]
@@ -86,8 +88,8 @@ impl std::fmt::Debug for Dns {
 pub(crate) enum QueryStep {
     /// The query is finished. This is the response, if there is one.
     Done(Option<Vec<u8>>),
-    /// The query must be forwarded to upstream servers.
-    Forward(Box<Forward>),
+    /// The query waits for upstream servers.
+    Forward(BoxFuture<'static, Option<Vec<u8>>>),
 }
 
 impl Dns {
@@ -118,12 +120,15 @@ impl Dns {
 
     /// Counts a query beyond the rate of its network. With `truncates`, returns a response that sends its client to TCP.
     pub(crate) fn limit(&self, query: &[u8], truncates: bool) -> Option<Vec<u8>> {
-        let Some(Ok(request)) = truncates.then(|| message::read(query)) else {
-            self.0.counters.add(Outcome::Limited);
+        self.count(Outcome::Limited);
+        if !truncates {
             return None;
-        };
-        let reply = Reply { truncated: true, ..Reply::default() };
-        self.finish(&request, &reply, Transport::Udp, DnsClient::PUBLIC, Outcome::Limited)
+        }
+        response::retry_over_tcp(&ClientRequest::read(query, DnsClient::PUBLIC, Transport::Udp).ok()?)
+    }
+
+    pub(crate) fn count(&self, outcome: Outcome) {
+        self.0.counters.add(outcome);
     }
 
     /// Returns the response to a query, or `None` if the query must not be answered or the response can't be
@@ -131,7 +136,7 @@ impl Dns {
     pub async fn answer(&self, query: &[u8], client: DnsClient, transport: Transport) -> Option<Vec<u8>> {
         match self.begin(query, client, transport) {
             QueryStep::Done(answer) => answer,
-            QueryStep::Forward(forward) => forward.finish().await,
+            QueryStep::Forward(forward) => forward.await,
         }
     }
 
@@ -149,57 +154,55 @@ impl Dns {
         self.0.counters.render() + &self.0.steering.places.metrics()
     }
 
-    /// Answers a query from the cluster's own data, or returns it to be forwarded. Does not wait.
+    /// Answers a query as far as that is possible without waiting.
     pub(crate) fn begin(&self, query: &[u8], client: DnsClient, transport: Transport) -> QueryStep {
-        let request = match message::read(query) {
+        let request = match ClientRequest::read(query, client, transport) {
             Ok(request) => request,
-            Err(InvalidQuery::Ignore) => {
-                self.0.counters.add(Outcome::Malformed);
+            Err(InvalidRequest::Ignore) => {
+                self.count(Outcome::Malformed);
                 return QueryStep::Done(None);
             }
-            Err(InvalidQuery::Respond(code, answer)) => {
-                let outcome =
-                    if code == ResponseCode::NotImp { Outcome::Refused } else { Outcome::Malformed };
-                self.0.counters.add(outcome);
-                return QueryStep::Done(Some(answer));
+            Err(InvalidRequest::Respond(asked, code)) => {
+                self.count(Outcome::of_error(code));
+                return QueryStep::Done(response::header_only(&asked, code));
             }
         };
-        let done = |reply: &Reply, outcome| {
-            QueryStep::Done(self.finish(&request, reply, transport, client, outcome))
-        };
-        if !message::supports_edns_version(&request) {
-            return done(&Reply::code(ResponseCode::BADVERS), Outcome::Refused);
-        }
-        let query = &request.query;
-        if !message::is_ordinary(query) {
-            return done(&Reply::code(ResponseCode::Refused), Outcome::Refused);
-        }
-        let (kind, rotation) = (message::kind(query.query_type()), request.metadata.id);
-        let (answer, subnet) = match (client, message::client_subnet(&request)) {
-            (DnsClient::Public(_), Err(code)) => return done(&Reply::code(code), Outcome::Malformed),
-            (DnsClient::Public(resolver), Ok(subnet)) => {
-                let (answer, scope) =
-                    self.steer(query.name(), kind, rotation, Origin::Resolver(resolver, subnet));
-                (answer, subnet.map(|subnet| (subnet, scope.unwrap_or(0))))
-            }
-            (DnsClient::Member(_) | DnsClient::Network(_), _) => {
-                (self.decide(query.name(), kind, rotation, client), None)
-            }
-        };
-        if subnet.is_none()
-            && let Some(response) = address_response::write(&request, &answer, self.is_recursive(client))
-        {
-            self.0.counters.add(Outcome::Answered);
+        if let Some(response) = self.short_way(&request) {
+            self.count(Outcome::Answered);
             return QueryStep::Done(Some(response));
         }
-        match Reply::decided(query.original().name(), answer) {
-            Ok(Some(reply)) => done(&Reply { subnet, ..reply }, Outcome::Answered),
-            Ok(None) => self.forward(request, client, transport),
-            Err(error) => {
-                tracing::warn!(%error, "an answer can't be written as DNS records");
-                done(&Reply::code(ResponseCode::ServFail), Outcome::Failed)
-            }
+        let mut responding = zones::respond(self.clone(), request).boxed();
+        match (&mut responding).now_or_never() {
+            Some(response) => QueryStep::Done(response),
+            None => QueryStep::Forward(responding),
         }
+    }
+
+    /// Answers an ordinary query for a few addresses without hickory's catalog.
+    fn short_way(&self, request: &ClientRequest) -> Option<Vec<u8>> {
+        let question = address_response::question(request)?;
+        let (answer, _) = self.search(request, question).ok()?;
+        address_response::write(request, &answer, self.is_recursive(request.client))
+    }
+
+    /// Searches the zones that the client sees. Also returns the subnet for the response, if the query names one.
+    ///
+    /// # Errors
+    /// The code for an invalid subnet.
+    pub(crate) fn search(
+        &self,
+        request: &ClientRequest,
+        question: &LowerQuery,
+    ) -> Result<(Answer, Option<ClientSubnet>), ResponseCode> {
+        let kind = records::kind(question.query_type());
+        let rotation = request.message.metadata.id;
+        let DnsClient::Public(resolver) = request.client else {
+            return Ok((self.decide(question.name(), kind, rotation, request.client), None));
+        };
+        let subnet = request.subnet()?;
+        let (answer, scope) = self.steer(question.name(), kind, rotation, Origin::Resolver(resolver, subnet));
+        let scope = scope.unwrap_or(0);
+        Ok((answer, subnet.map(|subnet| ClientSubnet::new(subnet.addr(), subnet.prefix_len(), scope))))
     }
 
     /// Answers a public client. If the answer depends on the edges, also returns the scope of the client's place.
@@ -259,71 +262,29 @@ impl Dns {
         if found || (local && !apex) { answer } else { Answer::NotInZone }
     }
 
-    fn is_recursive(&self, client: DnsClient) -> bool {
+    pub(crate) fn is_recursive(&self, client: DnsClient) -> bool {
         client.network().is_some() && self.0.config.upstream.is_some()
     }
 
-    fn forward(&self, request: Request, client: DnsClient, transport: Transport) -> QueryStep {
-        let refuse = |code, outcome| {
-            QueryStep::Done(self.finish(&request, &Reply::code(code), transport, client, outcome))
-        };
-        if !self.is_recursive(client) {
-            return refuse(ResponseCode::Refused, Outcome::Refused);
-        }
+    /// Asks the upstream servers, unless too many queries of the client wait for them.
+    pub(crate) async fn forward(&self, query: &Query, client: DnsClient) -> (Reply, Outcome) {
         let Some(forwarder) = self.0.forwarder.load().upgrade() else {
-            return refuse(ResponseCode::ServFail, Outcome::Failed);
+            return (Reply::code(ResponseCode::ServFail), Outcome::Failed);
         };
-        let Some(waiting) = self.0.waiting.add(client) else {
-            return refuse(ResponseCode::ServFail, Outcome::Busy);
+        let Some(_waiting) = self.0.waiting.add(client) else {
+            return (Reply::code(ResponseCode::ServFail), Outcome::Busy);
         };
-        QueryStep::Forward(Box::new(Forward {
-            dns: self.clone(),
-            forwarder,
-            request,
-            client,
-            transport,
-            _waiting: waiting,
-        }))
-    }
-
-    fn finish(
-        &self,
-        request: &Request,
-        reply: &Reply,
-        transport: Transport,
-        client: DnsClient,
-        outcome: Outcome,
-    ) -> Option<Vec<u8>> {
-        self.0.counters.add(outcome);
-        message::write(request, reply, transport, self.is_recursive(client))
-            .inspect_err(|error| tracing::warn!(%error, "a DNS answer can't be written"))
-            .ok()
-    }
-}
-
-/// A query that must be forwarded to upstream servers.
-pub(crate) struct Forward {
-    dns: Dns,
-    forwarder: Arc<Forwarder>,
-    request: Request,
-    client: DnsClient,
-    transport: Transport,
-    _waiting: WaitingQuery,
-}
-
-impl Forward {
-    /// Waits for the upstream servers and returns the response.
-    pub(crate) async fn finish(self) -> Option<Vec<u8>> {
-        let query = &self.request.query;
         let is_own = |name: &Name| {
             let name = Name::from(LowerName::new(name));
-            self.dns.decide(&name, Kind::Other, 0, self.client) != Answer::NotInZone
+            self.decide(&name, Kind::Other, 0, client) != Answer::NotInZone
         };
         let begun = clock::now();
-        let reply = self.forwarder.ask(query.original().name().clone(), query.query_type(), is_own).await;
-        self.dns.0.counters.forwarded.add(clock::now() - begun);
-        let failed = reply.code == ResponseCode::ServFail;
-        let outcome = if failed { Outcome::Failed } else { Outcome::Forwarded };
-        self.dns.finish(&self.request, &reply, self.transport, self.client, outcome)
+        let reply = forwarder.ask(query.name().clone(), query.query_type(), is_own).await;
+        self.0.counters.forwarded.add(clock::now() - begun);
+        let outcome = if reply.code == ResponseCode::ServFail { Outcome::Failed } else { Outcome::Forwarded };
+        (reply, outcome)
     }
 }
+
+#[cfg(test)]
+mod tests;

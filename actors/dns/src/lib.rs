@@ -1,8 +1,8 @@
 //! The DNS server of a node. It serves the private names of each network, and the cluster's base domain for
 //! all clients.
 //!
-//! [`crate::answer`] decides the answers. This crate reads and writes packets and forwards queries to
-//! upstream servers. [`Dns::answer`] takes the bytes of a query and needs no socket: the router of the
+//! [`crate::answer`] decides the answers. hickory-server does the work of the protocol, with the zone handlers
+//! of `zones.rs`. [`Dns::answer`] takes the bytes of a query and needs no socket: the router of the
 //! private network calls it for Machines and WireGuard peers. An actor ([`DnsServer`]) owns the
 //! ports of this computer, the upstream servers and their cache.
 
@@ -15,13 +15,16 @@ mod batch;
 mod client;
 mod counters;
 mod dns;
-mod message;
 mod places;
 mod rate_limit;
+mod records;
+mod request;
+mod response;
 mod socket;
 mod steering;
 mod upstream;
 mod waiting;
+mod zones;
 
 pub use actor::DnsServer;
 pub use ask::{Explained, QueryResult, QueryType};

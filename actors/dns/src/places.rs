@@ -13,7 +13,7 @@ use maxminddb::{MaxMindDbError, Reader};
 use serde::Deserialize;
 use skein_cluster::metrics::Families;
 use skein_model::region::Place;
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 /// How often the file is checked for a change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,7 +7,6 @@ use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_tasks::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
@@ -102,9 +101,9 @@ async fn serve_udp(dns: &Dns, socket: Arc<UdpSocket>, client: DnsClient) {
                 QueryStep::Done(answer) => responses.extend(answer.map(|answer| (answer, path))),
                 QueryStep::Forward(forward) => {
                     let socket = Arc::clone(&socket);
-                    waiting.spawn(boxed(async move {
-                        batch::send(&socket, forward.finish().await.map(|answer| (answer, path)).as_slice());
-                    }));
+                    waiting.spawn(async move {
+                        batch::send(&socket, forward.await.map(|answer| (answer, path)).as_slice());
+                    });
                 }
             }
         }
@@ -131,12 +130,12 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, client: DnsClient) {
                     continue;
                 }
                 let (dns, entry) = (dns.clone(), Arc::clone(entry));
-                open.spawn(boxed(async move {
+                open.spawn(async move {
                     if let Err(error) = dns.serve_connection(stream, client.at(from.ip())).await {
                         tracing::debug!(%error, %from, "a DNS connection broke");
                     }
                     drop(entry);
-                }));
+                });
             }
             Err(error) => {
                 tracing::debug!(%error, "accepting a DNS connection failed");
@@ -163,7 +162,7 @@ impl Dns {
                 match take_message(&mut received).map(|query| self.begin(&query, client, Transport::Tcp)) {
                     Some(QueryStep::Done(answer)) => answer,
                     Some(QueryStep::Forward(forward)) => {
-                        waiting.spawn(forward.finish());
+                        waiting.spawn(forward);
                         continue;
                     }
                     None if !is_reading && waiting.is_empty() => return Ok(()),

@@ -21,11 +21,24 @@ pub use servers::{Upstream, UpstreamError};
 use skein_model::node_faults::DnsFaults;
 use tokio::time::timeout;
 
-use crate::message::Reply;
-
 /// The maximum number of further lookups for the targets of CNAMEs. A response can contain several CNAMEs, so
 /// a chain may be longer.
 const MAX_TARGET_LOOKUPS: usize = 8;
+
+/// What the upstream servers have answered.
+#[derive(Debug, Default)]
+pub(crate) struct Reply {
+    pub(crate) code: ResponseCode,
+    pub(crate) answers: Vec<Record>,
+    pub(crate) authority: Vec<Record>,
+}
+
+impl Reply {
+    /// A reply without records.
+    pub(crate) fn code(code: ResponseCode) -> Self {
+        Self { code, ..Self::default() }
+    }
+}
 
 /// Sends queries to the upstream servers, and caches their answers. The DNS actor owns and changes it, and queries
 /// only use it.
@@ -88,7 +101,7 @@ impl Forwarder {
                         Record::from_rdata(soa.name, ttl, RData::SOA(soa.data))
                     });
                     let authority = soa.into_iter().collect();
-                    return Reply { code: no_records.response_code, answers, authority, ..Reply::default() };
+                    return Reply { code: no_records.response_code, answers, authority };
                 }
                 Err(error) => {
                     tracing::debug!(%error, "no upstream DNS server answers");

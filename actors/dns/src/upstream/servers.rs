@@ -14,7 +14,7 @@ use hickory_resolver::proto::op::{DnsRequestOptions, Message, Query, ResponseCod
 use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use hickory_resolver::{NameServerPool, PoolContext, ResponseCache, TlsConfig, TtlConfig};
 use skein_cluster::clock;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// The timeout for a query, including the lookups for the targets of CNAMEs. Most clients repeat their query
@@ -177,7 +177,7 @@ impl Servers {
     async fn ask_in_turn(&self, query: &Query) -> Result<Message, NetError> {
         let preferred = self.preferred.load(Ordering::Relaxed);
         let mut remaining = (preferred..self.servers.len()).chain(0..preferred);
-        let mut asked = TaskSet::new();
+        let mut asked = JoinSet::new();
         let mut failure = Err(NetError::NoConnections);
         loop {
             if let Some(index) = remaining.next() {

@@ -1,5 +1,5 @@
-use hickory_proto::op::{Message, ResponseCode};
-use hickory_proto::rr::RecordType;
+use hickory_proto::op::{Message, OpCode, ResponseCode};
+use hickory_proto::rr::{DNSClass, RecordType};
 use proptest::prelude::*;
 use skein_dns::{DnsClient, Transport};
 
@@ -117,6 +117,38 @@ async fn invalid_query_is_counted_and_gets_a_matching_code() {
         metrics.contains("{outcome=\"malformed\"} 7\n") && metrics.contains("{outcome=\"refused\"} 1\n"),
         "{metrics}"
     );
+}
+
+#[tokio::test]
+async fn unsupported_requests_get_their_error_with_the_question_and_edns() {
+    let ordinary = Message::from_vec(&query("internal.", RecordType::SOA, Some(4_096))).unwrap();
+    let changed = |change: fn(&mut Message)| {
+        let mut message = ordinary.clone();
+        change(&mut message);
+        message
+    };
+    for (request, code) in [
+        (changed(|message| message.metadata.op_code = OpCode::Notify), ResponseCode::NotImp),
+        (changed(|message| message.metadata.op_code = OpCode::Update), ResponseCode::NotImp),
+        (changed(|message| _ = message.edns.as_mut().unwrap().set_version(1)), ResponseCode::BADVERS),
+        (changed(|message| _ = message.queries[0].set_query_class(DNSClass::CH)), ResponseCode::Refused),
+        (changed(|message| _ = message.queries[0].set_query_type(RecordType::AXFR)), ResponseCode::Refused),
+        (changed(|message| _ = message.queries[0].set_query_type(RecordType::IXFR)), ResponseCode::Refused),
+    ] {
+        let (response, _) = ask(1, PRIVATE_CLIENT, &request.to_vec().unwrap(), Transport::Udp).await;
+        // BADVERS shares its number with BADSIG.
+        assert_eq!(u16::from(response.metadata.response_code), u16::from(code), "{request}");
+        assert!(response.answers.is_empty() && !response.metadata.authoritative, "{response}");
+        assert_eq!(response.queries, request.queries);
+        assert_eq!(response.edns.map(|edns| (edns.version(), edns.max_payload())), Some((0, 1_232)));
+    }
+}
+
+#[tokio::test]
+async fn question_that_points_into_the_header_is_malformed() {
+    let query = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0xc0, 3, 0, 1, 0, 1];
+    let (response, _) = ask(1, PRIVATE_CLIENT, &query, Transport::Udp).await;
+    assert_eq!(response.metadata.response_code, ResponseCode::FormErr);
 }
 
 proptest! {

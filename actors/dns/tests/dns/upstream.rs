@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, ResponseCode};
-use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::rdata::{CNAME, SOA};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ractor::ActorRef;
 use skein_dns::{Dns, DnsClient, DnsServer, Transport, Upstream};
@@ -170,6 +170,47 @@ async fn cname_is_followed_upstream_but_not_to_a_private_name() {
     let (code, answers) = ask("to-none-example.example.com.").await;
     assert_eq!((code, answers), (ResponseCode::NXDomain, vec!["none.example.".to_owned()]));
     assert_eq!(query_count.load(Ordering::SeqCst), 3);
+}
+
+/// RFC 6604, section 3, and RFC 2308, section 2.1.
+#[tokio::test]
+async fn alias_of_a_missing_name_gets_nxdomain_with_the_alias_and_the_soa_record() {
+    let (address, _tasks) = start_server(|query, _| {
+        let name = query.queries[0].name().clone();
+        let missing = Name::from_ascii("none.example.").unwrap();
+        if name != missing {
+            let alias = Record::from_rdata(name, 300, RData::CNAME(CNAME(missing)));
+            return response(query, ResponseCode::NoError, vec![alias]).to_vec().ok();
+        }
+        let zone = missing.base_name();
+        let soa = SOA::new(zone.clone(), zone.clone(), 1, 60, 60, 60, 60);
+        let mut negative = response(query, ResponseCode::NXDomain, Vec::new());
+        negative.add_authority(Record::from_rdata(zone, 60, RData::SOA(soa)));
+        negative.to_vec().ok()
+    })
+    .await;
+    let dns = forwarding_server(&[address], 8).await;
+
+    let answer =
+        dns.answer(&query("www.example.", RecordType::A, None), PRIVATE_CLIENT, Transport::Udp).await;
+
+    let answer = Message::from_vec(&answer.unwrap()).unwrap();
+    assert_eq!(answer.metadata.response_code, ResponseCode::NXDomain);
+    assert_eq!(answer.answers[0].record_type(), RecordType::CNAME);
+    assert_eq!(answer.authorities[0].record_type(), RecordType::SOA);
+}
+
+#[tokio::test]
+async fn query_that_does_not_desire_recursion_is_forwarded_too() {
+    let (address, _, _tasks) = start_upstream().await;
+    let dns = forwarding_server(&[address], 8).await;
+    let mut query = Message::from_vec(&query("www.example.", RecordType::A, None)).unwrap();
+    query.metadata.recursion_desired = false;
+
+    let answer = dns.answer(&query.to_vec().unwrap(), PRIVATE_CLIENT, Transport::Udp).await;
+
+    let answer = Message::from_vec(&answer.unwrap()).unwrap();
+    assert!(answer.answers.len() == 1 && !answer.metadata.recursion_desired, "{answer}");
 }
 
 #[tokio::test]
