@@ -1,9 +1,12 @@
 //! Addresses and protocols of trace collectors.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Uri};
 use rustls::pki_types::TrustAnchor;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore};
 
 /// The path of traces below an address of OTLP over HTTP.
 const TRACES: &str = "/v1/traces";
@@ -12,7 +15,7 @@ const HTTP_PORT: u16 = 4318;
 /// The port of OTLP over gRPC.
 const GRPC_PORT: u16 = 4317;
 /// The default timeout of an export.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How spans are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub(super) enum Transport {
     HttpJson,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(super) struct Collector {
     /// The URL that spans are sent to.
     pub(super) url: Uri,
@@ -35,6 +38,8 @@ pub(super) struct Collector {
     pub(super) timeout: Duration,
     /// The trusted root certificates. If there are none, the public ones are trusted.
     pub(super) roots: Vec<TrustAnchor<'static>>,
+    /// The certificate that the node shows to the collector.
+    pub(super) identity: Option<Arc<CertifiedKey>>,
 }
 
 impl Collector {
@@ -57,7 +62,14 @@ impl Collector {
             }
             Transport::Grpc | Transport::Http | Transport::HttpJson => url,
         };
-        Ok(Self { url, transport, headers: HeaderMap::new(), timeout: TIMEOUT, roots: Vec::new() })
+        Ok(Self {
+            url,
+            transport,
+            headers: HeaderMap::new(),
+            timeout: TIMEOUT,
+            roots: Vec::new(),
+            identity: None,
+        })
     }
 
     /// The same collector, with the path for logs instead of that for traces.
@@ -65,6 +77,15 @@ impl Collector {
         let url =
             self.url.to_string().strip_suffix(TRACES).and_then(|base| format!("{base}/v1/logs").parse().ok());
         Self { url: url.unwrap_or_else(|| self.url.clone()), ..self.clone() }
+    }
+
+    pub(super) fn tls(&self) -> ClientConfig {
+        let roots = RootCertStore { roots: self.roots.clone() };
+        let mut tls = skein_http::trusting(if roots.is_empty() { skein_http::public_roots() } else { roots });
+        if let Some(identity) = &self.identity {
+            tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(Arc::clone(identity)));
+        }
+        tls
     }
 
     /// The scheme, host and port of the collector, for the log. The rest of the URL may hold a secret.

@@ -45,11 +45,20 @@ impl FailureLog {
         Self { collector, what, state: Mutex::default() }
     }
 
+    fn is_due(&self, has_failed: bool) -> bool {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).is_due(has_failed, clock::monotonic_ms())
+    }
+
+    /// Like [`Self::add`], for a failure that needs no warning.
+    pub(super) fn add_unsupported(&self) {
+        if self.is_due(true) {
+            tracing::info!(collector = %self.collector, "the collector takes no {}", self.what);
+        }
+    }
+
     /// Logs the result of an export if it is due.
     pub(super) fn add(&self, error: Option<String>) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = state.is_due(error.is_some(), clock::monotonic_ms());
-        drop(state);
+        let is_due = self.is_due(error.is_some());
         match error {
             None if is_due => tracing::info!(collector = %self.collector, "{} can be sent again", self.what),
             Some(cause) if is_due => {

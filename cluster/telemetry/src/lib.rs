@@ -22,13 +22,13 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer, fmt};
 
 mod collector;
+mod connection;
 mod environment;
 mod export;
-mod failure;
+mod exporter;
 mod failure_log;
 mod log_queue;
 mod machine_logs;
-mod sender;
 
 use collector::Collector;
 pub use collector::collector_url;
@@ -36,6 +36,7 @@ use environment::Environment;
 pub use environment::sampling_of_environment;
 use export::Export;
 use log_queue::LogQueue;
+use machine_logs::MachineLogs;
 
 /// How long the shutdown of a node waits for the last spans, and again for the last log lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,11 +89,13 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     let on_loss = |lines| tracing::warn!(lines, "log lines were dropped, because standard error took none");
     let log = LogQueue::start(std::io::stderr(), on_loss).context("start the thread for the log")?;
     let logs = logs(config, Arc::clone(&log))?;
-    let environment = Environment::of_process();
+    let environment = environment(config)?;
     let export = export(config, &environment)?;
-    let spans = export.as_ref().map(|export| spans(&export.provider));
+    let spans = export.as_ref().map(|export| spans(&export.traces));
     let of_machines = Targets::new().with_target(machine_logs::TARGET, tracing::Level::INFO);
-    let output = export.as_ref().map(|export| export.logs.clone().with_filter(of_machines));
+    let output = export
+        .as_ref()
+        .map(|export| MachineLogs::new(&export.logs, &environment.logs).with_filter(of_machines));
     tracing_subscriber::registry()
         .with(logs)
         .with(spans)
@@ -111,8 +114,13 @@ fn log_filter(filter: &str) -> anyhow::Result<EnvFilter> {
         };
         RELEASED_PATHS.into_iter().filter_map(copy)
     });
-    EnvFilter::try_new(filter.to_owned() + &copies.collect::<String>())
-        .with_context(|| format!("`log` is not a filter: {filter:?}; write for example \"info\""))
+    let parsed = EnvFilter::try_new(filter.to_owned() + &copies.collect::<String>())
+        .with_context(|| format!("`log` is not a filter: {filter:?}; write for example \"info\""))?;
+    if filter.contains("hickory_server") {
+        return Ok(parsed);
+    }
+    // It warns of each unsupported query, so any client could fill the log.
+    Ok(parsed.add_directive("hickory_server=off".parse()?))
 }
 
 /// The layer that writes log lines. It disables spans that no log line would show, because the libraries below create
@@ -166,27 +174,31 @@ fn resource(config: &TelemetryConfig, environment: &Environment) -> Resource {
         .build()
 }
 
+/// Reads the variables of this process, and adds the node's own settings.
+fn environment(config: &TelemetryConfig) -> anyhow::Result<Environment> {
+    let configured = config.otlp.iter().map(|url| Collector::parse(url));
+    let configured =
+        configured.collect::<Result<Vec<_>, _>>().map_err(|error| anyhow::anyhow!("`otlp`: {error}"))?;
+    let mut environment = Environment::of_process(&configured);
+    if !config.otlp_logs {
+        environment.logs.collectors.clear();
+    }
+    Ok(environment)
+}
+
 /// Starts the export to all collectors; `None` if there are none.
 fn export(config: &TelemetryConfig, environment: &Environment) -> anyhow::Result<Option<Export>> {
-    let configured = config.otlp.iter().map(|url| Collector::parse(url));
-    let mut collectors =
-        configured.collect::<Result<Vec<_>, _>>().map_err(|error| anyhow::anyhow!("`otlp`: {error}"))?;
-    let for_logs = collectors.iter().map(Collector::for_logs).chain(environment.log_collector.clone());
-    let for_logs: Vec<_> = for_logs.filter(|_| config.otlp_logs && !environment.are_logs_disabled).collect();
-    collectors.extend(environment.collector.clone());
-    if environment.is_disabled || (collectors.is_empty() && for_logs.is_empty()) {
+    if environment.traces.collectors.is_empty() && environment.logs.collectors.is_empty() {
         return Ok(None);
     }
-    Export::start(collectors, for_logs, resource(config, environment)).map(Some)
+    Export::start(environment.clone(), resource(config, environment)).map(Some)
 }
 
 impl Telemetry {
-    /// Sends the remaining spans, for at most two seconds.
+    /// Sends the remaining spans and log records, for at most two seconds each.
     pub fn shutdown(self) {
-        if let Some(export) = &self.export
-            && let Err(error) = export.provider.shutdown_with_timeout(FLUSH_TIMEOUT)
-        {
-            tracing::warn!(%error, "the last spans were not sent");
+        if let Some(export) = &self.export {
+            export.shutdown(FLUSH_TIMEOUT);
         }
     }
 }
@@ -197,5 +209,7 @@ impl Drop for Telemetry {
     }
 }
 
+#[cfg(test)]
+mod test_collector;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,10 @@
+use serde_json::Value;
 use skein_model::attr;
 use skein_testbed::{Collector, Store, StoreLimits};
 
 use super::*;
+use crate::environment::tests::environment;
+use crate::test_collector::TestCollector;
 
 fn config(log: &str) -> TelemetryConfig {
     TelemetryConfig {
@@ -22,11 +25,12 @@ fn error_about_an_invalid_filter_shows_the_filter() {
 
 #[test]
 fn spans_that_are_neither_logged_nor_exported_are_disabled() {
-    let config = TelemetryConfig { otlp: vec!["http://127.0.0.1:9".into()], ..config("info") };
-    let export = super::export(&config, &Environment::default()).unwrap().unwrap();
+    let config = config("info");
+    let collector = TestCollector::start([]);
+    let export = super::export(&config, &environment(&[&collector.url], &[])).unwrap().unwrap();
     let subscriber = tracing_subscriber::registry()
         .with(logs(&config, Arc::default()).unwrap())
-        .with(spans(&export.provider));
+        .with(spans(&export.traces));
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::trace_span!(target: "quinn_proto::connection", "recv").is_disabled());
         assert!(tracing::debug_span!(target: "skein::node", "fold").is_disabled());
@@ -55,21 +59,32 @@ fn filter_with_released_paths_selects_the_lines_of_the_crates() {
 }
 
 #[test]
+fn warnings_about_dns_queries_are_logged_only_on_request() {
+    for (filter, is_logged) in [("info", false), ("info,hickory_server=warn", true)] {
+        let targets: Targets = log_filter(filter).unwrap().to_string().parse().unwrap();
+        assert_eq!(targets.would_enable("hickory_server::zone_handler", &tracing::Level::WARN), is_logged);
+    }
+}
+
+#[test]
 fn invalid_collector_address_is_shown_in_the_error() {
     let config = TelemetryConfig { otlp: vec!["not an address".into()], ..config("info") };
-    let error = super::export(&config, &Environment::default()).unwrap_err();
+    let error = super::environment(&config).unwrap_err();
     assert!(format!("{error:#}").contains("not an address"), "{error:#}");
 }
 
-/// Creates three spans, of which two are for export, and exports them to `endpoints`.
 async fn export(endpoints: Vec<String>) {
-    export_with(endpoints, &Environment::default()).await;
+    let endpoints: Vec<&str> = endpoints.iter().map(String::as_str).collect();
+    // The shutdown blocks, and the test's collector needs the runtime in the meantime.
+    tokio::task::block_in_place(|| export_with(&environment(&endpoints, &[])));
 }
 
-async fn export_with(endpoints: Vec<String>, environment: &Environment) {
-    let config = TelemetryConfig { otlp: endpoints, ..config("info") };
-    let export = super::export(&config, environment).unwrap().unwrap();
-    let subscriber = tracing_subscriber::registry().with(spans(&export.provider));
+/// Exports a line of a Machine, and two of three spans.
+fn export_with(environment: &Environment) {
+    let export = super::export(&config("info"), environment).unwrap().unwrap();
+    let subscriber = tracing_subscriber::registry()
+        .with(spans(&export.traces))
+        .with(MachineLogs::new(&export.logs, &environment.logs));
     tracing::subscriber::with_default(subscriber, || {
         let request = tracing::info_span!(
             target: "skein::trace", "GET", otel.kind = "server",
@@ -81,11 +96,9 @@ async fn export_with(endpoints: Vec<String>, environment: &Environment) {
                     .in_scope(|| {});
             });
         });
+        tracing::info!(target: "machine", app = %"shop", machine = %"3d8d", region = %"iad", stream = "stderr", "a \"line\"");
     });
-    // The shutdown blocks, and the test's collector needs the runtime in the meantime.
-    tokio::task::spawn_blocking(move || Telemetry { export: Some(export), log: Arc::default() }.shutdown())
-        .await
-        .unwrap();
+    export.shutdown(Duration::from_secs(60));
 }
 
 fn assert_received(store: &Store) {
@@ -127,81 +140,79 @@ async fn every_collector_gets_every_span() {
     assert_received(two.store());
 }
 
-/// Records the heads of requests to a collector, and responds with empty messages.
-async fn record_requests(
-    listener: tokio::net::TcpListener,
-    requests: std::sync::Arc<std::sync::Mutex<String>>,
-) {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    while let Ok((mut stream, _)) = listener.accept().await {
-        let mut bytes = vec![0; 1 << 16];
-        while let Ok(length @ 1..) = stream.read(&mut bytes).await {
-            requests.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..length]));
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
-        }
+#[test]
+fn headers_are_sent_only_to_their_collector() {
+    const HEADERS: (&str, &str) = ("OTEL_EXPORTER_OTLP_HEADERS", "x-secret=hush");
+    // The exporters read the real variable, so the test runs in a process that has it.
+    if std::env::var_os(HEADERS.0).is_none_or(|value| value != HEADERS.1) {
+        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = test.arg("headers_are_sent_only_to_their_collector").envs([HEADERS]).output().unwrap();
+        return assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+    }
+    for (protocol, path) in [("grpc", ""), ("http/protobuf", "/v1/traces")] {
+        let own = TestCollector::start([]);
+        let other = TestCollector::start([]);
+        let variables =
+            [HEADERS, ("OTEL_EXPORTER_OTLP_ENDPOINT", &own.url), ("OTEL_EXPORTER_OTLP_PROTOCOL", protocol)];
+
+        export_with(&environment(&[&format!("{}{path}", other.url)], &variables));
+
+        assert!(own.requests().len() >= 2 && other.requests().len() >= 2);
+        assert!(own.requests().iter().all(|request| request.headers()["x-secret"] == "hush"));
+        assert!(other.requests().iter().all(|request| !request.headers().contains_key("x-secret")));
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn headers_are_sent_only_to_their_collector() {
-    let (mut requests, mut urls, mut listening) = (Vec::new(), Vec::new(), tokio::task::JoinSet::new());
-    for _ in 0..2 {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        urls.push(format!("http://{}/v1/traces", listener.local_addr().unwrap()));
-        let received_requests = std::sync::Arc::default();
-        listening.spawn(record_requests(listener, std::sync::Arc::clone(&received_requests)));
-        requests.push(received_requests);
-    }
-    let variables = [
-        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", urls[1].clone()),
-        ("OTEL_EXPORTER_OTLP_HEADERS", "x-secret=hush".to_owned()),
-        ("OTEL_SERVICE_NAME", "edge-of-mine".to_owned()),
+/// Exports as compressed JSON with these further variables. Returns the batches that arrive at `path`.
+fn batches(path: &str, variables: &[(&str, &str)]) -> Vec<Value> {
+    let collector = TestCollector::start([]);
+    let common = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url.as_str()),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "60000"),
     ];
-    let environment = Environment::read(|name| {
-        variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.clone())
-    });
-    export_with(vec![urls[0].clone()], &environment).await;
-    let [other, own] = [&requests[0], &requests[1]].map(|requests| requests.lock().unwrap().clone());
-    assert!(own.contains("x-secret: hush") && own.contains("edge-of-mine"), "{own}");
-    assert!(other.starts_with("POST /v1/traces") && !other.contains("hush"), "{other}");
+    export_with(&environment(&[], &[variables, &common].concat()));
+    let read = |request: http::Request<bytes::Bytes>| {
+        assert_eq!(request.headers()["content-encoding"], "gzip");
+        serde_json::from_reader(flate2::read::GzDecoder::new(&request.body()[..])).unwrap()
+    };
+    collector.requests().into_iter().filter(|request| request.uri() == path).map(read).collect()
 }
 
-#[tokio::test]
-async fn output_of_machines_reaches_a_collector_with_its_origin() {
-    use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
-    use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
-
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let config = TelemetryConfig {
-        otlp: vec![format!("http://{}/v1/traces", listener.local_addr().unwrap())],
-        ..config("info")
-    };
-    let export = super::export(&config, &Environment::default()).unwrap().unwrap();
-    tracing::subscriber::with_default(tracing_subscriber::registry().with(export.logs.clone()), || {
-        tracing::info!(target: "machine", app = %"shop", machine = %"3d8d", region = %"iad", stream = "stderr", "a \"line\"");
-    });
-
-    let (mut request, mut head) =
-        (tokio::io::BufReader::new(listener.accept().await.unwrap().0), String::new());
-    while !head.ends_with("\r\n\r\n") {
-        assert!(request.read_line(&mut head).await.unwrap() > 0);
-    }
-    assert!(head.starts_with("POST /v1/logs "), "{head}");
-    let mut body =
-        vec![
-            0;
-            head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap().parse().unwrap()
-        ];
-    request.read_exact(&mut body).await.unwrap();
-    let logs = <ExportLogsServiceRequest as prost::Message>::decode(body.as_slice()).unwrap();
-    let record = serde_json::to_value(&logs.resource_logs[0].scope_logs[0].log_records[0]).unwrap();
-    assert_eq!(record["body"]["stringValue"], "a \"line\"");
-    let attributes = record["attributes"].as_array().unwrap().iter();
-    let attributes: Vec<_> = attributes
+fn attributes(item: &Value) -> Vec<[&str; 2]> {
+    let pairs = item["attributes"].as_array().into_iter().flatten();
+    pairs
         .map(|pair| [&pair["key"], &pair["value"]["stringValue"]].map(|text| text.as_str().unwrap()))
-        .collect();
+        .collect()
+}
+
+#[test]
+fn output_of_machines_reaches_a_collector_with_its_origin() {
+    let logs = &batches("/v1/logs", &[("OTEL_SERVICE_NAME", "edge-of-mine")])[0]["resourceLogs"][0];
+    assert!(attributes(&logs["resource"]).contains(&["service.name", "edge-of-mine"]), "{logs}");
+    let record = &logs["scopeLogs"][0]["logRecords"][0];
+    assert_eq!(record["body"]["stringValue"], "a \"line\"");
     assert_eq!(
-        attributes,
+        attributes(record),
         [[attr::APP, "shop"], [attr::MACHINE, "3d8d"], [attr::REGION, "iad"], ["log.iostream", "stderr"]]
     );
+}
+
+#[test]
+fn variables_decide_how_many_batches_are_sent() {
+    assert_eq!(batches("/v1/traces", &[]).len(), 1);
+    assert_eq!(batches("/v1/traces", &[("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1")]).len(), 2);
+    assert_eq!(batches("/v1/traces", &[("OTEL_TRACES_EXPORTER", "none")]).len(), 0);
+}
+
+#[test]
+fn limits_of_attributes_apply_to_spans_and_log_records() {
+    let limits = [("OTEL_ATTRIBUTE_VALUE_LENGTH_LIMIT", "2"), ("OTEL_LOGRECORD_ATTRIBUTE_COUNT_LIMIT", "1")];
+    let logs = &batches("/v1/logs", &limits)[0]["resourceLogs"][0];
+    assert_eq!(attributes(&logs["scopeLogs"][0]["logRecords"][0]), [[attr::APP, "sh"]]);
+    let span =
+        |limits| batches("/v1/traces", limits)[0]["resourceSpans"][0]["scopeSpans"][0]["spans"][0].clone();
+    assert_eq!(attributes(&span(&limits)), [[attr::ROUTE_REASON, "ne"]]);
+    assert_eq!(span(&[("OTEL_ATTRIBUTE_COUNT_LIMIT", "0")])["droppedAttributesCount"], 1);
 }
