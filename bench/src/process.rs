@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::unistd::{Pid, SysconfVar, sysconf};
+use nix::unistd::Pid;
+use procfs::process::{Process, SmapsRollup};
 use serde::Serialize;
 
 /// The memory of a process, in bytes.
@@ -77,37 +78,24 @@ pub(crate) fn command_line(command: &Command) -> String {
 
 /// Returns the processor time that a process has used in user and system mode.
 pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let per_second = sysconf(SysconfVar::CLK_TCK)?.context("no clock ticks")?;
-    let ticks = cpu_ticks(&stat).with_context(|| format!("read /proc/{pid}/stat"))?;
-    Ok(Duration::from_secs_f64(ticks as f64 / per_second as f64))
-}
-
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    // The process name can contain spaces and parentheses. `utime` and `stime` are fields 14 and 15
-    // (proc(5)).
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
+    let stat = Process::new(pid.cast_signed())?.stat()?;
+    Ok(Duration::from_secs_f64((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64))
 }
 
 pub(crate) fn parent(pid: u32) -> anyhow::Result<u32> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let parent = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1)?.parse().ok());
-    parent.with_context(|| format!("read /proc/{pid}/stat"))
+    Ok(Process::new(pid.cast_signed())?.stat()?.ppid.cast_unsigned())
 }
 
 /// Returns the memory that a process uses.
 pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
-    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-    rollup(&text).with_context(|| format!("read /proc/{pid}/smaps_rollup"))
+    rollup(&Process::new(pid.cast_signed())?.smaps_rollup()?)
+        .with_context(|| format!("read /proc/{pid}/smaps_rollup"))
 }
 
-fn rollup(text: &str) -> Option<Memory> {
-    let field = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib << 10)
-    };
-    Some(Memory { pss: field("Pss:")?, rss: field("Rss:")?, anonymous: field("Anonymous:")? })
+fn rollup(rollup: &SmapsRollup) -> Option<Memory> {
+    let sums = &rollup.memory_map_rollup.0.first()?.extension.map;
+    let field = |name: &str| sums.get(name).copied();
+    Some(Memory { pss: field("Pss")?, rss: field("Rss")?, anonymous: field("Anonymous")? })
 }
 
 /// A process that is killed when this value is dropped.
@@ -159,17 +147,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_read_past_a_name_with_spaces_and_parentheses() {
-        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 99 1 1";
-        assert_eq!(cpu_ticks(stat), Some(300));
-        assert_eq!(cpu_ticks("7 (a) S 1"), None);
-    }
-
-    #[test]
     fn memory_is_read_in_bytes() {
         let text = "00-ff ---p 00000000 00:00 0 [rollup]\nRss:    2048 kB\nPss:    1024 kB\nPss_Dirty:  8 kB\nAnonymous: 4 kB\n";
-        assert_eq!(rollup(text), Some(Memory { pss: 1 << 20, rss: 2 << 20, anonymous: 4 << 10 }));
-        assert_eq!(rollup("Rss: 1 kB"), None);
+        let read = |text: &str| rollup(&procfs::FromRead::from_read(text.as_bytes()).unwrap());
+        assert_eq!(read(text), Some(Memory { pss: 1 << 20, rss: 2 << 20, anonymous: 4 << 10 }));
+        assert_eq!(read(&text.replace("Pss:", "Swap:")), None);
     }
 
     #[test]

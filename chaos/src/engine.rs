@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use skein_tasks::{TaskSet, boxed};
 use skein_testbed::{NodeSpec, NodeView, ProcessState, Testbed, TestbedError};
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::apply::AppliedFaults;
@@ -30,7 +30,7 @@ struct Inner {
     table: Mutex<Table>,
     /// The faults that were last sent to each node. The lock serializes changes.
     applied: tokio::sync::Mutex<AppliedFaults>,
-    tasks: Mutex<TaskSet<()>>,
+    tasks: Mutex<JoinSet<()>>,
     /// Each change of [`Faults::uninterrupted`] holds a receiver until it is complete.
     changes_in_progress: watch::Sender<()>,
 }
@@ -349,7 +349,7 @@ impl Inner {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(boxed(task));
+        tasks.spawn(task);
     }
 }
 

@@ -19,9 +19,9 @@ use skein_api_client::{CallError, Client, MachineVerb, Wait, path};
 use skein_api_types::SeenMachineJson;
 use skein_model::machine::MachineState;
 use skein_model::{AppName, MachineId};
-use skein_tasks::{TaskSet, boxed};
 use skein_testbed::{Testbed, TestbedError, refusal};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::engine::Faults;
@@ -61,7 +61,7 @@ struct LeasedFaults {
     faults: Faults,
     /// Locked until the effects of a run are undone, so that the next run begins with a whole cluster.
     current: tokio::sync::Mutex<Option<Current>>,
-    tasks: Mutex<TaskSet<()>>,
+    tasks: Mutex<JoinSet<()>>,
 }
 
 /// The run that has the lease.
@@ -198,7 +198,7 @@ impl Runs {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(boxed(task));
+        tasks.spawn(task);
     }
 
     /// Ends the lease `id` if `condition` holds, and undoes the effects of the run. Returns `None` if there is no
@@ -294,7 +294,7 @@ pub struct Lease {
     client: Client,
     path: String,
     /// The task that renews the lease. It ends when the testbed has taken the lease back.
-    renewal: TaskSet<()>,
+    renewal: JoinSet<()>,
 }
 
 impl Lease {
@@ -307,7 +307,7 @@ impl Lease {
         let begun = client.with_timeout(CALL_TIMEOUT).post(RUNS, &body).await;
         let run: RunJson = begun.map_err(|error| error.message())?;
         let path = path!("{RUNS}/{}", run.id);
-        let mut renewal = TaskSet::new();
+        let mut renewal = JoinSet::new();
         let (renewing, renewed_path) = (client.with_timeout(RENEWAL), path.clone());
         renewal.spawn(async move {
             loop {
@@ -349,7 +349,7 @@ mod tests {
         let testbed = Router::new()
             .route(RUNS, post(async || Json(RunJson { id: "r1".into() })))
             .fallback(async || refuse_ended_run());
-        let mut server = TaskSet::new();
+        let mut server = JoinSet::new();
         server.spawn(async move { axum::serve(listener, testbed).await.unwrap() });
         let client = Client::internal(&api, "");
         let mut lease = Lease::take(client, "test", Vec::new()).await.unwrap();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use skein_model::NodeNumber;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::NodeVersions;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
 use crate::BoxFuture;
@@ -190,8 +190,8 @@ async fn round<T: Send + 'static>(
     deadline: Instant,
     ask: impl Fn(NodeNumber) -> BoxFuture<'static, Result<T, String>>,
 ) -> Result<Vec<T>, BarrierError> {
-    let mut queries: TaskSet<(NodeNumber, Result<T, String>)> = TaskSet::new();
-    let start_query = |queries: &mut TaskSet<_>, node, pause: Option<Duration>| {
+    let mut queries: JoinSet<(NodeNumber, Result<T, String>)> = JoinSet::new();
+    let start_query = |queries: &mut JoinSet<_>, node, pause: Option<Duration>| {
         let answer = ask(node);
         queries.spawn(async move {
             if let Some(pause) = pause {

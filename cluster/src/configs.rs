@@ -16,9 +16,8 @@ use ring::digest::{SHA256, digest};
 use skein_model::machine::MachineConfig;
 use skein_model::snapshot::Snapshot;
 use skein_model::{ConfigHash, NodeNumber, Random};
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
-use tokio::task::{self};
+use tokio::task::{self, JoinSet};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -195,7 +194,7 @@ pub async fn run(
     let mut rng = Entropy::default();
     let mut versions = reader.watch();
     let mut states: BTreeMap<ConfigHash, MissingConfig> = BTreeMap::new();
-    let mut in_flight: TaskSet<(NodeNumber, Option<Bytes>)> = TaskSet::new();
+    let mut in_flight: JoinSet<(NodeNumber, Option<Bytes>)> = JoinSet::new();
     let mut requests: HashMap<task::Id, (ConfigHash, NodeNumber)> = HashMap::new();
     loop {
         let now = Instant::now();

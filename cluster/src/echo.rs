@@ -13,7 +13,7 @@ use rustix::net::sockopt::{
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-use crate::{BoxFuture, entropy};
+use crate::entropy;
 
 /// No message of WireGuard begins with these bytes.
 const PROBE: &[u8; 8] = b"skein-p?";
@@ -36,32 +36,29 @@ pub fn answer(datagram: &[u8]) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// When this computer can't send to the address.
-pub fn path_mtu(to: SocketAddr) -> BoxFuture<'static, io::Result<Option<u16>>> {
-    Box::pin(async move {
-        let (socket, header_bytes) = open(to).await?;
-        let (nonce, mut largest) = (entropy::secret::<14>(), None);
-        for _ in 0..ROUNDS {
-            for size in SIZES.into_iter().filter(|size| Some(*size) > largest) {
-                let mut probe = [&PROBE[..], &nonce, &size.to_be_bytes()].concat();
-                probe.resize(usize::from(size - header_bytes), 0);
-                match socket.send_to(&probe, to).await {
-                    // The server's own link is smaller.
-                    Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => break,
-                    sent => sent?,
-                };
-            }
-            let (deadline, mut answer) = (Instant::now() + ROUND_TIME, [0; LENGTH]);
-            while let Ok(received) = timeout_at(deadline, socket.recv_from(&mut answer)).await {
-                let size =
-                    answer[..received?.0].strip_prefix(ANSWER).and_then(|rest| rest.strip_prefix(&nonce));
-                largest = largest.max(size.and_then(|size| size.try_into().ok()).map(u16::from_be_bytes));
-                if largest.as_ref() == SIZES.last() {
-                    return Ok(largest);
-                }
+pub async fn path_mtu(to: SocketAddr) -> io::Result<Option<u16>> {
+    let (socket, header_bytes) = open(to).await?;
+    let (nonce, mut largest) = (entropy::secret::<14>(), None);
+    for _ in 0..ROUNDS {
+        for size in SIZES.into_iter().filter(|size| Some(*size) > largest) {
+            let mut probe = [&PROBE[..], &nonce, &size.to_be_bytes()].concat();
+            probe.resize(usize::from(size - header_bytes), 0);
+            match socket.send_to(&probe, to).await {
+                // The server's own link is smaller.
+                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => break,
+                sent => sent?,
+            };
+        }
+        let (deadline, mut answer) = (Instant::now() + ROUND_TIME, [0; LENGTH]);
+        while let Ok(received) = timeout_at(deadline, socket.recv_from(&mut answer)).await {
+            let size = answer[..received?.0].strip_prefix(ANSWER).and_then(|rest| rest.strip_prefix(&nonce));
+            largest = largest.max(size.and_then(|size| size.try_into().ok()).map(u16::from_be_bytes));
+            if largest.as_ref() == SIZES.last() {
+                return Ok(largest);
             }
         }
-        Ok(largest)
-    })
+    }
+    Ok(largest)
 }
 
 /// A socket whose packets are never fragmented, and the size of their IP and UDP headers.

@@ -24,10 +24,10 @@ use skein_model::{NodeName, Random as _, RegionCode, codec};
 
 use crate::backhaul::tls::{provider, unusable, verifies_tls13_signatures};
 use crate::backhaul::{Counters, JOIN_ENDED, JoinPolicy, TlsError};
+use crate::clock;
 use crate::entropy::Entropy;
 use crate::identity::{Identity, IdentityError, NodeKey, sha256};
 use crate::token::{InvalidToken, JoinTokenText};
-use crate::{BoxFuture, clock};
 
 /// The maximum size of a join request, in bytes.
 const REQUEST_LIMIT: usize = 16 << 10;
@@ -111,16 +111,14 @@ pub fn check_family(own: IpAddr, members: &[SocketAddr]) -> Result<(), OtherFami
 ///
 /// # Errors
 /// Why no member of the cluster with this authority has answered.
-pub fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> BoxFuture<'static, Result<(), String>> {
-    Box::pin(async move {
-        let config = client_config(authority_sha256).map_err(|error| error.to_string())?;
-        let (endpoint, connection) = connect(member, config).await?;
-        connection
-            .inspect(|connection| connection.close(JOIN_ENDED, b""))
-            .ok_or("it has too many connections now")?;
-        endpoint.wait_idle().await;
-        Ok(())
-    })
+pub async fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> Result<(), String> {
+    let config = client_config(authority_sha256).map_err(|error| error.to_string())?;
+    let (endpoint, connection) = connect(member, config).await?;
+    connection
+        .inspect(|connection| connection.close(JOIN_ENDED, b""))
+        .ok_or("it has too many connections now")?;
+    endpoint.wait_idle().await;
+    Ok(())
 }
 
 /// Joins a cluster. Asks the members in the token one after the other and stores the identity from
@@ -130,8 +128,8 @@ pub fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> BoxFuture<'stati
 ///
 /// # Errors
 /// [`JoinError`]. The refusal of a member is final; an unreachable member is skipped.
-pub fn join(token: &str, args: JoinArgs) -> BoxFuture<'_, Result<(Identity, JoinReply), JoinError>> {
-    Box::pin(async move { join_within(token, args, &Retries::default()).await })
+pub async fn join(token: &str, args: JoinArgs) -> Result<(Identity, JoinReply), JoinError> {
+    join_within(token, args, &Retries::default()).await
 }
 
 /// The retry policy for members that cannot decide yet.

@@ -2,9 +2,6 @@
 //!
 //! The decisions are in `skein-model`. This crate does the I/O, keeps the state, and publishes it as
 //! an immutable snapshot that readers load without a lock.
-//!
-//! Large functions that are not on the path of a request return a [`BoxFuture`]. As an `async fn`, each would be
-//! compiled again in every crate that awaits it, together with the generic code of quinn and chitchat.
 
 pub mod admission;
 pub mod backhaul;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::NodeVersions;
 use skein_model::{ConfigHash, NodeNumber};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
 use crate::BoxFuture;
@@ -85,7 +85,7 @@ async fn versions(
     peers: &Arc<dyn StartupPeers>,
     deadline: Instant,
 ) -> Vec<NodeVersions> {
-    let mut queries = TaskSet::new();
+    let mut queries = JoinSet::new();
     for node in nodes.iter().copied() {
         let peers = Arc::clone(peers);
         queries.spawn(async move {

@@ -97,15 +97,11 @@ impl StaticFiles {
     }
 }
 
+/// Returns `None` if a `%` begins no escape.
 fn percent_decode(segment: &str) -> Option<Vec<u8>> {
-    let mut parts = segment.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.as_bytes().split_at_checked(2)?;
-        bytes.extend(data_encoding::HEXLOWER_PERMISSIVE.decode(digits).ok()?);
-        bytes.extend(rest);
-    }
-    Some(bytes)
+    let bytes: Vec<u8> = percent_encoding::percent_decode_str(segment).collect();
+    // Each escape is two bytes longer than what it stands for.
+    (bytes.len() + 2 * segment.matches('%').count() == segment.len()).then_some(bytes)
 }
 
 #[cfg(test)]

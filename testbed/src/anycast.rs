@@ -15,10 +15,10 @@ use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
 use skein_model::{AppName, NodeName, NodeNumber, RegionCode, proxy_header};
 use skein_splice::{Stream as _, splice};
-use skein_tasks::{TaskSet, boxed};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::TestbedError;
@@ -60,7 +60,7 @@ struct RegionFronts {
     testbed: Testbed,
     regions: Regions,
     fronts: tokio::sync::Mutex<BTreeMap<FrontKey, SocketAddr>>,
-    listeners: Mutex<TaskSet<()>>,
+    listeners: Mutex<JoinSet<()>>,
     /// The last reports of the nodes about each other, and their time.
     nodes: tokio::sync::Mutex<Option<(Instant, Arc<Vec<NodeJson>>)>>,
     /// The last incarnation of each node that has been ready for clients. A later one lets its clients wait.
@@ -120,8 +120,8 @@ impl Anycast {
         fronts.insert(key.clone(), front);
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
-        listeners.spawn(boxed(async move {
-            let mut connections = TaskSet::new();
+        listeners.spawn(async move {
+            let mut connections = JoinSet::new();
             loop {
                 let accepted = listener.accept().await;
                 while connections.try_join_next().is_some() {}
@@ -152,7 +152,7 @@ impl Anycast {
                     }
                 }
             }
-        }));
+        });
         Ok(front)
     }
 }
@@ -212,7 +212,7 @@ impl RegionFronts {
         self.note_started(&views).await;
         let (ready, others): (Vec<_>, Vec<_>) = views.iter().partition(|view| view.ready);
         let running = ready.into_iter().chain(others).filter(|view| view.api().is_some());
-        let mut calls = TaskSet::new();
+        let mut calls = JoinSet::new();
         for (index, view) in running.take(REPORTERS).enumerate() {
             let nodes = self.testbed.client(view.api().unwrap_or_default(), CALL_TIMEOUT).nodes();
             let name = view.spec.name.clone();
@@ -245,7 +245,7 @@ impl RegionFronts {
 
     /// Asks the nodes that were starting whether they are ready now.
     async fn note_started(&self, views: &[NodeView]) {
-        let mut calls = TaskSet::new();
+        let mut calls = JoinSet::new();
         for view in views.iter().filter(|view| self.is_starting(view)) {
             let Some(api) = view.api() else { continue };
             let ready = self.testbed.client(api, CALL_TIMEOUT).ready();
@@ -339,6 +339,7 @@ mod tests {
             registry: "voter".into(),
             trouble: None,
             edge: None,
+            build: Default::default(),
             machines: 1,
             rtt_ms: 0.0,
             api_tls: None,

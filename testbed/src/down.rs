@@ -113,9 +113,8 @@ fn is_running(pid: Pid) -> bool {
     if kill(pid, None) == Err(Errno::ESRCH) {
         return false;
     }
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The state follows the process name, which can contain any characters.
-    !stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
+    let stat = procfs::process::Process::new(pid.as_raw()).and_then(|process| process.stat());
+    !stat.is_ok_and(|stat| stat.state == 'Z')
 }
 
 #[cfg(test)]

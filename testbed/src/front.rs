@@ -21,10 +21,10 @@ use serde::Deserialize;
 use skein_api_client::ErrorChain;
 use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson, UrlsJson};
 use skein_http::Exchange;
-use skein_tasks::{TaskSet, boxed};
 use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -44,7 +44,7 @@ const MAX_TRACE_WAIT: Duration = Duration::from_secs(60);
 
 /// The running API front. Dropping it stops the server.
 #[derive(Debug)]
-pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] TaskSet<()>);
+pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] JoinSet<()>);
 
 #[derive(Clone)]
 struct FrontParts {
@@ -59,13 +59,13 @@ impl Front {
     pub fn serve(testbed: &Testbed, extra_routes: Router) -> Result<Self, TestbedError> {
         let listener = testbed.take_listener().ok_or(TestbedError::AlreadyServed)?;
         let router = router(testbed.clone(), extra_routes);
-        let mut tasks = TaskSet::new();
-        tasks.spawn(boxed(async move {
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
             // `serve` returns only if it fails.
             if let Err(error) = skein_http::serve(listener, router, |_| (), CancellationToken::new()).await {
                 tracing::error!(%error, "the API front ended");
             }
-        }));
+        });
         Ok(Self(tasks))
     }
 }
@@ -368,14 +368,14 @@ async fn forward_upgrade(
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let node_upgrade = hyper::upgrade::on(&mut response);
-        shared.tasks.spawn(boxed(async move {
+        shared.tasks.spawn(async move {
             if let (Ok(client_upgrade), Ok(node_upgrade)) = tokio::join!(client_upgrade, node_upgrade) {
                 // The other side sees the end of the connection itself.
                 let _broken =
                     copy_bidirectional(&mut TokioIo::new(client_upgrade), &mut TokioIo::new(node_upgrade))
                         .await;
             }
-        }));
+        });
     }
     response
 }
@@ -400,10 +400,10 @@ async fn send_to_node(
 }
 
 async fn exchange(shared: &FrontParts, io: TcpStream, request: Request) -> hyper::Result<Response> {
-    let Exchange { response, connection } = skein_http::send_http1(Box::new(io), request).await?;
-    shared.tasks.spawn(boxed(async {
+    let Exchange { response, connection } = skein_http::send_http1(io, request).await?;
+    shared.tasks.spawn(async {
         connection.join_all().await;
-    }));
+    });
     Ok(response.map(Body::new))
 }
 

@@ -11,15 +11,15 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use skein_tasks::TaskSet;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::node::ProcessState;
 
 #[derive(Debug)]
 pub(crate) struct Processes {
     table: Arc<Mutex<Table>>,
-    _watcher: TaskSet<()>,
+    _watcher: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Processes {
     pub(crate) fn new() -> io::Result<Self> {
         let table = Arc::new(Mutex::new(Table::default()));
         let mut signals = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child())?;
-        let mut watcher = TaskSet::new();
+        let mut watcher = JoinSet::new();
         let watched_table = table.clone();
         watcher.spawn(async move {
             while signals.recv().await.is_some() {

@@ -8,9 +8,9 @@ use skein_api_client::{Call, CallError, Client, ErrorChain};
 use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
 use skein_model::NodeName;
 use skein_model::isolation::Isolation;
-use skein_tasks::{TaskSet, boxed};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::TestbedError;
@@ -52,7 +52,7 @@ struct Inner {
     api_url: String,
     changes: Arc<watch::Sender<u64>>,
     ending: watch::Sender<bool>,
-    watchers: Mutex<TaskSet<()>>,
+    watchers: Mutex<JoinSet<()>>,
 }
 
 /// The parts from which a testbed is assembled.
@@ -85,7 +85,7 @@ impl Testbed {
             api_url: format!("http://{address}"),
             changes: Arc::new(watch::Sender::new(0)),
             ending: watch::Sender::new(false),
-            watchers: Mutex::new(TaskSet::new()),
+            watchers: Mutex::new(JoinSet::new()),
         }));
         for node in &testbed.0.nodes {
             testbed.watch(node);
@@ -118,7 +118,7 @@ impl Testbed {
         };
         let mut watchers = self.0.watchers.lock().unwrap_or_else(PoisonError::into_inner);
         while watchers.try_join_next().is_some() {}
-        watchers.spawn(boxed(task));
+        watchers.spawn(task);
     }
 
     pub fn dir(&self) -> &ClusterDir {
@@ -524,7 +524,7 @@ impl Testbed {
     /// If a process cannot be ended or the directory cannot be removed.
     pub async fn down(&self) -> Result<(), TestbedError> {
         self.request_shutdown();
-        let mut terminations = TaskSet::new();
+        let mut terminations = JoinSet::new();
         for index in 0..self.0.nodes.len() {
             let testbed = self.clone();
             terminations.spawn(async move { testbed.terminate(&testbed.0.nodes[index]).await });

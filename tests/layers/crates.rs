@@ -11,7 +11,7 @@ use serde_json::Value;
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and snapshots.
 const LAYERS: &[&[&str]] = &[
-    &["fly-toml", "skein-dashboard", "skein-splice", "skein-tasks"],
+    &["fly-toml", "skein-dashboard", "skein-splice"],
     &["skein-http", "skein-model"],
     &["skein-testing"],
     &["folder-tree", "skein-routing", "skein-supervise"],
@@ -22,20 +22,27 @@ const LAYERS: &[&[&str]] = &[
     &["skein-certs", "skein-dns", "skein-edge", "skein-machine", "skein-wireguard"],
     &["skein-backups"],
     &["skein-node"],
-    &["skein-api-server", "skein-cli"],
+    &["skein-api-server"],
     &["skein", "skein-bench", "skein-bench-core", "skein-sim"],
 ];
 
-/// The clients of the API, and what they share.
-const CLIENTS: &[&str] = &[
-    "fly-toml",
-    "skein-api-client",
-    "skein-api-types",
-    "skein-http",
-    "skein-model",
-    "skein-routing",
-    "skein-tasks",
+/// The packages on which Skein is designed. Code of our own does not replace them.
+pub(crate) const DESIGN: [&str; 10] = [
+    "tokio",
+    "ractor",
+    "chitchat",
+    "quinn",
+    "rustls",
+    "boringtun",
+    "hickory-server",
+    "hyper",
+    "bincode",
+    "opentelemetry",
 ];
+
+/// The clients of the API, and what they share.
+const CLIENTS: &[&str] =
+    &["fly-toml", "skein-api-client", "skein-api-types", "skein-http", "skein-model", "skein-routing"];
 
 /// Crates with a narrower rule: the only crates of the workspace that they may depend on, and the reason.
 const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
@@ -68,9 +75,10 @@ const PURE: &[&str] = &["skein-api-types", "skein-app-config", "skein-model", "s
 const WRAPPED: &[(&str, &[&str], &str)] = &[
     ("bincode", &["skein-model"], "one codec module with a version byte; the crate is unmaintained"),
     ("boringtun", &["skein-wireguard"], "its README announces changes, so only one crate uses its types"),
-    ("chitchat", &["skein-cluster"], "its types stay behind skein-cluster's own, so it can be replaced"),
+    ("chitchat", &["skein-cluster"], "its types stay behind skein-cluster's own"),
     ("hickory-resolver", &["skein-certs", "skein-dns"], "only these crates ask name servers"),
     ("hickory-proto", &["skein-dns"], "only one crate reads and writes packets of DNS"),
+    ("hickory-server", &["skein-dns"], "only one crate answers queries"),
     ("instant-acme", &["skein-certs"], "only one crate orders certificates"),
     ("object_store", &["skein-backups"], "only one crate writes to stores of backups"),
     ("openraft", &["skein-storage"], "its types stay behind skein-storage's own, so it can be replaced"),
@@ -138,7 +146,7 @@ const TWICE: &[(&str, &str)] = &[
         "openraft and chitchat use 1.x; it is a derive macro and in no public API of the workspace",
     ),
     ("socket2", "fast-socks5 uses 0.5, but opens no socket here: it gets tokio streams"),
-    ("lru", "ratatui uses 0.18, and chitchat 0.17"),
+    ("lru", "chitchat uses 0.17"),
     ("zstd", "async-compression uses 0.14, and chitchat 0.13; both use the same C library"),
 ];
 
@@ -295,27 +303,20 @@ fn only_tests_and_the_simulator_use_the_fixtures() {
     assert_eq!(users.map(|id| graph.name(id)).collect::<Vec<_>>(), ["skein-sim"]);
 }
 
-/// A dependency with one more feature in tests is compiled a second time, and so is every crate above it.
 #[test]
-fn tests_need_no_other_features_of_dependencies_than_the_program() {
-    let features = |args: &[&str]| {
-        let mut tree = Command::new(env!("CARGO"));
-        tree.current_dir(env!("CARGO_MANIFEST_DIR"));
-        let out = tree
-            .args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]"])
-            .args(args)
-            .output()
-            .unwrap();
-        assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-        let lines = String::from_utf8(out.stdout).unwrap();
-        lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
-    };
-    let (program, tests) = (features(&["--edges=no-dev"]), features(&["--workspace"]));
-    let changed: Vec<_> = program.difference(&tests).collect();
-    assert!(
-        changed.is_empty(),
-        "tests have more features of these crates; give them to the program: {changed:#?}"
-    );
+fn packages_of_the_design_are_direct_dependencies_of_the_program() {
+    let graph = Graph::read();
+    let program = graph.members.iter().find(|id| graph.name(id) == "skein").unwrap();
+    let own_crates =
+        graph.reachable_from([program.clone()]).into_keys().filter(|id| graph.members.contains(id));
+    let direct: BTreeSet<String> =
+        own_crates.flat_map(|id| &graph.uses[&id]).map(|id| graph.name(id)).collect();
+    for package in DESIGN {
+        assert!(
+            direct.contains(package),
+            "no crate of the program depends on {package}; see docs/ARCHITECTURE.md"
+        );
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
 
-use crate::crates::Graph;
+use crate::crates::{DESIGN, Graph};
 use crate::module_graph::ModuleGraph;
 
 mod crates;
@@ -11,8 +11,6 @@ mod module_graph;
 /// The maximum number of files in an import cycle. Such files can only be read, tested and changed together. Two are
 /// allowed, such as a type and its only user.
 const MAX_CYCLE_FILES: usize = 2;
-/// The maximum number of lines of a crate outside its tests. Smaller crates compile side by side.
-const MAX_CRATE_LINES: usize = 20_000;
 
 #[test]
 fn import_cycles_of_a_crate_have_at_most_two_files() {
@@ -34,10 +32,10 @@ fn import_cycles_of_a_crate_have_at_most_two_files() {
 }
 
 #[test]
-fn no_crate_has_more_than_20_000_lines_outside_its_tests() {
-    for (name, folder) in Graph::read().folders() {
-        let lines = ModuleGraph::read(&folder.join("src")).lines_outside_tests();
-        assert!((1..=MAX_CRATE_LINES).contains(&lines), "{name} has {lines} lines; divide it by subject");
+fn architecture_says_what_each_package_of_the_design_does() {
+    let architecture = include_str!("../../docs/ARCHITECTURE.md");
+    for package in DESIGN {
+        assert!(architecture.contains(&format!("\n| `{package}` | ")), "{package} has no row");
     }
 }
 

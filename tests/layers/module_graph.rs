@@ -17,8 +17,6 @@ pub(crate) struct ModuleGraph(BTreeMap<String, Module>);
 struct Module {
     /// The file, relative to the folder of the crate's source.
     file: String,
-    /// The number of lines before the tests at the end of the file.
-    lines: usize,
     /// All paths that the file names.
     paths: Vec<Segments>,
     /// The names that `use` brings into the module, and what they represent.
@@ -45,15 +43,9 @@ impl ModuleGraph {
                 let candidates = [format!("{file}.rs"), format!("{file}/mod.rs")];
                 unread.push((format!("{path}::{name}"), candidates, file + "/"));
             }
-            let lines = text.split("#[cfg(test)]\nmod tests {").next().unwrap().lines().count();
-            modules
-                .insert(path, Module { file: file.clone(), lines, paths: parsed.paths, names: parsed.names });
+            modules.insert(path, Module { file: file.clone(), paths: parsed.paths, names: parsed.names });
         }
         Self(modules)
-    }
-
-    pub(crate) fn lines_outside_tests(&self) -> usize {
-        self.0.values().map(|module| module.lines).sum()
     }
 
     pub(crate) fn imports_of(&self, file: &str) -> BTreeSet<&str> {

@@ -35,6 +35,15 @@ fn addresses(servers: &[Server]) -> Vec<&str> {
     servers.iter().map(|server| server.ip.as_str()).collect()
 }
 
+#[track_caller]
+fn assert_warns_if_unoptimized(printed: &str) {
+    assert_eq!(
+        printed.contains("built without optimization"),
+        env!("SKEIN_BUILD_OPT_LEVEL") == "0",
+        "{printed}"
+    );
+}
+
 fn set_up(world: &World, servers: &[Server; 3]) {
     let ([iad, lhr, syd], began) = (servers, now());
     let printed =
@@ -44,7 +53,8 @@ fn set_up(world: &World, servers: &[Server; 3]) {
         "{printed}"
     );
     assert!(printed.ends_with("*.apps.example.net  A     10.66.0.10\n"), "{printed}");
-    world.run(&format!("skein server add deploy@{} --region lhr", lhr.ip));
+    assert_warns_if_unoptimized(&printed);
+    assert_warns_if_unoptimized(&world.run(&format!("skein server add deploy@{} --region lhr", lhr.ip)));
     world.run(&format!("skein server add root@{} --region syd", syd.ip));
     world.set_dns(SHOP, &addresses(servers));
     assert!(world.run("skein deploy").starts_with(&format!("target: context {BASE_DOMAIN}\n")));
@@ -112,7 +122,9 @@ fn upgrade_under_load(world: &World, servers: &[Server; 3]) {
     world.laptop.write("/root/load.py", include_str!("load.py"));
     world.laptop.daemon("load", &format!("python3 /root/load.py {}", addresses(servers).join(" ")));
 
-    world.run("cp /opt/bin/skein /root/next; echo >> /root/next; skein server upgrade --program /root/next");
+    let printed = world
+        .run("cp /opt/bin/skein /root/next; echo >> /root/next; skein server upgrade --program /root/next");
+    assert_warns_if_unoptimized(&printed);
 
     world.laptop.write("/root/enough", "");
     let load: serde_json::Value =

@@ -4,7 +4,6 @@
 //! have been revoked. It then admits only what keeps apps running and what the operator needs to deal with the node.
 
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::time::Duration;
 
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
@@ -173,10 +172,6 @@ pub(super) struct Grant {
 impl Grant {
     /// Runs `work` in a task, which ends when the call would no longer be admitted, or with the node.
     pub(super) fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_boxed(Box::pin(work));
-    }
-
-    fn spawn_boxed(self, work: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.state.tasks.clone().spawn(async move {
             if let Err(refusal) = self.during(work).await {
                 tracing::info!(token = %self.caller.token, reason = refusal.message, "a stream of the API is ended");

@@ -17,7 +17,7 @@ use skein_api_types::machines::UpdateMachine;
 use skein_model::wire::{ApiAnswer, ApiCall, Query};
 use skein_model::{NodeNumber, codec};
 use skein_node::FromPeer;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use super::error::ApiError;
 use super::{ApiState, silence};
@@ -214,7 +214,7 @@ pub(crate) async fn ask_all<T: serde::de::DeserializeOwned>(
     headers: &HeaderMap,
     target: &str,
 ) -> BTreeMap<NodeNumber, T> {
-    let mut queries = TaskSet::new();
+    let mut queries = JoinSet::new();
     for node in nodes {
         let (state, call) = (state.clone(), call(state, headers, "GET", target, Bytes::new()));
         queries.spawn(query(state, node, call));

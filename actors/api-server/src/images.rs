@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
 use skein_api_types::images::{ImageJson, PullImage};
-use skein_cluster::{BoxFuture, clock};
+use skein_cluster::clock;
 use skein_images::manifest::own_architecture;
 use skein_images::{CLUSTER_REGISTRY, Credentials, ImageError, ImageName, Pull};
 use skein_machine::MachineError;
@@ -39,19 +39,17 @@ pub(crate) struct ImageRequest<'a> {
 
 impl<'a> ImageRequest<'a> {
     /// Stores in a configuration which image it runs, if any. `previous` is the configuration before an update.
-    pub(crate) fn pin(
+    pub(crate) async fn pin(
         self,
-        config: &'a mut MachineConfig,
-        previous: Option<&'a MachineConfig>,
-    ) -> BoxFuture<'a, Result<(), ApiError>> {
-        Box::pin(async move {
-            if self.state.facts().level() < IMAGES_LEVEL {
-                return refuse_newer_members(config);
-            }
-            let image = self.choose(config, previous).await?;
-            config.pin_image(image.as_ref());
-            Ok(())
-        })
+        config: &mut MachineConfig,
+        previous: Option<&MachineConfig>,
+    ) -> Result<(), ApiError> {
+        if self.state.facts().level() < IMAGES_LEVEL {
+            return refuse_newer_members(config);
+        }
+        let image = self.choose(config, previous).await?;
+        config.pin_image(image.as_ref());
+        Ok(())
     }
 
     async fn choose(

@@ -34,7 +34,6 @@ mod state;
 mod test_nodes;
 mod volumes;
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
@@ -43,11 +42,11 @@ use error::ApiError;
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::{RequestId, TokenId};
-use skein_node::{ApiTask, NodeHandle};
+use skein_node::{Api, NodeHandle};
 use state::{ApiState, READ_YOUR_WRITES};
 
 /// All routes of a node, and the tasks that carry out releases.
-pub fn router(node: NodeHandle) -> (Router, Vec<(&'static str, ApiTask)>) {
+pub fn api(node: NodeHandle) -> Api {
     let state = ApiState::new(node, routes::router);
     let router = routes::router(&state)
         .fallback(route_not_found)
@@ -58,7 +57,7 @@ pub fn router(node: NodeHandle) -> (Router, Vec<(&'static str, ApiTask)>) {
         .layer(middleware::from_fn_with_state(state.clone(), add_request_id))
         .with_state(state.clone());
     let tasks = releases::tasks(&state, &router);
-    (router, tasks)
+    Api { router, tasks }
 }
 
 /// Adds a request id to each response, as the Machines API does.

@@ -5,12 +5,8 @@
 //! apps and organizations through the [`Caller`](crate::auth::Caller), which returns only those that it can access.
 
 use std::fmt;
-use std::pin::Pin;
-use std::sync::Arc;
 
-use axum::extract::Request;
 use axum::handler::Handler;
-use axum::response::Response;
 use axum::routing::{self, MethodRouter};
 
 use super::ApiState;
@@ -65,30 +61,16 @@ impl fmt::Display for Route {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OlderClient;
 
-type BoxedResponse = Pin<Box<dyn Future<Output = Response> + Send>>;
-
-/// Any handler behind one type, so that axum's services are compiled once and not for each route.
-#[derive(Clone)]
-struct AnyHandler(Arc<dyn Fn(Request, ApiState) -> BoxedResponse + Send + Sync>);
-
-impl Handler<(), ApiState> for AnyHandler {
-    type Future = BoxedResponse;
-
-    fn call(self, request: Request, state: ApiState) -> BoxedResponse {
-        (self.0)(request, state)
-    }
-}
-
 /// Defines the constructor for routes of one method.
 macro_rules! method {
     ($(#[$doc:meta])* $name:ident, $method:literal) => {
         $(#[$doc])*
         pub(super) fn $name<H, T>(path: &'static str, access: Access, handler: H) -> Route
         where
-            H: Handler<T, ApiState, Future = BoxedResponse>,
+            H: Handler<T, ApiState>,
+            T: 'static,
         {
             let rule = Rule { access, reads: false, repairs: false, serves_one_app: path.contains("{app}") };
-            let handler = AnyHandler(Arc::new(move |request, state| handler.clone().call(request, state)));
             Route { method: $method, path, rule, at_owner: false, handler: routing::$name(handler) }
         }
     };

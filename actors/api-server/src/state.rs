@@ -1,6 +1,5 @@
 //! The state that all handlers share.
 
-use std::borrow::Borrow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -21,9 +20,7 @@ pub(crate) const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
 /// The node, and what the API keeps between calls. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ApiState {
-    // With a trait object, the compiler need not prove for each handler again that all parts of a node are `Send`. That
-    // would take more than a third of this crate's build.
-    node: Arc<dyn Borrow<NodeHandle> + Send + Sync>,
+    node: Arc<NodeHandle>,
     // Locked only for short accesses to a small map, never across an await.
     leases: Arc<Mutex<Leases>>,
     pub(crate) name_locks: Arc<NameLocks>,
@@ -48,7 +45,7 @@ impl ApiState {
     }
 
     pub(crate) fn node(&self) -> &NodeHandle {
-        (*self.node).borrow()
+        &self.node
     }
 
     /// The newest registry state that this node has applied.

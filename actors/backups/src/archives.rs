@@ -15,13 +15,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use skein_api_types::backups::BACKUP_TIMEOUT;
 use skein_cluster::bulk::{PART_BYTES, Parts};
-use skein_cluster::{BoxFuture, entropy};
+use skein_cluster::entropy;
 use skein_machine::{ExportedMachine, VolumeCopy};
 use skein_model::facts::{Command, Volume};
 use skein_model::wire::Query;
 use skein_model::{AppId, NodeNumber, SnapshotId, VolumeId, codec};
-use skein_tasks::spawn_blocking;
 use tokio::io::AsyncWriteExt as _;
+use tokio::task::spawn_blocking;
 use tokio_util::io::ReaderStream;
 
 use crate::error::BackupError;
@@ -73,38 +73,30 @@ skein_model::formats! {
 
 impl Backups {
     /// Answers [`Query::Backups`].
-    pub fn answer<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Bytes> {
-        Box::pin(async move {
-            let result = async { self.carry_out(codec::decode(request)?).await };
-            codec::encode(&Answer(result.await)).into()
-        })
+    pub async fn answer(&self, request: &[u8]) -> Bytes {
+        let result = async { self.carry_out(codec::decode(request)?).await };
+        codec::encode(&Answer(result.await)).into()
     }
 
     /// Answers [`Query::Archive`].
-    pub fn answer_part(
-        &self,
-        name: u64,
-        offset: u64,
-        length: u32,
-    ) -> BoxFuture<'static, Result<Bytes, String>> {
+    pub async fn answer_part(&self, name: u64, offset: u64, length: u32) -> Result<Bytes, String> {
         let (path, mut bytes) = (self.path(name), vec![0; u64::from(length).min(PART_BYTES) as usize]);
         let read = move || File::open(path)?.read_exact_at(&mut bytes, offset).map(|()| bytes.into());
-        Box::pin(async { async { spawn_blocking(read).await? }.await.map_err(|error| error.to_string()) })
+        let part = spawn_blocking(read).await.map_err(|error| error.to_string())?;
+        part.map_err(|error| error.to_string())
     }
 
     /// Fills the folder of a new volume of this node with files of another node.
-    pub fn copy_from<'a>(
-        &'a self,
+    pub async fn copy_from(
+        &self,
         node: NodeNumber,
         original: Original,
-        to: &'a VolumeId,
-    ) -> BoxFuture<'a, Result<VolumeCopy, BackupError>> {
-        Box::pin(async move {
-            let archive = self.pack_at(node, Request::Pack(original)).await?;
-            let copy = self.unpack(archive, to).await;
-            self.discard(archive).await;
-            copy
-        })
+        to: &VolumeId,
+    ) -> Result<VolumeCopy, BackupError> {
+        let archive = self.pack_at(node, Request::Pack(original)).await?;
+        let copy = self.unpack(archive, to).await;
+        self.discard(archive).await;
+        copy
     }
 
     fn path(&self, name: u64) -> PathBuf {
@@ -123,7 +115,8 @@ impl Backups {
         request: Request,
     ) -> Result<Option<Archive>, BackupError> {
         if node == self.config.node {
-            return self.carry_out(request).await;
+            // Boxed, because `carry_out` discards its own archives through this function.
+            return Box::pin(self.carry_out(request)).await;
         }
         let name =
             self.facts().node(node).map_or_else(|| format!("node {node}"), |node| node.name.to_string());
@@ -153,29 +146,27 @@ impl Backups {
         }
     }
 
-    fn carry_out(&self, request: Request) -> BoxFuture<'_, Result<Option<Archive>, BackupError>> {
-        Box::pin(async move {
-            let (machines, registry) = (&self.config.machines, &self.config.registry);
-            match request {
-                Request::Pack(original) => return self.pack(original).await.map(Some),
-                Request::PackMachines => {
-                    let bytes = codec::encode(&NodeMachines(machines.export()?));
-                    return self.spool(crate::store::one_piece(bytes)).await.map(Some);
-                }
-                Request::Discard(archive) => tokio::fs::remove_file(self.path(archive.name)).await?,
-                Request::AddVolume(volume, archive) => {
-                    let copy = self.unpack(archive, &volume.id).await?;
-                    registry.propose(Command::PutVolume { volume }).await?;
-                    copy.keep().await?;
-                }
-                Request::AddMachine(machine) => {
-                    // The Machine needs its app's secrets, volumes and images.
-                    registry.catch_up().await?;
-                    machines.import(&machine).await?;
-                }
+    async fn carry_out(&self, request: Request) -> Result<Option<Archive>, BackupError> {
+        let (machines, registry) = (&self.config.machines, &self.config.registry);
+        match request {
+            Request::Pack(original) => return self.pack(original).await.map(Some),
+            Request::PackMachines => {
+                let bytes = codec::encode(&NodeMachines(machines.export()?));
+                return self.spool(crate::store::one_piece(bytes)).await.map(Some);
             }
-            Ok(None)
-        })
+            Request::Discard(archive) => tokio::fs::remove_file(self.path(archive.name)).await?,
+            Request::AddVolume(volume, archive) => {
+                let copy = self.unpack(archive, &volume.id).await?;
+                registry.propose(Command::PutVolume { volume }).await?;
+                copy.keep().await?;
+            }
+            Request::AddMachine(machine) => {
+                // The Machine needs its app's secrets, volumes and images.
+                registry.catch_up().await?;
+                machines.import(&machine).await?;
+            }
+        }
+        Ok(None)
     }
 
     async fn pack(&self, original: Original) -> Result<Archive, BackupError> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skein_api_types::backups::BackupJson;
-use skein_cluster::{BoxFuture, clock};
+use skein_cluster::clock;
 use skein_model::facts::{Command, Facts};
 use skein_model::{NodeNumber, codec};
 
@@ -33,26 +33,24 @@ struct Draft<'a> {
 
 impl Backups {
     /// Makes a backup, removes old ones, and records the result in the registry.
-    pub fn create(&self) -> BoxFuture<'_, Result<BackupJson, BackupError>> {
-        Box::pin(async move {
-            let _busy = self.busy.lock().await;
-            let (plan, destination) = self.destination()?;
-            let result = self.write(destination, plan.keep as usize).await;
-            let failure = match &result {
-                Ok(backup) if backup.gaps.is_empty() => None,
-                Ok(backup) => Some(format!("it has gaps: {}", backup.gaps.join("; "))),
-                Err(error) => Some(error.to_string()),
-            };
-            match &failure {
-                None => tracing::info!(store = plan.location, "a backup was made"),
-                Some(reason) => tracing::error!(reason, "a backup has failed"),
-            }
-            let failure = failure.map(|reason| reason.chars().take(MAX_REASON).collect());
-            if let Err(error) = self.config.registry.propose(Command::RecordBackup { failure }).await {
-                tracing::warn!(%error, "the result of a backup is not recorded");
-            }
-            result
-        })
+    pub async fn create(&self) -> Result<BackupJson, BackupError> {
+        let _busy = self.busy.lock().await;
+        let (plan, destination) = self.destination()?;
+        let result = self.write(destination, plan.keep as usize).await;
+        let failure = match &result {
+            Ok(backup) if backup.gaps.is_empty() => None,
+            Ok(backup) => Some(format!("it has gaps: {}", backup.gaps.join("; "))),
+            Err(error) => Some(error.to_string()),
+        };
+        match &failure {
+            None => tracing::info!(store = plan.location, "a backup was made"),
+            Some(reason) => tracing::error!(reason, "a backup has failed"),
+        }
+        let failure = failure.map(|reason| reason.chars().take(MAX_REASON).collect());
+        if let Err(error) = self.config.registry.propose(Command::RecordBackup { failure }).await {
+            tracing::warn!(%error, "the result of a backup is not recorded");
+        }
+        result
     }
 
     async fn write(

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::TryStreamExt as _;
 use skein_api_types::backups::{RestoreBackup, RestoredJson};
 use skein_cluster::identity::DataKey;
-use skein_cluster::{BoxFuture, sealed};
+use skein_cluster::sealed;
 use skein_machine::ExportedMachine;
 use skein_model::facts::{Command, Fact, Facts, Node, Volume};
 use skein_model::{NodeNumber, codec};
@@ -127,48 +127,46 @@ impl Opened {
 }
 
 impl Backups {
-    pub fn restore(&self, request: RestoreBackup) -> BoxFuture<'_, Result<RestoredJson, BackupError>> {
-        Box::pin(async move {
-            let _busy = self.busy.lock().await;
-            let (store, key) = (self.store_or_own(request.store)?, request.key.parse()?);
-            let mut backup = Opened::open(store, key, request.backup.as_deref()).await?;
-            let (own, begin) = (self.facts(), Command::BeginRestore { backup: backup.id.clone() });
-            self.check_cluster(&own, &backup.facts, &begin)?;
-            backup.verify(request.skip_damaged).await?;
-            let machines = backup.machines().await?;
-            let is_used = |node: &&Node| {
-                machines.contains_key(&node.number)
-                    || backup.volumes().iter().any(|volume| volume.node == node.number)
-            };
-            let former: Vec<&Node> = backup.facts.nodes().map(|node| &**node).filter(is_used).collect();
-            let places =
-                place(&former, &own.nodes().map(|node| &**node).collect::<Vec<_>>(), request.any_region)?;
+    pub async fn restore(&self, request: RestoreBackup) -> Result<RestoredJson, BackupError> {
+        let _busy = self.busy.lock().await;
+        let (store, key) = (self.store_or_own(request.store)?, request.key.parse()?);
+        let mut backup = Opened::open(store, key, request.backup.as_deref()).await?;
+        let (own, begin) = (self.facts(), Command::BeginRestore { backup: backup.id.clone() });
+        self.check_cluster(&own, &backup.facts, &begin)?;
+        backup.verify(request.skip_damaged).await?;
+        let machines = backup.machines().await?;
+        let is_used = |node: &&Node| {
+            machines.contains_key(&node.number)
+                || backup.volumes().iter().any(|volume| volume.node == node.number)
+        };
+        let former: Vec<&Node> = backup.facts.nodes().map(|node| &**node).filter(is_used).collect();
+        let places =
+            place(&former, &own.nodes().map(|node| &**node).collect::<Vec<_>>(), request.any_region)?;
 
-            self.config.registry.propose(begin).await?;
-            let filling = async {
-                self.restore_blobs(&backup).await?;
-                self.restore_facts(&backup, &places).await?;
-                let empty = self.restore_volumes(&backup, &places).await?;
-                for (node, of_node) in &machines {
-                    for machine in of_node {
-                        self.ask(places[node], Request::AddMachine(machine.clone())).await?;
-                    }
+        self.config.registry.propose(begin).await?;
+        let filling = async {
+            self.restore_blobs(&backup).await?;
+            self.restore_facts(&backup, &places).await?;
+            let empty = self.restore_volumes(&backup, &places).await?;
+            for (node, of_node) in &machines {
+                for machine in of_node {
+                    self.ask(places[node], Request::AddMachine(machine.clone())).await?;
                 }
-                self.config.registry.propose(Command::EndRestore).await?;
-                Ok(empty)
-            };
-            let empty = filling.await.map_err(|error: BackupError| {
-                BackupError::Unavailable(format!(
-                    "the restore broke off: {error}. Repeat the command to complete it"
-                ))
-            })?;
-            Ok(RestoredJson {
-                backup: backup.id.clone(),
-                apps: backup.facts.apps().count(),
-                machines: machines.values().map(Vec::len).sum(),
-                volumes: backup.volumes().len(),
-                notes: backup.notes.iter().cloned().chain(empty).chain(backup.losses()).collect(),
-            })
+            }
+            self.config.registry.propose(Command::EndRestore).await?;
+            Ok(empty)
+        };
+        let empty = filling.await.map_err(|error: BackupError| {
+            BackupError::Unavailable(format!(
+                "the restore broke off: {error}. Repeat the command to complete it"
+            ))
+        })?;
+        Ok(RestoredJson {
+            backup: backup.id.clone(),
+            apps: backup.facts.apps().count(),
+            machines: machines.values().map(Vec::len).sum(),
+            volumes: backup.volumes().len(),
+            notes: backup.notes.iter().cloned().chain(empty).chain(backup.losses()).collect(),
         })
     }
 

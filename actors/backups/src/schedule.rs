@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use skein_cluster::{BoxFuture, clock};
+use skein_cluster::clock;
 use skein_model::NodeNumber;
 use skein_model::facts::{BackupPlan, Facts};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::handle::Backups;
@@ -52,7 +52,7 @@ pub fn trouble(plan: &BackupPlan, now_ms: u64) -> Option<String> {
 
 impl Backups {
     /// Makes the backups that are due, until it is cancelled.
-    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    pub async fn run(self, cancel: CancellationToken) {
         let work = async move {
             let (registry, mut swept_ms) = (&self.config.registry, clock::monotonic_ms());
             // The plan of the last attempt. It stays the same if the result could not be recorded.
@@ -86,7 +86,7 @@ impl Backups {
                 }
             }
         };
-        Box::pin(async move { cancel.run_until_cancelled(work).await.unwrap_or_default() })
+        cancel.run_until_cancelled(work).await.unwrap_or_default()
     }
 }
 

@@ -22,8 +22,8 @@ use skein_model::facts::{
 };
 use skein_model::{AppId, HostName, NodeNumber, Random as _};
 use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
-use skein_tasks::TaskSet;
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::authority::{Authority, OrderFailure, Recovery};
@@ -94,8 +94,8 @@ impl Orderer {
     /// Processes host names until cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
         let mut states = self.registry.watch();
-        let (mut work, mut busy) = (TaskSet::new(), BTreeSet::new());
-        let (mut lease_end_ms, mut renewals, mut window_queries) = (0, Renewals::default(), TaskSet::new());
+        let (mut work, mut busy) = (JoinSet::new(), BTreeSet::new());
+        let (mut lease_end_ms, mut renewals, mut window_queries) = (0, Renewals::default(), JoinSet::new());
         loop {
             let (_, facts) = states.borrow_and_update().clone();
             let now_ms = clock::unix_ms();

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use ractor::ActorRef;
 use skein_cluster::backhaul::{Backhaul, FrameStream, Peers};
-use skein_cluster::{BoxFuture, LocalReader, SnapshotReader, clock};
+use skein_cluster::{LocalReader, SnapshotReader, clock};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
 use skein_model::snapshot::Snapshot;
@@ -307,15 +307,8 @@ impl Edge {
     }
 
     /// Serves a request or connection that another node sent for a Machine of this node.
-    pub fn serve_request(
-        &self,
-        peer: NodeNumber,
-        preamble: Preamble,
-        stream: FrameStream,
-    ) -> BoxFuture<'static, ()> {
-        // Boxed here, because the caller's crate would compile the code of an `async fn` once more.
-        let state = Arc::clone(&self.0.state);
-        Box::pin(async move { serve::serve(&state, peer, preamble, stream).await })
+    pub async fn serve_request(&self, peer: NodeNumber, preamble: Preamble, stream: FrameStream) {
+        serve::serve(&self.0.state, peer, preamble, stream).await;
     }
 
     /// Handles the message that a Machine, which refused a request of this edge, has capacity again. Returns

@@ -36,10 +36,3 @@ pub use shared::http2::Http2Limits;
 pub use shared::machine_network::MachineNetwork;
 pub use shared::starts::MachineStarter;
 pub use shared::tickets::TicketSecret;
-
-/// Runs the tasks of `runtime` on this thread until `until` ends.
-///
-/// The scheduler's loop is compiled in the crate that calls `block_on`, and the profile `release` optimizes this one.
-pub fn run_tasks(runtime: &tokio::runtime::Runtime, until: std::pin::Pin<Box<dyn Future<Output = ()> + '_>>) {
-    runtime.block_on(until);
-}

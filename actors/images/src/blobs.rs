@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use skein_model::OrgId;
 use skein_model::image::{Blob, Digest};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::error::ImageError;
 use crate::limits::{DISK_RESERVE, MAX_DOCUMENT_BYTES, MAX_IMAGE_BYTES};

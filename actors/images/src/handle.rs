@@ -5,9 +5,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::locks::Locks;
-use skein_cluster::{BoxFuture, SnapshotReader};
 use skein_model::facts::Facts;
 use skein_model::image::{Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
@@ -116,7 +116,7 @@ impl Images {
     /// Runs work to its end, also if the caller gives up: the next attempt then finds it done.
     pub(crate) async fn detached<T: Send + 'static>(
         &self,
-        work: BoxFuture<'static, Result<T, ImageError>>,
+        work: impl Future<Output = Result<T, ImageError>> + Send + 'static,
     ) -> Result<T, ImageError> {
         self.0.tasks.spawn(work).await?
     }

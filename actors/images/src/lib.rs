@@ -3,8 +3,6 @@
 //! The registry says which images exist and which nodes hold them (`skein_model::facts::Image`). Each node keeps blobs
 //! and unpacked trees in its data directory, behind the handle [`Images`]. [`local`] is the command line's side: it
 //! reads and makes images on the user's computer.
-//!
-//! Functions that other crates await return a [`BoxFuture`](skein_cluster::BoxFuture), so that they are compiled once.
 
 mod blobs;
 mod error;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::BoxFuture;
 use skein_cluster::bulk::{PART_BYTES, Parts};
 use skein_model::image::{Blob, Digest};
 use skein_model::wire::Query;
@@ -21,16 +20,9 @@ const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
 impl Images {
     /// Answers [`Query::Blob`].
-    pub fn answer_blob(
-        &self,
-        digest: Digest,
-        offset: u64,
-        length: u32,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    pub async fn answer_blob(&self, digest: Digest, offset: u64, length: u32) -> Result<Bytes, String> {
         let length = u64::from(length).min(PART_BYTES) as usize;
-        Box::pin(
-            async move { self.0.store.read(digest, offset, length).await.map_err(|error| error.to_string()) },
-        )
+        self.0.store.read(digest, offset, length).await.map_err(|error| error.to_string())
     }
 
     /// Fetches the blobs that this node lacks, from their holders and from `sender`.
@@ -47,14 +39,14 @@ impl Images {
         let total = missing.iter().map(|blob| blob.size).sum();
         let (this, progress) =
             (self.clone(), self.0.transfers.begin(app, image.to_string(), "fetching", total));
-        self.detached(Box::pin(async move {
+        self.detached(async move {
             for blob in missing {
                 let before = progress.done();
                 this.fetch_blob(blob, sender, &progress).await?;
                 progress.set_done(before + blob.size);
             }
             Ok(())
-        }))
+        })
         .await
     }
 

@@ -6,11 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use folder_tree::Owner;
-use skein_cluster::BoxFuture;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest, PinnedImage};
 use skein_model::{AppId, MachineId};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::error::ImageError;
 use crate::handle::Images;
@@ -55,56 +54,52 @@ impl Images {
 
     /// Chooses the manifest for this node from an image of the organization, and makes it one of the app: it must
     /// outlast the app from which it came.
-    pub fn pin(&self, app: AppId, image: Arc<Image>) -> BoxFuture<'_, Result<PinnedImage, ImageError>> {
-        Box::pin(async move {
-            let image = match Manifest::parse(&self.manifest(&image).await?)? {
-                (Manifest::Index(parts), _) => {
-                    self.image(image.app, manifest::choose(&parts, own_architecture())?.digest)?
-                }
-                (Manifest::Image { .. }, _) => image,
-            };
-            let (process, _) = self.read(&image).await?;
-            if self.facts().image(app, image.digest).is_none() {
-                let copy = Image { app, tags: BTreeSet::new(), ..Image::clone(&image) };
-                self.0.config.registry.propose(Command::PutImage { image: copy }).await?;
+    pub async fn pin(&self, app: AppId, image: Arc<Image>) -> Result<PinnedImage, ImageError> {
+        let image = match Manifest::parse(&self.manifest(&image).await?)? {
+            (Manifest::Index(parts), _) => {
+                self.image(image.app, manifest::choose(&parts, own_architecture())?.digest)?
             }
-            Ok(PinnedImage {
-                digest: image.digest,
-                is_folder: process.is_folder(),
-                stop_signal: process.stop_signal,
-            })
+            (Manifest::Image { .. }, _) => image,
+        };
+        let (process, _) = self.read(&image).await?;
+        if self.facts().image(app, image.digest).is_none() {
+            let copy = Image { app, tags: BTreeSet::new(), ..Image::clone(&image) };
+            self.0.config.registry.propose(Command::PutImage { image: copy }).await?;
+        }
+        Ok(PinnedImage {
+            digest: image.digest,
+            is_folder: process.is_folder(),
+            stop_signal: process.stop_signal,
         })
     }
 
     /// Fetches and unpacks an image of the app, unless the node has done that. Its files belong to `owner`, or else to
     /// the range of the organization. `user` replaces the image's own.
-    pub fn prepare(
+    pub async fn prepare(
         &self,
         (app, digest): (AppId, Digest),
         owner: Option<Owner>,
         user: Option<String>,
-    ) -> BoxFuture<'_, Result<PreparedImage, ImageError>> {
-        Box::pin(async move {
-            let (image, org, this) = (self.image(app, digest)?, self.org_of(app)?, self.clone());
-            let (process, layers) = self.read(&image).await?;
-            let (ownership, tree, found) = spawn_blocking(move || {
-                let ownership =
-                    owner.map_or_else(|| this.0.trees.range_of(org), |owner| Ok(Ownership::Single(owner)))?;
-                let tree = this.0.trees.path(digest, ownership);
-                Trees::find(&tree).map(|found| (ownership, tree, found))
-            })
-            .await??;
-            let lock = match found {
-                Some(lock) => lock,
-                None => {
-                    self.fetch((app, digest), &layers, None).await?;
-                    self.unpack(&image, layers, tree.clone(), ownership).await?
-                }
-            };
-            let (root, spec) = (tree.join(ROOT), user.or_else(|| process.user.clone()).unwrap_or_default());
-            let user = spawn_blocking(move || ImageUser::read(&root, &spec)).await??;
-            Ok(PreparedImage { tree, ownership, process, user, _lock: lock })
+    ) -> Result<PreparedImage, ImageError> {
+        let (image, org, this) = (self.image(app, digest)?, self.org_of(app)?, self.clone());
+        let (process, layers) = self.read(&image).await?;
+        let (ownership, tree, found) = spawn_blocking(move || {
+            let ownership =
+                owner.map_or_else(|| this.0.trees.range_of(org), |owner| Ok(Ownership::Single(owner)))?;
+            let tree = this.0.trees.path(digest, ownership);
+            Trees::find(&tree).map(|found| (ownership, tree, found))
         })
+        .await??;
+        let lock = match found {
+            Some(lock) => lock,
+            None => {
+                self.fetch((app, digest), &layers, None).await?;
+                self.unpack(&image, layers, tree.clone(), ownership).await?
+            }
+        };
+        let (root, spec) = (tree.join(ROOT), user.or_else(|| process.user.clone()).unwrap_or_default());
+        let user = spawn_blocking(move || ImageUser::read(&root, &spec)).await??;
+        Ok(PreparedImage { tree, ownership, process, user, _lock: lock })
     }
 
     /// Creates the folder for the next run of a Machine. Blocks.

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_cluster::BoxFuture;
 use skein_model::image::{Blob, Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
@@ -37,34 +36,30 @@ pub struct Pull {
 
 impl Images {
     /// Resolves the name at its registry, and returns the digest once the app has the image.
-    pub fn pull(&self, pull: Pull) -> BoxFuture<'_, Result<Digest, ImageError>> {
-        Box::pin(async move {
-            for node in self.pullers() {
-                match self.ask(node, ImageQuery::Pull(&pull), TRANSFER_TIMEOUT).await {
-                    Ok(answer) => {
-                        let (digest, index): (Digest, u64) = answer?;
-                        let mut states = self.0.config.registry.watch();
-                        let applied =
-                            timeout(CATCH_UP_TIMEOUT, states.wait_for(|(applied, _)| *applied >= index));
-                        let behind =
-                            |_| ImageError::Unavailable("this node's registry is behind; try again".into());
-                        return applied.await.map(|_| digest).map_err(behind);
-                    }
-                    Err(error) => tracing::info!(%error, image = %pull.name, "the next node pulls an image"),
+    pub async fn pull(&self, pull: Pull) -> Result<Digest, ImageError> {
+        for node in self.pullers() {
+            match self.ask(node, ImageQuery::Pull(&pull), TRANSFER_TIMEOUT).await {
+                Ok(answer) => {
+                    let (digest, index): (Digest, u64) = answer?;
+                    let mut states = self.0.config.registry.watch();
+                    let applied =
+                        timeout(CATCH_UP_TIMEOUT, states.wait_for(|(applied, _)| *applied >= index));
+                    let behind =
+                        |_| ImageError::Unavailable("this node's registry is behind; try again".into());
+                    return applied.await.map(|_| digest).map_err(behind);
                 }
+                Err(error) => tracing::info!(%error, image = %pull.name, "the next node pulls an image"),
             }
-            Ok(self.pull_here(pull).await?.0)
-        })
+        }
+        Ok(self.pull_here(pull).await?.0)
     }
 
     /// The pull that is under way for an app.
-    pub fn pull_progress(&self, app: AppId) -> BoxFuture<'_, Result<Option<PullProgress>, ImageError>> {
-        Box::pin(async move {
-            match self.pullers().first() {
-                Some(node) => self.ask(*node, ImageQuery::<()>::Progress(app), PROGRESS_TIMEOUT).await?,
-                None => Ok(self.progress(app)),
-            }
-        })
+    pub async fn pull_progress(&self, app: AppId) -> Result<Option<PullProgress>, ImageError> {
+        match self.pullers().first() {
+            Some(node) => self.ask(*node, ImageQuery::<()>::Progress(app), PROGRESS_TIMEOUT).await?,
+            None => Ok(self.progress(app)),
+        }
     }
 
     /// The nodes that are asked to pull before this one, in their order.
@@ -76,19 +71,17 @@ impl Images {
     }
 
     /// Answers [`Query::Images`](skein_model::wire::Query::Images).
-    pub fn answer<'a>(&'a self, peer: NodeNumber, query: &'a str) -> BoxFuture<'a, Result<Bytes, String>> {
-        Box::pin(async move {
-            // The message of the error could quote credentials.
-            match serde_json::from_slice(query.as_bytes())
-                .map_err(|_| "this release does not know the query".to_owned())?
-            {
-                ImageQuery::Copy { app, org, image, blobs } => {
-                    encode(&self.take_copy(peer, org, (app, image), &blobs).await)
-                }
-                ImageQuery::Pull(pull) => encode(&self.pull_here(pull).await),
-                ImageQuery::Progress(app) => encode(&Ok(self.progress(app))),
+    pub async fn answer(&self, peer: NodeNumber, query: &str) -> Result<Bytes, String> {
+        // The message of the error could quote credentials.
+        match serde_json::from_slice(query.as_bytes())
+            .map_err(|_| "this release does not know the query".to_owned())?
+        {
+            ImageQuery::Copy { app, org, image, blobs } => {
+                encode(&self.take_copy(peer, org, (app, image), &blobs).await)
             }
-        })
+            ImageQuery::Pull(pull) => encode(&self.pull_here(pull).await),
+            ImageQuery::Progress(app) => encode(&Ok(self.progress(app))),
+        }
     }
 
     async fn pull_here(&self, pull: Pull) -> Result<(Digest, u64), ImageError> {
@@ -98,13 +91,13 @@ impl Images {
         }
         let (this, org) = (self.clone(), self.org_of(pull.app)?);
         let lock = self.0.pull_locks.lock(org).await;
-        self.detached(Box::pin(async move {
+        self.detached(async move {
             let _lock = lock;
             let pulled = timeout(TRANSFER_TIMEOUT, this.download(org, &pull)).await;
             pulled.unwrap_or_else(|_| {
                 Err(ImageError::Unavailable(format!("the pull of {} took over an hour", pull.name)))
             })
-        }))
+        })
         .await
     }
 

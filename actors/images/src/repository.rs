@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use skein_cluster::{BoxFuture, entropy};
+use skein_cluster::entropy;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest};
 use skein_model::{AppId, NodeNumber, OrgId};
@@ -30,11 +30,9 @@ impl Images {
     }
 
     /// The file of a blob of [`Self::find_blob`]. It is fetched if this node lacks it.
-    pub fn blob_file(&self, app: AppId, blob: Blob) -> BoxFuture<'_, Result<PathBuf, ImageError>> {
-        Box::pin(async move {
-            self.fetch((app, blob.digest), &[blob], None).await?;
-            Ok(self.0.store.path(blob.digest))
-        })
+    pub async fn blob_file(&self, app: AppId, blob: Blob) -> Result<PathBuf, ImageError> {
+        self.fetch((app, blob.digest), &[blob], None).await?;
+        Ok(self.0.store.path(blob.digest))
     }
 
     /// Begins to store a blob from a backup; `None` if this node has it, which `org` may use from then on.
@@ -53,11 +51,9 @@ impl Images {
     }
 
     /// The bytes of an image's manifest.
-    pub fn manifest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<Vec<u8>, ImageError>> {
-        Box::pin(async move {
-            self.fetch((image.app, image.digest), &image.blobs[..1], None).await?;
-            self.0.store.document(image.digest).await
-        })
+    pub async fn manifest(&self, image: &Image) -> Result<Vec<u8>, ImageError> {
+        self.fetch((image.app, image.digest), &image.blobs[..1], None).await?;
+        self.0.store.document(image.digest).await
     }
 
     /// Begins an upload on this node, and returns its id.
@@ -71,29 +67,27 @@ impl Images {
     }
 
     /// Opens an upload, after any other call has finished with it.
-    pub fn upload<'a>(&'a self, app: AppId, id: &'a str) -> BoxFuture<'a, Result<PartialBlob, ImageError>> {
-        Box::pin(async move {
-            let unknown =
-                || ImageError::NotFound("this node has no such upload; send a whole push to one node".into());
-            let name = format!("{app}-{}", Digest::from_hex(id).ok_or_else(unknown)?.hex());
-            let lock = self.0.transfer_locks.lock(name.clone()).await;
-            if !self.0.store.partial.join(&name).exists() {
-                return Err(unknown());
-            }
-            let mut upload = self.0.store.partial(&name)?;
-            upload.lock = Some(lock);
-            Ok(upload)
-        })
+    pub async fn upload(&self, app: AppId, id: &str) -> Result<PartialBlob, ImageError> {
+        let unknown =
+            || ImageError::NotFound("this node has no such upload; send a whole push to one node".into());
+        let name = format!("{app}-{}", Digest::from_hex(id).ok_or_else(unknown)?.hex());
+        let lock = self.0.transfer_locks.lock(name.clone()).await;
+        if !self.0.store.partial.join(&name).exists() {
+            return Err(unknown());
+        }
+        let mut upload = self.0.store.partial(&name)?;
+        upload.lock = Some(lock);
+        Ok(upload)
     }
 
     /// Makes a manifest an image of the app, once two live nodes have all its blobs.
-    pub fn put_manifest<'a>(
-        &'a self,
+    pub async fn put_manifest(
+        &self,
         app: AppId,
-        bytes: &'a [u8],
+        bytes: &[u8],
         tag: Option<String>,
-    ) -> BoxFuture<'a, Result<Digest, ImageError>> {
-        Box::pin(async move { Ok(self.publish(app, bytes, tag, None).await?.0) })
+    ) -> Result<Digest, ImageError> {
+        Ok(self.publish(app, bytes, tag, None).await?.0)
     }
 
     /// Returns the digest, and the index of the image's entry in the registry.

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use skein_cluster::BoxFuture;
 use skein_cluster::identity::sha256;
 use skein_model::facts::{Command, Facts, Image, Release, Work};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, NodeNumber, OrgId};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::ImageError;
@@ -31,16 +30,14 @@ const KEEP_TREE: Duration = Duration::from_secs(3600);
 pub type UsedImages = Arc<dyn Fn() -> BTreeSet<(AppId, Digest)> + Send + Sync>;
 
 /// Runs until it is cancelled. Copies are made beside the other duties, because one can take long.
-pub fn run(images: Images, used: UsedImages, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let copying = repeat(|| Box::pin(images.make_copies()));
-        let reporting = repeat(|| Box::pin(images.report_and_remove(&used)));
-        let sweeping = repeat(|| Box::pin(images.sweep(&used)));
-        cancel.run_until_cancelled(async { tokio::join!(copying, reporting, sweeping) }).await;
-    })
+pub async fn run(images: Images, used: UsedImages, cancel: CancellationToken) {
+    let copying = repeat(|| images.make_copies());
+    let reporting = repeat(|| images.report_and_remove(&used));
+    let sweeping = repeat(|| images.sweep(&used));
+    cancel.run_until_cancelled(async { tokio::join!(copying, reporting, sweeping) }).await;
 }
 
-async fn repeat<'a>(duty: impl Fn() -> BoxFuture<'a, Result<(), ImageError>>) {
+async fn repeat<F: Future<Output = Result<(), ImageError>>>(duty: impl Fn() -> F) {
     let mut last = Ok(());
     loop {
         skein_cluster::clock::next_tick(INTERVAL).await;

@@ -78,7 +78,7 @@ impl Actor for MachineActor {
             && let Some(adoptable) = state.stored.adopt.take()
         {
             state.saver.mark_changed();
-            state.spawn(Box::pin(async move {
+            state.spawn(async move {
                 // If this fails, the processes end after the time in which a node could take them over.
                 // `NotFound` and `ConnectionRefused` mean that they have ended already.
                 if let Err(error) = connection::kill_left_over(&adoptable.path, adoptable.secret).await
@@ -87,7 +87,7 @@ impl Actor for MachineActor {
                     let path = adoptable.path.display();
                     tracing::warn!(%path, %error, "processes of the node's previous run could not be ended");
                 }
-            }));
+            });
         }
         state.settle(&myself);
         Ok(())

@@ -14,8 +14,8 @@ use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{MachineId, NodeNumber, RegionCode};
 use skein_routing::autostop::start::{Demand, RegionalPort, Starter};
 use skein_routing::autostop::{IdleAction, decider, stop};
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -110,7 +110,7 @@ pub async fn run(
     let mut arrivals = arrivals.lock().await;
     let decider = Arc::new(Decider { config, owner, others, reader });
     let mut starter = Starter::default();
-    let (mut starting, mut stopping) = (TaskSet::new(), TaskSet::new());
+    let (mut starting, mut stopping) = (JoinSet::new(), JoinSet::new());
     let mut snapshots = decider.reader.watch();
     let mut ticks = tokio::time::interval(config.interval);
     // After a pause of this process, missed ticks are skipped: they would act on an old view.
@@ -198,7 +198,7 @@ impl Decider {
     }
 
     /// Looks at every app that this node decides for, and stops Machines that are idle.
-    fn stop_idle(self: &Arc<Self>, stopping: &mut TaskSet<()>) {
+    fn stop_idle(self: &Arc<Self>, stopping: &mut JoinSet<()>) {
         let snapshot = self.reader.load();
         for app in snapshot.apps.values() {
             for stops in self.due_stops(app, &snapshot) {

@@ -6,8 +6,8 @@ use std::time::Instant;
 use skein_cluster::statics::StaticFiles;
 use skein_cluster::{BoxFuture, Upstream, clock};
 use skein_model::machine::CheckStatus;
-use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::driver::{Driver, Prepared};

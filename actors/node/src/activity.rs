@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use skein_api_types::activity::{Activity, NodeReport, PeerState, Reporter, Tables, Traffic};
 use skein_cluster::backhaul::PeerReport;
-use skein_cluster::{BoxFuture, clock};
+use skein_cluster::clock;
 use skein_model::NodeNumber;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_routing::explain::Cursor;
-use skein_tasks::TaskSet;
 use tokio::sync::{Notify, watch};
-use tokio::task::{self};
+use tokio::task::{self, JoinSet};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -109,18 +108,11 @@ impl ActivityFeed {
     }
 }
 
-/// The supervised task that collects the activity while a live view is open.
-pub(super) fn task(
-    node: NodeHandle,
-) -> impl Fn(CancellationToken) -> BoxFuture<'static, ()> + Send + Sync + 'static {
-    move |cancel| {
-        let (node, feed) = (node.clone(), node.activity.clone());
-        Box::pin(async move {
-            tokio::select! {
-                () = feed.run(&node) => {}
-                () = cancel.cancelled() => feed.0.ended.cancel(),
-            }
-        })
+/// Collects the activity while a live view is open, until cancelled.
+pub(super) async fn run(node: NodeHandle, cancel: CancellationToken) {
+    tokio::select! {
+        () = node.activity.run(&node) => {}
+        () = cancel.cancelled() => node.activity.0.ended.cancel(),
     }
 }
 
@@ -163,7 +155,7 @@ struct Collection {
 /// The queries in flight, at most one to each node.
 #[derive(Default)]
 struct Queries {
-    tasks: TaskSet<Result<NodeReport, String>>,
+    tasks: JoinSet<Result<NodeReport, String>>,
     /// The node that each task asks.
     nodes: BTreeMap<task::Id, NodeNumber>,
 }

@@ -14,9 +14,9 @@ use skein_cluster::netlink::Netlink;
 use skein_cluster::tun;
 use skein_model::edges::Route;
 use skein_model::facts::{Facts, is_placeholder};
-use skein_tasks::spawn_blocking;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
+use tokio::task::spawn_blocking;
 
 use crate::config::AnycastSettings;
 

@@ -180,11 +180,11 @@ async fn serve_connection(
 ) -> anyhow::Result<()> {
     stream.set_nodelay(true)?;
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
-    let identify = Box::new(move |request: &mut http::Request<_>| {
+    let identify = move |request: &mut http::Request<_>| {
         request.extensions_mut().insert(ConnectInfo(from));
-    });
+    };
     let options = ServerOptions { head_timeout: Some(HEAD_TIMEOUT), allows_upgrades: true, shutdown };
-    Ok(skein_http::serve_connection(Box::new(stream), router, identify, options).await?)
+    Ok(skein_http::serve_connection(stream, router, identify, options).await?)
 }
 
 #[cfg(test)]

@@ -130,16 +130,12 @@ impl RemoteMachines for Autostop {
     }
 }
 
-/// The task that runs autostop on this node until cancelled.
-pub(super) fn restartable_task(
-    config: AutostopConfig,
-    autostop: Autostop,
+/// Runs autostop on this node until cancelled.
+pub(super) async fn run(
+    (config, autostop, demand_receiver): (AutostopConfig, Autostop, skein_machine::autostop::DemandReceiver),
     reader: skein_cluster::SnapshotReader,
-    demand_receiver: skein_machine::autostop::DemandReceiver,
-) -> impl Fn(tokio_util::sync::CancellationToken) -> BoxFuture<'static, ()> + Send + Sync + 'static {
-    move |cancel| {
-        let (owner, others) = (autostop.owner(), Arc::new(autostop.clone()) as Arc<dyn RemoteMachines>);
-        let (reader, demand_receiver) = (reader.clone(), Arc::clone(&demand_receiver));
-        Box::pin(skein_machine::autostop::run(config, owner, others, reader, demand_receiver, cancel))
-    }
+    cancel: tokio_util::sync::CancellationToken,
+) {
+    let owner = autostop.owner();
+    skein_machine::autostop::run(config, owner, Arc::new(autostop), reader, demand_receiver, cancel).await;
 }

@@ -50,22 +50,15 @@ fn external_account(acme: &Acme) -> anyhow::Result<Option<ExternalAccount>> {
     Ok(Some(ExternalAccount { kid, key }))
 }
 
-/// The task that orders and renews certificates while this node has the lease. It runs until it is cancelled.
-pub(super) fn restartable_task(
-    config: AcmeConfig,
-    node: &NodeHandle,
-) -> impl Fn(CancellationToken) -> BoxFuture<'static, ()> + Send + Sync + 'static {
-    let node = node.clone();
-    move |cancel| {
-        let barrier_node = node.clone();
-        let barrier = move || -> BoxFuture<'static, Result<(), String>> {
-            let node = barrier_node.clone();
-            Box::pin(async move { node.barrier(BARRIER_TIMEOUT).await.map_err(|error| format!("{error:#}")) })
-        };
-        let data_key = node.identity.data_key().clone();
-        let (registry, resolver) = (node.registry.clone(), node.resolver.clone());
-        let orderer =
-            Orderer::new(config.clone(), node.number, registry, resolver, data_key, Arc::new(barrier));
-        Box::pin(Arc::new(orderer).run(cancel))
-    }
+/// Orders and renews certificates while this node has the lease, until cancelled.
+pub(super) async fn run(config: AcmeConfig, node: NodeHandle, cancel: CancellationToken) {
+    let barrier_node = node.clone();
+    let barrier = move || -> BoxFuture<'static, Result<(), String>> {
+        let node = barrier_node.clone();
+        Box::pin(async move { node.barrier(BARRIER_TIMEOUT).await.map_err(|error| format!("{error:#}")) })
+    };
+    let data_key = node.identity.data_key().clone();
+    let orderer =
+        Orderer::new(config, node.number, node.registry, node.resolver, data_key, Arc::new(barrier));
+    Arc::new(orderer).run(cancel).await;
 }

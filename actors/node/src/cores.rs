@@ -43,7 +43,7 @@ impl Cores {
             let end = end.clone();
             thread::Builder::new()
                 .name(format!("edge-{core}"))
-                .spawn(move || skein_edge::run_tasks(&runtime, Box::pin(end.cancelled())))
+                .spawn(move || runtime.block_on(end.cancelled()))
                 .context("start a thread")?;
         }
         let delays = Arc::<Durations>::default();

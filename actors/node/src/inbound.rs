@@ -38,7 +38,8 @@ pub struct NodeInbound {
 
 impl Inbound for NodeInbound {
     fn request(&self, peer: NodeNumber, preamble: Preamble, stream: FrameStream) -> BoxFuture<'static, ()> {
-        self.node.edge.serve_request(peer, preamble, stream)
+        let edge = self.node.edge.clone();
+        Box::pin(async move { edge.serve_request(peer, preamble, stream).await })
     }
 
     fn answer(&self, peer: NodeNumber, query: Query) -> BoxFuture<'static, Result<Bytes, String>> {

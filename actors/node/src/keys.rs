@@ -11,12 +11,12 @@ use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use skein_cluster::certificates::RootCa;
 use skein_cluster::identity::{Authority, DataKey, is_due_for_renewal};
-use skein_cluster::{BoxFuture, clock, sealed};
+use skein_cluster::{clock, sealed};
 use skein_model::facts::{AppAuthority, Command, NewAuthorities};
 use skein_model::wire::{ClusterKeys, Query};
 use skein_model::{NodeNumber, codec};
 use skein_storage::registry::Registry as _;
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -62,48 +62,44 @@ async fn keys_of(node: &NodeHandle, other: NodeNumber) -> anyhow::Result<Cluster
 ///
 /// # Errors
 /// When a node does not store the key, or the registry refuses. The cluster keeps its keys then.
-pub fn replace(node: &NodeHandle) -> BoxFuture<'_, anyhow::Result<Vec<u8>>> {
-    Box::pin(async move {
-        let facts = node.registry.state();
-        let settings = facts.settings().context("the cluster is not initialized")?;
-        let (data_key, authority) = (DataKey::generate(), Authority::succeed(&settings.authority)?);
-        let keys = ClusterKeys { data_key: data_key.expose(), authority: authority.certificate().to_vec() };
-        let authorities = NewAuthorities {
-            replaces: settings.authority.clone(),
-            prepared: facts.nodes().map(|other| other.number).collect::<BTreeSet<_>>(),
-            nodes: AppAuthority { certificate: keys.authority.clone(), key: authority.seal(&data_key) },
-            apps: RootCa::generate(&settings.base_domain)?.seal(&data_key),
-            private: RootCa::generate("flycast")?.seal(&data_key),
-        };
-        let command = Command::ReplaceAuthorities { authorities };
-        facts.preview(&command, clock::unix_ms())?;
-        for other in facts.nodes().filter(|other| other.number != node.number) {
-            node.backhaul.ask(other.number, Query::OfferKeys(keys.clone()), ASK_TIMEOUT).await.map_err(|error| {
+pub async fn replace(node: &NodeHandle) -> anyhow::Result<Vec<u8>> {
+    let facts = node.registry.state();
+    let settings = facts.settings().context("the cluster is not initialized")?;
+    let (data_key, authority) = (DataKey::generate(), Authority::succeed(&settings.authority)?);
+    let keys = ClusterKeys { data_key: data_key.expose(), authority: authority.certificate().to_vec() };
+    let authorities = NewAuthorities {
+        replaces: settings.authority.clone(),
+        prepared: facts.nodes().map(|other| other.number).collect::<BTreeSet<_>>(),
+        nodes: AppAuthority { certificate: keys.authority.clone(), key: authority.seal(&data_key) },
+        apps: RootCa::generate(&settings.base_domain)?.seal(&data_key),
+        private: RootCa::generate("flycast")?.seal(&data_key),
+    };
+    let command = Command::ReplaceAuthorities { authorities };
+    facts.preview(&command, clock::unix_ms())?;
+    for other in facts.nodes().filter(|other| other.number != node.number) {
+        node.backhaul.ask(other.number, Query::OfferKeys(keys.clone()), ASK_TIMEOUT).await.map_err(|error| {
                 anyhow!("{0} did not take the new key: {error}; start it, or remove it with `skein node remove {0}`", other.name)
             })?;
-        }
-        accept(node, keys.clone()).await?;
-        node.registry.propose(command).await?;
-        Ok(keys.authority)
-    })
+    }
+    accept(node, keys.clone()).await?;
+    node.registry.propose(command).await?;
+    Ok(keys.authority)
 }
 
 /// Waits until every node uses the new authority, and then encrypts all secrets with its data key.
 ///
 /// # Errors
 /// When a node or the registry does not answer. The leader completes the work later.
-pub fn complete<'a>(node: &'a NodeHandle, authority: &'a [u8]) -> BoxFuture<'a, anyhow::Result<()>> {
-    Box::pin(async move {
-        let deadline = Instant::now() + ASK_TIMEOUT;
-        for other in node.registry.state().nodes() {
-            while keys_of(node, other.number).await?.authority != authority {
-                ensure!(Instant::now() < deadline, "{} does not use the new keys yet", other.name);
-                tokio::time::sleep(SWITCH_INTERVAL).await;
-            }
+pub async fn complete(node: &NodeHandle, authority: &[u8]) -> anyhow::Result<()> {
+    let deadline = Instant::now() + ASK_TIMEOUT;
+    for other in node.registry.state().nodes() {
+        while keys_of(node, other.number).await?.authority != authority {
+            ensure!(Instant::now() < deadline, "{} does not use the new keys yet", other.name);
+            tokio::time::sleep(SWITCH_INTERVAL).await;
         }
-        node.registry.catch_up().await?;
-        reseal(node).await
-    })
+    }
+    node.registry.catch_up().await?;
+    reseal(node).await
 }
 
 async fn reseal(node: &NodeHandle) -> anyhow::Result<()> {

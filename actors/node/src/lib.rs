@@ -16,7 +16,6 @@ pub mod recover;
 pub mod secrets;
 
 mod activity;
-mod allocator;
 mod api_tls;
 mod authority;
 mod autostop;
@@ -64,5 +63,5 @@ pub use handle::NodeHandle;
 pub use inbound::FromPeer;
 pub use machine_api::CallingMachine;
 pub use operator_token::OPERATOR_TOKEN_NAME;
-pub use run::{ApiRouter, ApiTask, run, run_blocking};
+pub use run::{Api, ApiTask, Node, runtime};
 pub use token::TokenText;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::servers::LinkCheckJson;
-use skein_cluster::{BoxFuture, clock, echo, join};
+use skein_cluster::{clock, echo, join};
 use skein_model::NodeNumber;
 use skein_model::facts::Node;
 use skein_model::wire::Query;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use crate::handle::NodeHandle;
 
@@ -17,18 +17,13 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_READINGS: usize = 3;
 
 /// The results for all other nodes, by name.
-pub fn check_all(node: &NodeHandle) -> BoxFuture<'_, Vec<LinkCheckJson>> {
-    Box::pin(async move {
-        let facts = node.registry.state();
-        let others = facts.nodes().filter(|other| other.number != node.number);
-        let mut checks = others
-            .map(|other| check(node.clone(), Arc::clone(other)))
-            .collect::<TaskSet<_>>()
-            .join_all()
-            .await;
-        checks.sort_by(|a, b| a.to.cmp(&b.to));
-        checks
-    })
+pub async fn check_all(node: &NodeHandle) -> Vec<LinkCheckJson> {
+    let facts = node.registry.state();
+    let others = facts.nodes().filter(|other| other.number != node.number);
+    let mut checks =
+        others.map(|other| check(node.clone(), Arc::clone(other))).collect::<JoinSet<_>>().join_all().await;
+    checks.sort_by(|a, b| a.to.cmp(&b.to));
+    checks
 }
 
 async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {

@@ -17,8 +17,8 @@ use skein_http::ServerOptions;
 use skein_machine::ApiSocketFolder;
 use skein_model::{AppId, MachineId};
 use skein_storage::registry::RaftRegistry;
-use skein_tasks::TaskSet;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
 
 use super::outside_network::NodeServers;
 use super::trusted_roots::TrustedRoots;
@@ -45,7 +45,7 @@ pub(super) struct MachineApiSockets {
 struct SocketGuard {
     path: PathBuf,
     /// Accepts connections. Dropping it also closes the open connections.
-    _accepting: TaskSet<()>,
+    _accepting: JoinSet<()>,
 }
 
 impl Drop for SocketGuard {
@@ -76,9 +76,9 @@ impl MachineApiSockets {
         // Every user inside the Machine may connect. Users outside cannot enter the directory.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))?;
         let this = self.clone();
-        let mut accepting = TaskSet::new();
+        let mut accepting = JoinSet::new();
         accepting.spawn(async move {
-            let mut connections = TaskSet::new();
+            let mut connections = JoinSet::new();
             loop {
                 while connections.try_join_next().is_some() {}
                 match listener.accept().await {
@@ -102,14 +102,13 @@ impl MachineApiSockets {
 
     async fn serve(self, stream: UnixStream, machine: MachineId, app: AppId) {
         let Some(NodeServers { api, .. }) = self.servers.get() else { return };
-        let identify = Box::new(move |request: &mut Request<_>| {
+        let identify = move |request: &mut Request<_>| {
             let token = machine_token::token(&self.data_key, app, clock::unix_ms());
             request.headers_mut().insert(AUTHORIZATION, token);
             // Unlike the token, this is not forwarded to other nodes.
             request.extensions_mut().insert(CallingMachine(machine));
-        });
-        let serving =
-            skein_http::serve_connection(Box::new(stream), api.clone(), identify, ServerOptions::default());
+        };
+        let serving = skein_http::serve_connection(stream, api.clone(), identify, ServerOptions::default());
         if let Err(error) = serving.await {
             tracing::debug!(%error, "the connection of a Machine to the API failed");
         }

@@ -293,13 +293,12 @@ impl OutsideConnector {
 /// loopback, because callers on loopback have more rights.
 fn serve_api(tasks: &TaskGroup, api: Router, client: SocketAddr) -> DuplexStream {
     let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);
-    let identify = Box::new(move |request: &mut http::Request<_>| {
+    let identify = move |request: &mut http::Request<_>| {
         request.extensions_mut().insert(ConnectInfo(client));
-    });
+    };
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(async move {
-        let serving =
-            skein_http::serve_connection(Box::new(server_end), api, identify, ServerOptions::default());
+        let serving = skein_http::serve_connection(server_end, api, identify, ServerOptions::default());
         if let Some(Err(error)) = shutdown.run_until_cancelled(serving).await {
             tracing::debug!(%error, %client, "the connection of a Machine to the API failed");
         }

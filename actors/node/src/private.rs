@@ -75,11 +75,11 @@ impl PrivateNetwork {
         let router = self.router.clone();
         supervised_task::add(root, "private network", move |cancel| {
             let router = router.clone();
-            Box::pin(async move {
+            async move {
                 if let Err(error) = router.run(cancel).await {
                     tracing::error!(%error, "the socket of the private network failed");
                 }
-            })
+            }
         })
         .await?;
         let (router, filtering, own, snapshots) =
@@ -89,15 +89,15 @@ impl PrivateNetwork {
             let opening =
                 open(router.clone(), Arc::clone(&filtering), registry.clone(), snapshots.clone(), own);
             let filtering = Arc::clone(&filtering);
-            Box::pin(async move {
+            async move {
                 cancel.run_until_cancelled(opening).await;
                 filtering.follow_registry(cancel).await;
-            })
+            }
         })
         .await?;
         let (router, own, links, reader) = (self.router, self.own, self.links, reader.clone());
         supervised_task::add(root, "private network peers", move |cancel| {
-            Box::pin(update_peers(router.clone(), own, links.clone(), reader.clone(), cancel))
+            update_peers(router.clone(), own, links.clone(), reader.clone(), cancel)
         })
         .await
     }

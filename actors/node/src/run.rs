@@ -1,13 +1,15 @@
-//! Runs a node from start to end. [`run`] goes through these phases:
+//! Runs a node from start to end. A [`Node`] goes through these phases:
 //!
 //! | phase | file |
 //! |---|---|
 //! | checks the settings and the data directory, binds the sockets | `prepare.rs`, `sockets.rs` |
 //! | connects the node to its cluster: backhaul, registry, gossip | `cluster.rs` |
 //! | starts the private network, the Machines and the edge | `services.rs` |
-//! | publishes the snapshots of the cluster, then serves nodes and clients | `serve.rs`, `background_tasks.rs` |
+//! | publishes the snapshots of the cluster, and makes the handle for the API | `assemble.rs` |
+//! | serves nodes and clients | `serve.rs`, `background_tasks.rs` |
 //! | waits for a cause to shut down, and stops the components | `shutdown.rs` |
 
+mod assemble;
 mod background_tasks;
 mod cluster;
 mod prepare;
@@ -18,72 +20,99 @@ mod sockets;
 
 use anyhow::Context as _;
 use skein_cluster::{descriptors, published_snapshot};
+use skein_model::build::Build;
 use skein_model::snapshot::Snapshot;
 use skein_supervise::TaskGroup;
-use tokio::runtime::Builder;
+use skein_telemetry::Telemetry;
+use tokio::runtime::{Builder, Runtime};
 
+use self::assemble::{Assembled, assemble};
 use self::cluster::Cluster;
 use self::prepare::Prepared;
-pub use self::serve::{ApiRouter, ApiTask};
+use self::serve::Listeners;
+pub use self::serve::{Api, ApiTask};
 use self::services::Services;
 use self::shutdown::{ShutdownCause, Signals, stop};
 use self::sockets::Sockets;
 use super::config::NodeConfig;
+use super::handle::NodeHandle;
 use super::{bootstrap, cores, files};
 
-/// Calls [`run`] on a runtime with the configured number of threads.
+/// Creates the runtime of a node, with the configured number of threads.
 ///
 /// # Errors
-/// As [`run`], or when the system can't create the runtime.
-pub fn run_blocking(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
-    let runtime = if config.threads.is_some_and(|threads| threads.get() == 1) {
-        cores::single()?
+/// When the system can't create it.
+pub fn runtime(config: &NodeConfig) -> anyhow::Result<Runtime> {
+    if config.threads.is_some_and(|threads| threads.get() == 1) {
+        cores::single()
     } else {
-        Builder::new_multi_thread().enable_all().build().context("start the runtime")?
-    };
-    let mut outcome = Ok(());
-    skein_edge::run_tasks(&runtime, Box::pin(async { outcome = run(config, router).await }));
-    outcome
+        Builder::new_multi_thread().enable_all().build().context("start the runtime")
+    }
 }
 
-/// Runs a node until a signal, the end of its standard input (with `exit_with_stdin`), its removal from the cluster,
-/// a second process with its identity, or a background task that keeps failing ends it.
-///
-/// # Errors
-/// When the node can't start, or when its removal, a second process or a failing task has ended it. The message names
-/// the cause and what to do next.
-pub async fn run(config: NodeConfig, router: ApiRouter) -> anyhow::Result<()> {
-    let raised = descriptors::raise_limit();
-    let prepared = Prepared::new(config)?;
-    let sockets = Sockets::bind(&prepared.config, prepared.last_ports)?;
-    let ports = sockets.ports()?;
+/// A node that has joined its cluster and started its parts, and does not serve yet.
+pub struct Node {
+    prepared: Prepared,
+    telemetry: Telemetry,
+    cluster: Cluster,
+    signals: Signals,
+    tasks: TaskGroup,
+    listeners: Listeners,
+    assembled: Assembled,
+}
 
-    let address = prepared.config.advertised(sockets.backhaul.local_addr()?);
-    let found = bootstrap::obtain_identity(&prepared.config, address).await?;
-    let telemetry = prepared.start_telemetry(&found)?;
-    if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files can't be raised");
+impl Node {
+    /// # Errors
+    /// When the node can't start. The message names the cause and what to do next.
+    pub async fn start(config: NodeConfig, build: &Build) -> anyhow::Result<Self> {
+        let raised = descriptors::raise_limit();
+        let prepared = Prepared::new(config)?;
+        let sockets = Sockets::bind(&prepared.config, prepared.last_ports)?;
+        let ports = sockets.ports()?;
+
+        let address = prepared.config.advertised(sockets.backhaul.local_addr()?);
+        let found = bootstrap::obtain_identity(&prepared.config, address).await?;
+        let telemetry = prepared.start_telemetry(&found)?;
+        if let Err(error) = raised {
+            tracing::warn!(%error, "the limit of open files can't be raised");
+        }
+        let store = prepared.open_machines(found.fresh)?;
+        let Sockets { api, api_tls, backhaul, dns, wireguard, socks } = sockets;
+        let cluster = Cluster::join(&prepared, found, backhaul).await?;
+        files::write(&prepared.data_dir.join("ports.json"), &ports)?;
+
+        // Until here a signal ends the process at once, also while a join waits for other nodes. From here on the node has
+        // Machines and clients, so it finishes its start and then shuts down in order.
+        let signals = Signals::listen().context("listen for signals")?;
+        let (publisher, reader) = published_snapshot::channel(Snapshot::default());
+        let tasks = TaskGroup::new();
+        let socks_port = socks.local_addr()?.port();
+        let services =
+            Services::start(&prepared, &cluster, (store, wireguard, socks_port), &reader, &tasks).await?;
+
+        let assembled =
+            assemble(&prepared, &cluster, services, build, api.local_addr()?, (publisher, reader), &tasks)
+                .await?;
+        let listeners = Listeners { api, api_tls, dns, socks };
+        Ok(Self { prepared, telemetry, cluster, signals, tasks, listeners, assembled })
     }
-    let store = prepared.open_machines(found.fresh)?;
-    let Sockets { api, api_tls, backhaul, dns, wireguard, socks } = sockets;
-    let cluster = Cluster::join(&prepared, found, backhaul).await?;
-    files::write(&prepared.data_dir.join("ports.json"), &ports)?;
 
-    // Until here a signal ends the process at once, also while a join waits for other nodes. From here on the node has
-    // Machines and clients, so it finishes its start and then shuts down in order.
-    let signals = Signals::listen().context("listen for signals")?;
-    let (publisher, reader) = published_snapshot::channel(Snapshot::default());
-    let tasks = TaskGroup::new();
-    let socks_port = socks.local_addr()?.port();
-    let services =
-        Services::start(&prepared, &cluster, (store, wireguard, socks_port), &reader, &tasks).await?;
+    pub fn handle(&self) -> NodeHandle {
+        self.assembled.node.clone()
+    }
 
-    let listeners = serve::Listeners { api, api_tls, dns, socks };
-    let node =
-        serve::serve(&prepared, &cluster, services, listeners, (publisher, reader), &tasks, router).await?;
+    /// Serves until a signal, the end of standard input (with `exit_with_stdin`), the node's removal from the cluster,
+    /// a second process with its identity, or a background task that keeps failing ends it.
+    ///
+    /// # Errors
+    /// When the node can't serve, or when its removal, a second process or a failing task has ended it.
+    pub async fn serve(self, api: Api) -> anyhow::Result<()> {
+        let Self { prepared, telemetry, cluster, signals, tasks, listeners, assembled } = self;
+        let node = serve::serve(&prepared, &cluster, assembled, listeners, &tasks, api).await?;
 
-    let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
-    stop(cause, &prepared.config, &node, &cluster.root, &tasks).await;
-    telemetry.shutdown();
-    cause.result(&node)
+        let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
+        stop(cause, &prepared.config, &node, &cluster.root, &tasks).await;
+        telemetry.shutdown();
+        cause.result(&node)
+    }
 }

@@ -19,9 +19,9 @@ use skein_dns::{Dns, DnsClient, QueryType};
 use skein_model::MachineId;
 use skein_model::sixpn::PrivateAddress;
 use skein_splice::splice;
-use skein_tasks::{TaskSet, boxed};
 use skein_wireguard::PacketRouter;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ impl Socks {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "the SOCKS proxy for the private network failed"),
         };
-        let (this, mut connections) = (Arc::new(self), TaskSet::new());
+        let (this, mut connections) = (Arc::new(self), JoinSet::new());
         loop {
             while connections.try_join_next().is_some() {}
             let accepted = tokio::select! {
@@ -81,11 +81,11 @@ impl Socks {
                 }
                 Ok((stream, _)) => {
                     let this = Arc::clone(&this);
-                    connections.spawn(boxed(async move {
+                    connections.spawn(async move {
                         if let Err(error) = this.serve_connection(stream).await {
                             tracing::debug!(%error, "a Machine's SOCKS connection ended");
                         }
-                    }));
+                    });
                 }
                 Err(error) => {
                     tracing::debug!(%error, "accepting a SOCKS connection failed");

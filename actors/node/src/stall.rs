@@ -4,7 +4,6 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -36,7 +35,7 @@ impl Stall {
         }
         let end = CancellationToken::new();
         for runtime in &self.runtimes {
-            runtime.spawn(boxed(block_thread(share, end.clone())));
+            runtime.spawn(block_thread(share, end.clone()));
         }
         *current = Some((share, end.drop_guard()));
     }

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use skein_cluster::clock;
 use skein_cluster::supervision::{self, TaskSupervisor};
-use skein_cluster::{BoxFuture, clock};
 use skein_supervise::{
     ActorTasks, AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, Supervised, SupervisorMessage,
 };
-use skein_tasks::boxed;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -47,7 +46,7 @@ impl Actor for TaskActor {
     ) -> Result<Self::State, ActorProcessingErr> {
         let (cancel, mut tasks) = (CancellationToken::new(), ActorTasks::new(myself.get_cell()));
         let task = work(cancel.clone());
-        tasks.spawn(Box::pin(async move { task.await.map(|()| myself.stop(None)) }));
+        tasks.spawn(async move { task.await.map(|()| myself.stop(None)) });
         Ok((cancel, tasks))
     }
 
@@ -87,20 +86,11 @@ pub(super) async fn root() -> anyhow::Result<ActorRef<SupervisorMessage>> {
 }
 
 /// Starts a task under the root supervisor.
-pub(super) fn add(
+pub(super) async fn add<F: Future<Output = ()> + Send + 'static>(
     root: &ActorRef<SupervisorMessage>,
     name: &'static str,
-    work: impl Fn(CancellationToken) -> BoxFuture<'static, ()> + Send + Sync + 'static,
-) -> BoxFuture<'static, anyhow::Result<()>> {
-    add_shared(root.clone(), name, Arc::new(work))
-}
-
-/// Not generic, so that it is compiled once for all tasks.
-fn add_shared(
-    root: ActorRef<SupervisorMessage>,
-    name: &'static str,
-    work: Arc<dyn Fn(CancellationToken) -> BoxFuture<'static, ()> + Send + Sync>,
-) -> BoxFuture<'static, anyhow::Result<()>> {
+    work: impl Fn(CancellationToken) -> F + Send + Sync + 'static,
+) -> anyhow::Result<()> {
     let work: supervision::RestartableTask = Arc::new(move |cancel| {
         let work = work(cancel);
         Box::pin(async move {
@@ -114,7 +104,7 @@ fn add_shared(
         on_restart_limit: OnRestartLimit::Escalate,
         ..Child::of(name.to_owned(), TaskActor, work)
     };
-    Box::pin(async move { Ok(skein_supervise::add(&root, child).await?) })
+    Ok(skein_supervise::add(root, child).await?)
 }
 
 /// The restart policy for tasks that a faulty peer can make fail. They are restarted without limit, because a peer must
@@ -148,7 +138,7 @@ impl TaskSupervisor for NodeTaskSupervisor {
             ..Child::of(name.clone(), TaskActor, task)
         };
         let root = self.root.clone();
-        self.tasks.spawn(boxed(async move {
+        self.tasks.spawn(async move {
             match skein_supervise::add(&root, child).await {
                 Ok(()) => {}
                 // The node is shutting down.
@@ -157,7 +147,7 @@ impl TaskSupervisor for NodeTaskSupervisor {
                 }
                 Err(error) => tracing::error!(name, %error, "a supervised task did not start"),
             }
-        }));
+        });
     }
 }
 
@@ -167,12 +157,14 @@ mod tests {
 
     use tokio::sync::watch;
 
+    use skein_cluster::BoxFuture;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn task_that_keeps_failing_ends_the_root_supervisor() {
         let root = root().await.unwrap();
-        add(&root, "broken", |_| Box::pin(async { panic!("as a defect would") })).await.unwrap();
+        add(&root, "broken", |_| async { panic!("as a defect would") }).await.unwrap();
         root.wait(Some(Duration::from_secs(600))).await.unwrap();
     }
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use skein_cluster::clock;
 use skein_cluster::metrics::Durations;
-use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -46,10 +45,10 @@ impl Probe {
         if missed == 0 {
             let (pending, delays, began) =
                 (Arc::clone(&self.pending), Arc::clone(&self.delays), clock::now());
-            self.runtime.spawn(boxed(async move {
+            self.runtime.spawn(async move {
                 pending.store(0, Ordering::Relaxed);
                 delays.add(clock::now().saturating_duration_since(began));
-            }));
+            });
         }
         missed
     }

@@ -1,4 +1,4 @@
-//! Carries out the stages of a plan. Functions that other crates await are boxed, so that they are compiled once.
+//! Carries out the stages of a plan.
 
 mod command;
 mod context;

@@ -1,7 +1,5 @@
 //! The tasks of an actor, which fail and end together with it.
 
-use std::pin::Pin;
-
 use ractor::ActorCell;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
@@ -23,14 +21,14 @@ impl ActorTasks {
     }
 
     /// Runs a task on the actor's runtime.
-    pub fn spawn(&mut self, task: Pin<Box<dyn Future<Output = Result<(), String>> + Send>>) {
+    pub fn spawn(&mut self, task: impl Future<Output = Result<(), String>> + Send + 'static) {
         self.spawn_on(task, &Handle::current());
     }
 
     /// Runs a task on `runtime`.
     pub fn spawn_on(
         &mut self,
-        task: Pin<Box<dyn Future<Output = Result<(), String>> + Send>>,
+        task: impl Future<Output = Result<(), String>> + Send + 'static,
         runtime: &Handle,
     ) {
         let (task, actor) = (self.tracker.spawn_on(task, runtime), self.actor.clone());

@@ -1,9 +1,7 @@
 //! Ends a group of tasks: requests their end, waits until a deadline, and then forces it.
 
-use std::pin::Pin;
 use std::time::Duration;
 
-use skein_tasks::boxed;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -29,10 +27,6 @@ impl TaskGroup {
     /// Runs `task` until it ends or is forced to end. If the group has already been drained, the task ends
     /// at once.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        self.spawn_boxed(boxed(task))
-    }
-
-    fn spawn_boxed(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) -> JoinHandle<()> {
         let forced = self.forced.clone();
         self.tracker.spawn(async move {
             tokio::select! {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_splice::{Stream, splice};
-use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -101,7 +100,7 @@ impl Flows {
         let Some((entry, packets)) = self.table.open(client, Protocol::Tcp, addresses) else { return false };
         let connecting = self.outside.connect(OutboundFlow { caller: client, addresses });
         let this = self.clone();
-        self.runtime.spawn(boxed(async move {
+        self.runtime.spawn(async move {
             let (from, to) = (client.address(), addresses.to);
             let connected = timeout(CONNECT_TIMEOUT, connecting).await;
             let opened =
@@ -123,7 +122,7 @@ impl Flows {
                     this.delivery.answer(client, answer);
                 }
             }
-        }));
+        });
         true
     }
 
@@ -157,7 +156,7 @@ impl Flows {
         });
         let (addresses, (entry, packets)) = opened.ok_or(io::ErrorKind::AddrInUse)?;
         let (stream, driver) = stack::open(addresses, Opening::Connect, packets, self.sender(remote))?;
-        self.runtime.spawn(boxed(self.track(entry, driver)));
+        self.runtime.spawn(self.track(entry, driver));
         timeout(CONNECT_TIMEOUT, stream.accepted()).await.map_err(|_| io::ErrorKind::TimedOut)??;
         Ok(Box::new(stream))
     }
@@ -177,7 +176,7 @@ impl Flows {
         let flow = OutboundFlow { caller: client, addresses };
         let opening = self.outside.open_udp(flow);
         let this = self.clone();
-        self.runtime.spawn(boxed(async move {
+        self.runtime.spawn(async move {
             let exchanged = match opening.await {
                 Ok(outer) => this.relay(flow, outer, (&payload, &packet), datagrams, &entry).await,
                 Err(error) => Err(error),
@@ -191,7 +190,7 @@ impl Flows {
                 }
             };
             this.delivery.answer(client, answer);
-        }));
+        });
         true
     }
 
@@ -247,12 +246,12 @@ impl Flows {
         let answering = self.outside.resolve(client, query);
         let delivery = Arc::clone(&self.delivery);
         // The answer has a deadline, so the task ends.
-        self.runtime.spawn(boxed(async move {
+        self.runtime.spawn(async move {
             let _entry = entry;
             let answer =
                 answering.await.and_then(|answer| reply::datagram(addresses.to, addresses.from, &answer));
             delivery.answer(client, answer);
-        }));
+        });
         true
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skein_api_client::CallError;
 use skein_model::AppName;
 use skein_model::invariants::{Verdict, Violation};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::resources::{self, NodeResources};
@@ -86,7 +86,7 @@ pub(super) async fn check_registry(
     context: &Context<'_>,
     state: &mut RunState,
     at: Duration,
-    writer: TaskSet<BTreeSet<String>>,
+    writer: JoinSet<BTreeSet<String>>,
 ) -> Result<(), CallError> {
     let app = &context.options.scratch_app;
     for acknowledged in writer.join_all().await {

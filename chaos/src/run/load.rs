@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skein_model::Random as _;
 use skein_model::random::Seed;
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::RunError;
@@ -56,7 +56,7 @@ pub(super) async fn send_all(
     finished: mpsc::Sender<Finished>,
 ) {
     let Schedule { began, rate, start, end } = schedule;
-    let mut waiting = TaskSet::new();
+    let mut waiting = JoinSet::new();
     for number in 0_u64.. {
         let due = start + Duration::from_secs_f64((number as f64 + random.fraction()) / rate);
         let Some(client) = clients.get(random.below(clients.len())).filter(|_| due < end) else { break };

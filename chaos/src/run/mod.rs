@@ -31,9 +31,9 @@ pub use error::RunError;
 use skein_api_client::Client;
 use skein_api_types::ClusterJson;
 use skein_model::AppName;
-use skein_tasks::TaskSet;
 use skein_testbed::NodeSpec;
 pub use step::Runner;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::context::Context;
@@ -69,7 +69,7 @@ pub async fn run(
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
 
     let context = Context { client, cluster, scenario, options, targets, began: Instant::now() };
-    let mut registry_writer = TaskSet::new();
+    let mut registry_writer = JoinSet::new();
     registry_writer.spawn(registry::write(
         context.client.clone(),
         context.options.scratch_app.clone(),

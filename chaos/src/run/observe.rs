@@ -5,8 +5,8 @@ use std::time::Duration;
 use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
 use skein_model::NodeName;
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::node_metrics::NodeMetrics;
@@ -37,7 +37,7 @@ pub(super) async fn observe(client: Client, began: Instant, observations: mpsc::
 
 /// Asks all nodes at the same time.
 pub(super) async fn observe_once(client: &Client, nodes: &[RunningNodeJson], began: Instant) -> Observation {
-    let mut reports = TaskSet::new();
+    let mut reports = JoinSet::new();
     for RunningNodeJson { name, pid, api, .. } in nodes.iter().cloned() {
         let client = client.at(&api).with_timeout(TIMEOUT);
         reports.spawn(async move { (name, report(&client, pid, began).await) });

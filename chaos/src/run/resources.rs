@@ -1,9 +1,11 @@
 //! Reads the processes, open files and memory of nodes, to find leaks.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
+use procfs::ProcResult;
+use procfs::process::{Process, all_processes};
 use skein_api_types::RunningNodeJson;
 use skein_model::NodeName;
 use skein_model::invariants::{Resources, Verdict, nothing_leaks};
@@ -40,17 +42,15 @@ pub(super) fn read(nodes: &[RunningNodeJson]) -> Result<NodeResources, RunError>
 
 /// The open descriptors and the bytes of memory of a process, or `None` if it has ended.
 fn process(pid: u32) -> io::Result<Option<(u32, u64)>> {
-    let read = || {
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let memory = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let read = || -> ProcResult<_> {
+        let process = Process::new(pid.cast_signed())?;
         // A process that has ended and was not waited for has no memory.
-        let Some(memory) = memory else { return Ok(None) };
-        let kib: Option<u64> = memory.split_whitespace().next().and_then(|kib| kib.parse().ok());
-        let kib = kib.ok_or_else(|| io::Error::other(format!("VmRSS is {memory:?}")))?;
-        let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u32;
-        Ok(Some((descriptors, kib << 10)))
+        let Some(kib) = process.status()?.vmrss else { return Ok(None) };
+        Ok(Some((process.fd()?.count() as u32, kib << 10)))
     };
-    read().or_else(|error| if Path::new(&format!("/proc/{pid}")).exists() { Err(error) } else { Ok(None) })
+    read().or_else(|error| {
+        if Path::new(&format!("/proc/{pid}")).exists() { Err(io::Error::other(error)) } else { Ok(None) }
+    })
 }
 
 /// Compares the resources of the nodes that were not restarted. Processes are compared only on the nodes in
@@ -70,18 +70,12 @@ pub(super) fn compare(
 
 /// The parent of each process, without zombies.
 fn parents() -> BTreeMap<u32, u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let parent = |entry: fs::DirEntry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        // The name of a process need not be UTF-8.
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        // The name of the process is in parentheses before the other fields, and can contain any character.
-        let mut rest = stat.rsplit_once(')')?.1.split_whitespace();
-        let is_zombie = rest.next()? == "Z";
-        (!is_zombie).then_some((pid, rest.next()?.parse().ok()?))
-    };
-    entries.filter_map(parent).collect()
+    // A process that ends meanwhile cannot be read.
+    let stats = all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok());
+    stats
+        .filter(|stat| stat.state != 'Z')
+        .map(|stat| (stat.pid.cast_unsigned(), stat.ppid.cast_unsigned()))
+        .collect()
 }
 
 /// The number of processes below `pid`, and itself.

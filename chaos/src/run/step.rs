@@ -6,7 +6,7 @@ use std::time::Duration;
 use skein_api_client::Client;
 use skein_api_types::SeenMachineJson;
 use skein_model::AppName;
-use skein_tasks::{TaskSet, spawn_blocking};
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 use crate::scenario::{Command, Step};
@@ -45,7 +45,7 @@ impl std::fmt::Display for Step {
 /// # Errors
 /// What the first command that did not do what the step expects has printed, or why it could not be run.
 pub(super) async fn run_all(runner: Runner, client: Client, step: Step) -> Result<(), String> {
-    let mut running = TaskSet::new();
+    let mut running = JoinSet::new();
     for number in 1..=step.times {
         running.spawn(run(runner.clone(), client.clone(), step.command.clone(), number));
     }

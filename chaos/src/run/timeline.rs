@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_model::random::Seed;
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -47,7 +47,7 @@ pub(super) async fn play(
     let began = context.began;
     let (_load_tasks, mut finished) = start_load(context, clients);
     let (observation_sender, mut observations) = mpsc::channel(4);
-    let mut observers = TaskSet::new();
+    let mut observers = JoinSet::new();
     observers.spawn(observe::observe(context.client.clone(), began, observation_sender));
 
     let mut timeline = Timeline::new(context);
@@ -86,9 +86,9 @@ pub(super) async fn play(
 fn start_load(
     context: &Context<'_>,
     clients: Vec<Vec<Arc<Client>>>,
-) -> (TaskSet<()>, mpsc::Receiver<Finished>) {
+) -> (JoinSet<()>, mpsc::Receiver<Finished>) {
     let (sender, finished) = mpsc::channel(1_024);
-    let mut tasks = TaskSet::new();
+    let mut tasks = JoinSet::new();
     for (index, (load, clients)) in context.scenario.loads.iter().zip(clients).enumerate() {
         let end = load.end.unwrap_or(context.scenario.duration);
         let schedule = Schedule { began: context.began, rate: load.rate, start: load.start, end };
@@ -105,8 +105,8 @@ struct Timeline<'a> {
     plan: Vec<(Duration, Planned<'a>)>,
     /// The faults that have begun, by their index in the record.
     injected: Vec<&'a TimedFault>,
-    tasks: TaskSet<Event>,
-    explanations: TaskSet<Event>,
+    tasks: JoinSet<Event>,
+    explanations: JoinSet<Event>,
 }
 
 impl<'a> Timeline<'a> {
@@ -115,7 +115,7 @@ impl<'a> Timeline<'a> {
         let steps = context.scenario.steps.iter().map(|step| (step.at, Planned::Step(step)));
         let mut plan: Vec<(Duration, Planned<'a>)> = faults.chain(steps).collect();
         plan.sort_by_key(|(at, _)| Reverse(*at));
-        Self { context, plan, injected: Vec::new(), tasks: TaskSet::new(), explanations: TaskSet::new() }
+        Self { context, plan, injected: Vec::new(), tasks: JoinSet::new(), explanations: JoinSet::new() }
     }
 
     /// Whether nothing is to come, and all tasks have ended.

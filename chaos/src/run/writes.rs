@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_model::MachineId;
 use skein_model::invariants::{Verdict, acknowledged_write_is_kept, executed_at_most_once};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::{Client, Endpoint};
@@ -35,7 +35,7 @@ pub(super) async fn fetch_executed(
     timeout: Duration,
 ) -> Result<Executed, String> {
     let deadline = Instant::now() + timeout;
-    let mut questions = TaskSet::new();
+    let mut questions = JoinSet::new();
     for machine in machines.iter().copied() {
         let headers = BTreeMap::from([("fly-force-instance-id".to_owned(), machine.to_string())]);
         let load = Load {
@@ -105,7 +105,7 @@ mod tests {
             is_sample: true,
             keeps_writes: true,
         };
-        let mut server = TaskSet::new();
+        let mut server = JoinSet::new();
         server.spawn(async move { axum::serve(listener, axum::Router::new()).await.unwrap() });
         let load = crate::scenario::parse("title = \"A test\"\n").unwrap().loads.remove(0);
         let machine = MachineId::from_bits(1);

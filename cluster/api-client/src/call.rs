@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::Response;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -21,15 +22,12 @@ macro_rules! path {
 
 /// Encodes a text as a single segment of a path.
 pub fn escape(text: &dyn Display) -> String {
+    const ENCODED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b':');
     let text = text.to_string();
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~:".contains(&byte);
     // Segments such as `..` would change the path, so their dots are encoded too.
     let has_only_dots = text.bytes().all(|byte| byte == b'.');
-    text.bytes()
-        .map(|byte| {
-            if plain(byte) && !has_only_dots { char::from(byte).to_string() } else { format!("%{byte:02X}") }
-        })
-        .collect()
+    utf8_percent_encode(&text, if has_only_dots { NON_ALPHANUMERIC } else { ENCODED }).to_string()
 }
 
 /// A request on its way, as bytes.

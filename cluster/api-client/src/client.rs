@@ -186,17 +186,17 @@ impl Client {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         let timeout = self.timeout;
-        let response: Pin<Box<dyn Future<Output = Result<Response<Bytes>, TransportError>> + Send>> =
-            match self.in_process.clone() {
+        let body = Bytes::copy_from_slice(body);
+        let in_process = self.in_process.clone();
+        let nodes = self.nodes.clone();
+        let response = async move {
+            match in_process {
                 Some(InProcess(handler)) => {
-                    let request = request.body(Bytes::copy_from_slice(body));
-                    Box::pin(async move { handler(request?).await.map_err(TransportError::InProcess) })
+                    handler(request.body(body)?).await.map_err(TransportError::InProcess)
                 }
-                None => {
-                    let response = self.nodes.send(request, Bytes::copy_from_slice(body));
-                    Box::pin(async { collect(response.await?).await })
-                }
-            };
+                None => collect(nodes.send(request, body).await?).await,
+            }
+        };
         let call = self.describe(path);
         let failed = call.clone();
         let response = Box::pin(async move {

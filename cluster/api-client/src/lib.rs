@@ -1,7 +1,4 @@
 //! The client of Skein's API: one method of [`Client`] for each call.
-//!
-//! All calls share one function that sends and receives bytes, and no method of a call is generic. So the code that
-//! reads and writes JSON is compiled here, once for each type.
 
 mod call;
 mod client;

@@ -9,7 +9,6 @@ use http::{Method, Request, Response, StatusCode, request};
 use hyper::body::Incoming;
 use rustls::RootCertStore;
 use skein_http::{Client, ClientOptions};
-use skein_tasks::BoxFuture;
 
 use crate::error::TransportError;
 
@@ -48,39 +47,34 @@ impl Nodes {
     }
 
     /// Sends a request whose URI is a path. One that may have arrived is repeated only if it changes nothing.
-    pub(crate) fn send(
+    pub(crate) async fn send(
         &self,
         request: request::Builder,
         body: Bytes,
-    ) -> BoxFuture<'static, Result<Response<Incoming>, TransportError>> {
-        let Self { http, urls, current } = self.clone();
-        Box::pin(async move {
-            let ((head, ()), first) = (request.body(())?.into_parts(), current.load(Ordering::Relaxed));
-            let is_read = is_read(&head.method, head.uri.path());
-            let (mut index, mut repeats) = (first, 0);
-            loop {
-                let mut request = Request::from_parts(head.clone(), body.clone().into());
-                *request.uri_mut() =
-                    format!("{}{}", urls[index], head.uri).parse().map_err(http::Error::from)?;
-                let next = (index + 1) % urls.len();
-                match http.request(request).await {
-                    Err(error) if next != first && (error.is_connect() || is_read) => index = next,
-                    // A proxy in front of the nodes, such as that of a testbed, has lost one, and now takes another.
-                    Ok(response)
-                        if response.status() == StatusCode::BAD_GATEWAY
-                            && is_read
-                            && repeats < MAX_REPEATS =>
-                    {
-                        repeats += 1;
-                        tokio::time::sleep(REPEAT_PAUSE * repeats).await;
-                    }
-                    result => {
-                        current.store(index, Ordering::Relaxed);
-                        return Ok(result?);
-                    }
+    ) -> Result<Response<Incoming>, TransportError> {
+        let Self { http, urls, current } = self;
+        let ((head, ()), first) = (request.body(())?.into_parts(), current.load(Ordering::Relaxed));
+        let is_read = is_read(&head.method, head.uri.path());
+        let (mut index, mut repeats) = (first, 0);
+        loop {
+            let mut request = Request::from_parts(head.clone(), body.clone().into());
+            *request.uri_mut() = format!("{}{}", urls[index], head.uri).parse().map_err(http::Error::from)?;
+            let next = (index + 1) % urls.len();
+            match http.request(request).await {
+                Err(error) if next != first && (error.is_connect() || is_read) => index = next,
+                // A proxy in front of the nodes, such as that of a testbed, has lost one, and now takes another.
+                Ok(response)
+                    if response.status() == StatusCode::BAD_GATEWAY && is_read && repeats < MAX_REPEATS =>
+                {
+                    repeats += 1;
+                    tokio::time::sleep(REPEAT_PAUSE * repeats).await;
+                }
+                result => {
+                    current.store(index, Ordering::Relaxed);
+                    return Ok(result?);
                 }
             }
-        })
+        }
     }
 }
 

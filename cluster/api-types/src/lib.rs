@@ -152,6 +152,8 @@ pub struct NodeJson {
     /// Whether DNS and anycast send clients to the node, and why not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edge: Option<skein_model::edges::Standing>,
+    #[serde(flatten)]
+    pub build: skein_model::build::Build,
 }
 
 impl NodeJson {

@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use axum::BoxError;
 use axum::body::Body;
+use futures_util::future::BoxFuture;
 use http::{Request, Uri};
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 pub use hyper_util::client::legacy::Error as ClientError;
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use skein_tasks::BoxFuture;
+use tokio::net::TcpStream;
 use tower::Service;
-
-use crate::stream::Stream;
 
 /// How a [`Client`] connects.
 #[derive(Debug, Default)]
@@ -69,7 +68,7 @@ struct Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Stream>>;
+    type Response = MaybeHttpsStream<TokioIo<TcpStream>>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 
@@ -79,16 +78,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, url: Uri) -> Self::Future {
         let connecting = tokio::time::timeout(self.timeout, self.https.call(url));
-        Box::pin(async {
-            let stream: Box<dyn Stream> = Box::new(TokioIo::new(connecting.await??));
-            Ok(TokioIo::new(stream))
-        })
-    }
-}
-
-impl Connection for Box<dyn Stream> {
-    fn connected(&self) -> Connected {
-        Connected::new()
+        Box::pin(async { connecting.await? })
     }
 }
 

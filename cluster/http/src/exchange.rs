@@ -5,7 +5,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use skein_tasks::{BoxFuture, TaskSet};
+use tokio::task::JoinSet;
 
 use crate::stream::Stream;
 
@@ -14,34 +14,24 @@ use crate::stream::Stream;
 pub struct Exchange {
     pub response: Response<Incoming>,
     /// The task of the connection. Dropping it closes the connection.
-    pub connection: TaskSet<()>,
+    pub connection: JoinSet<()>,
 }
 
 /// Sends a request over HTTP/1.1. The response can upgrade the connection.
-pub fn send_http1(
-    stream: Box<dyn Stream>,
-    request: Request<Body>,
-) -> BoxFuture<'static, hyper::Result<Exchange>> {
-    Box::pin(async {
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let connection = drive(connection.with_upgrades());
-        Ok(Exchange { response: sender.send_request(request).await?, connection })
-    })
+pub async fn send_http1(stream: impl Stream + 'static, request: Request<Body>) -> hyper::Result<Exchange> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let connection = drive(connection.with_upgrades());
+    Ok(Exchange { response: sender.send_request(request).await?, connection })
 }
 
 /// Sends a request, which has a scheme and an authority, over HTTP/2.
-pub fn send_http2(
-    stream: Box<dyn Stream>,
-    request: Request<Body>,
-) -> BoxFuture<'static, hyper::Result<Exchange>> {
-    Box::pin(async {
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-        let connection = drive(connection);
-        Ok(Exchange { response: sender.send_request(request).await?, connection })
-    })
+pub async fn send_http2(stream: impl Stream + 'static, request: Request<Body>) -> hyper::Result<Exchange> {
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let connection = drive(connection);
+    Ok(Exchange { response: sender.send_request(request).await?, connection })
 }
 
-fn drive(connection: impl Future<Output = hyper::Result<()>> + Send + 'static) -> TaskSet<()> {
+fn drive(connection: impl Future<Output = hyper::Result<()>> + Send + 'static) -> JoinSet<()> {
     // The response or its body reports the same error.
-    TaskSet::from_iter([async { drop(connection.await) }])
+    JoinSet::from_iter([async { drop(connection.await) }])
 }

@@ -1,7 +1,4 @@
 //! HTTP clients and servers for everything but the edge.
-//!
-//! hyper is compiled again for each type of stream, body and service, and an `async fn` in each crate that awaits it.
-//! So the functions here take one type of each and return boxed futures, and the program has one copy of them.
 
 mod client;
 mod exchange;

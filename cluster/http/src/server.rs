@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::Router;
@@ -11,7 +12,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use skein_tasks::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tower::Service as _;
@@ -20,15 +20,15 @@ use crate::stream::Stream;
 
 /// Serves the clients of a listener until `shutdown`, and then finishes their requests. Each request has the client's
 /// address as its `ConnectInfo`.
-pub fn serve(
+pub async fn serve(
     listener: TcpListener,
     router: Router,
     on_accept: fn(&mut TcpStream),
     shutdown: CancellationToken,
-) -> BoxFuture<'static, io::Result<()>> {
+) -> io::Result<()> {
     let service = router.into_make_service_with_connect_info::<SocketAddr>();
     let server = axum::serve(listener.tap_io(on_accept), service);
-    Box::pin(server.with_graceful_shutdown(shutdown.cancelled_owned()).into_future())
+    server.with_graceful_shutdown(shutdown.cancelled_owned()).await
 }
 
 /// How [`serve_connection`] treats its client.
@@ -42,16 +42,13 @@ pub struct ServerOptions {
     pub shutdown: CancellationToken,
 }
 
-/// Adds to a request what is known about its client.
-type Identify = Box<dyn Fn(&mut Request<Incoming>) + Send>;
-
 /// Serves HTTP/1.1 on one connection. `identify` adds to each request what is known about the client.
-pub fn serve_connection(
-    stream: Box<dyn Stream>,
+pub async fn serve_connection(
+    stream: impl Stream + 'static,
     router: Router,
-    identify: Identify,
+    identify: impl Fn(&mut Request<Incoming>),
     options: ServerOptions,
-) -> BoxFuture<'static, hyper::Result<()>> {
+) -> hyper::Result<()> {
     let service = service_fn(move |mut request: Request<Incoming>| {
         identify(&mut request);
         if !options.allows_upgrades {
@@ -62,14 +59,13 @@ pub fn serve_connection(
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(options.head_timeout);
-    let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    let mut shutdown = Some(Box::pin(options.shutdown.cancelled_owned()));
-    Box::pin(std::future::poll_fn(move |context| {
-        if shutdown.take_if(|shutdown| shutdown.as_mut().poll(context).is_ready()).is_some() {
-            connection.as_mut().graceful_shutdown();
-        }
-        connection.as_mut().poll(context)
-    }))
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    tokio::select! {
+        result = &mut connection => return result,
+        () = options.shutdown.cancelled() => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    connection.await
 }
 
 #[cfg(test)]
@@ -91,9 +87,9 @@ mod tests {
             });
             let ((client, server), mut tasks) = (tokio::io::duplex(1_024), JoinSet::new());
             let options = ServerOptions { allows_upgrades, ..ServerOptions::default() };
-            tasks.spawn(serve_connection(Box::new(server), router, Box::new(|_| ()), options));
+            tasks.spawn(serve_connection(server, router, |_| (), options));
             let request = Request::get("/").header("connection", "upgrade").header("upgrade", "tcp");
-            let _open = send_http1(Box::new(client), request.body(Body::empty()).unwrap()).await.unwrap();
+            let _open = send_http1(client, request.body(Body::empty()).unwrap()).await.unwrap();
             assert_eq!(upgrades.recv().await.unwrap().await.is_ok(), allows_upgrades);
         }
     }

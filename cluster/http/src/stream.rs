@@ -1,4 +1,4 @@
-//! The one type of connection for which hyper is compiled.
+//! Connections for which a URL decides whether they use TLS.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 

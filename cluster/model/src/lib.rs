@@ -8,6 +8,7 @@
 
 pub mod age;
 pub mod attr;
+pub mod build;
 pub mod code;
 pub mod codec;
 pub mod domain;

@@ -287,7 +287,7 @@ pub const ROLE_KEY: &str = "skein_role";
 pub const COMMAND_IMAGE: &str = "skein/command";
 
 impl MachineConfig {
-    /// Reads a configuration as nodes store and send it. All crates share the large reader that is compiled for this.
+    /// Reads a configuration as nodes store and send it.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(json)
     }

@@ -16,7 +16,7 @@ use super::counters::count;
 use super::parts::BackhaulParts;
 use super::stream::{FrameStream, StreamError};
 use super::{AskError, Backhaul, OpenError, stream};
-use crate::{BoxFuture, clock};
+use crate::clock;
 
 /// The longest time that a relaying node waits for an answer, whatever deadline the query has.
 const MAX_RELAY_TIME: Duration = Duration::from_secs(120);
@@ -30,35 +30,28 @@ impl Backhaul {
     /// Sends a query to a peer and waits for the answer, at most `timeout` in total. If the peer is
     /// silent, the query is sent through other nodes, in addition to the direct path or instead of it, as
     /// [`Query::relay_policy`] allows.
-    pub fn ask(
-        &self,
-        to: NodeNumber,
-        query: Query,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, AskError>> {
-        Box::pin(async move {
-            let deadline = clock::now() + timeout;
-            match query.relay_policy() {
-                RelayPolicy::Beside => self.ask_direct_and_relayed(to, query, deadline).await,
-                RelayPolicy::Instead if self.0.proximity.suspect(to) => {
-                    // Other nodes may not reach the peer either, and the peer may only be slow. After half of
-                    // the time, no further node is tried, so that time remains for the direct path.
-                    let relay_until = deadline - timeout / 2;
-                    for via in self.relay_candidates(to) {
-                        if clock::now() > relay_until {
-                            break;
-                        }
-                        if let Some(answer) = self.ask_through_relay(via, to, query.clone(), deadline).await {
-                            return answer;
-                        }
+    pub async fn ask(&self, to: NodeNumber, query: Query, timeout: Duration) -> Result<Bytes, AskError> {
+        let deadline = clock::now() + timeout;
+        match query.relay_policy() {
+            RelayPolicy::Beside => self.ask_direct_and_relayed(to, query, deadline).await,
+            RelayPolicy::Instead if self.0.proximity.suspect(to) => {
+                // Other nodes may not reach the peer either, and the peer may only be slow. After half of
+                // the time, no further node is tried, so that time remains for the direct path.
+                let relay_until = deadline - timeout / 2;
+                for via in self.relay_candidates(to) {
+                    if clock::now() > relay_until {
+                        break;
                     }
-                    self.send_query(to, Open::Query(query), deadline).await
+                    if let Some(answer) = self.ask_through_relay(via, to, query.clone(), deadline).await {
+                        return answer;
+                    }
                 }
-                RelayPolicy::Instead | RelayPolicy::Never => {
-                    self.send_query(to, Open::Query(query), deadline).await
-                }
+                self.send_query(to, Open::Query(query), deadline).await
             }
-        })
+            RelayPolicy::Instead | RelayPolicy::Never => {
+                self.send_query(to, Open::Query(query), deadline).await
+            }
+        }
     }
 
     /// Sends a query directly, and also through other nodes once the peer is silent, since the peer

@@ -21,7 +21,6 @@ use super::endpoint::{Cores, QuicSettings};
 use super::peer::Peer;
 use super::peers::Peers;
 use super::types::{BackhaulConfig, Inbound, JoinPolicy};
-use crate::BoxFuture;
 use crate::identity::Identity;
 use crate::link::LinkTable;
 use crate::supervision::TaskSupervisor;
@@ -85,8 +84,6 @@ impl BackhaulParts {
 
     /// Like [`Self::spawn`], but on the given core, for tasks that carry packets.
     pub(super) fn spawn_on(&self, core: &Handle, task: impl Future<Output = ()> + Send + 'static) {
-        // Boxed, so that Tokio's code for tasks is compiled once for all callers.
-        let task: BoxFuture<'static, ()> = Box::pin(task);
         self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(task), core);
     }
 
@@ -98,7 +95,6 @@ impl BackhaulParts {
 
     /// Runs a task that answers a query and ends with its stream.
     pub(super) fn spawn_answer(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task: BoxFuture<'static, ()> = Box::pin(task);
         self.tasks.spawn_on(task, &self.runtime);
     }
 

@@ -235,7 +235,7 @@ impl TestNode {
 #[tokio::test(start_paused = true)]
 async fn all_nodes_have_a_change_after_the_barrier() {
     let net = Net::new();
-    let mut tasks = TaskSet::new();
+    let mut tasks = JoinSet::new();
     let test_node = |gossip: Gossip| {
         let registry = watch::Sender::new((1, Arc::new(Facts::default())));
         let (publisher, reader) = published_snapshot::channel(Snapshot::default());

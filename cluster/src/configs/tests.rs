@@ -44,12 +44,12 @@ type FetchedConfigs = mpsc::Receiver<(ConfigHash, Arc<MachineConfig>)>;
 fn start(
     snapshot: Snapshot,
     source: &Arc<impl ConfigSource>,
-) -> (TaskSet<()>, SnapshotPublisher, FetchedConfigs, Arc<ConfigCounters>) {
+) -> (JoinSet<()>, SnapshotPublisher, FetchedConfigs, Arc<ConfigCounters>) {
     let (publisher, reader) = published_snapshot::channel(snapshot);
     let (snapshot_configs, fetched) = mpsc::channel(4);
     let outputs = Outputs { snapshot: snapshot_configs, cache: mpsc::channel(1).0 };
     let counters = Arc::new(ConfigCounters::default());
-    let mut tasks = TaskSet::new();
+    let mut tasks = JoinSet::new();
     let source: Arc<dyn ConfigSource> = Arc::clone(source) as Arc<_>;
     tasks.spawn(run(reader, source, outputs, Arc::clone(&counters), CancellationToken::new()));
     (tasks, publisher, fetched, counters)

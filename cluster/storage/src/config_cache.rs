@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_model::ConfigHash;
 use skein_model::snapshot::Snapshot;
-use skein_tasks::spawn_blocking;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 

@@ -115,73 +115,71 @@ impl RaftRegistry {
     /// without any other node. A new node waits until a leader adds it; the first node of a cluster
     /// must call [`bootstrap`](Self::bootstrap). `supervisor` runs the membership task and restarts it
     /// when it fails; once the registry has stopped, it fails at every start.
-    pub fn open(
+    pub async fn open(
         config: RegistryConfig,
         transport: Arc<dyn RaftTransport>,
         supervisor: &dyn TaskSupervisor,
-    ) -> BoxFuture<'_, Result<Self, RegistryError>> {
-        Box::pin(async move {
-            let raft_config =
-                config.raft().validate().map_err(|error| RegistryError::Config(error.to_string()))?;
-            let (path, node) = (config.path.clone(), config.node);
-            if !config.create && !database::exists(&path) {
-                return Err(RegistryError::Missing { path, node });
-            }
-            let (log, state_machine) = file::open(path.clone(), node).await?;
-            let (disk, end) = (Arc::clone(&log.disk), log.mark.end());
-            if end.is_restored() && end.confirmed.alone {
-                disk.close().await;
-                let [stored, confirmed] =
-                    [end.stored, end.confirmed.last].map(|last| last.map_or(0, |last| last.index));
-                return Err(RegistryError::Restored { path, stored, confirmed });
-            }
-            let (published, publisher) = (state_machine.watch(), state_machine.publisher());
-            let links = Links::new(Arc::clone(&transport), node.0, config.heartbeat);
-            let raft = Raft::new(node.0, Arc::new(raft_config), links.clone(), log.clone(), state_machine)
-                .await
-                .map_err(|error| RegistryError::Start(error.to_string()))?;
-            // The metrics are empty until Raft has handled its first message.
-            raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
-            let standing = watch::Sender::new(Standing::new(clock::now()));
-            let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
-            let (stop, leader_messages) = (CancellationToken::new(), Arc::<AtomicU64>::default());
-            let running = Arc::new(tokio::sync::Mutex::new(()));
-            let leaving = watch::Sender::new(false);
-            let membership = members::MembershipTask {
-                raft: raft.clone(),
-                facts: published.clone(),
-                transport: Arc::clone(&transport),
-                target_voters: config.voters,
-                replace_after: config.replace_after,
-                leaving: leaving.subscribe(),
-                leader_messages: Arc::clone(&leader_messages),
-                candidacy: ElectionGuard::new(config.election.1),
-                comparison: comparison.clone(),
-                stop: stop.clone(),
-                running: Arc::clone(&running),
-            };
-            let task = move |cancel| -> BoxFuture<'static, Result<(), String>> {
-                Box::pin(membership.clone().run(cancel))
-            };
-            supervisor.supervise("registry".to_owned(), Arc::new(task));
-            Ok(Self(Arc::new(Inner {
-                config,
-                raft,
-                transport,
-                published,
-                _publisher: publisher,
-                snapshot_receiver: SnapshotReceiver::default(),
-                disk,
-                comparison,
-                file_id: end.confirmed.file,
-                leader_messages,
-                leaving,
-                entropy: Mutex::default(),
-                running,
-                _stop: stop.clone().drop_guard(),
-                stop,
-            })))
-        })
+    ) -> Result<Self, RegistryError> {
+        let raft_config =
+            config.raft().validate().map_err(|error| RegistryError::Config(error.to_string()))?;
+        let (path, node) = (config.path.clone(), config.node);
+        if !config.create && !database::exists(&path) {
+            return Err(RegistryError::Missing { path, node });
+        }
+        let (log, state_machine) = file::open(path.clone(), node).await?;
+        let (disk, end) = (Arc::clone(&log.disk), log.mark.end());
+        if end.is_restored() && end.confirmed.alone {
+            disk.close().await;
+            let [stored, confirmed] =
+                [end.stored, end.confirmed.last].map(|last| last.map_or(0, |last| last.index));
+            return Err(RegistryError::Restored { path, stored, confirmed });
+        }
+        let (published, publisher) = (state_machine.watch(), state_machine.publisher());
+        let links = Links::new(Arc::clone(&transport), node.0, config.heartbeat);
+        let raft = Raft::new(node.0, Arc::new(raft_config), links.clone(), log.clone(), state_machine)
+            .await
+            .map_err(|error| RegistryError::Start(error.to_string()))?;
+        // The metrics are empty until Raft has handled its first message.
+        raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
+        let standing = watch::Sender::new(Standing::new(clock::now()));
+        let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
+        let (stop, leader_messages) = (CancellationToken::new(), Arc::<AtomicU64>::default());
+        let running = Arc::new(tokio::sync::Mutex::new(()));
+        let leaving = watch::Sender::new(false);
+        let membership = members::MembershipTask {
+            raft: raft.clone(),
+            facts: published.clone(),
+            transport: Arc::clone(&transport),
+            target_voters: config.voters,
+            replace_after: config.replace_after,
+            leaving: leaving.subscribe(),
+            leader_messages: Arc::clone(&leader_messages),
+            candidacy: ElectionGuard::new(config.election.1),
+            comparison: comparison.clone(),
+            stop: stop.clone(),
+            running: Arc::clone(&running),
+        };
+        let task = move |cancel| -> BoxFuture<'static, Result<(), String>> {
+            Box::pin(membership.clone().run(cancel))
+        };
+        supervisor.supervise("registry".to_owned(), Arc::new(task));
+        Ok(Self(Arc::new(Inner {
+            config,
+            raft,
+            transport,
+            published,
+            _publisher: publisher,
+            snapshot_receiver: SnapshotReceiver::default(),
+            disk,
+            comparison,
+            file_id: end.confirmed.file,
+            leader_messages,
+            leaving,
+            entropy: Mutex::default(),
+            running,
+            _stop: stop.clone().drop_guard(),
+            stop,
+        })))
     }
 
     /// Returns the facts as of the last entry applied on this node.
@@ -216,23 +214,21 @@ impl RaftRegistry {
     /// # Errors
     /// [`ProposeError::Timeout`] if no other node has taken over in time; this node continues as
     /// before.
-    pub fn hand_over(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            self.0.leaving.send_replace(true);
-            let own = self.0.config.node.0;
-            let mut metrics = self.0.raft.metrics();
-            let others_lead = metrics.wait_for(|metrics| {
-                let votes = metrics.membership_config.membership().voter_ids().any(|id| id == own);
-                !votes && metrics.current_leader.is_some_and(|leader| leader != own)
-            });
-            let others_lead =
-                tokio::time::timeout(HANDOVER_TIMEOUT, others_lead).await.is_ok_and(|result| result.is_ok());
-            if !others_lead {
-                self.0.leaving.send_replace(false);
-                return Err(ProposeError::Timeout);
-            }
-            Ok(())
-        })
+    pub async fn hand_over(&self) -> Result<(), ProposeError> {
+        self.0.leaving.send_replace(true);
+        let own = self.0.config.node.0;
+        let mut metrics = self.0.raft.metrics();
+        let others_lead = metrics.wait_for(|metrics| {
+            let votes = metrics.membership_config.membership().voter_ids().any(|id| id == own);
+            !votes && metrics.current_leader.is_some_and(|leader| leader != own)
+        });
+        let others_lead =
+            tokio::time::timeout(HANDOVER_TIMEOUT, others_lead).await.is_ok_and(|result| result.is_ok());
+        if !others_lead {
+            self.0.leaving.send_replace(false);
+            return Err(ProposeError::Timeout);
+        }
+        Ok(())
     }
 
     /// Answers a message from the registry of node `from`.
@@ -241,40 +237,36 @@ impl RaftRegistry {
     /// The reason why there is no answer, as text for the sender's log. A node that was removed
     /// from the cluster gets no answer: Raft does not inform it of the removal, and its votes would
     /// disturb elections.
-    pub fn handle(&self, from: NodeNumber, message: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
-        Box::pin(async move {
-            let request = codec::decode(&message).map_err(|error| error.to_string())?;
-            if self.state().was_removed(from) {
-                return Err(format!("node {from} was removed from the cluster"));
-            }
-            // openraft would block on this message, and on all later ones, until the disk has room.
-            if self.0.disk.disk_space.is_full()
-                && !matches!(request, Request::Propose { .. } | Request::Report)
-            {
-                return Err(Trouble::DiskFull.to_string());
-            }
-            let (raft, comparison) = (&self.0.raft, &self.0.comparison);
-            let response = match request {
-                Request::Append(request) => self.append(request).await?,
-                Request::Vote(request) => {
-                    // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
-                    let (last, own) = (request.last_log_id, comparison.log.mark.end());
-                    if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
-                        return Err("the candidate may lack entries that this node has confirmed".to_owned());
-                    }
-                    Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)
+    pub async fn handle(&self, from: NodeNumber, message: Bytes) -> Result<Bytes, String> {
+        let request = codec::decode(&message).map_err(|error| error.to_string())?;
+        if self.state().was_removed(from) {
+            return Err(format!("node {from} was removed from the cluster"));
+        }
+        // openraft would block on this message, and on all later ones, until the disk has room.
+        if self.0.disk.disk_space.is_full() && !matches!(request, Request::Propose { .. } | Request::Report) {
+            return Err(Trouble::DiskFull.to_string());
+        }
+        let (raft, comparison) = (&self.0.raft, &self.0.comparison);
+        let response = match request {
+            Request::Append(request) => self.append(request).await?,
+            Request::Vote(request) => {
+                // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
+                let (last, own) = (request.last_log_id, comparison.log.mark.end());
+                if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
+                    return Err("the candidate may lack entries that this node has confirmed".to_owned());
                 }
-                Request::Snapshot(part) => self.0.snapshot_receiver.receive(raft, from.0, part).await?,
-                Request::Propose { proposal, hops, patience_ms } => {
-                    let longest = self.0.config.write_timeout + transfer_time(message.len());
-                    let timeout = Duration::from_millis(patience_ms.into()).min(longest);
-                    Response::Propose(self.attempt(&proposal, hops, timeout).await)
-                }
-                Request::Report => Response::Report(Box::new(comparison.report(from.0))),
-                Request::Lend(vote) => comparison.lend(from.0, vote).await.map(|()| Response::Lent)?,
-            };
-            Ok(codec::encode(&response).into())
-        })
+                Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)
+            }
+            Request::Snapshot(part) => self.0.snapshot_receiver.receive(raft, from.0, part).await?,
+            Request::Propose { proposal, hops, patience_ms } => {
+                let longest = self.0.config.write_timeout + transfer_time(message.len());
+                let timeout = Duration::from_millis(patience_ms.into()).min(longest);
+                Response::Propose(self.attempt(&proposal, hops, timeout).await)
+            }
+            Request::Report => Response::Report(Box::new(comparison.report(from.0))),
+            Request::Lend(vote) => comparison.lend(from.0, vote).await.map(|()| Response::Lent)?,
+        };
+        Ok(codec::encode(&response).into())
     }
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<Response, String> {
@@ -301,18 +293,16 @@ impl RaftRegistry {
 
     /// Stops Raft and closes the file, which can then be opened again. Reads still work; writes
     /// fail.
-    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.0.stop.cancel();
-            // Writes that wait for disk space fail. They were never acknowledged.
-            self.0.disk.disk_space.stop_waiting();
-            drop(self.0.running.lock().await);
-            if let Err(error) = self.0.raft.shutdown().await {
-                tracing::warn!(%error, "the registry's Raft instance ended with an error");
-            }
-            self.0.comparison.log.mark.sync().await;
-            self.0.disk.close().await;
-        })
+    pub async fn shutdown(&self) {
+        self.0.stop.cancel();
+        // Writes that wait for disk space fail. They were never acknowledged.
+        self.0.disk.disk_space.stop_waiting();
+        drop(self.0.running.lock().await);
+        if let Err(error) = self.0.raft.shutdown().await {
+            tracing::warn!(%error, "the registry's Raft instance ended with an error");
+        }
+        self.0.comparison.log.mark.sync().await;
+        self.0.disk.close().await;
     }
 
     fn view(&self) -> RaftView {

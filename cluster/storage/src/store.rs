@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use skein_model::codec;
 use skein_model::codec::{CodecError, Encoded};
 use skein_model::node_faults::DiskFaults;
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::database::{self, DiskSpace};
 

@@ -285,24 +285,5 @@ fn query(parts: &Parts, name: &str) -> Option<String> {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         (key == name).then_some(value)
     })?;
-    let mut bytes = Vec::with_capacity(value.len());
-    let mut remaining = value.as_bytes();
-    while let Some((first, tail)) = remaining.split_first() {
-        let hex = tail.get(..2).and_then(|hex| std::str::from_utf8(hex).ok());
-        match (*first, hex.and_then(|hex| u8::from_str_radix(hex, 16).ok())) {
-            (b'%', Some(byte)) => {
-                bytes.push(byte);
-                remaining = &tail[2..];
-            }
-            (b'+', _) => {
-                bytes.push(b' ');
-                remaining = tail;
-            }
-            (other, _) => {
-                bytes.push(other);
-                remaining = tail;
-            }
-        }
-    }
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(percent_encoding::percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned())
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use skein_model::facts::App;
 use skein_model::{AppId, MachineId, NodeNumber};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use super::deferred::Deferrable;
 use super::target::{TargetMachine, last_known_machine};
@@ -113,7 +113,7 @@ async fn find_owner_by_query(
     id: MachineId,
 ) -> Result<NodeNumber, ApiError> {
     let OtherNodes { alive, dead, unheard } = OtherNodes::of(state);
-    let mut queries = TaskSet::new();
+    let mut queries = JoinSet::new();
     for number in alive.into_iter().chain(unheard) {
         let target = format!("/v1/apps/{}/machines/{id}", app.name);
         let call = forward::call(state, headers, "GET", target, Bytes::new());
@@ -134,7 +134,7 @@ async fn find_owner_by_query(
 /// # Errors
 /// 404 when no node has the Machine, and 503 when that is unknown because a node did not answer.
 async fn first_owner(
-    mut queries: TaskSet<(NodeNumber, Result<IgnoredAny, ApiError>)>,
+    mut queries: JoinSet<(NodeNumber, Result<IgnoredAny, ApiError>)>,
 ) -> Result<NodeNumber, ApiError> {
     let mut failure = ApiError::not_found("machine");
     while let Some(answer) = queries.join_next().await {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     async fn owner(answers: Vec<Result<IgnoredAny, ApiError>>) -> Result<NodeNumber, ApiError> {
-        let mut queries = TaskSet::new();
+        let mut queries = JoinSet::new();
         for (number, answer) in (1..).zip(answers) {
             queries.spawn(std::future::ready((NodeNumber(number), answer)));
         }

@@ -11,7 +11,7 @@ use skein_model::{AppId, MachineId};
 use skein_releases::plan::Step;
 use skein_releases::{Role, is_deployed, version_of};
 use skein_storage::registry::Registry as _;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_TIME: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
-    let (node, mut tasks) = (api.state.node(), TaskSet::new());
+    let (node, mut tasks) = (api.state.node(), JoinSet::new());
     let (mut records, mut states) = (node.machines.records(), node.registry.watch());
     // An app whose Machines are slow must not delay the others.
     let (mut due, mut busy) = (BTreeSet::new(), BTreeMap::new());
@@ -61,10 +61,10 @@ pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
             .collect();
         for app in ready {
             let api = api.clone();
-            let task = tasks.spawn(Box::pin(async move {
+            let task = tasks.spawn(async move {
                 let result = catch_up(&api, app).await;
                 result.inspect_err(|error| tracing::warn!(%app, error = error.message, "Machines are behind their release")).is_ok()
-            }));
+            });
             busy.insert(task.id(), app);
         }
     }

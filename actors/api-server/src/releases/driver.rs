@@ -9,9 +9,8 @@ use skein_model::machine::FOLDER_KEY;
 use skein_model::{AppId, NodeNumber};
 use skein_releases::{Report, Run, plan};
 use skein_storage::registry::Registry as _;
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +23,7 @@ const HANDOVER_TIME: Duration = Duration::from_secs(2);
 const MAX_LINE_CHARS: usize = 500;
 
 pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
-    let (node, mut tasks) = (api.state.node(), TaskSet::new());
+    let (node, mut tasks) = (api.state.node(), JoinSet::new());
     let (mut states, mut away_since) = (node.registry.watch(), BTreeMap::new());
     let mut driven: BTreeMap<(AppId, u32), AbortHandle> = BTreeMap::new();
     loop {
@@ -42,7 +41,7 @@ pub(super) async fn run(api: OwnApi, cancel: CancellationToken) {
         for release in own.into_iter().filter(|_| node.registry.outdated().is_none()) {
             driven
                 .entry((release.app, release.number))
-                .or_insert_with(|| tasks.spawn(Box::pin(drive(api.clone(), Arc::clone(release)))));
+                .or_insert_with(|| tasks.spawn(drive(api.clone(), Arc::clone(release))));
         }
         take_over(&api.state, &others, &mut away_since).await;
         while let Some(ended) = tasks.try_join_next() {

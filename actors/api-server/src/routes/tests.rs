@@ -261,7 +261,7 @@ async fn with_test_node(test: impl AsyncFnOnce(TestNode)) {
     );
     let config: NodeConfig = toml::from_str(&config).unwrap();
     tokio::select! {
-        result = node::run(config, crate::router) => panic!("the node ended: {result:?}"),
+        result = async move { let node = node::Node::start(config, &Default::default()).await?; let api = crate::api(node.handle()); node.serve(api).await } => panic!("the node ended: {result:?}"),
         () = async { test(TestNode::connect(folder.path()).await).await } => {}
     }
 }

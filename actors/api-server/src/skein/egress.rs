@@ -18,7 +18,7 @@ use skein_model::sixpn::PrivateAddress;
 use skein_model::wire::{EgressOffer, Query};
 use skein_model::{MachineId, NodeNumber, RegionCode, codec};
 use skein_node::egress::PORTABLE_HAS_NO_EGRESS;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use crate::ApiState;
 use crate::auth::Caller;
@@ -103,7 +103,7 @@ async fn candidates(
 ) -> Result<Vec<(NodeNumber, AddressPair)>, ApiError> {
     let snapshot = state.node().reader.load();
     let in_region = snapshot.nodes.iter().filter(|(_, node)| node.record.region == region && node.alive);
-    let mut offers = TaskSet::new();
+    let mut offers = JoinSet::new();
     for (number, node) in in_region {
         let (number, name, node) = (*number, node.record.name.clone(), state.node().clone());
         offers.spawn(async move {

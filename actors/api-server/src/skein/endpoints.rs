@@ -14,7 +14,7 @@ use skein_model::service::PublicPort;
 use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 use skein_model::{AppId, NodeName, NodeNumber};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use crate::auth::Caller;
 use crate::body::JsonBody;
@@ -93,7 +93,7 @@ async fn endpoints_of_nodes(
 ) -> Result<Vec<EndpointJson>, ApiError> {
     let nodes = nodes(state, request)?;
     let is_single_node = nodes.len() == 1;
-    let mut queries = TaskSet::new();
+    let mut queries = JoinSet::new();
     for (number, name) in nodes.iter().cloned() {
         let (state, app, headers) = (state.clone(), app.clone(), headers.clone());
         let request = EndpointRequest { node: Some(name), from: None, ..request.clone() };

@@ -11,7 +11,7 @@ use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_model::{MachineId, NodeName, NodeNumber};
 use skein_routing::explain::{RecordedStep, RequestRecord, RequestRef, lines};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use crate::auth::Caller;
 use crate::body::Params;
@@ -131,7 +131,7 @@ impl Edges {
     }
 
     async fn ask(&self, state: &ApiState, request: RequestRef) -> Answers {
-        let mut queries = TaskSet::new();
+        let mut queries = JoinSet::new();
         for (number, name) in self.alive.iter().cloned() {
             let state = state.clone();
             queries.spawn(async move { (name, ask_edge(&state, number, request).await) });

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use skein_cluster::identity::expires_at_ms;
 use skein_cluster::metrics::Families;
 use skein_cluster::{clock, descriptors};
+use skein_model::build::Build;
 use skein_node::{NodeHandle, policies};
 use skein_storage::registry::Outdated;
 
@@ -17,6 +18,7 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     let restarts = node.actors.metrics().await;
     let mut families = Families::default();
     add_process(&mut families, node);
+    add_versions(&mut families, node);
     add_cluster_state(&mut families, node);
     add_backhaul(&mut families, node);
     add_edges(&mut families, node);
@@ -69,6 +71,20 @@ fn add_edges(families: &mut Families, node: &NodeHandle) {
     let help =
         "1 while DNS or anycast sends clients to an edge, as this node sees it. `reason` names its problem.";
     families.gauges("skein_edge_offered", help, gauges);
+}
+
+fn add_versions(families: &mut Families, node: &NodeHandle) {
+    let cluster_level = node.registry.state().level();
+    let build = Build::from_record(&node.record.borrow().build, cluster_level);
+    let labels = vec![
+        ("version", build.version.unwrap_or_default()),
+        ("format_level", build.format_level.unwrap_or_default().to_string()),
+        ("commit", build.commit.unwrap_or_default()),
+    ];
+    let help = "Always 1. The labels name this node's program, and the newest format level that it reads.";
+    families.gauges("skein_build_info", help, [(labels, 1.0)]);
+    let help = "The format level that the cluster uses. It rises when all nodes read a newer one.";
+    families.gauges("skein_cluster_format_level", help, [(vec![], f64::from(cluster_level))]);
 }
 
 /// Gossip, the registry, and the snapshot that is made from them.

@@ -5,7 +5,7 @@ mod collect;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::ApiState;
 use crate::auth::Caller;

@@ -12,6 +12,7 @@ use skein_api_types::{AuthorityJson, NodeJson, STALE_VIEW, SeenMachineJson, Stat
 use skein_cluster::certificates::root_pem;
 use skein_cluster::{clock, computer};
 use skein_images::manifest::own_architecture;
+use skein_model::build::Build;
 use skein_model::edges::Unready;
 use skein_model::facts::{IMAGES_LEVEL, Node, RELEASES_LEVEL};
 use skein_model::suspicion::Proximity;
@@ -131,6 +132,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             api: view.map_or_else(|| SocketAddr::new(node.backhaul.ip(), 0), |view| view.record.api),
             api_tls: facts.entrance(number).and_then(|entrance| entrance.api),
             edge: edges.standing(number),
+            build: view.map(|view| Build::from_record(&view.record.build, facts.level())).unwrap_or_default(),
         }
     });
     ok(&nodes.collect::<Vec<_>>())

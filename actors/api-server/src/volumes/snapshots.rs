@@ -2,7 +2,6 @@
 //!
 //! The snapshots of a volume are on the same node as the volume. A new volume on another node gets an archive of the files.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -96,7 +95,7 @@ pub(crate) async fn run_to_completion<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     state
         .tasks
-        .spawn(Box::pin(work) as Pin<Box<dyn Future<Output = T> + Send>>)
+        .spawn(work)
         .await
         .map_err(|error| ApiError::internal(format!("the work ended early: {error}")))
 }

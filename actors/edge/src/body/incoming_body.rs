@@ -12,7 +12,6 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::error::{BodyError, check_end};
@@ -141,7 +140,7 @@ impl Drop for Stream {
         if let Some(incoming) =
             self.incoming.take().filter(|incoming| !self.expects_continue && !incoming.is_end_stream())
         {
-            self.tasks.spawn(boxed(discard(incoming)));
+            self.tasks.spawn(discard(incoming));
         }
     }
 }

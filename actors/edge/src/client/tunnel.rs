@@ -59,8 +59,8 @@ impl Tunnel {
     pub(crate) async fn run<S: Stream + 'static>(
         mut self: Box<Self>,
         connection: &Connection,
-        stopping: impl Future<Output = ()> + Send,
-        forced: impl Future<Output = ()> + Send,
+        stopping: impl Future<Output = ()>,
+        forced: impl Future<Output = ()>,
     ) {
         let Some(client) = self.client.take() else { return };
         let client = match client.await {

@@ -124,14 +124,14 @@ impl Actor for ConnectionHandler {
             HandlerMessage::Drain { timeout, mut reply } => {
                 state.keeps_alive = false;
                 let draining = state.connections.drain.end_connections(timeout);
-                state.waits.spawn(Box::pin(async move {
+                state.waits.spawn(async move {
                     // A drain whose caller has given up closes no connections.
                     tokio::select! {
                         () = reply.closed() => {}
                         closed = draining => { let _abandoned = reply.send(closed); }
                     }
                     Ok(())
-                }));
+                });
             }
             HandlerMessage::KeepAlive(keeps_alive) => {
                 state.keeps_alive = keeps_alive;
@@ -140,11 +140,11 @@ impl Actor for ConnectionHandler {
             HandlerMessage::Finish => {
                 let tasks = state.connections.tasks.clone();
                 tasks.close();
-                state.waits.spawn(Box::pin(async move {
+                state.waits.spawn(async move {
                     tasks.wait().await;
                     myself.stop(None);
                     Ok(())
-                }));
+                });
             }
             HandlerMessage::Report(reply) => {
                 let draining = if state.keeps_alive { "" } else { ", draining" };

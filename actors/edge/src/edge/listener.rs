@@ -96,7 +96,7 @@ impl ListenerState {
         }
         for (runtime, task) in self.port.tasks(&self.closing) {
             let task = async { task.await.map_err(|error| format!("the socket can't be used: {error}")) };
-            self.tasks.spawn_on(Box::pin(task), &runtime);
+            self.tasks.spawn_on(task, &runtime);
         }
     }
 }
@@ -116,14 +116,14 @@ impl Actor for Listener {
         }
         let (closing, mut tasks) = (CancellationToken::new(), ActorTasks::new(myself.get_cell()));
         let cancelled = closing.clone();
-        tasks.spawn(Box::pin(async move {
+        tasks.spawn(async move {
             let waiting = async { accepting.wait_for(|accepting| *accepting).await.is_ok() };
             if cancelled.run_until_cancelled(waiting).await == Some(true) {
                 // Fails if the actor has ended.
                 drop(myself.cast(ListenerMessage::AcceptClients));
             }
             Ok(())
-        }));
+        });
         Ok(ListenerState { port, bound, is_accepting: false, closing, tasks })
     }
 

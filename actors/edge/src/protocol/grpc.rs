@@ -2,6 +2,7 @@
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 /// The media type of gRPC.
 pub const MEDIA_TYPE: &str = "application/grpc";
@@ -39,12 +40,9 @@ impl Status {
     /// Adds the status and its message to the fields that end a call.
     pub fn add_to(self, fields: &mut HeaderMap, message: &str) {
         fields.insert(HeaderName::from_static("grpc-status"), HeaderValue::from(self as u16));
-        let encode = |byte: u8| match byte {
-            b' '..=b'$' | b'&'..=b'~' => char::from(byte).to_string(),
-            _ => format!("%{byte:02X}"),
-        };
+        const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
         // The encoded text is always printable ASCII.
-        if let Ok(message) = HeaderValue::try_from(message.trim().bytes().map(encode).collect::<String>()) {
+        if let Ok(message) = HeaderValue::try_from(utf8_percent_encode(message.trim(), ENCODED).to_string()) {
             fields.insert(HeaderName::from_static("grpc-message"), message);
         }
     }

@@ -19,7 +19,6 @@ use skein_routing::autostop::decider::deciders;
 use skein_routing::autostop::start::Demand;
 use skein_routing::autostop::wake::StartTarget;
 use skein_routing::estimate::Estimates;
-use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::shared::estimates::SharedEstimates;
@@ -119,7 +118,7 @@ impl Demands {
         state.is_requested.store(true, Ordering::Release);
         if !state.is_reporting.swap(true, Ordering::AcqRel) {
             let shared = Arc::clone(&self.0);
-            self.0.tasks.spawn(boxed(async move { shared.report_repeatedly(key, &state).await }));
+            self.0.tasks.spawn(async move { shared.report_repeatedly(key, &state).await });
         }
     }
 }

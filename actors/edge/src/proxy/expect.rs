@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use http::header::EXPECT;
 use http::{HeaderMap, HeaderValue, Request};
-use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::{BufferedBody, RequestBody};
@@ -38,8 +37,8 @@ pub(crate) fn forward(
 ) -> AbortOnDrop {
     request.headers_mut().insert(EXPECT, CONTINUE);
     let allow_continue = body.continue_callback();
-    AbortOnDrop(tasks.spawn(boxed(async move {
+    AbortOnDrop(tasks.spawn(async move {
         tokio::time::sleep(DECISION_TIMEOUT).await;
         allow_continue();
-    })))
+    }))
 }

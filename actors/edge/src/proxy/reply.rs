@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, Version};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use skein_model::code::ErrorCode;
 use skein_routing::headers;
 use skein_routing::headers::SKEIN_ERROR;
@@ -262,16 +263,28 @@ fn grpc_response(status: StatusCode, message: &str) -> Response<Bytes> {
 /// Percent-encodes the characters of a path and query that a URI may not contain (RFC 3986). The `http` crate
 /// accepts more.
 fn percent_encode(target: &str) -> String {
-    const ALLOWED: &[u8] = b"-._~:/?@!$&'()*+,;=";
-    let bytes = target.as_bytes();
-    let mut text = String::with_capacity(bytes.len());
-    for (index, &byte) in bytes.iter().enumerate() {
-        let hex = |digit: usize| bytes.get(index + digit).is_some_and(u8::is_ascii_hexdigit);
-        if byte.is_ascii_alphanumeric() || ALLOWED.contains(&byte) || byte == b'%' && hex(1) && hex(2) {
-            text.push(char::from(byte));
-        } else {
-            text.push_str(&format!("%{byte:02X}"));
+    const ENCODED: &AsciiSet = &CONTROLS
+        .add(b' ')
+        .add(b'"')
+        .add(b'#')
+        .add(b'<')
+        .add(b'>')
+        .add(b'[')
+        .add(b'\\')
+        .add(b']')
+        .add(b'^')
+        .add(b'`')
+        .add(b'{')
+        .add(b'|')
+        .add(b'}');
+    let mut text = String::with_capacity(target.len());
+    for (index, part) in target.split('%').enumerate() {
+        if index > 0 {
+            let is_escape =
+                part.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+            text.push_str(if is_escape { "%" } else { "%25" });
         }
+        text.extend(utf8_percent_encode(part, ENCODED));
     }
     text
 }

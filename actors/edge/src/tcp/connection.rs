@@ -41,8 +41,8 @@ pub(crate) async fn relay_raw(
     client: impl Stream,
     machine: impl Stream,
     idle: Option<Duration>,
-    slot: impl Send,
-    suspended: impl Future<Output = ()> + Send,
+    slot: impl Sized,
+    suspended: impl Future<Output = ()>,
 ) -> RelayResult {
     let relay_options = RelayOptions { websocket: false, idle };
     // Raw TCP has no close message that a drain could send. The connection lasts until the client and the Machine

@@ -13,7 +13,6 @@ use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::Random as _;
 use skein_splice::{Progress, ReadBuffer, Side, Stream, splice_with};
-use skein_tasks::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
@@ -80,63 +79,42 @@ pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
 ///
 /// `slot` counts the connection towards the Machine's limit. It is dropped when the relay ends, or
 /// [`HALF_CLOSED_TIMEOUT`] has passed.
-pub(crate) fn relay<'a>(
-    client: impl Stream + 'a,
-    machine: impl Stream + 'a,
-    options: RelayOptions,
-    slot: impl Send + 'a,
-    stopping: impl Future<Output = ()> + Send + 'a,
-    forced: impl Future<Output = ()> + Send + 'a,
-) -> BoxFuture<'a, RelayResult> {
-    relay_boxed(
-        Box::new(client),
-        Box::new(machine),
-        options,
-        Box::new(slot),
-        Box::pin(stopping),
-        Box::pin(forced),
-    )
-}
-
-/// Not generic, so that the relay is compiled once for all kinds of streams.
-fn relay_boxed<'a>(
-    mut client: Box<dyn Stream + 'a>,
-    mut machine: Box<dyn Stream + 'a>,
+pub(crate) async fn relay(
+    mut client: impl Stream,
+    mut machine: impl Stream,
     RelayOptions { websocket, idle }: RelayOptions,
-    slot: Box<dyn Send + 'a>,
-    stopping: BoxFuture<'a, ()>,
-    forced: BoxFuture<'a, ()>,
-) -> BoxFuture<'a, RelayResult> {
-    Box::pin(async move {
-        let state = RelayState {
-            close_code: AtomicU16::new(0),
-            close_requested: Notify::new(),
-            last_relayed_ms: AtomicU64::new(now_ms()),
-            received: AtomicU64::new(0),
-            sent: AtomicU64::new(0),
-            half_closed: Notify::new(),
-        };
-        if !websocket {
-            // `forced` may be complete already, and the splice would then never begin.
-            client.set_reset_on_drop(true);
-            machine.set_reset_on_drop(true);
+    slot: impl Sized,
+    stopping: impl Future<Output = ()>,
+    forced: impl Future<Output = ()>,
+) -> RelayResult {
+    let state = RelayState {
+        close_code: AtomicU16::new(0),
+        close_requested: Notify::new(),
+        last_relayed_ms: AtomicU64::new(now_ms()),
+        received: AtomicU64::new(0),
+        sent: AtomicU64::new(0),
+        half_closed: Notify::new(),
+    };
+    if !websocket {
+        // `forced` may be complete already, and the splice would then never begin.
+        client.set_reset_on_drop(true);
+        machine.set_reset_on_drop(true);
+    }
+    let relaying = async {
+        if websocket {
+            let _slot = slot;
+            state.relay_websocket(client, machine, idle, stopping).await
+        } else {
+            state.relay_bytes(client, machine, idle, slot, stopping).await
         }
-        let relaying = async {
-            if websocket {
-                let _slot = slot;
-                state.relay_websocket(client, machine, idle, stopping).await
-            } else {
-                state.relay_bytes(client, machine, idle, slot, stopping).await
-            }
-        };
-        let end = tokio::select! {
-            biased;
-            () = forced => RelayEnd::Forced,
-            end = relaying => end,
-        };
-        let (received, sent) = (state.received.load(Ordering::Relaxed), state.sent.load(Ordering::Relaxed));
-        RelayResult { received, sent, end }
-    })
+    };
+    let end = tokio::select! {
+        biased;
+        () = forced => RelayEnd::Forced,
+        end = relaying => end,
+    };
+    let (received, sent) = (state.received.load(Ordering::Relaxed), state.sent.load(Ordering::Relaxed));
+    RelayResult { received, sent, end }
 }
 
 /// Ends a connection in order. If that fails, it is reset when it is dropped.

@@ -11,7 +11,6 @@ use skein_cluster::{LocalMachine, LocalReader, clock};
 use skein_model::region::Regions;
 use skein_model::wire::{FreeSlot, Query, Target};
 use skein_model::{MachineId, NodeNumber, RegionCode, codec};
-use skein_tasks::boxed;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
@@ -93,7 +92,7 @@ impl Hints {
                         service: u16::try_from(service).unwrap_or(u16::MAX),
                         load: slots.in_flight(),
                     };
-                    self.tasks.spawn(boxed(Arc::clone(self).send_hint(edge, free_slot)));
+                    self.tasks.spawn(Arc::clone(self).send_hint(edge, free_slot));
                 }
             }
             if !has_withdrawn {

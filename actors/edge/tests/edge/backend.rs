@@ -20,7 +20,6 @@ use tokio::task::JoinSet;
 pub type Body = BoxBody<Bytes, std::io::Error>;
 type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;
 
-// With generic closures instead of these types, hyper and tokio's tasks would be compiled again for each test.
 type Handler = Arc<dyn Fn(&ReceivedRequest) -> Response<Body> + Send + Sync>;
 pub type Service = Arc<dyn Fn(Request<Incoming>) -> BoxFuture<Response<Body>> + Send + Sync>;
 type ConnectionHandler = Box<dyn Fn(TcpStream, usize) -> BoxFuture<()> + Send>;

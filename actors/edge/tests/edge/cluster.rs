@@ -132,15 +132,6 @@ impl TestCluster {
         configure: impl Fn(&mut EdgeConfig),
         configure_backhaul: impl Fn(&mut BackhaulConfig),
     ) -> Self {
-        Self::start(regions, &configure, &configure_backhaul)
-    }
-
-    /// This function is not generic, so that it is compiled once for all tests.
-    fn start(
-        regions: &[&str],
-        configure: &dyn Fn(&mut EdgeConfig),
-        configure_backhaul: &dyn Fn(&mut BackhaulConfig),
-    ) -> Self {
         let (authority, key) = (Authority::generate().unwrap(), DataKey::generate());
         let table = Arc::new(Regions::default());
         let (mut nodes, ordered_challenges) = (Vec::new(), OrderedChallenges::default());

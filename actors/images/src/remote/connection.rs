@@ -12,8 +12,8 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use rustls::pki_types::ServerName;
 use skein_http::{Exchange, Stream};
-use skein_tasks::TaskSet;
 use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use url::{Origin, Position, Url};
@@ -41,7 +41,7 @@ pub(super) struct Reply {
     url: Url,
     body: Incoming,
     /// Drives the connection until it is dropped.
-    _connection: TaskSet<()>,
+    _connection: JoinSet<()>,
 }
 
 impl Connector {

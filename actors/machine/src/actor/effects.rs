@@ -158,11 +158,11 @@ impl LiveMachine {
     fn await_idle(&self, myself: &ActorRef<Message>, number: u64) {
         let slots = self.slots();
         let myself = myself.clone();
-        self.spawn(Box::pin(async move {
+        self.spawn(async move {
             wait_until_idle(&slots).await;
             // Fails if the actor has ended.
             drop(myself.cast(Message::Idle(number)));
-        }));
+        });
     }
 
     fn signal(&mut self, myself: &ActorRef<Message>, number: u64, signal: i32) {

@@ -139,11 +139,11 @@ impl LiveMachine {
             // Fails if the actor has ended.
             drop(myself.cast(Message::Tick));
         };
-        self.timer = Some(self.spawn(Box::pin(tick)));
+        self.timer = Some(self.spawn(tick));
     }
 
     /// Starts a task that is cancelled when the actor ends.
-    pub(super) fn spawn(&self, task: BoxFuture<'static, ()>) -> AbortHandle {
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let token = self.token.clone();
         let task = async move {
             tokio::select! {

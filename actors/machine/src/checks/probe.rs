@@ -130,8 +130,14 @@ impl Prober {
         if let Some(scheme) = &http2_scheme {
             move_host_to_uri(&mut request, scheme.clone()).map_err(|error| bad(&error.to_string()))?;
         }
-        let send = if http2_scheme.is_some() { skein_http::send_http2 } else { skein_http::send_http1 };
-        let result = timeout_at(deadline, send(stream, request)).await.map_err(timeout_error)?;
+        let sending = async {
+            if http2_scheme.is_some() {
+                skein_http::send_http2(stream, request).await
+            } else {
+                skein_http::send_http1(stream, request).await
+            }
+        };
+        let result = timeout_at(deadline, sending).await.map_err(timeout_error)?;
         let protocol = if http2_scheme.is_some() { " (over HTTP/2, because of `h2_backend`)" } else { "" };
         let Exchange { response, connection: _open } =
             result.map_err(|error| bad(&format!("{error}{protocol}")))?;

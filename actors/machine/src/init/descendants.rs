@@ -4,16 +4,14 @@
 //! or process group. So all processes of a Machine are its descendants.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
-use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-
-use crate::proc_files::{self, Stat};
 
 /// A process. The start time tells it from a later process with the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,10 +42,14 @@ pub(super) struct ObservedProcess {
 }
 
 impl ObservedProcess {
-    /// Reads a line of `/proc/<pid>/stat`.
-    fn of(pid: i32, line: &str) -> Option<Self> {
-        let Stat { state, parent, started_ticks: started, .. } = Stat::parse(line)?;
-        Some(Self { process: Process { pid, started }, state, parent })
+    /// Returns `None` if the process has ended.
+    fn of(process: &procfs::process::Process) -> Option<Self> {
+        let stat = process.stat().ok()?;
+        Some(Self {
+            process: Process { pid: stat.pid, started: stat.starttime },
+            state: stat.state,
+            parent: stat.ppid,
+        })
     }
 
     pub(super) fn is_child_of(&self, parent: Process) -> bool {
@@ -60,8 +62,7 @@ impl ObservedProcess {
     }
 
     fn read(pid: i32) -> Option<Self> {
-        // Fails if the process has ended.
-        Self::of(pid, &proc_files::read(&format!("{pid}/stat")).ok()?)
+        Self::of(&procfs::process::Process::new(pid).ok()?)
     }
 }
 
@@ -69,10 +70,8 @@ impl ObservedProcess {
 /// missing, or still be listed.
 pub(super) fn descendants_of(root: Pid) -> Vec<ObservedProcess> {
     let mut children: BTreeMap<i32, Vec<ObservedProcess>> = BTreeMap::new();
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    for entry in entries {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok());
-        if let Some(observed) = pid.and_then(ObservedProcess::read) {
+    for process in procfs::process::all_processes().into_iter().flatten().flatten() {
+        if let Some(observed) = ObservedProcess::of(&process) {
             children.entry(observed.parent).or_default().push(observed);
         }
     }
@@ -166,15 +165,16 @@ mod tests {
 
     #[test]
     fn process_name_may_contain_any_characters() {
-        let fields = "12 12 0 -1 4194304 116 0 0 0 1 0 0 0 20 0 1 0 8123 2719744 224";
-        let parse = |name: &str| ObservedProcess::of(12, &format!("12 ({name}) S 7 {fields}"));
-        let expected = ObservedProcess { process: Process { pid: 12, started: 8123 }, state: 'S', parent: 7 };
-        for name in ["sh", "a) 9 (b", "a b\n"] {
-            assert_eq!(parse(name), Some(expected), "{name:?}");
-        }
-        for broken in ["12", "", "12 (sh) S 7 12"] {
-            assert_eq!(ObservedProcess::of(12, broken), None, "{broken:?}");
-        }
+        let observe = || {
+            let read = || ObservedProcess::read(nix::unistd::gettid().as_raw()).unwrap();
+            let expected = read();
+            assert_eq!(expected.parent, nix::unistd::getppid().as_raw());
+            for name in [c"sh", c"a) 9 (b", c"a b\n", c""] {
+                nix::sys::prctl::set_name(name).unwrap();
+                assert_eq!(read(), expected, "{name:?}");
+            }
+        };
+        std::thread::spawn(observe).join().unwrap();
     }
 
     #[test]

@@ -73,10 +73,9 @@ pub(super) fn behind(first: Pid) -> Option<Recipients> {
 
 /// Whether a process ignores a signal, as those do that a shell has started in the background.
 pub(super) fn ignores(process: Process, signal: Signal) -> bool {
-    let status = crate::proc_files::read(&format!("{}/status", process.pid())).unwrap_or_default();
-    let mask =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> (signal as u32 - 1) & 1 == 1)
+    let status = procfs::process::Process::new(process.pid().as_raw())
+        .and_then(|process| crate::proc_files::status(&process));
+    status.is_ok_and(|status| status.sigign >> (signal as u32 - 1) & 1 == 1)
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skein_cluster::BoxFuture;
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, MachineId};
@@ -49,23 +48,16 @@ impl Machines {
     }
 
     /// Makes the image of an update ready while the old process still runs, so that a bad image does not end it.
-    pub(super) fn prepare_update<'a>(
-        &'a self,
-        id: MachineId,
-        update: &'a Update,
-    ) -> BoxFuture<'a, Result<(), MachineError>> {
-        Box::pin(async move {
-            self.check_for_node(&update.config, update.author)?;
-            let Some(pinned) = update.config.pinned_image() else { return Ok(()) };
-            let view =
-                Arc::clone(&self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?.view.borrow());
-            let (app, AppSecrets(secrets_of)) = (view.stored.app, &self.shared.config.secrets);
-            let privileged =
-                view.stored.privileged.updated_by(update.author, &update.config, update.user.clone())?;
-            files::contents(&update.config, &secrets_of(app).values).map_err(MachineError::Invalid)?;
-            let image =
-                ImageSource::new(&self.shared, (app, pinned), Arc::new(update.config.clone()), privileged)?;
-            image.prepare().await.map(drop)
-        })
+    pub(super) async fn prepare_update(&self, id: MachineId, update: &Update) -> Result<(), MachineError> {
+        self.check_for_node(&update.config, update.author)?;
+        let Some(pinned) = update.config.pinned_image() else { return Ok(()) };
+        let view = Arc::clone(&self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?.view.borrow());
+        let (app, AppSecrets(secrets_of)) = (view.stored.app, &self.shared.config.secrets);
+        let privileged =
+            view.stored.privileged.updated_by(update.author, &update.config, update.user.clone())?;
+        files::contents(&update.config, &secrets_of(app).values).map_err(MachineError::Invalid)?;
+        let image =
+            ImageSource::new(&self.shared, (app, pinned), Arc::new(update.config.clone()), privileged)?;
+        image.prepare().await.map(drop)
     }
 }

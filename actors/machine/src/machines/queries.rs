@@ -9,8 +9,8 @@ use skein_cluster::{LocalMachine, clock};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::record::MachineRecord;
 use skein_model::{AppId, AppName, ConfigHash, MachineId, RegionCode};
-use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use super::handle::Machines;
 use super::wait::{Progress, WaitFor};

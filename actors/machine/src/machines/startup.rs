@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_cluster::{LocalPublisher, clock};
 use skein_supervise::TaskGroup;
-use skein_tasks::{TaskSet, spawn_blocking};
+use tokio::task::{JoinSet, spawn_blocking};
 
 use super::handle::Machines;
 use super::volumes;
@@ -97,7 +97,7 @@ impl Machines {
     /// `timeout` are killed. The desired states stay, so that the Machines start again with the node.
     pub async fn stop_all(&self, timeout: Duration) {
         let entries = self.shared.table.entries();
-        let mut closing = TaskSet::new();
+        let mut closing = JoinSet::new();
         for entry in entries.values() {
             let Some(actor) = entry.actor.load_full() else { continue };
             closing.spawn(async move {

@@ -5,11 +5,13 @@ use std::fs;
 use std::net::SocketAddr;
 
 use nix::unistd::Pid;
-use rustix::param::{clock_ticks_per_second, page_size};
+use procfs::net::TcpState;
+use procfs::process::{FDTarget, Process};
+use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use serde::Serialize;
 use skein_model::MachineId;
 
-use crate::proc_files::{self, Stat, TcpSocket};
+use crate::proc_files;
 
 /// Every process of a Machine has `FLY_MACHINE_ID=<id>` in its environment. This is the part before the id.
 const MACHINE_ID_ENV_PREFIX: &[u8] = b"FLY_MACHINE_ID=";
@@ -46,7 +48,7 @@ pub struct ListenSocket {
 pub(crate) fn list(machine: MachineId, now_ms: u64) -> Vec<ProcessStat> {
     let pids = processes_of(&BTreeSet::from([machine]));
     // A process that ends in the meantime cannot be read any more.
-    let mut all: Vec<_> = pids.into_iter().filter_map(|pid| read(pid, now_ms / 1_000)).collect();
+    let mut all: Vec<_> = pids.into_iter().filter_map(|pid| read(pid, now_ms / 1_000).ok()).collect();
     all.sort_by_key(|process| process.pid);
     all
 }
@@ -54,7 +56,7 @@ pub(crate) fn list(machine: MachineId, now_ms: u64) -> Vec<ProcessStat> {
 /// The addresses on which the processes of a Machine accept TCP connections. Reads `/proc`, which blocks.
 pub(crate) fn listen_addresses(machine: MachineId) -> Vec<SocketAddr> {
     let pids = processes_of(&BTreeSet::from([machine])).into_iter();
-    let sockets = pids.filter_map(listening_sockets);
+    let sockets = pids.filter_map(|pid| listening_sockets(&Process::new(pid).ok()?).ok());
     sockets.flatten().collect()
 }
 
@@ -77,42 +79,44 @@ fn machine_in(environ: &[u8]) -> Option<MachineId> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-fn read(pid: i32, now: u64) -> Option<ProcessStat> {
-    let stat = Stat::parse(&proc_files::read(&format!("{pid}/stat")).ok()?)?;
-    let booted: u64 = proc_files::value("stat", "btime")?.parse().ok()?;
-    let stime = booted + stat.started_ticks / clock_ticks_per_second();
+fn read(pid: i32, now: u64) -> ProcResult<ProcessStat> {
+    let process = Process::new(pid)?;
+    let stat = process.stat()?;
+    let stime = boot_time_secs()? + stat.starttime / ticks_per_second();
     let rtime = now.saturating_sub(stime);
     // A process has one id for each nested PID namespace. The last id is the one that the Machine's programs see.
-    let inner_pid = proc_files::value(&format!("{pid}/status"), "NSpid:");
-    let command = proc_files::read(&format!("{pid}/cmdline")).ok()?;
-    Some(ProcessStat {
-        pid: inner_pid.and_then(|pid| pid.parse().ok()).unwrap_or(pid),
+    let pid_per_namespace = proc_files::status(&process)?.nspid.unwrap_or_default();
+    Ok(ProcessStat {
+        pid: pid_per_namespace.last().copied().unwrap_or(pid),
         stime,
         rtime,
-        command: command.split('\0').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "),
-        directory: fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default().display().to_string(),
-        cpu: stat.cpu_ticks * 100 / clock_ticks_per_second() / rtime.max(1),
-        rss: stat.resident_pages * page_size() as u64,
-        listen_sockets: listening_sockets(pid)?
+        command: proc_files::command(&process)?,
+        directory: process.cwd().map(|directory| directory.display().to_string()).unwrap_or_default(),
+        // `stat.stime` is the CPU time in kernel mode (proc(5)), unlike the API's `stime`, which is the start time.
+        cpu: (stat.utime + stat.stime) * 100 / ticks_per_second() / rtime.max(1),
+        rss: stat.rss * page_size(),
+        listen_sockets: listening_sockets(&process)?
             .iter()
             .map(|address| ListenSocket { proto: "tcp", address: address.to_string() })
             .collect(),
     })
 }
 
-fn listening_sockets(pid: i32) -> Option<Vec<SocketAddr>> {
-    let mut sockets = TcpSocket::in_network_of(pid).ok()?;
-    sockets.retain(|socket| socket.state == TcpSocket::LISTEN);
+fn listening_sockets(process: &Process) -> ProcResult<Vec<SocketAddr>> {
+    let mut sockets = proc_files::tcp_sockets(process)?;
+    sockets.retain(|socket| socket.state == TcpState::Listen);
     if sockets.is_empty() {
-        return Some(Vec::new());
+        return Ok(Vec::new());
     }
-    let inode = |descriptor: fs::DirEntry| {
-        let target = fs::read_link(descriptor.path()).ok()?;
-        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-    };
-    let open: BTreeSet<u64> =
-        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().filter_map(inode).collect();
-    Some(sockets.iter().filter(|socket| open.contains(&socket.inode)).map(|socket| socket.local).collect())
+    let open: BTreeSet<u64> = process
+        .fd()?
+        .filter_map(|descriptor| {
+            let FDTarget::Socket(inode) = descriptor.ok()?.target else { return None };
+            Some(inode)
+        })
+        .collect();
+    sockets.retain(|socket| open.contains(&socket.inode));
+    Ok(sockets.iter().map(|socket| socket.local_address).collect())
 }
 
 #[cfg(test)]

@@ -7,15 +7,17 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use procfs::net::TcpState;
+use procfs::process::Process;
 use skein_cluster::NamespaceSockets;
 use skein_cluster::interface::{Interface, Router};
 use skein_cluster::statics::StaticFiles;
 use skein_model::sixpn::{FlowAddresses, GLOBAL_SERVICES_V6};
 use skein_model::{MachineId, NetworkId};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::config::ApiSocketFolder;
-use crate::proc_files::TcpSocket;
+use crate::proc_files;
 use crate::protocol::ToInit;
 
 /// How often the connections of an adopted Machine are listed at least, and at most. The kernel can leave a connection
@@ -125,13 +127,16 @@ impl NetworkAccess {
 /// The TCP connections in the network of a process whose other end is outside of it. Reads `/proc`, which blocks.
 fn external_connections(pid: i32) -> io::Result<Vec<FlowAddresses>> {
     let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-    let sockets = TcpSocket::in_network_of(pid)?.into_iter();
+    let sockets = Process::new(pid).and_then(|process| proc_files::tcp_sockets(&process));
+    let sockets = sockets.map_err(io::Error::other)?.into_iter();
     // In the other states, the kernel has sent the last packet or repeats one by itself.
     let waiting = sockets.filter(|socket| {
-        matches!(socket.state, TcpSocket::ESTABLISHED | TcpSocket::FIN_WAIT_2 | TcpSocket::CLOSE_WAIT)
+        matches!(socket.state, TcpState::Established | TcpState::FinWait2 | TcpState::CloseWait)
     });
-    let connections =
-        waiting.map(|socket| FlowAddresses { from: canonical(socket.local), to: canonical(socket.remote) });
+    let connections = waiting.map(|socket| FlowAddresses {
+        from: canonical(socket.local_address),
+        to: canonical(socket.remote_address),
+    });
     Ok(connections
         .filter(|FlowAddresses { from, to }| from.ip() != to.ip() && !to.ip().is_loopback())
         .collect())

@@ -6,7 +6,7 @@ use crate::restart::Exit;
 /// The kernel's count of such kills since the start of this computer; `None` if the kernel does not report
 /// it.
 pub(crate) fn kill_count() -> Option<i64> {
-    crate::proc_files::value("vmstat", "oom_kill")?.parse().ok()
+    procfs::vmstat().ok()?.get("oom_kill").copied()
 }
 
 /// Turns an exit by SIGKILL into [`Exit::OutOfMemory`] if the kernel's count grew while the process ran. The

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skein_cluster::BoxFuture;
 use skein_images::ids::IDS_PER_RANGE;
 use skein_images::{Images, Ownership, PreparedImage, Scratch};
 use skein_model::image::PinnedImage;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, MachineId};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::config::files;
 use crate::config::image::{self, ImageUsers};
@@ -78,21 +77,19 @@ impl ImageSource {
 
     /// # Errors
     /// A message for the Machine's events.
-    pub(super) fn complete(
+    pub(super) async fn complete(
         self,
         machine: MachineId,
         mut launch: Launch,
         variables: Variables,
-    ) -> BoxFuture<'static, Result<(Launch, MountedImage), String>> {
-        Box::pin(async move {
-            let prepared = self.prepare().await.map_err(|error| error.to_string())?;
-            let complete = move || {
-                self.set_process(&mut launch, &prepared, &variables)?;
-                let mounted = self.set_mounts(machine, &mut launch, prepared, &variables)?;
-                Ok((launch, mounted))
-            };
-            spawn_blocking(complete).await.map_err(|error| error.to_string())?
-        })
+    ) -> Result<(Launch, MountedImage), String> {
+        let prepared = self.prepare().await.map_err(|error| error.to_string())?;
+        let complete = move || {
+            self.set_process(&mut launch, &prepared, &variables)?;
+            let mounted = self.set_mounts(machine, &mut launch, prepared, &variables)?;
+            Ok((launch, mounted))
+        };
+        spawn_blocking(complete).await.map_err(|error| error.to_string())?
     }
 
     fn set_process(

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use folder_tree::unfinished_name;
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

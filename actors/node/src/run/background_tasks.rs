@@ -26,45 +26,45 @@ pub(super) async fn start(
     let this = node.clone();
     supervised_task::add(root, "nodes", move |cancel| {
         let this = this.clone();
-        Box::pin(propagate::nodes(this.registry, this.number, this.backhaul, this.links, this.gossip, cancel))
+        propagate::nodes(this.registry, this.number, this.backhaul, this.links, this.gossip, cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "app authority", move |cancel| {
         let keys = (this.config.app_authority.clone(), this.identity.data_key().clone());
-        Box::pin(authority::run(this.registry.clone(), this.number, keys, cancel))
+        authority::run(this.registry.clone(), this.number, keys, cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "format level", move |cancel| {
-        Box::pin(format_level::run(this.registry.clone(), this.number, this.backhaul.clone(), cancel))
+        format_level::run(this.registry.clone(), this.number, this.backhaul.clone(), cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "certificate expiry", move |cancel| {
-        Box::pin(expiry::run(this.registry.clone(), Arc::clone(&this.identity), cancel))
+        expiry::run(this.registry.clone(), Arc::clone(&this.identity), cancel)
     })
     .await?;
     let this = node.clone();
-    supervised_task::add(root, "keys", move |cancel| Box::pin(keys::run(this.clone(), cancel))).await?;
+    supervised_task::add(root, "keys", move |cancel| keys::run(this.clone(), cancel)).await?;
     let this = node.clone();
-    supervised_task::add(root, "edges", move |cancel| Box::pin(edges::run(this.clone(), cancel))).await?;
+    supervised_task::add(root, "edges", move |cancel| edges::run(this.clone(), cancel)).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
     let this = node.clone();
     supervised_task::add(root, "records of Machines", move |cancel| {
-        Box::pin(propagate::machines(this.machines.clone(), this.gossip.clone(), cancel))
+        propagate::machines(this.machines.clone(), this.gossip.clone(), cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "deferred work", move |cancel| {
-        Box::pin(deferred::run(this.machines.clone(), this.registry.clone(), this.number, cancel))
+        deferred::run(this.machines.clone(), this.registry.clone(), this.number, cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "destroyed volumes", move |cancel| {
         let (machines, registry) = (this.machines.clone(), this.registry.clone());
-        Box::pin(volume_cleanup::run(machines, registry, this.number, cancel))
+        volume_cleanup::run(machines, registry, this.number, cancel)
     })
     .await?;
     let this = node.clone();
@@ -75,23 +75,23 @@ pub(super) async fn start(
     .await?;
     let this = node.clone();
     supervised_task::add(root, "orphaned Machines", move |cancel| {
-        Box::pin(orphans::destroy(this.machines.clone(), this.registry.clone(), cancel))
+        orphans::destroy(this.machines.clone(), this.registry.clone(), cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "egress addresses", move |cancel| {
         let (egress, machines) = (this.egress.clone(), this.machines.clone());
-        Box::pin(egress::assignments::run(egress, machines, this.packet_router.clone(), cancel))
+        egress::assignments::run(egress, machines, this.packet_router.clone(), cancel)
     })
     .await?;
     let this = node.clone();
     supervised_task::add(root, "egress reachability", move |cancel| {
-        Box::pin(egress::reachability::run(this.egress.clone(), this.machines.clone(), cancel))
+        egress::reachability::run(this.egress.clone(), this.machines.clone(), cancel)
     })
     .await?;
     let gossip = node.gossip.clone();
     supervised_task::add(root, "node record", move |cancel| {
-        Box::pin(propagate::record(record.clone(), gossip.clone(), cancel))
+        propagate::record(record.clone(), gossip.clone(), cancel)
     })
     .await?;
     let fetcher =
@@ -100,7 +100,7 @@ pub(super) async fn start(
         (node.reader.clone(), Arc::new(fetcher), Arc::new(ConfigCounters::default()));
     supervised_task::add(root, "configurations", move |cancel| {
         let source = Arc::clone(&fetcher) as Arc<dyn configs::ConfigSource>;
-        Box::pin(configs::run(reader.clone(), source, outputs.clone(), Arc::clone(&counters), cancel))
+        configs::run(reader.clone(), source, outputs.clone(), Arc::clone(&counters), cancel)
     })
     .await?;
     Ok(())

@@ -1,35 +1,22 @@
-//! The fourth phase of a start: the node publishes its record and begins to serve.
+//! The last phase of a start: the node begins to serve.
 
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use skein_api_types::RunningNodeJson;
-use skein_backups::{Backups, BackupsConfig};
-use skein_cluster::configs;
+use skein_cluster::barrier;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
-use skein_cluster::gossip::Membership as _;
-use skein_cluster::publish::PublishStatus;
-use skein_cluster::{SnapshotPublisher, SnapshotReader, barrier, publish};
-use skein_model::key::{NodeRecord, WireGuardEndpoint};
-use skein_storage::config_cache::ConfigCache;
-use skein_storage::registry::Registry as _;
 use skein_supervise::TaskGroup;
-use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::assemble::Assembled;
 use super::background_tasks;
 use super::cluster::Cluster;
 use super::prepare::Prepared;
-use super::services::Services;
-use crate::activity::ActivityFeed;
-use crate::actor_tree::ActorTree;
 use crate::catch_up::CatchUp;
-use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
 use crate::inbound::NodeInbound;
 use crate::join::Admission;
-use crate::mappings::Mappings;
 use crate::outside_network::NodeServers;
 use crate::socks::Socks;
 use crate::{
@@ -37,17 +24,16 @@ use crate::{
     supervised_task,
 };
 
-/// The length of the queue of fetched configurations for the snapshot.
-const CONFIG_QUEUE: usize = 256;
-/// The length of the queue of fetched configurations for the disk cache.
-const CACHE_QUEUE: usize = 1_024;
-
 /// Work of the API that runs under the node's supervisor.
 pub type ApiTask =
     Arc<dyn Fn(tokio_util::sync::CancellationToken) -> skein_cluster::BoxFuture<'static, ()> + Send + Sync>;
 
-/// Makes the routes of the API and its named tasks, for a node that has started.
-pub type ApiRouter = fn(NodeHandle) -> (axum::Router, Vec<(&'static str, ApiTask)>);
+/// The API that a node serves.
+pub struct Api {
+    pub router: axum::Router,
+    /// With their names in the tree of actors.
+    pub tasks: Vec<(&'static str, ApiTask)>,
+}
 
 /// The sockets that are served in this phase.
 pub(super) struct Listeners {
@@ -57,107 +43,31 @@ pub(super) struct Listeners {
     pub(super) socks: TcpListener,
 }
 
-/// Starts to publish snapshots of the cluster, then serves other nodes, Machines, clients and callers of the API.
+/// Serves other nodes, Machines, clients and callers of the API.
 pub(super) async fn serve(
     prepared: &Prepared,
     cluster: &Cluster,
-    services: Services,
+    assembled: Assembled,
     listeners: Listeners,
-    (publisher, reader): (SnapshotPublisher, SnapshotReader),
     tasks: &TaskGroup,
-    api: ApiRouter,
+    Api { router, tasks: api_tasks }: Api,
 ) -> anyhow::Result<NodeHandle> {
-    let Prepared { config, data_dir, regions, region, .. } = prepared;
+    let Prepared { config, data_dir, region, .. } = prepared;
     let Cluster { identity, root, links, backhaul, transport, registry, gossip, .. } = cluster;
-    let Services {
-        dns,
+    let Assembled {
+        node,
+        record_changes,
+        outputs,
+        dns_server,
         outside,
         private,
-        isolation,
-        machines,
-        images,
-        edge,
+        wireguard,
         autostop,
         socks_secrets,
-        faults,
-    } = services;
-    let (dns, dns_server) = dns;
-    let (number, name) = (identity.number(), identity.name().clone());
+    } = assembled;
+    let NodeHandle { number, name, reader, edge, .. } = node.clone();
     let dns_addr = listeners.dns.local_addr()?;
-    let wireguard = WireGuardEndpoint { at: config.advertised(private.endpoint.at), ..private.endpoint };
     let address = config.advertised(backhaul.local_addr());
-
-    let record = NodeRecord {
-        number,
-        name: name.clone(),
-        region: *region,
-        backhaul: address,
-        api: listeners.api.local_addr()?,
-        draining: false,
-        build: env!("CARGO_PKG_VERSION").to_owned(),
-        wireguard: Some(wireguard),
-    };
-    // The Machines are published before the node, so that the other nodes see a restarted node with all its Machines at
-    // once.
-    gossip.set_machines(&machines.records().borrow().clone())?;
-    gossip.set_node(&record)?;
-    let (record, record_changes) = watch::channel(record);
-    let publish_status = Arc::clone(&faults.publish_status);
-    let outputs =
-        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks).await?;
-
-    let mappings = Mappings::restore(edge.clone(), data_dir, config, &name).await?;
-    let (autostop_config, autostop, demand_receiver) = autostop;
-    let actors = ActorTree::new([
-        ("node", root),
-        ("edge", edge.supervisor().await?),
-        ("wireguard", private.router.supervisor()),
-        ("machines", machines.supervisor()),
-    ]);
-    let backups = Backups::new(BackupsConfig {
-        node: number,
-        folder: data_dir.join("archives"),
-        data_key: identity.data_key().clone(),
-        registry: registry.clone(),
-        backhaul: backhaul.clone(),
-        reader: reader.clone(),
-        machines: machines.clone(),
-        images: images.clone(),
-    });
-    let node = NodeHandle {
-        config: Arc::new(NodeConfig { data_dir: data_dir.clone(), ..config.clone() }),
-        backups,
-        name: name.clone(),
-        number,
-        region: *region,
-        identity: Arc::clone(identity),
-        reader: reader.clone(),
-        registry: registry.clone(),
-        machines,
-        images,
-        backhaul: backhaul.clone(),
-        peers: backhaul.proximity(),
-        thread_delays: cluster.cores.delays(),
-        publish_status,
-        edge: edge.clone(),
-        edges: crate::EdgeState::default(),
-        app_ports: config.public_bind.map(|_| config.app_ports.clone()),
-        dns,
-        packet_router: private.router.clone(),
-        egress: outside.egress.clone(),
-        autostop: autostop.clone(),
-        resolver: prepared.resolver.clone(),
-        mappings: Arc::new(mappings),
-        links: Arc::clone(links),
-        faults: Arc::new(faults),
-        regions: Arc::clone(regions),
-        isolation,
-        gossip: gossip.clone(),
-        record,
-        activity: ActivityFeed::default(),
-        actors,
-    };
-    let (router, api_tasks) = api(node.clone());
     // The servers are set only here, so `set` cannot fail.
     let _result = outside.servers.set(NodeServers { edge: edge.clone(), api: router.clone() });
     // The peers are set before the backhaul accepts connections, so that no peer is refused as unknown.
@@ -172,35 +82,37 @@ pub(super) async fn serve(
 
     background_tasks::start(root, &node, record_changes, outputs).await?;
     let (this, dir) = (node.clone(), data_dir.clone());
-    supervised_task::add(root, "health", move |cancel| {
-        Box::pin(health::run(this.clone(), dir.clone(), cancel))
-    })
-    .await?;
+    supervised_task::add(root, "health", move |cancel| health::run(this.clone(), dir.clone(), cancel))
+        .await?;
     let peers = Arc::clone(transport) as Arc<_>;
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(public::accept_clients_after_startup(number, reader.clone(), peers, edge.clone(), shutdown));
-    supervised_task::add(root, "certificates", certificates::restartable_task(prepared.acme.clone(), &node))
-        .await?;
-    supervised_task::add(
-        root,
-        "autostop",
-        autostop::restartable_task(autostop_config, autostop, reader.clone(), demand_receiver),
-    )
+    let this = node.clone();
+    let acme = prepared.acme.clone();
+    supervised_task::add(root, "certificates", move |cancel| {
+        certificates::run(acme.clone(), this.clone(), cancel)
+    })
     .await?;
-    supervised_task::add(root, "activity", activity::task(node.clone())).await?;
+    let snapshots = reader.clone();
+    supervised_task::add(root, "autostop", move |cancel| {
+        autostop::run(autostop.clone(), snapshots.clone(), cancel)
+    })
+    .await?;
+    let this = node.clone();
+    supervised_task::add(root, "activity", move |cancel| activity::run(this.clone(), cancel)).await?;
     listeners.dns.serve(dns_server, registry.clone(), tasks)?;
     private.serve(root, &reader).await?;
     if let Some(bind) = config.public_bind {
         let (reader, allowed) = (reader.clone(), config.app_ports.clone());
         supervised_task::add(root, "public ports", move |cancel| {
-            Box::pin(public::listen(bind, allowed.clone(), edge.clone(), reader.clone(), cancel))
+            public::listen(bind, allowed.clone(), edge.clone(), reader.clone(), cancel)
         })
         .await?;
     }
     let socks =
         Socks { secrets: socks_secrets, reader, dns: node.dns.clone(), router: node.packet_router.clone() };
     supervised_task::add(root, "socks", move |cancel| {
-        Box::pin(socks.clone().serve(listeners.socks.try_clone(), cancel))
+        socks.clone().serve(listeners.socks.try_clone(), cancel)
     })
     .await?;
     if cluster.is_founder {
@@ -210,7 +122,7 @@ pub(super) async fn serve(
     crate::operator_token::report_if_lost(data_dir, node.number);
     let (token_registry, dir) = (registry.clone(), data_dir.clone());
     supervised_task::add(root, "operator token", move |cancel| {
-        Box::pin(crate::operator_token::run(token_registry.clone(), dir.clone(), cancel))
+        crate::operator_token::run(token_registry.clone(), dir.clone(), cancel)
     })
     .await?;
     for (name, task) in api_tasks {
@@ -226,7 +138,7 @@ pub(super) async fn serve(
     }
     let entrance_registry = registry.clone();
     supervised_task::add(root, "addresses for clients", move |cancel| {
-        Box::pin(own_address::publish_entrance(entrance_registry.clone(), entrance.clone(), cancel))
+        own_address::publish_entrance(entrance_registry.clone(), entrance.clone(), cancel)
     })
     .await?;
 
@@ -256,44 +168,6 @@ async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
         tracing::warn!(%error, "the API begins with an incomplete snapshot");
     }
     Ok(())
-}
-
-/// Starts the thread that merges gossip and the registry into snapshots. Returns the queues for the configurations that
-/// the node fetches from other nodes.
-async fn publish_snapshots(
-    prepared: &Prepared,
-    cluster: &Cluster,
-    publisher: SnapshotPublisher,
-    reader: &SnapshotReader,
-    status: Arc<PublishStatus>,
-    tasks: &TaskGroup,
-) -> anyhow::Result<configs::Outputs> {
-    let (to_snapshot, fetched) = mpsc::channel(CONFIG_QUEUE);
-    let (to_cache, fetched_json) = mpsc::channel(CACHE_QUEUE);
-    let cached = match ConfigCache::open(&prepared.data_dir.join("configs.redb")).await {
-        Ok((cache, cached)) => {
-            tasks.spawn(cache.run(fetched_json, reader.clone(), tasks.shutdown_token().clone()));
-            cached
-        }
-        Err(error) => {
-            tracing::warn!(%error, "the configurations of Machines can't be cached; each start fetches them again");
-            Vec::new()
-        }
-    };
-    let inputs = publish::Inputs {
-        members: cluster.gossip.members(),
-        registry: cluster.registry.watch(),
-        cached_configs: cached,
-        configs: fetched,
-    };
-    // Started before any socket is served. The task owns the publisher and recovers from panics by itself, so it does
-    // not run as a supervised task. It has a thread of its own, so that a fold that does not end blocks nothing else.
-    let publishing = publish::run(inputs, publisher, status, tasks.shutdown_token().clone());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    let runtime = runtime.context("start a runtime")?;
-    let thread = std::thread::Builder::new().name("snapshots".into());
-    thread.spawn(move || runtime.block_on(publishing)).context("start a thread")?;
-    Ok(configs::Outputs { snapshot: to_snapshot, cache: to_cache })
 }
 
 /// Serves the API until the node shuts down.

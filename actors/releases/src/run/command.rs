@@ -9,7 +9,7 @@ use skein_model::MachineId;
 use skein_model::machine::{MachineConfig, MachineJson, MachineState};
 use tokio::time::sleep;
 
-use super::context::{Boxed, Run};
+use super::context::Run;
 use crate::health::{self, DEFAULT_WAIT};
 use crate::machine::{Role, is_deployed};
 
@@ -20,29 +20,27 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(330);
 impl Run {
     /// Runs the target's release command, if it has one. One that an earlier deploy has left is ended first, because two
     /// must not run at the same time.
-    pub fn release_command(&self) -> Boxed<'_, ()> {
-        Box::pin(async {
-            let machines = self.machines().await?;
-            for MachineJson { id, .. } in machines
-                .iter()
-                .filter(|machine| is_deployed(machine) && Role::of(&machine.config) == Role::Command)
-            {
-                self.destroy(*id).await.context("end the last release command")?;
-                self.note(format!("the release command of an interrupted deploy is ended (Machine {id})"));
-            }
-            let Some(command) = &self.target.options.release_command else { return Ok(()) };
-            self.note(format!("release command: {}", command.line));
-            let timeout = command.timeout.map_or(DEFAULT_WAIT, |timeout| timeout.0);
-            match self.run_once(&command.config, command.region.clone(), timeout).await {
-                Ok(true) => Ok(()),
-                Ok(false) => bail!(
-                    "the release command was ended after {} s; nothing else was changed. `release_command_timeout` in [deploy] \
+    pub async fn release_command(&self) -> anyhow::Result<()> {
+        let machines = self.machines().await?;
+        for MachineJson { id, .. } in machines
+            .iter()
+            .filter(|machine| is_deployed(machine) && Role::of(&machine.config) == Role::Command)
+        {
+            self.destroy(*id).await.context("end the last release command")?;
+            self.note(format!("the release command of an interrupted deploy is ended (Machine {id})"));
+        }
+        let Some(command) = &self.target.options.release_command else { return Ok(()) };
+        self.note(format!("release command: {}", command.line));
+        let timeout = command.timeout.map_or(DEFAULT_WAIT, |timeout| timeout.0);
+        match self.run_once(&command.config, command.region.clone(), timeout).await {
+            Ok(true) => Ok(()),
+            Ok(false) => bail!(
+                "the release command was ended after {} s; nothing else was changed. `release_command_timeout` in [deploy] \
                      gives it more time",
-                    timeout.as_secs()
-                ),
-                Err(error) => bail!("the release command failed; {error:#}; nothing else was changed"),
-            }
-        })
+                timeout.as_secs()
+            ),
+            Err(error) => bail!("the release command failed; {error:#}; nothing else was changed"),
+        }
     }
 
     pub(super) async fn machine_check(

@@ -1,7 +1,6 @@
 //! What the steps of one run share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -12,8 +11,6 @@ use skein_model::{AppName, MachineId, NodeName, ProcessGroup};
 use tokio::time::{Instant, sleep};
 
 use crate::machine::{DEPLOY_MARKER, Role, Seen};
-
-pub(super) type Boxed<'a, T> = Pin<Box<dyn Future<Output = anyhow::Result<T>> + Send + 'a>>;
 
 /// How long a call is repeated while a live node can't answer it.
 const RETRY_TIME: Duration = Duration::from_secs(30);
@@ -87,8 +84,8 @@ impl Run {
     }
 
     /// The app's Machines as they are now.
-    pub fn machines(&self) -> Boxed<'_, Vec<MachineJson>> {
-        Box::pin(async { Ok(self.retry(|| self.client.machines(&self.app)).await?.machines) })
+    pub async fn machines(&self) -> anyhow::Result<Vec<MachineJson>> {
+        Ok(self.retry(|| self.client.machines(&self.app)).await?.machines)
     }
 
     pub fn seen(&self, machines: &[MachineJson]) -> Vec<Seen> {

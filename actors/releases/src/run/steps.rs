@@ -9,9 +9,9 @@ use skein_api_types::machines::{CreateMachine, UNREACHABLE, UpdateMachine};
 use skein_api_types::releases::Group;
 use skein_model::machine::{FOLDER_KEY, MachineJson, MachineState};
 use skein_model::{MachineId, ProcessGroup};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
-use super::context::{Boxed, Run};
+use super::context::Run;
 use crate::health;
 use crate::machine::Role;
 use crate::plan::{Stage, Step};
@@ -23,50 +23,42 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Run {
     /// Stops at the first stage that fails. `machines` are those of which the plan was made.
-    pub fn perform<'a>(&'a self, stages: Vec<Stage>, machines: &'a [MachineJson]) -> Boxed<'a, ()> {
-        Box::pin(async move {
-            let listening = machines
+    pub async fn perform(&self, stages: Vec<Stage>, machines: &[MachineJson]) -> anyhow::Result<()> {
+        let listening = machines
+            .iter()
+            .filter(|machine| machine.state == MachineState::Started && machine.error.is_none());
+        self.memory(|memory| {
+            memory.listening.extend(listening.map(|machine| machine.config.process_group()))
+        });
+        for stage in stages {
+            if stage
                 .iter()
-                .filter(|machine| machine.state == MachineState::Started && machine.error.is_none());
-            self.memory(|memory| {
-                memory.listening.extend(listening.map(|machine| machine.config.process_group()))
-            });
-            for stage in stages {
-                if stage
-                    .iter()
-                    .any(|step| matches!(step, Step::Remove { .. } | Step::RemoveAll { role: Role::Deputy }))
-                {
-                    self.check_for_crashes().await?;
-                }
-                self.perform_stage(stage, machines).await?;
+                .any(|step| matches!(step, Step::Remove { .. } | Step::RemoveAll { role: Role::Deputy }))
+            {
+                self.check_for_crashes().await?;
             }
-            // What has been destroyed can't be restored, so the check before that was the last.
-            if self.memory(|memory| memory.started.is_empty()) {
-                Ok(())
-            } else {
-                self.check_for_crashes().await
-            }
-        })
+            self.perform_stage(stage, machines).await?;
+        }
+        // What has been destroyed can't be restored, so the check before that was the last.
+        if self.memory(|memory| memory.started.is_empty()) { Ok(()) } else { self.check_for_crashes().await }
     }
 
     /// Goes on after a failure, because each Machine that is restored helps. Returns the first error.
-    pub fn restore<'a>(&'a self, stages: Vec<Stage>, machines: &'a [MachineJson]) -> Boxed<'a, ()> {
-        Box::pin(async move {
-            self.memory(|memory| memory.proven.extend(self.target.groups.keys().cloned()));
-            let mut result = Ok(());
-            for stage in stages {
-                // A version that no longer starts must not replace the Machines that still serve.
-                if result.is_ok() || stage.iter().all(|step| matches!(step, Step::Remove { .. })) {
-                    result = result.and(self.perform_stage(stage, machines).await);
-                }
+    pub async fn restore(&self, stages: Vec<Stage>, machines: &[MachineJson]) -> anyhow::Result<()> {
+        self.memory(|memory| memory.proven.extend(self.target.groups.keys().cloned()));
+        let mut result = Ok(());
+        for stage in stages {
+            // A version that no longer starts must not replace the Machines that still serve.
+            if result.is_ok() || stage.iter().all(|step| matches!(step, Step::Remove { .. })) {
+                result = result.and(self.perform_stage(stage, machines).await);
             }
-            result
-        })
+        }
+        result
     }
 
     /// Lets all steps that have begun end, so that none changes a Machine after a failure is reported.
     async fn perform_stage(&self, stage: Stage, machines: &[MachineJson]) -> anyhow::Result<()> {
-        let (mut waiting, mut running, mut result) = (stage.into_iter(), TaskSet::new(), Ok(()));
+        let (mut waiting, mut running, mut result) = (stage.into_iter(), JoinSet::new(), Ok(()));
         loop {
             while let Some(step) =
                 (result.is_ok() && running.len() < MAX_STEPS).then(|| waiting.next()).flatten()
@@ -87,32 +79,31 @@ impl Run {
         result
     }
 
-    fn step(&self, step: Step, machine: Option<MachineJson>) -> Boxed<'_, ()> {
-        Box::pin(async move {
-            let machine = || machine.context("invariant: a plan names known Machines");
-            match step {
-                Step::Create { group, region, role, is_cordoned } => {
-                    self.create(&group, region, role, is_cordoned).await
-                }
-                Step::Update { group, .. } => self.update(machine()?, &group).await,
-                Step::Verify { .. } => self.verify(&machine()?).await,
-                Step::Open => self.open().await,
-                Step::Remove { .. } => {
-                    self.remove(&machine()?).await;
-                    Ok(())
-                }
-                Step::RemoveAll { role } => {
-                    for machine in
-                        self.machines().await?.iter().filter(|machine| {
-                            crate::is_deployed(machine) && Role::of(&machine.config) == role
-                        })
-                    {
-                        self.remove(machine).await;
-                    }
-                    Ok(())
-                }
+    async fn step(&self, step: Step, machine: Option<MachineJson>) -> anyhow::Result<()> {
+        let machine = || machine.context("invariant: a plan names known Machines");
+        match step {
+            Step::Create { group, region, role, is_cordoned } => {
+                self.create(&group, region, role, is_cordoned).await
             }
-        })
+            Step::Update { group, .. } => self.update(machine()?, &group).await,
+            Step::Verify { .. } => self.verify(&machine()?).await,
+            Step::Open => self.open().await,
+            Step::Remove { .. } => {
+                self.remove(&machine()?).await;
+                Ok(())
+            }
+            Step::RemoveAll { role } => {
+                for machine in self
+                    .machines()
+                    .await?
+                    .iter()
+                    .filter(|machine| crate::is_deployed(machine) && Role::of(&machine.config) == role)
+                {
+                    self.remove(machine).await;
+                }
+                Ok(())
+            }
+        }
     }
 
     fn group(&self, name: &ProcessGroup) -> anyhow::Result<&Group> {

@@ -228,7 +228,7 @@ impl Actor for Counter {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             CounterMessage::Set(0) => myself.stop(None),
-            CounterMessage::Set(13) => tasks.spawn(Box::pin(async { panic!("as a defect would") })),
+            CounterMessage::Set(13) => tasks.spawn(async { panic!("as a defect would") }),
             CounterMessage::Set(99) => std::future::pending().await,
             CounterMessage::Set(new) => *number = new,
             CounterMessage::Report(reply) => answer(reply, number.to_string()),

@@ -5,7 +5,7 @@
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{LogId, Vote};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use super::link::{CallError, Link};
 use super::types::{Id, Types};
@@ -26,7 +26,7 @@ struct InFlight {
     start: (Vote<Id>, Option<LogId<Id>>),
     /// The last entry that was sent. A repetition may have more.
     last: Option<LogId<Id>>,
-    tasks: TaskSet<Answer>,
+    tasks: JoinSet<Answer>,
 }
 
 impl Appends {
@@ -36,7 +36,7 @@ impl Appends {
             ((request.vote, request.prev_log_id), request.entries.last().map(|entry| entry.log_id));
         let in_flight = if last.is_some() { &mut self.entries } else { &mut self.heartbeats };
         if in_flight.start != start || in_flight.tasks.is_empty() {
-            *in_flight = InFlight { start, last, tasks: TaskSet::new() };
+            *in_flight = InFlight { start, last, tasks: JoinSet::new() };
         }
         // Each heartbeat is sent, because the one before may be lost. The first new answer counts.
         while last.is_none() && in_flight.tasks.try_join_next().is_some() {}

@@ -12,8 +12,8 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{LogId, LogIdOptionExt as _, RaftLogReader as _, Vote};
 use skein_model::NodeNumber;
 use skein_model::facts::NEWEST_LEVEL;
-use skein_tasks::TaskSet;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::link::{CallError, Link, Links};
@@ -198,7 +198,7 @@ impl Comparison {
 
     /// Returns the reports that arrive within [`SURVEY_TIME`].
     async fn survey(&self, nodes: BTreeSet<Id>) -> BTreeMap<Id, Report> {
-        let mut asking = TaskSet::new();
+        let mut asking = JoinSet::new();
         for node in nodes {
             let link = self.links.to(node);
             asking.spawn(timeout(SURVEY_TIME, async move {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use skein_model::{NodeNumber, Random as _};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use ulid::Ulid;
 
 use super::RegistryError;

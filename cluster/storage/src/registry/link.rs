@@ -9,7 +9,7 @@ use bytes::Bytes;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use skein_model::{NodeNumber, codec};
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use ulid::Ulid;
 
 use super::message::{Request, Response};
@@ -142,7 +142,7 @@ impl Link {
 
     async fn send_heartbeats(&self, vote: Vote<Id>) -> Infallible {
         // A heartbeat does not wait for the one before, which may be lost.
-        let mut unanswered = TaskSet::new();
+        let mut unanswered = JoinSet::new();
         loop {
             tokio::time::sleep(self.links.heartbeat).await;
             while unanswered.try_join_next().is_some() {}

@@ -8,8 +8,8 @@ use std::time::Duration;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote};
 use skein_model::codec::Format;
-use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use super::disk::{Disk, DiskError, LOG, Meta, set_meta};
 use super::link::without_leadership;

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use openraft::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 use skein_model::codec::Format;
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use ulid::Ulid;
 
 use super::types::Id;

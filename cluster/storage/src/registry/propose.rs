@@ -19,7 +19,7 @@ use super::transfer::transfer_time;
 use super::types::Id;
 use super::view::RaftView;
 use super::{RaftRegistry, Trouble};
-use skein_cluster::{BoxFuture, clock};
+use skein_cluster::clock;
 
 /// How often a proposal may be forwarded on its way to the leader.
 const MAX_HOPS: u8 = 2;
@@ -89,25 +89,23 @@ fn time_to_send(proposal: &Proposal) -> Duration {
 impl RaftRegistry {
     /// Starts a cluster with this node as the only voter and carries out `commands`, among them `Init`
     /// and `AddFirstNode`. The call can be repeated after a crash; existing facts are kept.
-    pub fn bootstrap(&self, commands: Vec<Command>) -> BoxFuture<'_, Result<(), BootstrapError>> {
-        Box::pin(async move {
-            let node = self.0.config.node;
-            let first = std::collections::BTreeMap::from([(node.0, EmptyNode::new())]);
-            match self.0.raft.initialize(first).await {
-                Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-                Err(error) => return Err(BootstrapError::Raft(error.to_string())),
-            }
-            for command in commands {
-                match self.propose(command).await {
-                    Ok((Outcome::Node(given, _), _)) if given != node => {
-                        return Err(BootstrapError::Number { given, node });
-                    }
-                    Ok(_) | Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
-                    Err(error) => return Err(error.into()),
+    pub async fn bootstrap(&self, commands: Vec<Command>) -> Result<(), BootstrapError> {
+        let node = self.0.config.node;
+        let first = std::collections::BTreeMap::from([(node.0, EmptyNode::new())]);
+        match self.0.raft.initialize(first).await {
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+            Err(error) => return Err(BootstrapError::Raft(error.to_string())),
+        }
+        for command in commands {
+            match self.propose(command).await {
+                Ok((Outcome::Node(given, _), _)) if given != node => {
+                    return Err(BootstrapError::Number { given, node });
                 }
+                Ok(_) | Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
+                Err(error) => return Err(error.into()),
             }
-            Ok(())
-        })
+        }
+        Ok(())
     }
 
     /// Carries out a command and returns its outcome and the index of its entry. This node has
@@ -117,20 +115,18 @@ impl RaftRegistry {
     /// # Errors
     /// [`ProposeError`]. Only [`ProposeError::Refused`] and [`ProposeError::LevelTooLow`] guarantee that
     /// nothing changed.
-    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
-        Box::pin(async move {
-            let (needed, level) = (command.level(), self.state().level());
-            if needed > level {
-                return Err(ProposeError::LevelTooLow { needed, level });
-            }
-            let now_ms = clock::unix_ms();
-            let random = {
-                let mut entropy = self.0.entropy.lock().unwrap_or_else(PoisonError::into_inner);
-                (u128::from(entropy.next_u64()) << 64) | u128::from(entropy.next_u64())
-            };
-            let request = Ulid::from_parts(now_ms, random);
-            self.carry_out(Proposal { request, now_ms, command }).await
-        })
+    pub async fn propose(&self, command: Command) -> Result<(Outcome, u64), ProposeError> {
+        let (needed, level) = (command.level(), self.state().level());
+        if needed > level {
+            return Err(ProposeError::LevelTooLow { needed, level });
+        }
+        let now_ms = clock::unix_ms();
+        let random = {
+            let mut entropy = self.0.entropy.lock().unwrap_or_else(PoisonError::into_inner);
+            (u128::from(entropy.next_u64()) << 64) | u128::from(entropy.next_u64())
+        };
+        let request = Ulid::from_parts(now_ms, random);
+        self.carry_out(Proposal { request, now_ms, command }).await
     }
 
     /// Returns once this node has applied everything that was accepted before the call.
@@ -141,14 +137,12 @@ impl RaftRegistry {
     ///
     /// # Errors
     /// [`ProposeError`]. This node may then be behind.
-    pub fn catch_up(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            // No host name ends in `.invalid` (RFC 6761), so no challenge is removed. Nodes of all
-            // releases can read this command.
-            let host = "catch-up.invalid".parse().expect("invariant: a host name");
-            let (_, index) = self.propose(Command::EndChallenge { host }).await?;
-            if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }
-        })
+    pub async fn catch_up(&self) -> Result<(), ProposeError> {
+        // No host name ends in `.invalid` (RFC 6761), so no challenge is removed. Nodes of all
+        // releases can read this command.
+        let host = "catch-up.invalid".parse().expect("invariant: a host name");
+        let (_, index) = self.propose(Command::EndChallenge { host }).await?;
+        if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }
     }
 
     pub(super) async fn carry_out(&self, proposal: Proposal) -> Result<(Outcome, u64), ProposeError> {

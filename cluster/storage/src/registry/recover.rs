@@ -24,8 +24,8 @@ use super::state_machine::APPLIED;
 use super::types::{Entry, Id};
 use super::{RegistryError, file};
 use crate::database;
+use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
-use skein_cluster::{BoxFuture, clock};
 
 /// The registry of a stopped node, opened for a recovery.
 pub struct Recovery {
@@ -48,32 +48,25 @@ impl Recovery {
     ///
     /// # Errors
     /// [`RegistryError`], also if the node is running.
-    pub fn open(path: &Path, node: NodeNumber) -> BoxFuture<'_, Result<Self, RegistryError>> {
-        Box::pin(async move {
-            let path = path.to_owned();
-            if !database::exists(&path) {
-                return Err(RegistryError::Missing { path, node });
-            }
-            let failed = |error: StorageError<Id>| RegistryError::Start(error.to_string());
-            let (mut log, mut state_machine) = file::open(path, node).await?;
-            let last = log.get_log_state().await.map_err(failed)?.last_log_id;
-            let last = last.ok_or_else(|| {
-                RegistryError::Start("it has never received an entry from its cluster".into())
-            })?;
-            let applied = state_machine.applied_state().await.map_err(failed)?.1.membership().clone();
-            let logged_memberships =
-                log.try_get_log_entries(..).await.map_err(failed)?.into_iter().filter_map(|entry| {
-                    if let EntryPayload::Membership(membership) = entry.payload {
-                        Some(membership)
-                    } else {
-                        None
-                    }
-                });
-            let membership = logged_memberships.last().unwrap_or(applied);
-            let vote = log.read_vote().await.map_err(failed)?;
-            let state = Arc::clone(&state_machine.watch().borrow().1);
-            Ok(Self { log, node, state, voters: membership.voter_ids().collect(), last, vote })
-        })
+    pub async fn open(path: &Path, node: NodeNumber) -> Result<Self, RegistryError> {
+        let path = path.to_owned();
+        if !database::exists(&path) {
+            return Err(RegistryError::Missing { path, node });
+        }
+        let failed = |error: StorageError<Id>| RegistryError::Start(error.to_string());
+        let (mut log, mut state_machine) = file::open(path, node).await?;
+        let last = log.get_log_state().await.map_err(failed)?.last_log_id;
+        let last = last
+            .ok_or_else(|| RegistryError::Start("it has never received an entry from its cluster".into()))?;
+        let applied = state_machine.applied_state().await.map_err(failed)?.1.membership().clone();
+        let logged_memberships =
+            log.try_get_log_entries(..).await.map_err(failed)?.into_iter().filter_map(|entry| {
+                if let EntryPayload::Membership(membership) = entry.payload { Some(membership) } else { None }
+            });
+        let membership = logged_memberships.last().unwrap_or(applied);
+        let vote = log.read_vote().await.map_err(failed)?;
+        let state = Arc::clone(&state_machine.watch().borrow().1);
+        Ok(Self { log, node, state, voters: membership.voter_ids().collect(), last, vote })
     }
 
     /// Returns the facts as of the last entry that the node has applied.
@@ -97,34 +90,32 @@ impl Recovery {
     ///
     /// # Errors
     /// [`RegistryError`] if the file could not be written. The membership is unchanged then.
-    pub fn become_only_voter(self, commands: Vec<Command>) -> BoxFuture<'static, Result<(), RegistryError>> {
-        Box::pin(async move {
-            let term = self.vote.map_or(0, |vote| vote.leader_id().term).max(self.last.leader_id.term) + 1;
-            let own = self.node.0;
-            let membership =
-                Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode::new())]));
-            let (now_ms, mut entropy) = (clock::unix_ms(), Entropy::default());
-            let proposals = commands.into_iter().map(|command| {
-                let request = Ulid::from_parts(now_ms, u128::from(entropy.next_u64()));
-                EntryPayload::Normal(Proposal { request, now_ms, command })
-            });
-            let payloads = std::iter::once(EntryPayload::Membership(membership)).chain(proposals);
-            let entries: Vec<Entry> = (self.last.index + 1..)
-                .zip(payloads)
-                .map(|(index, payload)| Entry {
-                    log_id: LogId::new(CommittedLeaderId::new(term, own), index),
-                    payload,
-                })
-                .collect();
-            let mut log = self.log.clone();
-            let written = async {
-                // The vote is written first. Without the entries it has no effect.
-                log.save_vote(&Vote::new(term, own)).await?;
-                log.blocking_append(entries).await
-            };
-            let written = written.await;
-            self.close(written).await
-        })
+    pub async fn become_only_voter(self, commands: Vec<Command>) -> Result<(), RegistryError> {
+        let term = self.vote.map_or(0, |vote| vote.leader_id().term).max(self.last.leader_id.term) + 1;
+        let own = self.node.0;
+        let membership =
+            Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode::new())]));
+        let (now_ms, mut entropy) = (clock::unix_ms(), Entropy::default());
+        let proposals = commands.into_iter().map(|command| {
+            let request = Ulid::from_parts(now_ms, u128::from(entropy.next_u64()));
+            EntryPayload::Normal(Proposal { request, now_ms, command })
+        });
+        let payloads = std::iter::once(EntryPayload::Membership(membership)).chain(proposals);
+        let entries: Vec<Entry> = (self.last.index + 1..)
+            .zip(payloads)
+            .map(|(index, payload)| Entry {
+                log_id: LogId::new(CommittedLeaderId::new(term, own), index),
+                payload,
+            })
+            .collect();
+        let mut log = self.log.clone();
+        let written = async {
+            // The vote is written first. Without the entries it has no effect.
+            log.save_vote(&Vote::new(term, own)).await?;
+            log.blocking_append(entries).await
+        };
+        let written = written.await;
+        self.close(written).await
     }
 
     /// The number of entries that the node has confirmed and that its file lacks, if the file is an older copy.
@@ -140,36 +131,32 @@ impl Recovery {
     ///
     /// # Errors
     /// [`RegistryError`] if the decision could not be stored.
-    pub fn accept_copy(self) -> BoxFuture<'static, Result<(), RegistryError>> {
-        Box::pin(async move {
-            let written = self.log.mark.change_durably(LogEnd::forget_missing).await;
-            self.close(written).await
-        })
+    pub async fn accept_copy(self) -> Result<(), RegistryError> {
+        let written = self.log.mark.change_durably(LogEnd::forget_missing).await;
+        self.close(written).await
     }
 
     /// Removes the log and the facts. At its next start the node counts as restored, and gets those of the leader.
     ///
     /// # Errors
     /// [`RegistryError`] if the file could not be written. It is unchanged then.
-    pub fn discard(self) -> BoxFuture<'static, Result<(), RegistryError>> {
-        Box::pin(async move {
-            // Without the mark the node would take itself for a new one, and vote for a node that lacks entries.
-            if let Err(error) = self.log.mark.change_durably(|_| {}).await {
-                return self.close(Err(error)).await;
+    pub async fn discard(self) -> Result<(), RegistryError> {
+        // Without the mark the node would take itself for a new one, and vote for a node that lacks entries.
+        if let Err(error) = self.log.mark.change_durably(|_| {}).await {
+            return self.close(Err(error)).await;
+        }
+        // The discarded log may be longer than the leader's. A later term makes the leader add an entry that is newer.
+        let vote = Vote::new(self.vote.map_or(0, |vote| vote.leader_id().term) + 1, self.node.0);
+        let written = self.log.disk.write_synced(move |transaction| {
+            transaction.open_table(LOG)?.retain(|_, _| false)?;
+            transaction.open_table(FACTS)?.retain(|_, _| false)?;
+            for key in [APPLIED.key(), PURGED.key()] {
+                transaction.open_table(META)?.remove(key)?;
             }
-            // The discarded log may be longer than the leader's. A later term makes the leader add an entry that is newer.
-            let vote = Vote::new(self.vote.map_or(0, |vote| vote.leader_id().term) + 1, self.node.0);
-            let written = self.log.disk.write_synced(move |transaction| {
-                transaction.open_table(LOG)?.retain(|_, _| false)?;
-                transaction.open_table(FACTS)?.retain(|_, _| false)?;
-                for key in [APPLIED.key(), PURGED.key()] {
-                    transaction.open_table(META)?.remove(key)?;
-                }
-                set_meta(transaction, &VOTE, &vote)
-            });
-            let written = written.await;
-            self.close(written).await
-        })
+            set_meta(transaction, &VOTE, &vote)
+        });
+        let written = written.await;
+        self.close(written).await
     }
 
     async fn close(self, written: Result<(), impl ToString>) -> Result<(), RegistryError> {

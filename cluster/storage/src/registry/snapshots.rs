@@ -7,7 +7,7 @@ use bytes::Bytes;
 use openraft::Vote;
 use skein_model::facts::{Fact, Facts};
 use skein_model::{Random, codec};
-use skein_tasks::spawn_blocking;
+use tokio::task::spawn_blocking;
 use ulid::Ulid;
 
 use super::link::{CallError, Link};

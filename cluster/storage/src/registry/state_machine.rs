@@ -9,8 +9,8 @@ use openraft::{EntryPayload, LogId, RaftSnapshotBuilder, StorageError};
 use redb::{ReadableTable, WriteTransaction};
 use skein_model::codec;
 use skein_model::facts::{Fact, FactKey, Facts};
-use skein_tasks::spawn_blocking;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use ulid::Ulid;
 
 use super::digest::{Digest, Digests};

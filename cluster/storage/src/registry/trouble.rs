@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::view::RaftView;
 use super::{Outdated, ProposeError, RaftRegistry};
-use skein_cluster::BoxFuture;
 
 /// The pause before each attempt to catch up.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -78,23 +77,21 @@ impl RaftRegistry {
     }
 
     /// Waits until this node cannot follow the registry, and returns the reason.
-    pub fn until_trouble(&self) -> BoxFuture<'_, Trouble> {
-        Box::pin(async move {
-            let mut full = self.0.disk.disk_space.watch_full();
-            let mut metrics = self.0.raft.metrics();
-            loop {
-                full.mark_unchanged();
-                if let Some(trouble) = self.trouble() {
-                    return trouble;
-                }
-                let stopped = metrics.wait_for(|metrics| metrics.running_state.is_err());
-                tokio::select! {
-                    // An error means that the sender was dropped together with the registry.
-                    _ = full.changed() => {}
-                    _ = stopped => {}
-                }
+    pub async fn until_trouble(&self) -> Trouble {
+        let mut full = self.0.disk.disk_space.watch_full();
+        let mut metrics = self.0.raft.metrics();
+        loop {
+            full.mark_unchanged();
+            if let Some(trouble) = self.trouble() {
+                return trouble;
             }
-        })
+            let stopped = metrics.wait_for(|metrics| metrics.running_state.is_err());
+            tokio::select! {
+                // An error means that the sender was dropped together with the registry.
+                _ = full.changed() => {}
+                _ = stopped => {}
+            }
+        }
     }
 
     /// Waits until the disk has room and this node has applied all missed entries. If the registry

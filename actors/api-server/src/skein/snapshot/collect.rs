@@ -15,7 +15,7 @@ use skein_dashboard::SecretFilter;
 use skein_dashboard::shape::{self, select};
 use skein_model::facts;
 use skein_model::wire::ApiAnswer;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use crate::auth::Caller;
@@ -157,7 +157,7 @@ impl Collected {
     async fn add_explanations(&mut self, api: &Api, requests: &[Value]) {
         let ids = requests.iter().filter_map(|request| request["id"].as_str());
         let mut paths: VecDeque<String> = ids.map(|id| format!("/skein/v1/explain/{id}")).collect();
-        let (mut bytes, mut calls) = (0, TaskSet::new());
+        let (mut bytes, mut calls) = (0, JoinSet::new());
         while bytes < MAX_EXPLAINED_BYTES {
             while calls.len() < MAX_CALLS
                 && let Some(path) = paths.pop_front()

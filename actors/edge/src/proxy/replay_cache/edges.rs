@@ -13,7 +13,6 @@ use skein_cluster::backhaul::Backhaul;
 use skein_model::wire::{Invalidation, Query, Route};
 use skein_model::{AppId, NodeNumber};
 use skein_routing::replay::cache::invalidation::Outbox;
-use skein_tasks::boxed;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
@@ -70,7 +69,7 @@ impl Edges {
         }
         drop(outboxes);
         for number in without_task {
-            self.tasks.spawn(boxed(Arc::clone(self).send_pending(number)));
+            self.tasks.spawn(Arc::clone(self).send_pending(number));
         }
     }
 

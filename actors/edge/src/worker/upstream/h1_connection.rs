@@ -17,7 +17,6 @@ use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::SendRequest;
 use skein_cluster::Destination;
-use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::RequestBody;
@@ -120,7 +119,7 @@ impl H1Connection {
     pub(crate) fn detach(&mut self, tasks: &TaskTracker) {
         if let Some(drive) = self.drive.take() {
             let address = self.address;
-            tasks.spawn(boxed(async move { log_end(address, drive.await) }));
+            tasks.spawn(async move { log_end(address, drive.await) });
         }
     }
 }

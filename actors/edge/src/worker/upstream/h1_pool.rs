@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use skein_cluster::{Destination, clock};
-use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::worker::upstream::h1_connection::H1Connection;
@@ -110,7 +109,7 @@ impl H1Pool {
             }
         });
         if !self.sweeping.load(Ordering::Relaxed) && !self.sweeping.swap(true, Ordering::AcqRel) {
-            self.tasks.spawn(boxed(Arc::clone(self).sweep_while_used()));
+            self.tasks.spawn(Arc::clone(self).sweep_while_used());
         }
     }
 

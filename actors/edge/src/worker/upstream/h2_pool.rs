@@ -16,7 +16,6 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use skein_cluster::{Destination, LocalMachine, clock};
-use skein_tasks::boxed;
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::{RequestBody, UnsentBody};
@@ -216,7 +215,7 @@ impl H2Pool {
         let h2_stream = H2Stream::new(&h2_connection, false);
         self.with(shard, |shard| shard.entry(address).or_default().open.push(Arc::clone(&h2_connection)));
         let pool = Arc::clone(self);
-        self.tasks.spawn(boxed(async move {
+        self.tasks.spawn(async move {
             let _connection_guard = connection_guard;
             let mut ended = pin!(std::future::poll_fn(|cx| {
                 let polled = std::pin::Pin::new(&mut connection).poll(cx);
@@ -241,7 +240,7 @@ impl H2Pool {
                 // The requests on this connection got the same error and report it.
                 tracing::debug!(%address, %error, "connection to a Machine ended");
             }
-        }));
+        });
         Ok(h2_stream)
     }
 

@@ -8,8 +8,8 @@ use clap::Args;
 use skein_api_client::Client;
 use skein_model::AppName;
 use skein_splice::{Framed, Opaque, Stream as _, splice};
-use skein_tasks::TaskSet;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 
 use super::app_arg::AppArg;
 use super::ctx::Ctx;
@@ -57,7 +57,7 @@ pub(crate) async fn run(args: ProxyArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let listener =
         TcpListener::bind(bind).await.with_context(|| format!("listen on {bind}; choose another port"))?;
     out::note(&format!("{} leads to {host}:{}; Ctrl-C ends it", listener.local_addr()?, ports.remote));
-    let mut connections = TaskSet::new();
+    let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,

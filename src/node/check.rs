@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use skein_api_client::Client;
 use skein_api_types::servers::LinkCheckJson;
-use skein_tasks::TaskSet;
+use tokio::task::JoinSet;
 
 use crate::ctx::Ctx;
 use crate::out::{self, Table};
@@ -18,7 +18,7 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         let call = client.check_node(&node.name);
         async move { (node.name, call.await) }
     };
-    let mut answers = client.nodes().await?.into_iter().map(check).collect::<TaskSet<_>>().join_all().await;
+    let mut answers = client.nodes().await?.into_iter().map(check).collect::<JoinSet<_>>().join_all().await;
     answers.sort_by(|(a, _), (b, _)| a.cmp(b));
     let (mut links, mut changes) = (Vec::new(), Vec::new());
     for (name, answer) in answers {

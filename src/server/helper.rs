@@ -14,8 +14,8 @@ use skein_cluster::identity::{Identity, certificate_pem};
 use skein_cluster::{clock, echo, join};
 use skein_machine::OWN_PROGRAM;
 use skein_node::{NodeConfig, OPERATOR_TOKEN};
-use skein_tasks::TaskSet;
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinSet;
 
 use super::protocol::{CONFIG, DATA_DIR, GREETING, HEADING, Member, Request};
 use super::service;
@@ -35,7 +35,7 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn serve() -> anyhow::Result<()> {
-    let (runtime, mut listeners) = (runtime::multi_thread()?, TaskSet::new());
+    let (runtime, mut listeners) = (runtime::multi_thread()?, JoinSet::new());
     let mut lock = None;
     writeln!(io::stdout(), "\n{GREETING}")?;
     for line in io::stdin().lock().lines() {
@@ -58,7 +58,7 @@ fn serve() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn answer(request: Request, listeners: &mut TaskSet<()>) -> anyhow::Result<Value> {
+async fn answer(request: Request, listeners: &mut JoinSet<()>) -> anyhow::Result<Value> {
     Ok(match request {
         Request::Inspect => json!(inspect()?),
         Request::Clock => json!(clock::unix_ms()),
@@ -118,7 +118,7 @@ fn inspect() -> anyhow::Result<Option<Member>> {
 /// How long the ports stay open if the connection breaks without a notice.
 const LISTEN_TIME: std::time::Duration = std::time::Duration::from_secs(60);
 
-async fn listen(tcp: &[u16], udp: &[SocketAddr], listeners: &mut TaskSet<()>) -> anyhow::Result<()> {
+async fn listen(tcp: &[u16], udp: &[SocketAddr], listeners: &mut JoinSet<()>) -> anyhow::Result<()> {
     if let Err(error) = skein_machine::isolation::probe(OWN_PROGRAM.as_ref()).await {
         bail!("Machines can't have namespaces here: {error}; {}", error.remedy());
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, PROGRAM, UNIT};
 
-const UNIT_TEXT: &str = include_str!("../../../../docs/skein.service");
+const UNIT_TEXT: &str = include_str!("../../docs/skein.service");
 /// The program from before a change, until the node is ready with the new one.
 const PREVIOUS: &str = "/usr/local/bin/.skein.previous";
 /// The file in the data directory that names the node's process.

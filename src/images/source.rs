@@ -8,8 +8,8 @@ use skein_api_types::StatusJson;
 use skein_images::local::{Ignore, LocalError, LocalImage};
 use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_model::AppName;
-use skein_tasks::spawn_blocking;
 use tempfile::TempDir;
+use tokio::task::spawn_blocking;
 
 use super::builder::Build;
 use super::{TRANSFER_TIMEOUT, credentials, upload};

@@ -7,6 +7,8 @@ use clap::Args;
 use data_encoding::HEXLOWER;
 use skein_cluster::identity::sha256;
 
+use crate::{out, version};
+
 #[derive(Debug, Args)]
 pub(crate) struct ProgramArg {
     /// The program for the server, as `just package` makes it [default: this one]
@@ -33,6 +35,13 @@ impl ProgramArg {
             self.program.clone().map_or_else(std::env::current_exe, Ok).context("find this program")?;
         let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         let architecture = architecture(&bytes, &path)?;
+        if version::is_unoptimized(&bytes) {
+            out::note(&format!(
+                "warning: {} is built without optimization, and would serve many times slower; \
+                 build one with `cargo build --release`, and run that or name it with --program FILE",
+                path.display()
+            ));
+        }
         Ok(Program { sha256: HEXLOWER.encode(&sha256(&bytes)), path, bytes, architecture })
     }
 }

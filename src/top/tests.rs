@@ -1,8 +1,8 @@
 //! Tests of the screen after keys were pressed.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use ratatui_core::backend::TestBackend;
-use ratatui_core::terminal::Terminal;
+use ratatui::Terminal;
+use ratatui::backend::TestBackend;
 use serde_json::{Value, json};
 use skein_api_types::events::EventJson;
 
@@ -79,9 +79,8 @@ fn screen(top: &mut Top, width: u16, height: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| draw(top, frame, false)).unwrap();
     let buffer = terminal.backend().buffer();
-    assert!(buffer.content.iter().all(|cell| cell.fg == ratatui_core::style::Color::Reset), "no colours");
-    let line =
-        |cells: &[ratatui_core::buffer::Cell]| cells.iter().map(|cell| cell.symbol()).collect::<String>();
+    assert!(buffer.content.iter().all(|cell| cell.fg == ratatui::style::Color::Reset), "no colours");
+    let line = |cells: &[ratatui::buffer::Cell]| cells.iter().map(|cell| cell.symbol()).collect::<String>();
     buffer.content.chunks(usize::from(width).max(1)).map(|cells| line(cells).trim_end().to_owned()).collect()
 }
 

@@ -5,6 +5,7 @@ use skein_api_client::Client;
 use skein_api_types::NodeJson;
 use skein_api_types::certificates::ExpiringJson;
 use skein_model::AppName;
+use skein_model::build::Build;
 
 use super::ctx::Ctx;
 use super::out::{self, Table};
@@ -53,11 +54,13 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
 
 pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
     let clients = |node: &NodeJson| node.edge.as_ref().map(ToString::to_string).unwrap_or_default();
-    let columns = ["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API", "CLIENTS"];
-    let columns = &columns[..columns.len() - usize::from(nodes.iter().all(|node| clients(node).is_empty()))];
-    let mut table = Table::new(columns);
+    let has_clients = nodes.iter().any(|node| !clients(node).is_empty());
+    let mut columns = vec!["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API"];
+    columns.extend(has_clients.then_some("CLIENTS"));
+    columns.extend(["VERSION", "FORMAT", "COMMIT"]);
+    let mut table = Table::new(&columns);
     for node in nodes {
-        let cells = [
+        let mut cells = vec![
             node.name.to_string(),
             node.region.to_string(),
             state(node).to_owned(),
@@ -67,9 +70,12 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
                 .as_ref()
                 .map_or_else(|| node.registry.clone(), |trouble| format!("{}: {trouble}", node.registry)),
             node.api_tls.map_or_else(|| format!("http://{}", node.api), |api| format!("https://{api}")),
-            clients(node),
         ];
-        table.row(cells.into_iter().take(columns.len()));
+        cells.extend(has_clients.then(|| clients(node)));
+        let Build { version, format_level, commit } = node.build.clone();
+        let build = [version, format_level.map(|level| level.to_string()), commit];
+        cells.extend(build.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        table.row(cells);
     }
     table
 }
@@ -122,6 +128,7 @@ mod tests {
             registry: "leader".into(),
             trouble: None,
             edge: None,
+            build: Build::from_record("0.4.0 3", 3),
             machines: 2,
             rtt_ms: 0.04,
             api_tls: None,
@@ -131,7 +138,13 @@ mod tests {
         assert_eq!(state(&node(true, true, true)), "suspect");
         assert_eq!(state(&node(true, false, true)), "draining");
         let lines = nodes_table(&[node(true, false, false)]).lines();
-        assert_eq!(lines[0], "NODE   REGION  STATE  MACHINES  RTT     REGISTRY  API");
-        assert_eq!(lines[1], "iad-1  iad     alive  2         0.0 ms  leader    http://127.0.0.1:9");
+        assert_eq!(
+            lines[0],
+            "NODE   REGION  STATE  MACHINES  RTT     REGISTRY  API                 VERSION  FORMAT  COMMIT"
+        );
+        assert_eq!(
+            lines[1],
+            "iad-1  iad     alive  2         0.0 ms  leader    http://127.0.0.1:9  0.4.0    3       -"
+        );
     }
 }

@@ -1,8 +1,7 @@
 //! The background tasks. They call the API and send updates to the view.
 
-use skein_tasks::TaskSet;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 
 use super::change::Change;
 use super::details::Subject;
@@ -15,7 +14,7 @@ use crate::ctx::Ctx;
 pub(super) struct Tasks {
     ctx: Ctx,
     updates: mpsc::Sender<Update>,
-    running: TaskSet<()>,
+    running: JoinSet<()>,
     /// The details that are loaded at the moment.
     loading: Option<(Subject, AbortHandle)>,
 }
@@ -23,7 +22,7 @@ pub(super) struct Tasks {
 impl Tasks {
     /// Begins to follow the event stream.
     pub(super) fn new(feed: Feed, ctx: &Ctx, updates: mpsc::Sender<Update>) -> Self {
-        let mut running = TaskSet::new();
+        let mut running = JoinSet::new();
         running.spawn(feed::follow(feed, ctx.clone(), updates.clone()));
         Self { ctx: ctx.clone(), updates, running, loading: None }
     }

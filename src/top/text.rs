@@ -1,6 +1,6 @@
 //! Measures text in cells of the terminal, and breaks it into lines.
 
-use ratatui_core::text::Span;
+use ratatui::text::Span;
 
 /// The number of terminal cells that a text covers.
 pub(super) fn width(text: &str) -> usize {

@@ -1,7 +1,5 @@
 //! Checks and runs the steps of scenarios, which are command lines, in this process.
 
-use std::process::ExitCode;
-
 use anyhow::{anyhow, bail};
 use clap::Parser as _;
 use tokio_util::sync::CancellationToken;
@@ -86,13 +84,12 @@ fn parse(words: &[String]) -> anyhow::Result<Verb> {
 fn run(words: &[String], ctx: &Ctx, cancellation: &CancellationToken) -> anyhow::Result<()> {
     let verb = parse(words)?;
     let _muted = out::mute();
-    let command: runtime::Command<'_> = Box::pin(async {
+    runtime::single_thread()?.block_on(async {
         tokio::select! {
-            result = call(verb, ctx) => result.map(|()| ExitCode::SUCCESS),
+            result = call(verb, ctx) => result,
             () = cancellation.cancelled() => bail!("it was cancelled"),
         }
-    });
-    runtime::single_thread()?.block_on(command).map(drop)
+    })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit};
+use procfs::process::{LimitValue, Process, all_processes};
 use serde::Serialize;
 use skein_images::ids;
 use skein_machine::isolation::probe;
@@ -89,24 +90,26 @@ pub(crate) async fn run(ctx: &Ctx) -> anyhow::Result<()> {
 
 /// The nodes on this computer that the caller has permission to inspect, from `/proc`.
 fn running_nodes() -> Vec<RunningNode> {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut nodes: Vec<RunningNode> =
-        processes.filter_map(|entry| running_node(entry.file_name().to_str()?.parse().ok()?)).collect();
+    let processes = all_processes().into_iter().flatten().flatten();
+    let mut nodes: Vec<RunningNode> = processes.filter_map(|process| running_node(&process)).collect();
     nodes.sort_by_key(|node| node.pid);
     nodes
 }
 
-fn running_node(pid: u32) -> Option<RunningNode> {
-    let read = |file| std::fs::read(format!("/proc/{pid}/{file}")).ok();
-    let line = String::from_utf8_lossy(&read("cmdline")?).into_owned();
+fn running_node(process: &Process) -> Option<RunningNode> {
+    let pid = process.pid.cast_unsigned();
+    // `Process::cmdline` fails if an argument is not UTF-8.
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let line = String::from_utf8_lossy(&line);
     let mut words = line.split_terminator('\0');
     let program = std::path::Path::new(words.next()?).file_name()?;
     let is_node = program == "skein" && words.next() == Some("node") && words.next() == Some("run");
     if !is_node {
         return None;
     }
-    let limits = String::from_utf8(read("limits")?).ok()?;
-    let limit = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    let LimitValue::Value(open_files_limit) = process.limits().ok()?.max_open_files.soft_limit else {
+        return None;
+    };
     // Only these options are read, because other arguments may be secrets.
     let mut path = "skein-data";
     while let Some(word) = words.next() {
@@ -119,8 +122,8 @@ fn running_node(pid: u32) -> Option<RunningNode> {
     Some(RunningNode {
         pid,
         path: path.to_owned(),
-        open_files: std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
-        open_files_limit: limit.split_whitespace().next()?.parse().ok()?,
+        open_files: process.fd().ok()?.count() as u64,
+        open_files_limit,
         enforces_limits: cgroups::are_used_by(pid),
     })
 }

@@ -1,8 +1,8 @@
 //! Draws the view.
 
-use ratatui_core::style::{Color, Modifier, Style};
-use ratatui_core::terminal::Frame;
-use ratatui_core::text::{Line, Span, Text};
+use ratatui::Frame;
+use ratatui::style::{Color, Modifier, Style};
+use ratatui::text::{Line, Span, Text};
 
 use super::help;
 use super::page::{TablePage, TextPage};

@@ -22,7 +22,6 @@ const MAX_SELF_ALIGNED: usize = 4_096;
 #[derive(Debug)]
 struct Allocator;
 
-// Not in the crate with `main`, which the profile `release` does not optimize.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 

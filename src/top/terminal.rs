@@ -13,8 +13,8 @@ use crossterm::terminal::{
     Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode,
 };
 use crossterm::{cursor, execute};
-use ratatui_core::terminal::Terminal;
-use ratatui_crossterm::CrosstermBackend;
+use ratatui::Terminal;
+use ratatui::backend::CrosstermBackend;
 use tokio::sync::mpsc;
 
 /// The interval at which the thread that reads keys checks whether it is still needed.

@@ -1,0 +1,200 @@
+//! The fourth phase of a start: the node publishes its record and its snapshots, and its parts become a [`NodeHandle`].
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use skein_backups::{Backups, BackupsConfig};
+use skein_cluster::gossip::Membership as _;
+use skein_cluster::publish::PublishStatus;
+use skein_cluster::{SnapshotPublisher, SnapshotReader, configs, publish};
+use skein_dns::DnsServer;
+use skein_machine::autostop::{AutostopConfig, DemandReceiver};
+use skein_model::build::Build;
+use skein_model::key::{NodeRecord, WireGuardEndpoint};
+use skein_storage::config_cache::ConfigCache;
+use skein_storage::registry::Registry as _;
+use skein_supervise::TaskGroup;
+use tokio::sync::{mpsc, watch};
+
+use super::cluster::Cluster;
+use super::prepare::Prepared;
+use super::services::Services;
+use crate::activity::ActivityFeed;
+use crate::actor_tree::ActorTree;
+use crate::autostop::Autostop;
+use crate::config::NodeConfig;
+use crate::handle::NodeHandle;
+use crate::mappings::Mappings;
+use crate::outside_network::OutsideConnector;
+use crate::private::PrivateNetwork;
+use crate::socks::SocksSecrets;
+
+/// The length of the queue of fetched configurations for the snapshot.
+const CONFIG_QUEUE: usize = 256;
+/// The length of the queue of fetched configurations for the disk cache.
+const CACHE_QUEUE: usize = 1_024;
+
+/// The handle of a node, and the parts that only its own tasks use.
+pub(super) struct Assembled {
+    pub(super) node: NodeHandle,
+    pub(super) record_changes: watch::Receiver<NodeRecord>,
+    pub(super) outputs: configs::Outputs,
+    pub(super) dns_server: DnsServer,
+    pub(super) outside: OutsideConnector,
+    pub(super) private: PrivateNetwork,
+    /// With the address at which other computers reach it.
+    pub(super) wireguard: WireGuardEndpoint,
+    pub(super) autostop: (AutostopConfig, Autostop, DemandReceiver),
+    pub(super) socks_secrets: SocksSecrets,
+}
+
+/// `api` is the address at which the node will serve its API.
+pub(super) async fn assemble(
+    prepared: &Prepared,
+    cluster: &Cluster,
+    services: Services,
+    build: &Build,
+    api: SocketAddr,
+    (publisher, reader): (SnapshotPublisher, SnapshotReader),
+    tasks: &TaskGroup,
+) -> anyhow::Result<Assembled> {
+    let Prepared { config, data_dir, regions, region, .. } = prepared;
+    let Cluster { identity, root, links, backhaul, registry, gossip, .. } = cluster;
+    let Services {
+        dns,
+        outside,
+        private,
+        isolation,
+        machines,
+        images,
+        edge,
+        autostop,
+        socks_secrets,
+        faults,
+    } = services;
+    let (dns, dns_server) = dns;
+    let number = identity.number();
+    let name = identity.name().clone();
+    let wireguard = WireGuardEndpoint { at: config.advertised(private.endpoint.at), ..private.endpoint };
+    let address = config.advertised(backhaul.local_addr());
+
+    let record = NodeRecord {
+        number,
+        name: name.clone(),
+        region: *region,
+        backhaul: address,
+        api,
+        draining: false,
+        build: build.to_record(),
+        wireguard: Some(wireguard),
+    };
+    // The Machines are published before the node, so that the other nodes see a restarted node with all its Machines at
+    // once.
+    gossip.set_machines(&machines.records().borrow().clone())?;
+    gossip.set_node(&record)?;
+    let (record, record_changes) = watch::channel(record);
+    let publish_status = Arc::clone(&faults.publish_status);
+    let outputs =
+        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks).await?;
+
+    let mappings = Mappings::restore(edge.clone(), data_dir, config, &name).await?;
+    let actors = ActorTree::new([
+        ("node", root),
+        ("edge", edge.supervisor().await?),
+        ("wireguard", private.router.supervisor()),
+        ("machines", machines.supervisor()),
+    ]);
+    let backups = Backups::new(BackupsConfig {
+        node: number,
+        folder: data_dir.join("archives"),
+        data_key: identity.data_key().clone(),
+        registry: registry.clone(),
+        backhaul: backhaul.clone(),
+        reader: reader.clone(),
+        machines: machines.clone(),
+        images: images.clone(),
+    });
+    let node = NodeHandle {
+        config: Arc::new(NodeConfig { data_dir: data_dir.clone(), ..config.clone() }),
+        backups,
+        name: name.clone(),
+        number,
+        region: *region,
+        identity: Arc::clone(identity),
+        reader: reader.clone(),
+        registry: registry.clone(),
+        machines,
+        images,
+        backhaul: backhaul.clone(),
+        peers: backhaul.proximity(),
+        thread_delays: cluster.cores.delays(),
+        publish_status,
+        edge: edge.clone(),
+        edges: crate::EdgeState::default(),
+        app_ports: config.public_bind.map(|_| config.app_ports.clone()),
+        dns,
+        packet_router: private.router.clone(),
+        egress: outside.egress.clone(),
+        autostop: autostop.1.clone(),
+        resolver: prepared.resolver.clone(),
+        mappings: Arc::new(mappings),
+        links: Arc::clone(links),
+        faults: Arc::new(faults),
+        regions: Arc::clone(regions),
+        isolation,
+        gossip: gossip.clone(),
+        record,
+        activity: ActivityFeed::default(),
+        actors,
+    };
+    Ok(Assembled {
+        node,
+        record_changes,
+        outputs,
+        dns_server,
+        outside,
+        private,
+        wireguard,
+        autostop,
+        socks_secrets,
+    })
+}
+
+/// Starts the thread that merges gossip and the registry into snapshots. Returns the queues for the configurations that
+/// the node fetches from other nodes.
+async fn publish_snapshots(
+    prepared: &Prepared,
+    cluster: &Cluster,
+    publisher: SnapshotPublisher,
+    reader: &SnapshotReader,
+    status: Arc<PublishStatus>,
+    tasks: &TaskGroup,
+) -> anyhow::Result<configs::Outputs> {
+    let (to_snapshot, fetched) = mpsc::channel(CONFIG_QUEUE);
+    let (to_cache, fetched_json) = mpsc::channel(CACHE_QUEUE);
+    let cached = match ConfigCache::open(&prepared.data_dir.join("configs.redb")).await {
+        Ok((cache, cached)) => {
+            tasks.spawn(cache.run(fetched_json, reader.clone(), tasks.shutdown_token().clone()));
+            cached
+        }
+        Err(error) => {
+            tracing::warn!(%error, "the configurations of Machines can't be cached; each start fetches them again");
+            Vec::new()
+        }
+    };
+    let inputs = publish::Inputs {
+        members: cluster.gossip.members(),
+        registry: cluster.registry.watch(),
+        cached_configs: cached,
+        configs: fetched,
+    };
+    // Started before any socket is served. The task owns the publisher and recovers from panics by itself, so it does
+    // not run as a supervised task. It has a thread of its own, so that a fold that does not end blocks nothing else.
+    let publishing = publish::run(inputs, publisher, status, tasks.shutdown_token().clone());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.context("start a runtime")?;
+    let thread = std::thread::Builder::new().name("snapshots".into());
+    thread.spawn(move || runtime.block_on(publishing)).context("start a thread")?;
+    Ok(configs::Outputs { snapshot: to_snapshot, cache: to_cache })
+}
