@@ -1,4 +1,4 @@
-# The workflow. `just` lists it; `just ci` is what CI runs, and nothing else.
+# The workflow. `just` lists it.
 
 set positional-arguments := true
 
@@ -13,31 +13,46 @@ default:
 fmt:
     cargo fmt --all
 
-# Formatting, lints and documentation, each warning an error.
-lint:
+# The checks of the source, each warning an error.
+lint: fmt-check clippy doc fuzz-check
+
+# Everything is formatted.
+fmt-check:
     cargo fmt --all --check
+
+# The lints, also of tests.
+clippy:
     cargo clippy --workspace --all-targets --locked -- -D warnings
+
+# The documentation of the crates, in target/doc.
+doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+
+# The fuzz targets compile; needs a C++ compiler.
+fuzz-check:
+    cargo check --locked --manifest-path fuzz/Cargo.toml --target-dir target
+
+# The workflows for GitHub are valid.
+workflows-check:
+    actionlint
 
 # The tests that need nothing but Rust, as in the README.
 test *args:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast "$@"
 
-# Those tests, then the ones with other people's programs and load. Long simulations and `tasks` run when cores are idle.
-test-all *tasks:
-    cargo test --workspace --locked --no-run --lib --bins --test '*'
-    .ci/count-tests .ci/with-idle-work 'just {{ tasks }} simulations' \
-        sh -c 'status=0; cargo test --workspace || status=$?; \
-            cargo test --workspace --no-fail-fast --test acceptance --test soak || status=$?; \
-            cargo test --workspace --test servers -- first_year:: anycast:: geo_dns:: laptop:: && exit $status'
+# Those tests, then long simulations, and the tests with other people's programs and load.
+test-all:
+    .ci/count-tests just suites
 
 [private]
-simulations:
-    cargo test --workspace --no-fail-fast --test planted --test sim
-
-[private]
-idle-checks: (sim-planted "hard-limit" "full-machines")
-    RUSTDOC="$PWD/.ci/document" cargo test --workspace --doc
+suites:
+    #!/usr/bin/env bash
+    status=0
+    suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
+    suite
+    suite --test planted --test sim --test acceptance --test soak
+    suite --test servers -- first_year:: anycast:: geo_dns:: laptop::
+    exit "$status"
 
 # The tests that start nodes as on servers, each with its own folder or network. `test-all` has only a part of those with SSH.
 test-servers:
@@ -67,7 +82,7 @@ testbed regions="iad,lhr,nrt" *args:
 
 # The simulator: one seed (a fresh one, which is printed, when none is given). Its log is stdout.
 sim *args:
-    cargo run --profile test --locked --quiet -p skein-sim -- run "$@"
+    cargo run --locked --quiet -p skein-sim -- run "$@"
 
 # Each bug of chaos/sim/mutations, or those named, must be found by the simulator.
 sim-planted *names:
@@ -103,13 +118,13 @@ sim-fit *args:
 sim-figures:
     cargo run --release --locked --quiet -p skein-sim -- figures --out docs/performance
 
-# The program of the packages, as target/skein: static, and optimized at link time with a profile of its load. The first time takes three builds.
+# The program of the packages, as target/skein: static, and optimized with a profile of its load. The first time takes three builds.
 release:
     #!/usr/bin/env bash
     set -euo pipefail
     pgo="{{ justfile_directory() }}/target/pgo"
     host=$(rustc -vV | sed -n 's/^host: //p')
-    build() { RUSTFLAGS="{{ static }} $1" cargo build --profile dist --locked --bin skein --target "$host" --target-dir "$pgo"; }
+    build() { RUSTFLAGS="{{ static }} $1" cargo build --release --locked --bin skein --target "$host" --target-dir "$pgo"; }
     if [ ! -s "$pgo/skein.profdata" ]; then
         # The tool must be of the compiler's version of LLVM.
         if ! merge=$(command -v "llvm-profdata-$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"); then
@@ -122,11 +137,11 @@ release:
         # Code that these rows don't run is optimized for size.
         rows=(hop two-hops replay cached tls-bulk tls-requests tcp-bulk datagrams dns)
         if command -v h2load >/dev/null; then rows+=(browser); else echo "without h2load, HTTP/2 is not optimized" >&2; fi
-        target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/dist/skein"
+        target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/release/skein"
         "$merge" merge -o "$pgo/skein.profdata" "$pgo"/data/*.profraw
     fi
     build "-Cprofile-use=$pgo/skein.profdata"
-    ln -f "$pgo/$host/dist/skein" target/skein
+    ln -f "$pgo/$host/release/skein" target/skein
 
 # That program, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
 package: release
@@ -143,8 +158,8 @@ package: release
             continue
         fi
         export "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_GNU_LINKER=$cpu-linux-gnu-gcc"
-        RUSTFLAGS="{{ static }}" cargo build --profile dist --locked --bin skein --target "$target" --target-dir target/pgo
-        install "target/pgo/$target/dist/skein" "$out/skein-linux-$cpu"
+        RUSTFLAGS="{{ static }}" cargo build --release --locked --bin skein --target "$target" --target-dir target/pgo
+        install "target/pgo/$target/release/skein" "$out/skein-linux-$cpu"
         packaging/pack "$out/skein-linux-$cpu" "$out" target/skein
     done
     ls "$out"
@@ -174,8 +189,7 @@ bench-flame row="hop":
     #!/usr/bin/env bash
     set -euo pipefail
     rm -rf target/flame && mkdir -p target/flame
-    # The installed program has no symbols.
-    cargo build --release --locked -p skein -p skein-bench --config profile.release.package.skein.strip=false
+    cargo build --release --locked -p skein -p skein-bench
     target/release/skein-bench "{{ row }}" --rounds 1 --peers none --profile target/flame
     perf script --no-inline -i target/flame/*.perf 2>/dev/null | inferno-collapse-perf |
         inferno-flamegraph --minwidth 0.2 --title "Skein, {{ row }}" >"docs/performance/{{ row }}.svg"
@@ -203,7 +217,10 @@ fuzz target="all" seconds="60":
 deny:
     cargo deny --locked check bans licenses sources
 
-# What CI runs: the checks of `lint` as a part of the tests' build, and all tests. Their totals are its last line.
-ci: deny planted-apply
-    cargo fmt --all --check
-    RUSTC_WORKSPACE_WRAPPER="$PWD/.ci/lint-and-compile" just test-all idle-checks
+# Known vulnerabilities of the dependencies; downloads RustSec's database.
+advisories:
+    cargo deny --locked check advisories
+
+# Installs what is missing, as root on Debian, and runs all checks and tests.
+ci:
+    .ci/run
