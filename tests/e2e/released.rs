@@ -17,6 +17,8 @@ use crate::support::{TIMEOUT, env, eventually};
 
 /// Members that change while a node runs.
 const VOLATILE: [&str; 6] = ["endpoint", "events", "resume_ms", "start_ms", "status", "updated_at"];
+/// The name of the fact with what the Machine of the app `notes` reads.
+const NOTES: &str = "secret and file of notes";
 
 /// Returns the API's answers about all stored data, by route.
 fn facts_of(node: &Node) -> Value {
@@ -33,14 +35,31 @@ fn facts_of(node: &Node) -> Value {
             fetch(format!("/skein/v1/orgs/{slug}/{collection}"));
         }
         for app in fetch(format!("/v1/apps?org_slug={slug}"))["apps"].as_array().unwrap() {
-            for collection in ["certificates", "ip_assignments", "machines"] {
-                fetch(format!("/v1/apps/{}/{collection}", json_string(&app["name"])));
+            let app = json_string(&app["name"]);
+            for collection in
+                ["certificates", "ip_assignments", "machines", "network_policies", "secrets", "volumes"]
+            {
+                fetch(format!("/v1/apps/{app}/{collection}"));
             }
+            fetch(format!("/skein/v1/apps/{app}/releases"));
         }
+    }
+    // Only a Machine can tell the value of a secret and the content of a volume.
+    if let Some(machines) = facts.get("/v1/apps/notes/machines") {
+        let read = run_in_notes(node, &machines[0], "echo $PASSWORD; cat $SKEIN_MOUNT_DATA/note");
+        facts.insert(NOTES.into(), read["stdout"].clone());
     }
     let mut facts = json!(facts);
     remove_volatile(&mut facts);
     facts
+}
+
+fn run_in_notes(node: &Node, machine: &Value, script: &str) -> Value {
+    let path = format!("/v1/apps/notes/machines/{}/exec", json_string(&machine["id"]));
+    node.call(&node.operator, "POST", &path)
+        .body(json!({"command": ["sh", "-c", script]}).to_string())
+        .reply()
+        .json()
 }
 
 fn remove_volatile(value: &mut Value) {
@@ -134,6 +153,8 @@ fn restarted_node_has_all_stored_data() {
     for (name, token) in populate(&node) {
         fs::write(folder.join(name), token).unwrap();
     }
+    add_notes(&node);
+    add_releases(&environment, &node);
     eventually("the Machines are started", TIMEOUT, || {
         let machines = facts_of(&node)["/v1/apps/web/machines"].clone();
         let states: Vec<_> =
@@ -141,6 +162,7 @@ fn restarted_node_has_all_stored_data() {
         if states == ["started", "started"] { Ok(()) } else { Err(states) }
     });
     let facts = facts_of(&node);
+    assert_eq!(facts[NOTES], "sésame\nkept\n");
     node.stop();
     fs::write(folder.join("facts.json"), serde_json::to_vec_pretty(&facts).unwrap()).unwrap();
     if let Some(release) = env("SKEIN_RELEASE") {
@@ -154,7 +176,42 @@ fn restarted_node_has_all_stored_data() {
     restarted.stop();
 }
 
-/// Creates data of every kind that a node stores. Returns two tokens with the names of their files.
+/// Creates an app with a secret, a network policy, and a file in a volume.
+fn add_notes(node: &Node) {
+    node.call_as_operator("POST", "/v1/apps", json!({"name": "notes", "org_slug": "acme"}));
+    let post = |path: &str, body| node.call_as_operator("POST", &format!("/v1/apps/notes/{path}"), body);
+    post("secrets/PASSWORD", json!({"value": "sésame"}));
+    let rule = json!({"action": "allow", "direction": "egress", "ports": [{"protocol": "tcp", "port": 443}]});
+    post(
+        "network_policies",
+        json!({"name": "web-only", "selector": {"metadata": {"jailed": "yes"}}, "rules": [rule]}),
+    );
+    let volume = post("volumes", json!({"name": "data", "region": "iad", "size_gb": 1}));
+    let config =
+        json!({"init": {"exec": ["sleep", "100000"]}, "mounts": [{"volume": volume["id"], "path": "/data"}]});
+    let machine = post("machines", json!({"config": config}));
+    eventually("the Machine writes its file", TIMEOUT, || {
+        let written = run_in_notes(node, &machine, "echo kept >$SKEIN_MOUNT_DATA/note");
+        if written["exit_code"] == 0 { Ok(()) } else { Err(written) }
+    });
+}
+
+/// Creates an app with two releases, and a token for it alone.
+fn add_releases(environment: &TestEnvironment, node: &Node) {
+    let config = "app = 'shop'\nprimary_region = 'iad'\nbuild.image = 'skein/hello'\nhttp_service.internal_port = 8080";
+    fs::write(environment.path().join("fly.toml"), config).unwrap();
+    for line in
+        ["deploy -o acme", "deploy -e VERSION=2 --strategy immediate", "tokens create -a shop -x 36500d"]
+    {
+        let mut skein = environment.command();
+        skein
+            .env("SKEIN_API_URL", format!("http://{}", node.api))
+            .env("SKEIN_API_TOKEN", node.operator.trim());
+        run(skein.current_dir(environment.path()).args(line.split(' ')), COMMAND_TIMEOUT).expect_success();
+    }
+}
+
+/// Creates organizations, apps, addresses, certificates and Machines. Returns two tokens with the names of their files.
 fn populate(node: &Node) -> [(&'static str, String); 2] {
     for slug in ["acme", "globex"] {
         node.call_as_operator("POST", "/skein/v1/orgs", json!({"slug": slug, "name": slug}));
@@ -173,7 +230,7 @@ fn populate(node: &Node) -> [(&'static str, String); 2] {
     {
         node.call_as_operator("POST", "/v1/apps", json!({"name": name, "org_slug": org, "network": network}));
     }
-    for kind in ["v4", "v6", "shared_v4"] {
+    for kind in ["v4", "v6", "shared_v4", "private_v6"] {
         node.call_as_operator("POST", "/v1/apps/web/ip_assignments", json!({"type": kind}));
     }
     node.call_as_operator("POST", "/v1/apps/web/certificates/acme", json!({"hostname": "shop.example"}));
