@@ -91,7 +91,10 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     let logs = logs(config, Arc::clone(&log))?;
     let environment = environment(config)?;
     let export = export(config, &environment)?;
-    let spans = export.as_ref().map(|export| spans(&export.traces));
+    let spans = match &export {
+        Some(export) if !environment.traces.collectors.is_empty() => Some(spans(&export.traces)),
+        Some(_) | None => None,
+    };
     let of_machines = Targets::new().with_target(machine_logs::TARGET, tracing::Level::INFO);
     let output = export
         .as_ref()
