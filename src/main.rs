@@ -4,6 +4,13 @@
 //! testbeds, `server`, which sets servers up through SSH, `node run`, which runs a node in this process, and `node recover`, which changes the files of a stopped
 //! node.
 
+#![allow(
+    rustdoc::bare_urls,
+    rustdoc::broken_intra_doc_links,
+    rustdoc::invalid_html_tags,
+    reason = "the doc comments of arguments are the text of --help, which is not Markdown"
+)]
+
 mod allocator;
 mod app_arg;
 mod apps;
