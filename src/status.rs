@@ -55,9 +55,9 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
 pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
     let clients = |node: &NodeJson| node.edge.as_ref().map(ToString::to_string).unwrap_or_default();
     let has_clients = nodes.iter().any(|node| !clients(node).is_empty());
-    let mut columns = vec!["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API"];
+    let mut columns =
+        vec!["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API", "VERSION", "FORMAT", "COMMIT"];
     columns.extend(has_clients.then_some("CLIENTS"));
-    columns.extend(["VERSION", "FORMAT", "COMMIT"]);
     let mut table = Table::new(&columns);
     for node in nodes {
         let mut cells = vec![
@@ -71,10 +71,10 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
                 .map_or_else(|| node.registry.clone(), |trouble| format!("{}: {trouble}", node.registry)),
             node.api_tls.map_or_else(|| format!("http://{}", node.api), |api| format!("https://{api}")),
         ];
-        cells.extend(has_clients.then(|| clients(node)));
         let Build { version, format_level, commit } = node.build.clone();
         let build = [version, format_level.map(|level| level.to_string()), commit];
         cells.extend(build.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        cells.extend(has_clients.then(|| clients(node)));
         table.row(cells);
     }
     table
