@@ -148,6 +148,7 @@ impl Backhaul {
             config,
             identity,
             process_id: process_id(),
+            duplicate_caller: watch::Sender::new(None),
             endpoint,
             quic: ArcSwap::from_pointee(quic),
             spare_window: Arc::new(Semaphore::new(window::spare_bytes())),
@@ -353,6 +354,28 @@ impl Backhaul {
     /// Looks for another process with this node's identity at `address`; it exists when a copy of
     /// the data directory is in use. If there is no answer, this takes as long as the dial timeout.
     pub async fn find_duplicate(&self, address: SocketAddr) -> Option<DuplicateProcess> {
+        self.call_duplicate(address).await.map(|(duplicate, _)| duplicate)
+    }
+
+    /// Waits until a process with this node's identity has looked for this one, has started later, and serves. Returns
+    /// its address. One that does not serve yet ends by itself when it finds this one.
+    pub async fn until_replaced(&self) -> SocketAddr {
+        let mut callers = self.0.duplicate_caller.subscribe();
+        loop {
+            let caller = *callers.borrow();
+            if let Some(address) = caller
+                && self.call_duplicate(address).await == Some((DuplicateProcess::StartedLater, true))
+            {
+                return address;
+            }
+            // The call may have led back to this process.
+            callers.mark_unchanged();
+            callers.changed().await.expect("invariant: the backhaul has the sender");
+        }
+    }
+
+    /// Also returns whether the other process says that it serves.
+    async fn call_duplicate(&self, address: SocketAddr) -> Option<(DuplicateProcess, bool)> {
         let shared = &self.0;
         let number = shared.identity.number();
         let connecting = shared
@@ -363,12 +386,13 @@ impl Backhaul {
         let connection = tokio::time::timeout(timeout, connecting).await.ok()?.ok()?;
         let close_error = tokio::time::timeout(timeout, connection.closed()).await.ok()?;
         let ConnectionError::ApplicationClosed(closed) = close_error else { return None };
-        let (other_id, own_id) = (&closed.reason[..], &shared.process_id[..]);
+        let own_id = &shared.process_id;
+        let (other_id, state) = closed.reason.split_first_chunk()?;
         // If the value is equal, the address leads back to this process.
         let is_duplicate = closed.error_code == OWN_IDENTITY && other_id != own_id;
-        is_duplicate.then(|| {
-            if other_id < own_id { DuplicateProcess::StartedEarlier } else { DuplicateProcess::StartedLater }
-        })
+        let duplicate =
+            if other_id < own_id { DuplicateProcess::StartedEarlier } else { DuplicateProcess::StartedLater };
+        is_duplicate.then_some((duplicate, state == [1]))
     }
 
     /// Returns the measured distances to the peers and whether they answer.

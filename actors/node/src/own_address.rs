@@ -52,6 +52,8 @@ pub(super) async fn run(
     tokio::select! {
         other_address = update_registry(&registry, &backhaul, number, own) => other_address,
         other_address = poll_other_nodes(&registry, &backhaul, number, own) => other_address,
+        // The two processes displace each other's connections, so the other one may never get its address into the registry.
+        address = backhaul.until_replaced() => address,
     }
 }
 

@@ -40,6 +40,8 @@ pub(super) struct BackhaulParts {
     /// Identifies this process among processes with the same identity: the start time in
     /// microseconds, then random bytes. The value of an older process is smaller.
     pub(super) process_id: [u8; 16],
+    /// The address of the last connection that proved this node's own identity.
+    pub(super) duplicate_caller: watch::Sender<Option<SocketAddr>>,
     pub(super) endpoint: Endpoint,
     /// The settings of new connections.
     pub(super) quic: ArcSwap<QuicSettings>,

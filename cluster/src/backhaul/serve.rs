@@ -80,7 +80,9 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
     }
     match protocol.as_deref() {
         Some(ALPN | CREDITS_ALPN) if is_own_identity(shared, &connection) => {
-            connection.close(OWN_IDENTITY, &shared.process_id);
+            shared.duplicate_caller.send_replace(Some(canonical(from)));
+            let is_serving = u8::from(*shared.serving.borrow());
+            connection.close(OWN_IDENTITY, &[&shared.process_id[..], &[is_serving]].concat());
             record_refusal(
                 shared,
                 from,

@@ -58,6 +58,36 @@ async fn second_process_with_the_same_identity_is_detected() {
 }
 
 #[tokio::test]
+async fn process_is_replaced_only_by_a_later_one_that_serves() {
+    let (mut cluster, [original]) = Cluster::start_nodes();
+    let copy = cluster.start(Arc::clone(&original.identity), |_| ());
+    // Returns what `called` decides after a call of `caller`. It calls back once, and then waits for the next call.
+    let verdict = async |called: &Backhaul, caller: &Backhaul| {
+        let mut calls_back = caller.0.duplicate_caller.subscribe();
+        let calling = async {
+            for _ in 0..2 {
+                while !calls_back.has_changed().unwrap() {
+                    caller.find_duplicate(called.local_addr()).await.unwrap();
+                }
+                calls_back.mark_unchanged();
+            }
+        };
+        let deciding = async {
+            tokio::select! {
+                address = called.until_replaced() => Some(address),
+                () = calling => None,
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), deciding).await.expect("a call back")
+    };
+
+    assert_eq!(verdict(&original.backhaul, &copy.backhaul).await, Some(copy.backhaul.local_addr()));
+    assert_eq!(verdict(&copy.backhaul, &original.backhaul).await, None);
+    copy.backhaul.0.serving.send_replace(false);
+    assert_eq!(verdict(&original.backhaul, &copy.backhaul).await, None);
+}
+
+#[tokio::test]
 async fn unauthenticated_connections_are_refused_and_counted() {
     let (mut cluster, [a, b]) = Cluster::start_nodes();
     let no_certificate = refusal_reason(&cluster, client(&cluster.authority, None)).await;
