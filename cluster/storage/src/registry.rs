@@ -316,7 +316,7 @@ impl Registry for RaftRegistry {
     }
 
     fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
-        Box::pin(self.carry_out(proposal))
+        Box::pin(self.carry_out(proposal, self.0.config.write_timeout))
     }
 }
 

@@ -25,6 +25,9 @@ use skein_cluster::clock;
 const MAX_HOPS: u8 = 2;
 /// The longest wait for a leader's answer before the leader is determined again.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for each of a cluster's first commands. They wait for no other node, only for a slow disk or processor, and
+/// the node ends if one fails.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts while Raft's metrics do not change.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -97,7 +100,7 @@ impl RaftRegistry {
             Err(error) => return Err(BootstrapError::Raft(error.to_string())),
         }
         for command in commands {
-            match self.propose(command).await {
+            match self.propose_within(command, BOOTSTRAP_TIMEOUT).await {
                 Ok((Outcome::Node(given, _), _)) if given != node => {
                     return Err(BootstrapError::Number { given, node });
                 }
@@ -116,7 +119,16 @@ impl RaftRegistry {
     /// [`ProposeError`]. Only [`ProposeError::Refused`] and [`ProposeError::LevelTooLow`] guarantee that
     /// nothing changed.
     pub async fn propose(&self, command: Command) -> Result<(Outcome, u64), ProposeError> {
-        let (needed, level) = (command.level(), self.state().level());
+        self.propose_within(command, self.0.config.write_timeout).await
+    }
+
+    async fn propose_within(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<(Outcome, u64), ProposeError> {
+        let needed = command.level();
+        let level = self.state().level();
         if needed > level {
             return Err(ProposeError::LevelTooLow { needed, level });
         }
@@ -126,7 +138,7 @@ impl RaftRegistry {
             (u128::from(entropy.next_u64()) << 64) | u128::from(entropy.next_u64())
         };
         let request = Ulid::from_parts(now_ms, random);
-        self.carry_out(Proposal { request, now_ms, command }).await
+        self.carry_out(Proposal { request, now_ms, command }, timeout).await
     }
 
     /// Returns once this node has applied everything that was accepted before the call.
@@ -145,8 +157,12 @@ impl RaftRegistry {
         if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }
     }
 
-    pub(super) async fn carry_out(&self, proposal: Proposal) -> Result<(Outcome, u64), ProposeError> {
-        let deadline = Instant::now() + self.0.config.write_timeout + time_to_send(&proposal);
+    pub(super) async fn carry_out(
+        &self,
+        proposal: Proposal,
+        timeout: Duration,
+    ) -> Result<(Outcome, u64), ProposeError> {
+        let deadline = Instant::now() + timeout + time_to_send(&proposal);
         let accepted = self.until_accepted(&proposal, deadline).await?;
         let mut published = self.0.published.clone();
         let applied = published.wait_for(|(applied, _)| *applied >= accepted.index);

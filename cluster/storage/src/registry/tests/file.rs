@@ -42,6 +42,15 @@ async fn single_node_keeps_its_facts_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cluster_is_founded_on_a_computer_whose_writes_take_longer_than_the_timeout() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = RegistryConfig { write_timeout: Duration::ZERO, ..config(dir.path(), 1) };
+    let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
+    registry.bootstrap(bootstrap_commands()).await.unwrap();
+    assert_eq!(registry.state().nodes().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reads_work_and_writes_fail_after_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open_single_node(dir.path()).await;
