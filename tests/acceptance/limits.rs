@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::cluster::{COMMAND_TIMEOUT, SKEIN, TestEnvironment};
 use crate::support::images::{Layer, Layout};
 use crate::support::process::run;
-use crate::support::skipped;
+use crate::support::{run_alone, skipped};
 
 /// `pivot_root` does not work in the first file system, so this moves to another one.
 const FIRST_INIT: &str = "#!/busybox sh
@@ -25,7 +25,7 @@ printf 'name="iad-1"\nregion="iad"\ndata_dir="/var/skein"\nbootstrap=true\nisola
 [machines]\nmax_processes=40\nmax_memory_mb=200\n[acme]\nresolvers=["127.0.0.1:9"]\n' > /node.toml
 node() {
   sh -c "echo \$\$ > $unit/cgroup.procs; exec skein node run --config /node.toml" >> /log 2>&1 & pid=$!
-  for _ in $(seq 100); do wget -qO /dev/null http://127.0.0.1:4280/ready 2> /dev/null && return; sleep 0.5; done
+  for _ in $(seq 200); do wget -qO /dev/null http://127.0.0.1:4280/ready 2> /dev/null && return; sleep 0.5; done
   cat /log; poweroff -f
 }
 create() {
@@ -54,6 +54,8 @@ fn machine_that_exceeds_its_memory_ends_alone_and_limits_outlast_a_restart() {
     let Some(kernel) = kernels.map(|entry| entry.file_name()).max() else {
         return skipped("limits of Machines", "no kernel is installed");
     };
+    // The processor is emulated. With only a part of a core, the node in it misses its own deadlines.
+    run_alone();
     let environment = TestEnvironment::new();
     let folder = environment.path().join("initramfs");
     Layout::new(folder.join("image")).add("1", json!({"Cmd": ["true"]}), &[&Layer::busybox().bytes()]);
