@@ -9,7 +9,7 @@ use std::{fs, thread};
 use serde_json::Value;
 
 use crate::support::cluster::{User, json_string};
-use crate::support::{Cluster, TIMEOUT, eventually, now, skipped};
+use crate::support::{Cluster, TIMEOUT, eventually, now, run_alone, skipped};
 use crate::{as_root_and_as_nobody, scale};
 
 as_root_and_as_nobody! {
@@ -57,6 +57,8 @@ fn networks_stay_isolated_while_nodes_and_machines_change(user: User) {
     if !nix::unistd::geteuid().is_root() {
         return skipped("networks", "it needs root");
     }
+    // Its Machines start dozens of processes at once, which leaves the nodes of other tests no processor for seconds.
+    run_alone();
     let cluster = Cluster::up_as_user(user, &["--regions", "iad,lhr,nrt", "--no-demo"]);
     for org in ["red", "blue"] {
         cluster.skein(&["orgs", "create", org]).expect_success();
@@ -135,6 +137,7 @@ fn dns_answers_list_all_thirty_machines() {
     if !nix::unistd::geteuid().is_root() {
         return skipped("thirty Machines", "it needs root");
     }
+    run_alone();
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--isolation", "netns"]);
     let config = cluster.environment.path().join("fly.toml");
     fs::write(&config, "app = \"many\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n").unwrap();
