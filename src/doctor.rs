@@ -122,7 +122,8 @@ fn running_node(process: &Process) -> Option<RunningNode> {
     Some(RunningNode {
         pid,
         path: path.to_owned(),
-        open_files: process.fd().ok()?.count() as u64,
+        // `Process::fd` leaves out the files of a node in a user namespace, whose links can't be read.
+        open_files: std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
         open_files_limit,
         enforces_limits: cgroups::are_used_by(pid),
     })

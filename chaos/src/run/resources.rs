@@ -46,7 +46,8 @@ fn process(pid: u32) -> io::Result<Option<(u32, u64)>> {
         let process = Process::new(pid.cast_signed())?;
         // A process that has ended and was not waited for has no memory.
         let Some(kib) = process.status()?.vmrss else { return Ok(None) };
-        Ok(Some((process.fd()?.count() as u32, kib << 10)))
+        // `Process::fd` leaves out the files of a node in a user namespace, whose links can't be read.
+        Ok(Some((std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u32, kib << 10)))
     };
     read().or_else(|error| {
         if Path::new(&format!("/proc/{pid}")).exists() { Err(io::Error::other(error)) } else { Ok(None) }
