@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment, json_string};
 use crate::support::process::{ChildGuard, alive, run, signal};
-use crate::support::{Cluster, TIMEOUT, eventually};
+use crate::support::{Cluster, TIMEOUT, eventually, run_alone};
 
 fn port_of(url: &Value) -> u16 {
     json_string(url).trim_end_matches('/').rsplit(':').next().unwrap().parse().unwrap()
@@ -20,6 +20,8 @@ fn json(text: &str) -> Value {
 
 #[test]
 fn ports_and_authority_outlast_the_cluster_unless_a_port_is_in_use() {
+    // The cluster of another test could have one of the same ports.
+    run_alone();
     let environment = TestEnvironment::new();
     let up = |args: &[&str]| environment.up(environment.path(), &[&["--regions", "iad"], args].concat(), &[]);
     let down = || environment.run(&["down", "--name", &environment.name]).expect_success();
@@ -47,6 +49,8 @@ fn ports_and_authority_outlast_the_cluster_unless_a_port_is_in_use() {
 #[test]
 fn resumed_cluster_outlasts_ctrl_c_and_a_removed_node_and_is_deleted_by_down() {
     require!("curl");
+    // The cluster of another test could have one of the same ports.
+    run_alone();
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt,syd"]);
     let (environment, machines) = (&cluster.environment, cluster.machines_in("hello", "lhr"));
     for line in ["node drain syd-1", "node remove syd-1 --yes", "stop", "stop"] {
