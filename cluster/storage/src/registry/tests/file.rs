@@ -2,6 +2,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use redb::ReadableTable;
 use skein_model::facts::FactKey;
+use skein_model::node_faults::DiskFaults;
 
 use super::*;
 use crate::registry::disk::{DiskError, FACTS, META, Meta};
@@ -46,6 +47,7 @@ async fn cluster_is_founded_on_a_computer_whose_writes_take_longer_than_the_time
     let dir = tempfile::tempdir().unwrap();
     let config = RegistryConfig { write_timeout: Duration::ZERO, ..config(dir.path(), 1) };
     let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
+    registry.0.disk.disk_space.set_faults(DiskFaults { delay_ms: 200, ..DiskFaults::default() });
     registry.bootstrap(bootstrap_commands()).await.unwrap();
     assert_eq!(registry.state().nodes().count(), 1);
 }
