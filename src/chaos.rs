@@ -51,7 +51,7 @@ enum ChaosCommand {
         \x20 partition PLACE [PLACE]           nothing passes; without a second place: to everyone\n\
         \x20 latency PLACE PLACE 200ms         each packet takes longer, each way; --jitter 20ms adds a random part\n\
         \x20 jitter PLACE PLACE 50ms           each packet takes up to so much longer\n\
-        \x20 loss PLACE PLACE 10%              packets are lost\n\
+        \x20 loss PLACE PLACE 10%              packets are lost; with --burst 8, about eight in a row\n\
         \x20 duplicate PLACE PLACE 10%         packets arrive twice\n\
         \x20 reorder PLACE PLACE 10%           packets overtake others\n\
         \x20 rate PLACE PLACE 1mbit            the link carries at most so much\n\n\
@@ -89,6 +89,9 @@ struct InjectArgs {
     /// Up to so much more latency, at random
     #[arg(long, value_name = "TIME")]
     jitter: Option<String>,
+    /// With loss: the mean number of packets that are lost in a row
+    #[arg(long, value_name = "PACKETS")]
+    burst: Option<u64>,
     /// Heals by itself after this time, for example 10s
     #[arg(long = "for", value_name = "TIME", value_parser = heal_after)]
     heal_after: Option<std::time::Duration>,
@@ -103,6 +106,9 @@ impl InjectArgs {
     fn into_request(self) -> anyhow::Result<InjectJson> {
         let words = [Some(self.kind), self.second, self.third].into_iter().flatten().chain(self.others);
         let mut words = words.collect::<Vec<_>>().join(" ");
+        if let Some(burst) = self.burst {
+            words.push_str(&format!(" --burst {burst}"));
+        }
         if let Some(jitter) = self.jitter {
             words.push_str(&format!(" --jitter {jitter}"));
         }
@@ -213,6 +219,7 @@ mod tests {
             ("chaos inject kill iad-1", "kill iad-1", None),
             ("chaos inject partition iad lhr --one-way", "partition iad lhr --one-way", None),
             ("chaos inject latency iad lhr 200ms --jitter 20ms", "latency iad lhr 200ms --jitter 20ms", None),
+            ("chaos inject loss iad lhr 1% --burst 8", "loss iad lhr 1% --burst 8", None),
             ("chaos inject loss iad lhr 10%", "loss iad lhr 10%", None),
             ("chaos inject pause nrt-1 --for 10s", "pause nrt-1", Some(10_000)),
             ("chaos inject skew nrt-1 -5s --for 10s", "skew nrt-1 -5s", Some(10_000)),

@@ -27,7 +27,12 @@ impl fmt::Display for Fault {
                             write!(f, " --jitter {}", Micros(jitter_us))?;
                         }
                     }
-                    LinkFault::Loss { share } => write!(f, "loss {from} {to} {}", Percent(share))?,
+                    LinkFault::Loss { share, burst } => {
+                        write!(f, "loss {from} {to} {}", Percent(share))?;
+                        if let Some(burst) = burst {
+                            write!(f, " --burst {burst}")?;
+                        }
+                    }
                     LinkFault::Duplicate { share } => write!(f, "duplicate {from} {to} {}", Percent(share))?,
                     LinkFault::Reorder { share } => write!(f, "reorder {from} {to} {}", Percent(share))?,
                     LinkFault::Rate { bytes } => write!(f, "rate {from} {to} {}", Rate(bytes))?,

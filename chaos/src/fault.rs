@@ -249,6 +249,9 @@ pub enum LinkFault {
     Loss {
         /// The probability, from 0 to 1.
         share: f64,
+        /// The mean number of packets that are lost in a row.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        burst: Option<u64>,
     },
     /// Packets are duplicated at random.
     Duplicate {
@@ -274,7 +277,9 @@ impl LinkFault {
         match self {
             Self::Partition => LinkRule { cut: true, ..none },
             Self::Latency { delay_us, jitter_us } => LinkRule { delay_us, jitter_us, ..none },
-            Self::Loss { share } => LinkRule { loss: share, ..none },
+            Self::Loss { share, burst } => {
+                LinkRule { loss: share, loss_burst: burst.unwrap_or_default(), ..none }
+            }
             Self::Duplicate { share } => LinkRule { duplicate: share, ..none },
             Self::Reorder { share } => LinkRule { reorder: share, ..none },
             Self::Rate { bytes } => LinkRule { rate: bytes, ..none },
@@ -290,7 +295,8 @@ impl LinkFault {
             Self::Partition => None,
             Self::Latency { delay_us, jitter_us } => (delay_us > LONGEST_US || jitter_us > LONGEST_US)
                 .then_some("a packet is held back for an hour at most"),
-            Self::Loss { share } | Self::Duplicate { share } | Self::Reorder { share } => {
+            Self::Loss { burst: Some(0 | 1_001..), .. } => Some("a burst has 1 to 1000 packets"),
+            Self::Loss { share, .. } | Self::Duplicate { share } | Self::Reorder { share } => {
                 (!(0.0..=1.0).contains(&share)).then_some("a share of packets is 0% to 100%")
             }
             Self::Rate { bytes } => (bytes == 0).then_some("a rate is at least one byte per second"),

@@ -22,7 +22,7 @@ pub const FORMS: [&str; 27] = [
     "crash-actor NODE ACTOR",
     "partition PLACE [PLACE] [--one-way]",
     "latency PLACE PLACE 200ms [--jitter 20ms] [--one-way]",
-    "loss PLACE PLACE 10% [--one-way]",
+    "loss PLACE PLACE 10% [--burst 8] [--one-way]",
     "duplicate PLACE PLACE 10% [--one-way]",
     "reorder PLACE PLACE 10% [--one-way]",
     "rate PLACE PLACE 1mbit [--one-way]",
@@ -69,6 +69,7 @@ impl FromStr for Fault {
             match word {
                 "--one-way" => arguments.one_way = true,
                 "--jitter" => arguments.jitter = Some(words.next().unwrap_or_default()),
+                "--burst" => arguments.burst = Some(words.next().unwrap_or_default()),
                 option if option.starts_with("--") => {
                     return Err(form_error(format!("{kind} has no option {option}")));
                 }
@@ -84,12 +85,16 @@ struct Arguments<'a> {
     words: Vec<&'a str>,
     one_way: bool,
     jitter: Option<&'a str>,
+    burst: Option<&'a str>,
 }
 
 impl Arguments<'_> {
     fn fault(self, kind: &str) -> Result<Fault, String> {
         if self.jitter.is_some() && kind != "latency" {
             return Err(format!("{kind} has no option --jitter"));
+        }
+        if self.burst.is_some() && kind != "loss" {
+            return Err(format!("{kind} has no option --burst"));
         }
         let fault = self.parse(kind)?;
         if self.one_way && !matches!(fault, Fault::Link { .. }) {
@@ -116,7 +121,12 @@ impl Arguments<'_> {
                 Ok(self.link(from, to, LinkFault::Latency { delay_us: 0, jitter_us: micros(jitter)? }))
             }
             ("loss", [from, to, share]) => {
-                Ok(self.link(from, to, LinkFault::Loss { share: percent(share)? }))
+                let burst = self
+                    .burst
+                    .map(str::parse)
+                    .transpose()
+                    .map_err(|_| "--burst takes a number of packets")?;
+                Ok(self.link(from, to, LinkFault::Loss { share: percent(share)?, burst }))
             }
             ("duplicate", [from, to, share]) => {
                 Ok(self.link(from, to, LinkFault::Duplicate { share: percent(share)? }))
@@ -282,7 +292,8 @@ mod tests {
             Just(LinkFault::Partition),
             (0u64..=3_600_000_000, 0u64..=3_600_000_000)
                 .prop_map(|(delay_us, jitter_us)| LinkFault::Latency { delay_us, jitter_us }),
-            share.clone().prop_map(|share| LinkFault::Loss { share }),
+            (share.clone(), proptest::option::of(1..=1_000u64))
+                .prop_map(|(share, burst)| LinkFault::Loss { share, burst }),
             share.clone().prop_map(|share| LinkFault::Duplicate { share }),
             share.prop_map(|share| LinkFault::Reorder { share }),
             (1u64..1_000_000_000).prop_map(|bytes| LinkFault::Rate { bytes }),

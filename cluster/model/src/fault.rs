@@ -20,6 +20,9 @@ pub struct LinkRule {
     /// Share of packets dropped, 0 to 1.
     #[serde(skip_serializing_if = "is_zero_share")]
     pub loss: f64,
+    /// The mean number of packets that are lost in a row. With 0 or 1, each packet is lost by itself.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub loss_burst: u64,
     /// Share of packets sent twice, 0 to 1.
     #[serde(skip_serializing_if = "is_zero_share")]
     pub duplicate: f64,
@@ -71,11 +74,23 @@ impl LinkRule {
             delay_us: self.delay_us.saturating_add(other.delay_us),
             jitter_us: self.jitter_us.saturating_add(other.jitter_us),
             loss: either(self.loss, other.loss),
+            loss_burst: self.loss_burst.max(other.loss_burst),
             duplicate: either(self.duplicate, other.duplicate),
             reorder: either(self.reorder, other.reorder),
             rate,
             cut: self.cut || other.cut,
         }
+    }
+
+    /// The rule for the packet after one that was lost, or was not. Losses then come in bursts, and keep their share
+    /// (Gilbert's model).
+    pub fn after(&self, was_lost: bool) -> Self {
+        let ends = 1.0 / self.loss_burst.max(1) as f64;
+        // At a high share, independent losses make longer bursts than that.
+        if ends >= 1.0 - self.loss {
+            return *self;
+        }
+        Self { loss: if was_lost { 1.0 - ends } else { ends * self.loss / (1.0 - self.loss) }, ..*self }
     }
 
     /// Decides what happens to the next packet. The caller has to apply `rate`, because only the caller knows how many
@@ -97,6 +112,18 @@ impl LinkRule {
 mod tests {
     use super::*;
     use crate::random::Seed;
+
+    #[test]
+    fn bursts_have_their_length_and_keep_the_share_of_losses() {
+        let rule = LinkRule { loss: 0.1, loss_burst: 8, ..LinkRule::default() };
+        let mut rng = Seed::new(1);
+        let next = |was_lost: &bool| Some(rule.after(*was_lost).verdict(&mut rng) == PacketVerdict::Drop);
+        let lost: Vec<_> = std::iter::successors(Some(false), next).take(100_000).collect();
+        let bursts: Vec<_> =
+            lost.split(|lost| !lost).map(<[bool]>::len).filter(|length| *length > 0).collect();
+        assert!((9_000..11_000).contains(&bursts.iter().sum::<usize>()));
+        assert!((1_100..1_400).contains(&bursts.len()));
+    }
 
     #[test]
     fn default_rule_sends_every_packet_at_once() {

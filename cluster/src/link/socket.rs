@@ -57,6 +57,8 @@ struct LinkState {
     last_due: Instant,
     /// The time at which a rate-limited link can send the next packet.
     free_at: Instant,
+    /// Whether the last packet was lost.
+    was_lost: bool,
 }
 
 /// The effect of the rules on a packet.
@@ -76,11 +78,11 @@ impl Links {
         ShapedLink { rule, counters }: &ShapedLink,
         now: Instant,
     ) -> PacketSchedule {
-        let PacketVerdict::Send { delay, copies } = rule.verdict(&mut self.entropy) else {
-            return PacketSchedule::Drop;
-        };
-        let start = LinkState { last_due: now, free_at: now };
+        let start = LinkState { last_due: now, free_at: now, was_lost: false };
         let state = self.states.entry(destination).or_insert(start);
+        let verdict = rule.after(state.was_lost).verdict(&mut self.entropy);
+        state.was_lost = verdict == PacketVerdict::Drop;
+        let PacketVerdict::Send { delay, copies } = verdict else { return PacketSchedule::Drop };
         let mut due = now + delay;
         if rule.rate > 0 {
             let free_at = state.free_at.max(now);
