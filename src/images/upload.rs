@@ -1,18 +1,23 @@
 //! Sends the blobs that the cluster lacks, and then the manifest.
 
 use std::io::Read as _;
+use std::time::Duration;
 
 use skein_api_client::Client;
 use skein_images::digest_of;
 use skein_images::local::LocalImage;
 use skein_model::AppName;
 use skein_model::image::Digest;
+use tokio::time::Instant;
 
 use crate::out;
 use crate::progress::{Progress, megabytes};
 
-/// The size of one request.
+/// The size of the first request.
 const CHUNK_BYTES: u64 = 2 << 20;
+/// Each request ends with an idle round trip, so requests double up to this size while they are quick.
+const MAX_CHUNK_BYTES: u64 = 32 << 20;
+const QUICK: Duration = Duration::from_secs(1);
 
 pub(super) async fn upload(client: &Client, app: &AppName, image: &LocalImage) -> anyhow::Result<Digest> {
     let mut missing = Vec::new();
@@ -24,17 +29,22 @@ pub(super) async fn upload(client: &Client, app: &AppName, image: &LocalImage) -
     }
     let total: u64 = missing.iter().map(|(blob, _)| blob.size).sum();
     let (mut progress, mut sent) = (Progress::default(), 0);
+    let mut chunk_bytes = CHUNK_BYTES;
     for (blob, local) in missing {
         let (path, mut file) = (client.begin_upload(app).await?, local.open()?);
         loop {
             let mut chunk = Vec::new();
-            if file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)? == 0 {
+            if file.by_ref().take(chunk_bytes).read_to_end(&mut chunk)? == 0 {
                 break;
             }
             if total > CHUNK_BYTES {
                 progress.show("uploading the image", sent, total);
             }
+            let began = Instant::now();
             client.continue_upload(&path, &chunk).await?;
+            if chunk.len() as u64 == chunk_bytes && began.elapsed() < QUICK {
+                chunk_bytes = (chunk_bytes * 2).min(MAX_CHUNK_BYTES);
+            }
             sent += chunk.len() as u64;
         }
         client.finish_upload(&path, blob.digest).await?;
