@@ -1,5 +1,5 @@
 //! The app behind every measured program: an HTTP/1.1 server with keep-alive. It returns the same 100 bytes
-//! for every path except [`REPLAYED`], [`CACHED`], [`BULK`], [`DOWNLOAD`] and [`UPGRADE`].
+//! for every path except [`REPLAYED`], [`CACHED`], [`PAGE`], [`BULK`], [`DOWNLOAD`] and [`UPGRADE`].
 
 use std::net::SocketAddr;
 
@@ -13,6 +13,9 @@ pub(crate) const BODY: &[u8; 100] = &[b'x'; 100];
 pub(crate) const REPLAYED: &str = "/replayed";
 /// Like [`REPLAYED`], and the edge is asked to cache the replay for all paths below this one.
 pub(crate) const CACHED: &str = "/cached";
+/// A request for this path gets a body of [`PAGE_BYTES`].
+pub(crate) const PAGE: &str = "/page";
+pub(crate) const PAGE_BYTES: usize = 30_000;
 /// A request for this path gets a body of [`BULK_BYTES`].
 pub(crate) const BULK: &str = "/bulk";
 pub(crate) const BULK_BYTES: usize = 1 << 20;
@@ -79,6 +82,7 @@ async fn serve(mut stream: TcpStream) {
         while let Some(end) = head_end(&read) {
             let bytes = match response_kind(&read[..end]) {
                 ResponseKind::Answer => &short,
+                ResponseKind::Page => &answer(&[BODY[0]; PAGE_BYTES]),
                 ResponseKind::Bulk => {
                     if bulk.is_empty() {
                         bulk = answer(&vec![BODY[0]; BULK_BYTES]);
@@ -120,6 +124,7 @@ enum ResponseKind {
     Download,
     Upgrade,
     Answer,
+    Page,
     /// A body of [`BULK_BYTES`].
     Bulk,
     /// A `fly-replay` header.
@@ -133,6 +138,7 @@ fn response_kind(head: &[u8]) -> ResponseKind {
     let instruction = match path {
         Some(path) if path == REPLAYED.as_bytes() => ResponseKind::Replay,
         Some(path) if path == CACHED.as_bytes() => ResponseKind::Cache,
+        Some(path) if path == PAGE.as_bytes() => return ResponseKind::Page,
         Some(path) if path == BULK.as_bytes() => return ResponseKind::Bulk,
         Some(path) if path == DOWNLOAD.as_bytes() => return ResponseKind::Download,
         Some(path) if path == UPGRADE.as_bytes() => return ResponseKind::Upgrade,

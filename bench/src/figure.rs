@@ -74,7 +74,7 @@ impl Figure {
     }
 }
 
-fn quantile(mut values: Vec<f64>, q: f64) -> f64 {
+pub(crate) fn quantile(mut values: Vec<f64>, q: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     quantile_of_sorted(&values, q)
 }

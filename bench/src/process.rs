@@ -38,7 +38,12 @@ impl std::ops::Add for Memory {
 
 /// Restricts this process to one core.
 pub(crate) fn pin_self(core: usize) -> anyhow::Result<()> {
-    pin_thread(0, core).with_context(|| format!("pin this process to core {core}: two cores are needed"))
+    pin_thread(0, &[core]).with_context(|| format!("pin this process to core {core}: two cores are needed"))
+}
+
+/// Lets this thread and what it starts use both cores again.
+pub(crate) fn use_both_cores() -> anyhow::Result<()> {
+    pin_thread(0, &[crate::PROXY_CORE, crate::LOAD_CORE])
 }
 
 /// Raises the limit of open files as far as possible, also for the programs that are started later.
@@ -51,14 +56,14 @@ pub(crate) fn allow_all_files() -> anyhow::Result<()> {
 pub(crate) fn pin(pid: u32, core: usize) -> anyhow::Result<()> {
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let thread = thread?.file_name().to_string_lossy().parse()?;
-        pin_thread(thread, core).with_context(|| format!("pin process {pid} to core {core}"))?;
+        pin_thread(thread, &[core]).with_context(|| format!("pin process {pid} to core {core}"))?;
     }
     Ok(())
 }
 
-fn pin_thread(thread: i32, core: usize) -> anyhow::Result<()> {
+fn pin_thread(thread: i32, cores: &[usize]) -> anyhow::Result<()> {
     let mut set = CpuSet::new();
-    set.set(core)?;
+    cores.iter().try_for_each(|core| set.set(*core))?;
     Ok(sched_setaffinity(Pid::from_raw(thread), &set)?)
 }
 

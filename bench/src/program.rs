@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
-pub(crate) use running::{Program, Running, START_TIMEOUT, StartResult, free_port};
+pub(crate) use running::{Program, Running, START_TIMEOUT, StartResult, free_port, version};
 
 use crate::Args;
 use crate::args::INSTALLED;

@@ -14,6 +14,7 @@ mod throughput;
 mod tls;
 mod up;
 mod wake;
+mod wan;
 
 use std::pin::Pin;
 
@@ -87,6 +88,11 @@ pub(crate) const ROWS: &[Row] = &[
         measure: |args| one(download::raw(args)),
     },
     Row { name: "download", summary: "one download across 150 ms", measure: |args| one(download::far(args)) },
+    Row {
+        name: "wan",
+        summary: "pages and downloads across long lines with loss, beside TCP",
+        measure: |args| Box::pin(wan::run(args)),
+    },
     Row {
         name: "growth",
         summary: "a request and a change, with 10 and with 10,000 apps",

@@ -84,7 +84,7 @@ impl Running {
 }
 
 /// Returns the first line that the program prints about its version.
-pub(super) fn version(program: &str, flag: &str) -> Option<String> {
+pub(crate) fn version(program: &str, flag: &str) -> Option<String> {
     let output = Command::new(program).arg(flag).output().ok()?;
     let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
     String::from_utf8_lossy(&text).lines().next().map(|line| line.trim().to_owned())

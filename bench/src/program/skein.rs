@@ -47,7 +47,7 @@ pub(crate) const MACHINE_WITHOUT_NAMESPACES: Program =
     Program { name: "skein", start: |args, _| start_machine(args, "portable", "127.0.0.1:$PORT") };
 
 /// The configuration of the measured app.
-const FLY_TOML: &str = "app = \"bench\"\n[http_service]\ninternal_port = 8080\nauto_start_machines = false\n\
+pub(crate) const FLY_TOML: &str = "app = \"bench\"\n[http_service]\ninternal_port = 8080\nauto_start_machines = false\n\
                         [http_service.concurrency]\ntype = \"requests\"\nsoft_limit = 1000\n";
 const RAW_TOML: &str = "app = \"bench\"\n[[services]]\nprotocol = \"tcp\"\ninternal_port = 8080\n\
                         [[services.ports]]\nport = 7000\n";

@@ -1,0 +1,164 @@
+//! Pages and downloads across long lines that lose or reorder packets, beside nginx over the kernel's TCP.
+//!
+//! The line is the limit here and not the processor, so all programs run at the same time, each on lines of its own.
+
+mod clients;
+mod line;
+mod rig;
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::time::sleep;
+
+use self::clients::{REQUESTS_PER_SECOND, Times, download, requests};
+use self::line::{MBIT, QUEUE, Shape};
+use self::rig::{APP, PROXY, Proxy, Rig};
+use crate::app::{BODY, PAGE, PAGE_BYTES};
+use crate::args::{INSTALLED, PACKAGED};
+use crate::figure::Figure;
+use crate::program::version;
+use crate::report::{Better, Report};
+use crate::{Args, process};
+
+const ROUND_TRIPS_MS: [u64; 2] = [80, 150];
+/// The percentages of lost and of reordered packets.
+const FAULTS: [(f64, f64); 5] = [(0.0, 0.0), (0.1, 0.0), (1.0, 0.0), (3.0, 0.0), (0.0, 1.0)];
+const CUBIC: &str = "nginx, CUBIC";
+const OURS: &[&str] = &[INSTALLED, PACKAGED];
+
+struct Contender {
+    name: &'static str,
+    version: String,
+    proxy: Proxy,
+}
+
+/// One round of one program on one line.
+struct Round {
+    pages: Times,
+    download_mbit: f64,
+    download_loss_percent: f64,
+    /// Beside the download.
+    small: Times,
+    /// The share of the line for a TCP connection that joins a download. Only measured on a clean line.
+    rival_percent: f64,
+}
+
+pub(super) async fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
+    let contenders = contenders(args)?;
+    std::thread::scope(|scope| {
+        let lines = ROUND_TRIPS_MS.map(|ms| {
+            let rtt = Duration::from_millis(ms);
+            let shapes =
+                FAULTS.map(|(loss_percent, reorder_percent)| Shape { rtt, loss_percent, reorder_percent });
+            let threads: Vec<_> = contenders
+                .iter()
+                .map(|contender| scope.spawn(move || measure(&contender.proxy, &shapes, args)))
+                .collect();
+            (shapes, threads)
+        });
+        let mut all = Vec::new();
+        for (shapes, threads) in lines {
+            let results =
+                threads.into_iter().map(|thread| thread.join().ok().context("a measurement has panicked")?);
+            let results = results.collect::<anyhow::Result<Vec<_>>>()?;
+            for (index, shape) in shapes.into_iter().enumerate() {
+                let rounds: Vec<_> =
+                    contenders.iter().zip(results.iter().map(|by_shape| &by_shape[index][..])).collect();
+                all.extend(reports(shape, &rounds, args));
+            }
+        }
+        Ok(all)
+    })
+}
+
+fn contenders(args: &Args) -> anyhow::Result<Vec<Contender>> {
+    let mut all = Vec::new();
+    for (name, Args { skein, .. }) in args.builds() {
+        let version = version(&skein.to_string_lossy(), "--version")
+            .with_context(|| format!("run {}", skein.display()))?;
+        all.push(Contender { name, version, proxy: Proxy::Skein(skein) });
+    }
+    if args.peers.as_ref().is_none_or(|peers| peers.iter().any(|peer| peer == "nginx")) {
+        let version = version("nginx", "-v").context("nginx is not installed")?;
+        for (name, congestion) in [(CUBIC, "cubic"), ("nginx, BBR", "bbr")] {
+            all.push(Contender { name, version: version.clone(), proxy: Proxy::Nginx(congestion) });
+        }
+    }
+    Ok(all)
+}
+
+/// Congestion control needs longer to settle than the other rows.
+fn time(args: &Args) -> Duration {
+    Duration::from_secs(args.seconds * 3)
+}
+
+/// Returns the rounds for each shape. Takes the thread for itself.
+fn measure(proxy: &Proxy, shapes: &[Shape], args: &Args) -> anyhow::Result<Vec<Vec<Round>>> {
+    process::use_both_cores()?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let rig = Rig::start(proxy).await?;
+        let mut by_shape = Vec::new();
+        for shape in shapes {
+            rig.line.set(*shape);
+            let mut rounds = Vec::new();
+            for _ in 0..args.rounds {
+                rounds.push(round(&rig, *shape, time(args)).await.with_context(|| shape.to_string())?);
+            }
+            by_shape.push(rounds);
+        }
+        Ok(by_shape)
+    })
+}
+
+async fn round(rig: &Rig, shape: Shape, time: Duration) -> anyhow::Result<Round> {
+    let pages = requests(PROXY, PAGE, PAGE_BYTES, time).await;
+    rig.line.take_loss();
+    let (download_mbit, small) = tokio::join!(download(PROXY, time), requests(PROXY, "/", BODY.len(), time));
+    let download_loss_percent = rig.line.take_loss();
+    let mut rival_percent = f64::NAN;
+    if shape.is_clean() {
+        let rival = async {
+            sleep(time / 4).await;
+            download(APP, time * 2).await
+        };
+        rival_percent = 100.0 * tokio::try_join!(rival, download(PROXY, time * 9 / 4))?.0 / MBIT;
+    }
+    Ok(Round { pages, download_mbit: download_mbit?, download_loss_percent, small, rival_percent })
+}
+
+fn reports(shape: Shape, rounds: &[(&Contender, &[Round])], args: &Args) -> Vec<Report> {
+    let report = |title, unit, better, value: fn(&Round) -> f64| {
+        let command = format!("{MBIT} Mbit/s, a queue of {QUEUE:?}, {REQUESTS_PER_SECOND} requests a second");
+        let figures = rounds.iter().map(|(of, rounds)| {
+            Figure::new(of.name, &of.version, &command, rounds.iter().map(value).collect())
+        });
+        let settings = format!("{shape}; medians of {} rounds of {:?}", args.rounds, time(args));
+        Report::new(title, unit, better, settings).with(figures.collect(), vec![])
+    };
+    let times = |title, value, wanted| {
+        report(title, "ms", Better::Lower, value).with_ratios().with_wanted_ratio(CUBIC, wanted)
+    };
+    let is_lossy = shape.loss_percent >= 1.0;
+    let mut all = vec![
+        report("pages of 30 kB that fail", "pages", Better::Lower, |round| round.pages.failed as f64)
+            .with_goal(OURS, 0.0),
+        times("pages of 30 kB, median", |round| round.pages.median_ms, if is_lossy { 1.0 } else { 1.1 }),
+        times("pages of 30 kB, p99", |round| round.pages.p99_ms, 1.1),
+        report("one download", "Mbit/s", Better::Higher, |round| round.download_mbit)
+            .with_ratios()
+            .with_wanted_ratio(CUBIC, if is_lossy { 5.0 } else { 0.9 }),
+        times("small requests beside it, median", |round| round.small.median_ms, 1.1),
+    ];
+    if shape.is_clean() {
+        all.extend([
+            report("its lost packets", "%", Better::Lower, |round| round.download_loss_percent)
+                .with_goal(OURS, 5.0),
+            report("a TCP connection that joins it", "% of the line", Better::Higher, |round| {
+                round.rival_percent
+            })
+            .with_goal(OURS, 25.0),
+        ]);
+    }
+    all
+}

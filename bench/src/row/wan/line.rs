@@ -1,0 +1,144 @@
+//! A long line between two TUN interfaces, since not every kernel has netem. It shares no code with the simulated links
+//! of a testbed, and treats the packets of every program alike.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+pub(super) const MBIT: f64 = 50.0;
+/// Packets that would wait longer at the bottleneck are dropped.
+pub(super) const QUEUE: Duration = Duration::from_millis(50);
+/// How late a reordered packet comes.
+const LATE: Duration = Duration::from_millis(5);
+const TICK: Duration = Duration::from_micros(500);
+
+/// Loss and reordering apply to each direction.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Shape {
+    pub(super) rtt: Duration,
+    pub(super) loss_percent: f64,
+    pub(super) reorder_percent: f64,
+}
+
+impl Shape {
+    pub(super) fn is_clean(self) -> bool {
+        self.loss_percent == 0.0 && self.reorder_percent == 0.0
+    }
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} ms, {} % lost, {} % reordered",
+            self.rtt.as_millis(),
+            self.loss_percent,
+            self.reorder_percent
+        )
+    }
+}
+
+struct Direction {
+    shape: Shape,
+    free_at: Instant,
+    packets: BTreeMap<Instant, Vec<u8>>,
+    offered: u64,
+    dropped: u64,
+}
+
+impl Direction {
+    fn new(now: Instant) -> Self {
+        Self { shape: Shape::default(), free_at: now, packets: BTreeMap::new(), offered: 0, dropped: 0 }
+    }
+
+    fn offer(&mut self, packet: &[u8], now: Instant) {
+        let happens = |percent| fastrand::f64() * 100.0 < percent;
+        self.offered += 1;
+        if happens(self.shape.loss_percent) || self.free_at > now + QUEUE {
+            self.dropped += 1;
+            return;
+        }
+        self.free_at = self.free_at.max(now) + Duration::from_secs_f64(packet.len() as f64 * 8e-6 / MBIT);
+        let late = if happens(self.shape.reorder_percent) { LATE } else { Duration::ZERO };
+        let mut due = self.free_at + self.shape.rtt / 2 + late;
+        while self.packets.contains_key(&due) {
+            due += Duration::from_nanos(1);
+        }
+        self.packets.insert(due, packet.to_vec());
+    }
+
+    fn carry(&mut self, mut from: &File, mut to: &File) -> io::Result<()> {
+        let now = Instant::now();
+        let mut packet = [0; 1_500];
+        loop {
+            match from.read(&mut packet) {
+                Ok(length) => self.offer(&packet[..length], now),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        while let Some(first) = self.packets.first_entry().filter(|first| *first.key() <= now) {
+            to.write_all(&first.remove())?;
+        }
+        Ok(())
+    }
+}
+
+/// Carries packets until it is dropped.
+pub(super) struct Line(Arc<Mutex<[Direction; 2]>>);
+
+impl Line {
+    pub(super) fn between(near: File, far: File) -> Self {
+        let line = Self(Arc::new(Mutex::new([Instant::now(); 2].map(Direction::new))));
+        let directions = Arc::downgrade(&line.0);
+        std::thread::spawn(move || {
+            if let Err(error) = Self::run(&directions, &near, &far) {
+                eprintln!("the line has failed: {error}");
+            }
+        });
+        line
+    }
+
+    fn run(directions: &Weak<Mutex<[Direction; 2]>>, near: &File, far: &File) -> io::Result<()> {
+        while let Some(line) = directions.upgrade().map(Self) {
+            line.directions()[0].carry(near, far)?;
+            line.directions()[1].carry(far, near)?;
+            std::thread::sleep(TICK);
+        }
+        Ok(())
+    }
+
+    fn directions(&self) -> MutexGuard<'_, [Direction; 2]> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set(&self, shape: Shape) {
+        self.directions().iter_mut().for_each(|direction| direction.shape = shape);
+    }
+
+    /// The percentage of the far end's packets that were dropped since the last call.
+    pub(super) fn take_loss(&self) -> f64 {
+        let Direction { offered, dropped, .. } = &mut self.directions()[1];
+        100.0 * std::mem::take(dropped) as f64 / std::mem::take(offered) as f64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_is_delayed_and_cut_to_the_length_of_the_queue() {
+        let now = Instant::now();
+        let mut direction = Direction::new(now);
+        direction.shape.rtt = Duration::from_millis(80);
+        (0..1_000).for_each(|_| direction.offer(&[0; 1_250], now));
+        let delays: Vec<_> = direction.packets.keys().map(|due| (*due - now).as_millis()).collect();
+        assert_eq!((direction.dropped, delays[0], delays[250]), (749, 40, 90));
+    }
+}
