@@ -6,17 +6,24 @@
 //! the other end, is identified by the number and key in its certificate, never by its address.
 
 mod ask;
+mod backlog;
 mod close_codes;
+mod congestion;
 mod conn;
 mod counters;
 mod datagram;
 mod endpoint;
 mod halves;
+mod outgoing;
 mod parts;
 mod peer;
 mod peers;
 mod serve;
+mod share;
 mod stream;
+mod stream_limit;
+mod streams;
+mod terminal;
 pub(crate) mod tls;
 mod types;
 mod unread;
@@ -43,17 +50,20 @@ use parts::{BackhaulParts, Handlers};
 use peer::Peer;
 pub use peers::{PeerReport, Peers};
 use quinn::{ConnectionError, Endpoint};
-use skein_model::NodeNumber;
+use share::Priority;
 use skein_model::region::Regions;
-use skein_model::wire::{Frame, Open, OpenTerminal, Outbound, OutboundDatagrams, Preamble};
+use skein_model::wire::{Frame, Open, Outbound, OutboundDatagrams, Preamble};
+use skein_model::{AppId, NodeLabel, NodeNumber};
 pub use stream::{FrameReceiver, FrameSender, FrameStream, StreamError, raw_stream};
+pub use streams::LinkWait;
 pub use tls::TlsError;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 pub use types::{
-    AskError, BackhaulConfig, BackhaulCounts, BackhaulError, Inbound, JoinPolicy, OpenError, PeerRecord,
+    AskError, BackhaulConfig, BackhaulCounts, BackhaulError, Inbound, JoinPolicy, LinkTraffic, OpenError,
+    PeerRecord,
 };
 
 use crate::entropy::Entropy;
@@ -290,8 +300,9 @@ impl Backhaul {
         frames: impl IntoIterator<Item = Frame>,
     ) -> Result<FrameStream, OpenError> {
         let timeout = Duration::from_millis(u64::from(preamble.deadline_ms));
+        let app = Some(preamble.app);
         let open = std::iter::once(Frame::Open(Open::Request(Box::new(preamble))));
-        self.open_stream(to, timeout, 0, open.chain(frames)).await
+        self.open_stream(to, timeout, Priority::Small, app, open.chain(frames)).await
     }
 
     /// Opens a stream for a connection from a Machine of this node, which leaves the cluster at node `to`.
@@ -304,7 +315,7 @@ impl Backhaul {
         connection: Outbound,
         timeout: Duration,
     ) -> Result<FrameStream, OpenError> {
-        self.open_stream(to, timeout, 0, [Frame::Open(Open::Outbound(connection))]).await
+        self.open_stream(to, timeout, Priority::Small, None, [Frame::Open(Open::Outbound(connection))]).await
     }
 
     /// Opens a stream for a UDP flow that leaves from node `to`.
@@ -317,21 +328,8 @@ impl Backhaul {
         flow: OutboundDatagrams,
         timeout: Duration,
     ) -> Result<FrameStream, OpenError> {
-        self.open_stream(to, timeout, 0, [Frame::Open(Open::Datagrams(Box::new(flow)))]).await
-    }
-
-    /// Opens a stream for a terminal in a Machine of node `to`. A node of an older release resets the
-    /// stream, see [`StreamError::is_unknown_frame`].
-    ///
-    /// # Errors
-    /// [`OpenError`], at the latest after `timeout`.
-    pub async fn open_terminal(
-        &self,
-        to: NodeNumber,
-        terminal: OpenTerminal,
-        timeout: Duration,
-    ) -> Result<FrameStream, OpenError> {
-        self.open_stream(to, timeout, 0, [Frame::Open(Open::Terminal(Box::new(terminal)))]).await
+        self.open_stream(to, timeout, Priority::Small, None, [Frame::Open(Open::Datagrams(Box::new(flow)))])
+            .await
     }
 
     /// Sends a gossip message without waiting: as a datagram if it fits, otherwise on a stream of
@@ -346,7 +344,7 @@ impl Backhaul {
 
     /// Sends a datagram of a UDP service without waiting: as one datagram or two if it fits,
     /// otherwise on a stream, which may deliver it after later ones. Returns `false` if it is
-    /// dropped, because there is no connection or too many large datagrams are being sent.
+    /// dropped, because there is no connection, or datagrams have used up their share of the link.
     pub fn send_udp(&self, to: NodeNumber, message: Bytes) -> bool {
         self.0.peers.load().get(&to).is_some_and(|peer| peer.send_udp(&self.0, message))
     }
@@ -400,15 +398,13 @@ impl Backhaul {
         Arc::clone(&self.0.proximity)
     }
 
-    /// Returns the number of packets that were sent to each peer on its current connection, and how many of them were
-    /// lost.
-    pub fn packets(&self) -> BTreeMap<NodeNumber, (u64, u64)> {
-        let peers = self.0.peers.load_full();
-        let packets = peers.iter().filter_map(|(number, peer)| {
-            let path = peer.path_stats()?;
-            Some((*number, (path.sent_packets, path.lost_packets)))
-        });
-        packets.collect()
+    /// `None` while there is no connection.
+    pub fn traffic(&self, peer: NodeNumber) -> Option<LinkTraffic> {
+        self.0.peers.load().get(&peer)?.traffic()
+    }
+
+    pub fn label(&self, peer: NodeNumber) -> NodeLabel {
+        self.0.peers.load().get(&peer).map_or_else(|| NodeLabel::new(peer, None), |peer| peer.label())
     }
 
     /// Returns the counters since the start of the node.
@@ -444,17 +440,18 @@ impl Backhaul {
         &self,
         to: NodeNumber,
         timeout: Duration,
-        priority: i32,
+        priority: Priority,
+        app: Option<AppId>,
         frames: impl IntoIterator<Item = Frame>,
     ) -> Result<FrameStream, OpenError> {
         let peer = self.0.peers.load().get(&to).cloned().ok_or(OpenError::Unknown(to))?;
         let opening = async {
-            let mut stream = peer.open(&self.0).await?;
+            let mut stream = peer.open(&self.0, app).await?;
             stream.send.prioritize(priority);
             stream.send.send_all(frames).await?;
             Ok(stream)
         };
-        tokio::time::timeout(timeout, opening).await.map_err(|_| OpenError::Timeout(to))?
+        tokio::time::timeout(timeout, opening).await.map_err(|_| OpenError::Timeout(peer.label()))?
     }
 }
 

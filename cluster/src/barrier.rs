@@ -9,9 +9,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use skein_model::NodeNumber;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::NodeVersions;
+use skein_model::{NodeLabel, NodeNumber};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
@@ -48,7 +48,7 @@ pub trait BarrierPeers: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct NotSeen {
     /// The nodes whose latest state is missing in the snapshot.
-    pub nodes: Vec<NodeNumber>,
+    pub nodes: Vec<NodeLabel>,
     /// If the registry is behind: the last entry that the node has applied, and the entry that it
     /// needs.
     pub registry: Option<(u64, u64)>,
@@ -58,7 +58,7 @@ impl fmt::Display for NotSeen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("has not seen")?;
         for (index, node) in self.nodes.iter().enumerate() {
-            write!(f, "{} node {node}'s latest state", if index == 0 { "" } else { "," })?;
+            write!(f, "{} {node}'s latest state", if index == 0 { "" } else { "," })?;
         }
         if let Some((applied, required)) = self.registry {
             let conjunction = if self.nodes.is_empty() { "" } else { " nor" };
@@ -71,7 +71,7 @@ impl fmt::Display for NotSeen {
 /// A node that has not passed the barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaggingNode {
-    pub node: NodeNumber,
+    pub node: NodeLabel,
     /// The reason from the node, or the reason why the query failed.
     pub reason: String,
 }
@@ -86,7 +86,7 @@ impl fmt::Display for BarrierError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("not every node has seen everything:")?;
         for (index, LaggingNode { node, reason }) in self.behind.iter().enumerate() {
-            write!(f, "{} node {node} {reason}", if index == 0 { "" } else { ";" })?;
+            write!(f, "{} {node}: {reason}", if index == 0 { "" } else { ";" })?;
         }
         Ok(())
     }
@@ -102,8 +102,11 @@ pub fn check_seen(snapshot: &Snapshot, required: &[NodeVersions]) -> Result<(), 
         node.is_some_and(|node| (node.generation, node.version) >= (versions.generation, versions.version))
             || snapshot.registry.was_removed(versions.node)
     };
-    let nodes: Vec<_> =
-        required.iter().filter(|versions| !reached(versions)).map(|versions| versions.node).collect();
+    let nodes: Vec<_> = required
+        .iter()
+        .filter(|versions| !reached(versions))
+        .map(|versions| snapshot.registry.node_label(versions.node))
+        .collect();
     let applied = required.iter().map(|versions| versions.applied).max().unwrap_or_default();
     let registry = (snapshot.applied < applied).then_some((snapshot.applied, applied));
     if nodes.is_empty() && registry.is_none() { Ok(()) } else { Err(NotSeen { nodes, registry }) }
@@ -167,9 +170,11 @@ pub async fn run(
         round(reader, &others, deadline, |node| peers.barrier(node, remaining(), peer_deadline));
     let (own_result, peer_results) = tokio::join!(own_result, peer_results);
     let mut behind = peer_results.err().map(|error| error.behind).unwrap_or_default();
-    behind
-        .extend(own_result.err().map(|missing| LaggingNode { node: own.node, reason: missing.to_string() }));
-    behind.sort_by_key(|behind| behind.node);
+    behind.extend(own_result.err().map(|missing| LaggingNode {
+        node: reader.load().registry.node_label(own.node),
+        reason: missing.to_string(),
+    }));
+    behind.sort_by_key(|behind| behind.node.number);
     if behind.is_empty() { Ok(required) } else { Err(BarrierError { behind }) }
 }
 
@@ -200,8 +205,13 @@ async fn round<T: Send + 'static>(
             (node, answer.await)
         });
     };
-    let mut pending: Vec<LaggingNode> =
-        nodes.iter().map(|node| LaggingNode { node: *node, reason: "did not answer".to_owned() }).collect();
+    let mut pending: Vec<LaggingNode> = nodes
+        .iter()
+        .map(|node| LaggingNode {
+            node: reader.load().registry.node_label(*node),
+            reason: "did not answer".to_owned(),
+        })
+        .collect();
     let mut answers = Vec::new();
     let mut snapshots = reader.watch();
     for node in nodes {
@@ -209,7 +219,7 @@ async fn round<T: Send + 'static>(
     }
     loop {
         let snapshot = reader.load();
-        pending.retain(|behind| snapshot.nodes.get(&behind.node).is_some_and(|node| node.alive));
+        pending.retain(|behind| snapshot.nodes.get(&behind.node.number).is_some_and(|node| node.alive));
         if pending.is_empty() {
             break;
         }
@@ -220,11 +230,11 @@ async fn round<T: Send + 'static>(
             },
             Some(answered) = queries.join_next() => match answered {
                 Ok((node, Ok(answer))) => {
-                    pending.retain(|behind| behind.node != node);
+                    pending.retain(|behind| behind.node.number != node);
                     answers.push((node, answer));
                 }
                 Ok((node, Err(reason))) => {
-                    if let Some(behind) = pending.iter_mut().find(|behind| behind.node == node) {
+                    if let Some(behind) = pending.iter_mut().find(|behind| behind.node.number == node) {
                         behind.reason = reason;
                         start_query(&mut queries, node, Some(RETRY_PAUSE));
                     }

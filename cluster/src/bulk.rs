@@ -1,4 +1,4 @@
-//! Fetches a large file from another node, in parts, at a rate that leaves no queue on the link.
+//! Fetches a large file from another node, in parts, at a rate that shares the link with downloads.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skein_model::NodeNumber;
+use skein_model::suspicion::Proximity as _;
 use skein_model::wire::Query;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
@@ -15,26 +16,38 @@ use crate::clock;
 pub const PART_BYTES: u64 = 64 << 10;
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many parts are asked for at once. Like LEDBAT (RFC 6817), it grows while answers are about as quick as the
-/// quickest one, and shrinks when they wait in a queue.
+/// How many parts are asked for at once. Each is a stream, so many that wait at the sender would displace downloads. The
+/// window grows while answers take little more than a round trip. A queue that others have filled is part of that.
 #[derive(Debug)]
 struct Window {
     parts: usize,
+    /// The least time that an answer took beyond the round trip.
     quickest: Duration,
+    slow_in_a_row: usize,
 }
 
 impl Window {
+    const MIN_PARTS: usize = 2;
     const MAX_PARTS: usize = 128;
-    const TOLERATED_DELAY: Duration = Duration::from_millis(15);
+    const TOLERATED_DELAY: Duration = Duration::from_millis(25);
+    /// Lost packets delay some of the answers, and a queue delays all.
+    const TOLERATED_SLOW_ANSWERS: usize = 8;
 
     fn new() -> Self {
-        Self { parts: 1, quickest: Duration::MAX }
+        Self { parts: Self::MIN_PARTS, quickest: Duration::MAX, slow_in_a_row: 0 }
     }
 
-    fn on_answer(&mut self, took: Duration) {
-        self.quickest = self.quickest.min(took);
-        let has_waited = took - self.quickest > Self::TOLERATED_DELAY;
-        self.parts = if has_waited { self.parts - 1 } else { self.parts + 1 }.clamp(1, Self::MAX_PARTS);
+    fn on_answer(&mut self, took: Duration, rtt: Duration) {
+        let delay = took.saturating_sub(rtt);
+        self.quickest = self.quickest.min(delay);
+        if delay - self.quickest <= Self::TOLERATED_DELAY {
+            self.slow_in_a_row = 0;
+            self.parts = (self.parts + 1).min(Self::MAX_PARTS);
+        } else if self.slow_in_a_row < Self::TOLERATED_SLOW_ANSWERS {
+            self.slow_in_a_row += 1;
+        } else {
+            self.parts = (self.parts - 1).max(Self::MIN_PARTS);
+        }
     }
 }
 
@@ -85,9 +98,13 @@ impl Parts {
             self.rest.start += length;
         }
         // A task ends early only when the node does.
-        let answer = self.asked.pop_front()?.await.unwrap_or(Err(AskError::Timeout(self.node)));
+        let answer = self
+            .asked
+            .pop_front()?
+            .await
+            .unwrap_or_else(|_| Err(AskError::Timeout(self.backhaul.label(self.node))));
         Some(answer.map(|(bytes, took)| {
-            self.window.on_answer(took);
+            self.window.on_answer(took, self.backhaul.proximity().rtt(self.node));
             bytes
         }))
     }
@@ -101,7 +118,7 @@ mod tests {
     fn settled(round_trip: Duration, per_part: Duration) -> usize {
         let mut window = Window::new();
         for _ in 0..1_000 {
-            window.on_answer((round_trip + per_part).max(per_part * window.parts as u32));
+            window.on_answer((round_trip + per_part).max(per_part * window.parts as u32), round_trip);
         }
         window.parts
     }
@@ -110,7 +127,17 @@ mod tests {
     fn window_fills_a_long_link_and_leaves_no_queue_on_a_slow_one() {
         let ms = Duration::from_millis;
         assert_eq!(settled(ms(150), ms(1)), Window::MAX_PARTS);
-        assert!((15..=18).contains(&settled(ms(150), ms(10))));
-        assert!(settled(ms(1), ms(50)) <= 2);
+        assert!((15..=19).contains(&settled(ms(150), ms(10))));
+        assert!(settled(ms(1), ms(50)) <= 3);
+    }
+
+    #[test]
+    fn window_grows_although_most_parts_lose_a_packet() {
+        let rtt = Duration::from_millis(150);
+        let mut window = Window::new();
+        for round_trips in [1, 2, 2, 3].repeat(200) {
+            window.on_answer(rtt * round_trips, rtt);
+        }
+        assert_eq!(window.parts, Window::MAX_PARTS);
     }
 }

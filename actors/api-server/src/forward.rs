@@ -145,7 +145,7 @@ pub(crate) async fn ask(
     timeout: Duration,
 ) -> Result<ApiAnswer, ApiError> {
     let no_answer = |reason: String| {
-        let name = state.facts().node(to).map_or_else(|| format!("node {to}"), |node| node.name.to_string());
+        let name = state.facts().node_label(to).to_string();
         ApiError::unavailable(format!("{name} does not answer: {reason}; see `skein status`"))
     };
     let answer = state.node().backhaul.ask(to, Query::Api(call), timeout).await;

@@ -49,9 +49,7 @@ pub(super) async fn answers(state: &ApiState, node: NodeNumber) -> bool {
 /// The names of nodes, separated by commas.
 pub(super) fn names(state: &ApiState, nodes: &[NodeNumber]) -> String {
     let facts = state.facts();
-    let name = |number: &NodeNumber| {
-        facts.node(*number).map_or_else(|| format!("node {number}"), |node| node.name.to_string())
-    };
+    let name = |number: &NodeNumber| facts.node_label(*number).to_string();
     nodes.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 

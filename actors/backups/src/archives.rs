@@ -118,8 +118,7 @@ impl Backups {
             // Boxed, because `carry_out` discards its own archives through this function.
             return Box::pin(self.carry_out(request)).await;
         }
-        let name =
-            self.facts().node(node).map_or_else(|| format!("node {node}"), |node| node.name.to_string());
+        let name = self.facts().node_label(node).to_string();
         let silent = |reason: String| {
             BackupError::Unavailable(format!("{name} does not answer: {reason}; see `skein status`"))
         };

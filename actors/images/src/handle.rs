@@ -110,7 +110,7 @@ impl Images {
     }
 
     pub(crate) fn name_of(&self, node: NodeNumber) -> String {
-        self.facts().node(node).map_or_else(|| format!("node {node}"), |node| node.name.to_string())
+        self.facts().node_label(node).to_string()
     }
 
     /// Runs work to its end, also if the caller gives up: the next attempt then finds it done.

@@ -118,18 +118,19 @@ pub(super) async fn run(node: NodeHandle, cancel: CancellationToken) {
 
 /// The live peers of a node.
 fn peers(node: &NodeHandle) -> Vec<PeerState> {
-    let (snapshot, packets) = (node.reader.load(), node.backhaul.packets());
+    let snapshot = node.reader.load();
     let peer = |peer: PeerReport| {
         let other = snapshot.nodes.get(&peer.node).filter(|other| other.alive)?;
-        let (sent, lost) = packets.get(&peer.node).copied().unwrap_or_default();
+        let traffic = node.backhaul.traffic(peer.node).unwrap_or_default();
         Some(PeerState {
             node: peer.node,
             region: other.record.region,
             rtt: peer.rtt,
             is_silent: peer.suspect,
             was_heard: peer.heard_ago.is_some_and(|ago| ago < MAX_PEER_SILENCE),
-            sent,
-            lost,
+            sent: traffic.sent_packets,
+            lost: traffic.lost_packets,
+            sent_bytes: traffic.sent_bytes,
         })
     };
     node.peers.report().into_iter().filter_map(peer).collect()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::barrier::BarrierPeers;
-use skein_model::NodeNumber;
+use skein_model::{NodeLabel, NodeNumber};
 use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -21,9 +21,9 @@ pub(super) enum CatchUpError {
     /// This node cannot reach a majority, so the leader that it knows may have been replaced.
     #[error(transparent)]
     NoMajority(ProposeError),
-    #[error("the registry's leader, node {leader}, did not report its latest entry: {reason}")]
+    #[error("the registry's leader, {leader}, did not report its latest entry: {reason}")]
     NoAnswer {
-        leader: NodeNumber,
+        leader: NodeLabel,
         /// The error of the connection.
         reason: String,
     },
@@ -80,7 +80,8 @@ impl CatchUp {
         if leader == self.own {
             return Ok(());
         }
-        let no_answer = |reason| CatchUpError::NoAnswer { leader, reason };
+        let no_answer =
+            |reason| CatchUpError::NoAnswer { leader: self.registry.state().node_label(leader), reason };
         let version = timeout_at(deadline, self.peers.version(leader, deadline)).await;
         let leader_versions =
             version.map_err(|_| no_answer("no answer in time".to_owned()))?.map_err(no_answer)?;

@@ -1,12 +1,14 @@
-//! Tests the ways from this node to the others: whether their ports can be reached, the path MTU, and their clocks.
+//! Tests the ways from this node to the others: whether their ports can be reached, the path MTU, their
+//! clocks, and the round trip, loss and rate of each link.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_api_types::servers::LinkCheckJson;
+use skein_api_types::servers::{LinkCheckJson, LinkQualityJson};
 use skein_cluster::{clock, echo, join};
 use skein_model::NodeNumber;
 use skein_model::facts::Node;
+use skein_model::suspicion::Proximity as _;
 use skein_model::wire::Query;
 use tokio::task::JoinSet;
 
@@ -15,6 +17,12 @@ use crate::handle::NodeHandle;
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The clock is read this often, and the quickest answer counts.
 const CLOCK_READINGS: usize = 3;
+/// How long the traffic of a link is watched for its rate, and how long it is then probed.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The probes that give an idle link enough packets to count losses.
+const PROBES_OF_LINK: usize = 300;
+/// All nodes check at once, so the links of a large cluster get fewer.
+const PROBES_OF_CLUSTER: usize = 6_000;
 
 /// The results for all other nodes, by name.
 pub async fn check_all(node: &NodeHandle) -> Vec<LinkCheckJson> {
@@ -32,7 +40,8 @@ async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {
     // A probe that can't be sent does not arrive either.
     let mtu = async { echo::path_mtu(wireguard?).await.ok()? };
     let reached = join::reach(other.backhaul, node.identity.authority_sha256());
-    let (reached, mtu, clock_ahead_ms) = tokio::join!(reached, mtu, clock_ahead_ms(&node, other.number));
+    let (reached, mtu, clock_ahead_ms, quality) =
+        tokio::join!(reached, mtu, clock_ahead_ms(&node, other.number), quality(&node, other.number));
     let (from, to) = (node.name.clone(), other.name.clone());
     LinkCheckJson {
         from,
@@ -42,7 +51,36 @@ async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {
         wireguard,
         mtu,
         clock_ahead_ms,
+        quality,
     }
+}
+
+/// `None` if the other node does not answer, or the connection was replaced meanwhile.
+async fn quality(node: &NodeHandle, other: NodeNumber) -> Option<LinkQualityJson> {
+    let before = node.backhaul.traffic(other)?;
+    tokio::time::sleep(PERIOD).await;
+    let sent_bytes = node.backhaul.traffic(other)?.sent_bytes.checked_sub(before.sent_bytes)?;
+
+    let links = node.registry.state().nodes().count().pow(2).max(1);
+    let count = (PROBES_OF_CLUSTER / links).clamp(1, PROBES_OF_LINK) as u32;
+    let probes = (0..count).map(|number| {
+        let backhaul = node.backhaul.clone();
+        async move {
+            tokio::time::sleep(PERIOD * number / count).await;
+            backhaul.ask(other, Query::Ping, PERIOD).await.is_ok()
+        }
+    });
+    if !probes.collect::<JoinSet<_>>().join_all().await.contains(&true) {
+        return None;
+    }
+    let after = node.backhaul.traffic(other)?;
+    let sent = after.sent_packets.checked_sub(before.sent_packets)?;
+    let lost = after.lost_packets.checked_sub(before.lost_packets)?;
+    Some(LinkQualityJson {
+        rtt_ms: node.peers.rtt(other).as_secs_f64() * 1e3,
+        loss: lost as f64 / sent.max(lost).max(1) as f64,
+        mbit: sent_bytes as f64 * 8e-6 / PERIOD.as_secs_f64(),
+    })
 }
 
 async fn clock_ahead_ms(node: &NodeHandle, other: NodeNumber) -> Option<f64> {

@@ -29,7 +29,12 @@ pub(super) fn apply_nodes(
     let others = || state.nodes().filter(|node| node.number != own);
     let peers: OrdMap<NodeNumber, PeerRecord> = others()
         .map(|node| {
-            let record = PeerRecord { addr: node.backhaul, region: node.region, key_hash: node.key };
+            let record = PeerRecord {
+                name: node.name.clone(),
+                addr: node.backhaul,
+                region: node.region,
+                key_hash: node.key,
+            };
             (node.number, record)
         })
         .collect();

@@ -174,12 +174,7 @@ pub struct Survivor {
 impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (Self { name, registry, .. }, (term, index)) = (self, self.registry.last_entry());
-        let name_of = |number| {
-            registry
-                .state()
-                .node(number)
-                .map_or_else(|| format!("node {number}"), |node| node.name.to_string())
-        };
+        let name_of = |number| registry.state().node_label(number).to_string();
         let lost: Vec<String> = registry.other_voters().into_iter().map(name_of).collect();
         write!(
             f,

@@ -49,8 +49,7 @@ impl NodeHandle {
         to: NodeNumber,
         terminal: OpenTerminal,
     ) -> Result<FrameStream, TerminalRefusal> {
-        let name =
-            self.registry.state().node(to).map_or_else(|| format!("node {to}"), |node| node.name.to_string());
+        let name = self.registry.state().node_label(to).to_string();
         let no_answer = |reason: &str| TerminalRefusal {
             status: 503,
             error: format!("{name} does not answer: {reason}; see `skein status`"),
@@ -60,10 +59,14 @@ impl NodeHandle {
         let answer = match tokio::time::timeout(OPEN_TIMEOUT, stream.recv.next()).await {
             Ok(Ok(Some(Frame::Answer(Ok(answer))))) => answer,
             Ok(Err(error)) if error.is_unknown_frame() => {
+                let name = self.registry.state().node_label(stream.peer);
                 let error = format!(
                     "{name} runs an older release, which opens terminals only for clients of its own API; upgrade it"
                 );
                 return Err(TerminalRefusal { status: 501, error });
+            }
+            Ok(Ok(Some(Frame::Refused(_)))) => {
+                return Err(no_answer("another node does not reach it either"));
             }
             Ok(Err(error)) => return Err(no_answer(&error.to_string())),
             Ok(Ok(answer)) => return Err(no_answer(&format!("unexpected {answer:?}"))),

@@ -10,7 +10,6 @@ use skein_cluster::configs::ConfigSource;
 use skein_cluster::gossip::GossipTransport;
 use skein_cluster::startup::StartupPeers;
 use skein_machine::Machines;
-use skein_model::suspicion::Proximity as _;
 use skein_model::wire::{NodeVersions, Query};
 use skein_model::{ConfigHash, NodeNumber, codec};
 use skein_storage::registry::RaftTransport;
@@ -41,7 +40,7 @@ impl RaftTransport for BackhaulTransport {
     }
 
     fn reachable(&self, to: NodeNumber) -> bool {
-        !self.0.proximity().suspect(to)
+        self.0.proximity().is_reached(to)
     }
 
     fn until_open(&self) -> BoxFuture<'static, ()> {

@@ -105,6 +105,9 @@ pub struct LinkRow {
     pub silent: u32,
     /// The share of packets that were lost in the last seconds, 0 to 1.
     pub loss: f64,
+    /// The Mbit/s of the last period, in both directions together.
+    #[serde(default)]
+    pub mbit: f64,
 }
 
 /// The requests that ended in a period of time.

@@ -20,6 +20,18 @@ pub struct LinkCheckJson {
     pub mtu: Option<u16>,
     /// By how much the clock of `to` is ahead; absent if it does not answer.
     pub clock_ahead_ms: Option<f64>,
+    /// Absent if `to` does not answer, or `from` is older than 0.4.0.
+    pub quality: Option<LinkQualityJson>,
+}
+
+/// One direction of a link during a check.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct LinkQualityJson {
+    pub rtt_ms: f64,
+    /// The share of the packets that were lost, 0 to 1.
+    pub loss: f64,
+    /// The Mbit/s of the traffic on the backhaul.
+    pub mbit: f64,
 }
 
 /// Asks a node whether its datagrams reach a server that is being set up. The answer is a [`ProbeJson`].

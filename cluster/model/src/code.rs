@@ -1,4 +1,5 @@
-//! The codes of proxy errors, as the platform's page "Error codes and troubleshooting" defines them.
+//! The codes of proxy errors, as the platform's page "Error codes and troubleshooting" defines them. `PL03` is
+//! Skein's own.
 //!
 //! Nodes send a code as its position in the enum, so new codes are added at the end.
 
@@ -76,6 +77,7 @@ codes! {
     PT08 500 "the TLS handshake took too long";
     PT09 500 "an internal TLS error";
     PR05 502 "a static file could not be fetched";
+    PL03 503 "the link to the Machine's node is full; try again, and see `skein node check`";
 }
 
 impl std::fmt::Display for ErrorCode {
@@ -87,7 +89,7 @@ impl std::fmt::Display for ErrorCode {
 impl ErrorCode {
     /// Whether the response has a `Retry-After` header.
     pub fn has_retry_after(self) -> bool {
-        matches!(self, Self::PR01 | Self::PR03 | Self::PR04)
+        matches!(self, Self::PR01 | Self::PR03 | Self::PR04 | Self::PL03)
     }
 }
 

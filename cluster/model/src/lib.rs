@@ -26,6 +26,7 @@ pub mod load;
 pub mod local_ports;
 pub mod machine;
 pub mod node_faults;
+mod node_label;
 pub mod policy;
 pub mod proxy_header;
 pub mod random;
@@ -53,5 +54,6 @@ pub use id::{
     OrgSlug, PeerName, PolicyId, ProcessGroup, RequestId, SecretName, SnapshotId, TokenId, TraceId,
     VersionId, VolumeId, VolumeName,
 };
+pub use node_label::NodeLabel;
 pub use random::Random;
 pub use region::RegionCode;

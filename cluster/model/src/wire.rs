@@ -17,7 +17,9 @@ mod open;
 mod query;
 mod request;
 
-pub use frame::{ALPN, CREDITS_ALPN, FRAME_HEADER, Frame, FrameError, MAX_COPIED, MAX_DATA, MAX_FRAME};
+pub use frame::{
+    ALPN, CREDITS_ALPN, FRAME_HEADER, Frame, FrameError, LZ4_ALPN, MAX_COPIED, MAX_DATA, MAX_FRAME,
+};
 pub use head::{RequestHead, ResponseHead};
 pub use invalidation::{Invalidation, Route, SessionKey};
 pub use join::{JOIN_ALPNS, JoinRefusal, JoinReply, JoinRequest};

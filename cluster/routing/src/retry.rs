@@ -105,6 +105,7 @@ pub fn refusal_code(reason: RefuseReason) -> ErrorCode {
         RefuseReason::Unknown => ErrorCode::PR02,
         RefuseReason::NoService => ErrorCode::PR01,
         RefuseReason::Connect(code) => code,
+        RefuseReason::LinkFull => ErrorCode::PL03,
         RefuseReason::Hops => ErrorCode::PR03,
         RefuseReason::Unreachable => ErrorCode::PU03,
     }

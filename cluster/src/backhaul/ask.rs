@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use skein_model::suspicion::Proximity as _;
-use skein_model::wire::{Frame, Open, Query, RefuseReason, Refused, RelayPolicy, RelayedQuery};
+use skein_model::wire::{Frame, Open, Query, RefuseReason, RelayPolicy, RelayedQuery};
 use skein_model::{NodeNumber, relay};
 
 use super::counters::count;
 use super::parts::BackhaulParts;
+use super::share::{Priority, SMALL_BYTES};
 use super::stream::{FrameStream, StreamError};
 use super::{AskError, Backhaul, OpenError, stream};
 use crate::clock;
@@ -23,22 +24,27 @@ const MAX_RELAY_TIME: Duration = Duration::from_secs(120);
 
 /// The error when a relaying node cannot reach the target.
 const TARGET_UNREACHABLE: &str = "the relaying node can't reach it";
+/// Nodes before 0.4.0 give this answer for messages of the registry too.
+const NOT_RELAYED: &str = "this type of query can't be relayed";
+/// The leader keeps sending heartbeats to a dead node, and must not ask the whole cluster to relay each of them.
+const MAX_REGISTRY_RELAYS: usize = 3;
 /// The pause before all relaying nodes are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Backhaul {
-    /// Sends a query to a peer and waits for the answer, at most `timeout` in total. If the peer is
-    /// silent, the query is sent through other nodes, in addition to the direct path or instead of it, as
+    /// Sends a query to a peer and waits for the answer, for `timeout` and the time of two retransmissions. If the peer
+    /// is silent, the query is sent through other nodes, in addition to the direct path or instead of it, as
     /// [`Query::relay_policy`] allows.
     pub async fn ask(&self, to: NodeNumber, query: Query, timeout: Duration) -> Result<Bytes, AskError> {
-        let deadline = clock::now() + timeout;
+        let deadline = clock::now() + timeout + (self.0.proximity.rtt(to) * 2).min(timeout);
         match query.relay_policy() {
             RelayPolicy::Beside => self.ask_direct_and_relayed(to, query, deadline).await,
             RelayPolicy::Instead if self.0.proximity.suspect(to) => {
                 // Other nodes may not reach the peer either, and the peer may only be slow. After half of
                 // the time, no further node is tried, so that time remains for the direct path.
                 let relay_until = deadline - timeout / 2;
-                for via in self.relay_candidates(to) {
+                let most = if matches!(query, Query::Registry(_)) { MAX_REGISTRY_RELAYS } else { usize::MAX };
+                for via in self.relay_candidates(to).into_iter().take(most) {
                     if clock::now() > relay_until {
                         break;
                     }
@@ -46,6 +52,7 @@ impl Backhaul {
                         return answer;
                     }
                 }
+                self.0.proximity.record_detour(to, false);
                 self.send_query(to, Open::Query(query), deadline).await
             }
             RelayPolicy::Instead | RelayPolicy::Never => {
@@ -65,7 +72,7 @@ impl Backhaul {
     ) -> Result<Bytes, AskError> {
         let (was_relayed, direct_error) = (AtomicBool::new(false), OnceLock::new());
         let failure = |error: AskError| match was_relayed.load(Ordering::Relaxed) {
-            true => AskError::Timeout(to),
+            true => AskError::Timeout(self.label(to)),
             false => error,
         };
         let direct = self.send_query(to, Open::Query(query.clone()), deadline);
@@ -105,7 +112,7 @@ impl Backhaul {
     }
 
     /// Returns the connected peers that may reach `to`, ordered from best to worst.
-    fn relay_candidates(&self, to: NodeNumber) -> Vec<NodeNumber> {
+    pub(super) fn relay_candidates(&self, to: NodeNumber) -> Vec<NodeNumber> {
         let (peers, proximity) = (self.0.peers.load(), &*self.0.proximity);
         let Some(region) = peers.get(&to).and_then(|peer| peer.region()) else { return Vec::new() };
         let others = peers
@@ -136,9 +143,15 @@ impl Backhaul {
         let relayed = RelayedQuery { from: self.0.identity.number(), to, deadline_ms, query };
         match self.send_query(via, Open::Relayed(Box::new(relayed)), deadline).await {
             Err(AskError::Open(_)) => None,
-            Err(AskError::Refused { reason, .. }) => Some(Err(AskError::Refused { node: to, reason })),
-            Err(AskError::Timeout(_)) => Some(Err(AskError::Timeout(to))),
-            answer => Some(answer),
+            Err(AskError::Refused { reason, .. }) if reason == NOT_RELAYED => None,
+            Err(AskError::Refused { reason, .. }) => {
+                Some(Err(AskError::Refused { node: self.label(to), reason }))
+            }
+            Err(AskError::Timeout(_)) => Some(Err(AskError::Timeout(self.label(to)))),
+            answer => {
+                self.0.proximity.record_detour(to, answer.is_ok());
+                Some(answer)
+            }
         }
     }
 
@@ -158,18 +171,19 @@ impl Backhaul {
             | Open::Credits(_)
             | Open::Outbound(_)
             | Open::Datagrams(_)
-            | Open::Terminal(_) => 0,
+            | Open::Terminal(_)
+            | Open::RelayedTerminal(..) => Priority::Small,
         };
         let remaining = deadline.saturating_duration_since(clock::now());
-        let mut stream = self.open_stream(to, remaining, priority, [Frame::Open(open)]).await?;
+        let mut stream = self.open_stream(to, remaining, priority, None, [Frame::Open(open)]).await?;
         // The query is complete. Reading the answer reports any error of this call.
         let _ = stream.send.finish();
         let answer = tokio::time::timeout_at(deadline.into(), stream.recv.next());
-        match answer.await.map_err(|_| AskError::Timeout(to))?? {
+        match answer.await.map_err(|_| AskError::Timeout(self.label(to)))?? {
             Some(Frame::Answer(Ok(bytes))) => Ok(bytes),
-            Some(Frame::Answer(Err(reason))) => Err(AskError::Refused { node: to, reason }),
+            Some(Frame::Answer(Err(reason))) => Err(AskError::Refused { node: self.label(to), reason }),
             Some(Frame::Refused(_)) => {
-                Err(OpenError::Unreachable { node: to, reason: TARGET_UNREACHABLE.into() }.into())
+                Err(OpenError::Unreachable { node: self.label(to), reason: TARGET_UNREACHABLE.into() }.into())
             }
             Some(_) | None => {
                 count(&self.0.counters.invalid_frames);
@@ -195,16 +209,17 @@ pub(super) async fn relay_query(shared: Arc<BackhaulParts>, mut stream: FrameStr
     let priority = priority(&relayed.query);
     let refused = |reason: &str| Err(reason.to_owned());
     let answer = if relayed.query.relay_policy() == RelayPolicy::Never {
-        refused("this type of query can't be relayed")
+        refused(NOT_RELAYED)
     } else if to == shared.identity.number() {
         if is_member(&shared, from) {
+            shared.proximity.record_detour(from, true);
             return answer(shared, stream, from, relayed.query).await;
         }
         refused("the sender of the query is not a member of the cluster")
     } else if from != stream.peer {
         refused("the query was relayed already")
     } else if shared.proximity.suspect(to) {
-        return reply_unreachable(stream).await;
+        return stream.refuse(RefuseReason::Unreachable).await;
     } else {
         let deadline = clock::now() + Duration::from_millis(deadline_ms.into()).min(MAX_RELAY_TIME);
         let may_repeat = relayed.query.relay_policy() == RelayPolicy::Beside;
@@ -218,7 +233,7 @@ pub(super) async fn relay_query(shared: Arc<BackhaulParts>, mut stream: FrameStr
             () = shared.proximity.until_suspect(to), if may_repeat => return,
         };
         match answer {
-            Err(AskError::Open(_)) => return reply_unreachable(stream).await,
+            Err(AskError::Open(_)) => return stream.refuse(RefuseReason::Unreachable).await,
             Err(AskError::Refused { reason, .. }) => Err(reason),
             Err(AskError::Timeout(_) | AskError::Broken(_)) => return,
             Ok(bytes) => Ok(bytes),
@@ -227,21 +242,12 @@ pub(super) async fn relay_query(shared: Arc<BackhaulParts>, mut stream: FrameStr
     reply(stream, priority, answer).await;
 }
 
-/// Tells the sender that the query was not forwarded.
-async fn reply_unreachable(mut stream: FrameStream) {
-    let refused = Refused { reason: RefuseReason::Unreachable, age_ms: 0, load: 0 };
-    if stream.send.send(Frame::Refused(refused)).await.is_ok() {
-        // As in `reply`, the sender may be gone.
-        let _ = stream.send.finish();
-    }
-}
-
 /// Whether the node is in the registry or is connected with a valid certificate.
 fn is_member(shared: &BackhaulParts, node: NodeNumber) -> bool {
     shared.peers.load().get(&node).is_some_and(|peer| peer.is_registered() || peer.is_connected())
 }
 
-async fn reply(mut stream: FrameStream, priority: i32, answer: Result<Bytes, String>) {
+async fn reply(mut stream: FrameStream, priority: Priority, answer: Result<Bytes, String>) {
     stream.send.prioritize(priority);
     // If the sender is gone, the answer is not needed.
     if stream.send.send(Frame::Answer(answer)).await.is_ok() {
@@ -249,13 +255,10 @@ async fn reply(mut stream: FrameStream, priority: i32, answer: Result<Bytes, Str
     }
 }
 
-/// Returns the priority of a query's stream. Small queries take priority over request bodies, which have
-/// priority 0. Large messages of the registry yield to them, and the blobs of images yield to everything.
-fn priority(query: &Query) -> i32 {
-    const SMALL: usize = 64 << 10;
+fn priority(query: &Query) -> Priority {
     match query {
-        Query::Registry(message) if message.len() > SMALL => -1,
-        Query::Blob { .. } | Query::Archive { .. } => -2,
+        Query::Registry(message) if message.len() > SMALL_BYTES => Priority::Bulk,
+        Query::Blob { .. } | Query::Archive { .. } => Priority::Bulk,
         Query::Registry(_)
         | Query::Ping
         | Query::Version
@@ -267,7 +270,7 @@ fn priority(query: &Query) -> i32 {
         | Query::Demand { .. }
         | Query::Start(_)
         | Query::Challenge(_)
-        | Query::StopIdle { .. } => 1,
+        | Query::StopIdle { .. } => Priority::Control,
         Query::Api(_)
         | Query::Config(_)
         | Query::Explain(_)
@@ -277,6 +280,6 @@ fn priority(query: &Query) -> i32 {
         | Query::Backups(_)
         | Query::OfferKeys(_)
         | Query::Keys
-        | Query::Activity => 0,
+        | Query::Activity => Priority::Small,
     }
 }

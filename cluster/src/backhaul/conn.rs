@@ -7,14 +7,17 @@ use std::time::{Duration, Instant};
 
 use quinn::Connection;
 use skein_model::NodeNumber;
-use skein_model::wire::CREDITS_ALPN;
+use skein_model::wire::{CREDITS_ALPN, LZ4_ALPN};
 use tokio::sync::Semaphore;
 
+use super::congestion::SendRate;
 use super::datagram::Datagram;
 use super::peers::PeerStatus;
-use super::stream::Streams;
+use super::share::Share;
+use super::streams::Streams;
 use super::tls;
 use super::types::BackhaulConfig;
+use super::unread::Unread;
 use super::window::Credits;
 use crate::clock;
 
@@ -38,6 +41,8 @@ pub(super) struct Conn {
     /// The peer has sent a datagram or opened a stream, so it has not refused this node.
     pub(super) accepted: AtomicBool,
     pub(super) streams: Arc<Streams>,
+    pub(super) udp_share: Share,
+    pub(super) reads_compressed_gossip: bool,
 }
 
 impl Conn {
@@ -48,16 +53,21 @@ impl Conn {
         config: &BackhaulConfig,
         spare_window: &Arc<Semaphore>,
     ) -> Self {
-        let has_credits = tls::protocol(&connection).as_deref() == Some(CREDITS_ALPN);
+        let protocol = tls::protocol(&connection);
+        let has_credits = matches!(protocol.as_deref(), Some(CREDITS_ALPN | LZ4_ALPN));
         let credits = has_credits.then(|| Arc::new(Credits::new(Arc::clone(spare_window))));
-        let (since, accepted) = (clock::now(), AtomicBool::new(false));
+        let unread = Unread::new(config.max_unread_streams());
+        let streams = Streams::new(config.streams, unread, credits, SendRate::of(&connection));
+        let since = clock::now();
         Self {
             connection,
             key_hash,
             dialled_by,
             since,
-            accepted,
-            streams: Streams::new(config.max_unread_streams(), credits),
+            accepted: AtomicBool::new(false),
+            streams,
+            udp_share: Share::new(since),
+            reads_compressed_gossip: protocol.as_deref() == Some(LZ4_ALPN),
         }
     }
 

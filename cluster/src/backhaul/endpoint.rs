@@ -5,7 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quinn::crypto::HmacKey;
 use quinn::{
@@ -17,7 +17,7 @@ use ring::hmac;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
-use super::{BackhaulConfig, window};
+use super::{BackhaulConfig, congestion, window};
 use crate::identity::Identity;
 use crate::{clock, link};
 
@@ -32,9 +32,9 @@ const ACK_AFTER: u32 = 10;
 /// bytes. quinn passes ten packets at a time to the kernel, and ten of this size fit into one
 /// system call. Fewer, larger packets cost less CPU time.
 const MAX_PACKET: u16 = 6_500;
-/// The limit of unidirectional streams. They carry gossip messages and datagrams of UDP services that are
-/// too long for QUIC datagrams.
-const MESSAGE_STREAMS: u32 = 64;
+/// The initial limit of unidirectional streams. They carry credits, and gossip messages and datagrams of UDP services
+/// that are too long for QUIC datagrams.
+pub(super) const MESSAGE_STREAMS: u32 = 64;
 /// The flow control window of an unverified connection, in bytes, for each direction. A join
 /// request has about 1 KiB.
 const UNVERIFIED_WINDOW: u32 = 32 << 10;
@@ -55,26 +55,11 @@ pub(super) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     config
 }
 
-/// The initial limit of streams that a peer may open. quinn allocates about 70 bytes for each of
-/// them in advance, and most connections of a large cluster carry few streams.
+/// The initial limit of streams that a peer may open.
 const INITIAL_STREAMS: u32 = 512;
 
 pub(super) fn initial_streams(config: &BackhaulConfig) -> u32 {
     config.streams.min(INITIAL_STREAMS)
-}
-
-/// Doubles the limit of streams that the peer may open once half as many streams are open. `open` is the
-/// number of open streams, whichever node opened them, and `allowed` is the current limit.
-pub(super) fn allow_streams(
-    connection: &Connection,
-    open: usize,
-    allowed: &mut u32,
-    config: &BackhaulConfig,
-) {
-    if *allowed < config.streams && open >= *allowed as usize / 2 {
-        *allowed = (*allowed * 2).min(config.streams);
-        connection.set_max_concurrent_bi_streams((*allowed).into());
-    }
 }
 
 /// The settings of dialled and of accepted connections.
@@ -124,10 +109,12 @@ impl QuicSettings {
 
 fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> TransportConfig {
     let mut transport = TransportConfig::default();
+    congestion::configure(&mut transport);
+    let max_packet = if config.simulates_distances { congestion::INTERNET_PACKET } else { MAX_PACKET };
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(ACK_AFTER.into());
     let mut mtu_discovery = MtuDiscoveryConfig::default();
-    mtu_discovery.upper_bound(MAX_PACKET);
+    mtu_discovery.upper_bound(max_packet);
     // Probes detect a dead connection earlier while it is in use. In a large cluster, idle
     // connections are probed rarely.
     let idle = (config.probe_idle * 3).max(config.idle_timeout * 3).try_into().ok();
@@ -135,9 +122,6 @@ fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> 
         .max_concurrent_bidi_streams(initial_streams(config).into())
         .max_concurrent_uni_streams(MESSAGE_STREAMS.into())
         .max_idle_timeout(idle)
-        // quinn's default would delay the retransmission of a lost handshake packet by about a
-        // second.
-        .initial_rtt(Duration::from_millis(150))
         .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(mtu_discovery))
         .stream_receive_window(stream_window.into())
@@ -147,7 +131,7 @@ fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> 
         .datagram_send_buffer_size(DATAGRAM_BUFFER);
     if is_loopback {
         // Loopback carries any size, and the probes of all pairs of nodes are a tenth of the start of a large testbed.
-        transport.mtu_discovery_config(None).initial_mtu(MAX_PACKET).min_mtu(MAX_PACKET);
+        transport.mtu_discovery_config(None).initial_mtu(max_packet).min_mtu(max_packet);
     }
     transport
 }

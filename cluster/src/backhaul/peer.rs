@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use quinn::{ConnectionError, PathStats, VarInt};
-use skein_model::{NodeNumber, RegionCode};
+use quinn::{ConnectionError, VarInt};
+use skein_model::{NodeLabel, NodeNumber, RegionCode};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::PeerRecord;
 use super::close_codes::{NOT_A_MEMBER, REMOVED, REPLACED};
 use super::conn::Conn;
 use super::peers::PeerStatus;
+use super::{LinkTraffic, PeerRecord};
 
 /// The number of gossip messages that may be in flight to a peer on streams. Further messages
 /// are dropped.
@@ -82,9 +82,18 @@ impl Peer {
         self.current.load().is_some()
     }
 
-    /// The packet counts of the connection that is used for sending.
-    pub(super) fn path_stats(&self) -> Option<PathStats> {
-        Some(self.current.load_full()?.connection.stats().path)
+    pub(super) fn traffic(&self) -> Option<LinkTraffic> {
+        let stats = self.current.load_full()?.connection.stats();
+        Some(LinkTraffic {
+            sent_packets: stats.path.sent_packets,
+            lost_packets: stats.path.lost_packets,
+            sent_bytes: stats.udp_tx.bytes,
+            received_bytes: stats.udp_rx.bytes,
+        })
+    }
+
+    pub(super) fn label(&self) -> NodeLabel {
+        NodeLabel::new(self.number, self.record.load().as_ref().map(|record| &record.name))
     }
 
     /// The peer's region according to the registry.

@@ -2,7 +2,7 @@
 //! them from atomics without a lock.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -16,6 +16,9 @@ use crate::clock;
 
 /// The assumed round trip to a node whose region is not known.
 const UNKNOWN_RTT: Duration = Duration::from_millis(100);
+
+/// How long a relayed query proves that its other end is reached. Each node queries the registry's leader more often.
+const DETOUR_PROOF_MS: u64 = 5_000;
 
 /// The state of all peers as the transport sees it.
 #[derive(Debug)]
@@ -41,6 +44,8 @@ pub struct PeerReport {
     pub connected: bool,
     /// Whether the peer is suspected to be dead or unreachable.
     pub suspect: bool,
+    /// The requests that this node has refused because its link to the peer was full.
+    pub refused_requests: u64,
 }
 
 impl Peers {
@@ -109,6 +114,21 @@ impl Peers {
         }
     }
 
+    /// Records whether a query has passed between this node and `node` through another one.
+    pub(super) fn record_detour(&self, node: NodeNumber, has_passed: bool) {
+        if let Some(status) = self.statuses.load().get(&node) {
+            let until_ms = if has_passed { clock::monotonic_ms() + DETOUR_PROOF_MS } else { 0 };
+            status.detour_until_ms.store(until_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether queries seem to reach `node`, directly or through another node.
+    pub fn is_reached(&self, node: NodeNumber) -> bool {
+        let has_detour =
+            |status: &Arc<PeerStatus>| status.detour_until_ms.load(Ordering::Relaxed) > clock::monotonic_ms();
+        !self.suspect(node) || self.statuses.load().get(&node).is_some_and(has_detour)
+    }
+
     /// Returns the time until `node` can become suspect at the earliest; `None` if it is suspect or
     /// unknown.
     pub fn suspect_in(&self, node: NodeNumber) -> Option<Duration> {
@@ -153,6 +173,9 @@ impl Proximity for Peers {
 pub(super) struct PeerStatus {
     pub(super) detector: SuspicionDetector,
     pub(super) connections: AtomicU32,
+    pub(super) refused_requests: AtomicU64,
+    /// Until this monotonic time in milliseconds, the peer counts as reached through another node.
+    detour_until_ms: AtomicU64,
     /// Wakes the task that probes the peer when the peer comes into use.
     pub(super) in_use: Notify,
 }
@@ -162,6 +185,8 @@ impl PeerStatus {
         Self {
             detector: SuspicionDetector::new(clock::now(), estimated_rtt),
             connections: AtomicU32::new(0),
+            refused_requests: AtomicU64::new(0),
+            detour_until_ms: AtomicU64::new(0),
             in_use: Notify::new(),
         }
     }
@@ -181,6 +206,7 @@ impl PeerStatus {
             heard_ago: self.detector.heard_ago(now),
             connected: self.connections.load(Ordering::Relaxed) > 0,
             suspect: self.detector.is_suspect(now),
+            refused_requests: self.refused_requests.load(Ordering::Relaxed),
         }
     }
 }

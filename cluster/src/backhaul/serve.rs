@@ -9,16 +9,18 @@ use bytes::Bytes;
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use skein_model::NodeNumber;
-use skein_model::wire::{ALPN, CREDITS_ALPN, Frame, JOIN_ALPNS, Open};
+use skein_model::wire::{ALPN, CREDITS_ALPN, Frame, JOIN_ALPNS, LZ4_ALPN, Open, RefuseReason};
 
 use super::close_codes::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED};
 use super::conn::{Conn, Probes};
 use super::counters::count;
 use super::datagram::Datagram;
 use super::halves::WaitingHalves;
-use super::parts::BackhaulParts;
+use super::parts::{Backhaul, BackhaulParts};
 use super::peer::Peer;
-use super::stream::{FrameReceiver, FrameStream, INVALID_FRAME, InFlight, NO_FIRST_FRAME};
+use super::stream::{FrameReceiver, FrameStream, INVALID_FRAME, NO_FIRST_FRAME};
+use super::stream_limit::StreamLimit;
+use super::streams::InFlight;
 use super::unverified::{UnverifiedLimit, Verdict};
 use super::{ask, endpoint, tls};
 use crate::identity::{PeerIdentity, UnreadableCertificate};
@@ -79,7 +81,7 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
         return;
     }
     match protocol.as_deref() {
-        Some(ALPN | CREDITS_ALPN) if is_own_identity(shared, &connection) => {
+        Some(ALPN | CREDITS_ALPN | LZ4_ALPN) if is_own_identity(shared, &connection) => {
             shared.duplicate_caller.send_replace(Some(canonical(from)));
             let is_serving = u8::from(*shared.serving.borrow());
             connection.close(OWN_IDENTITY, &[&shared.process_id[..], &[is_serving]].concat());
@@ -89,7 +91,7 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
                 "it proves this node's own identity: a copy of its data directory, or itself",
             );
         }
-        Some(ALPN | CREDITS_ALPN) => match verify_member(shared, &connection) {
+        Some(ALPN | CREDITS_ALPN | LZ4_ALPN) => match verify_member(shared, &connection) {
             Ok(peer_identity) => {
                 endpoint::apply_member_limits(&connection, &shared.config);
                 let conn = Conn::new(
@@ -174,7 +176,9 @@ pub(super) async fn serve_connection(
 ) -> ConnectionError {
     let (connection, status) = (&conn.connection, &peer.status);
     let (mut probes, mut udp_halves) = (Probes::new(), WaitingHalves::default());
-    let mut allowed = endpoint::initial_streams(&shared.config);
+    let limit = |initial| StreamLimit::new(initial, shared.config.streams, clock::now());
+    let mut stream_limit = limit(endpoint::initial_streams(&shared.config));
+    let mut message_limit = limit(endpoint::MESSAGE_STREAMS);
     let sleep = tokio::time::sleep_until(clock::now().into());
     tokio::pin!(sleep);
     loop {
@@ -209,11 +213,16 @@ pub(super) async fn serve_connection(
             Ok(Event::Stream(halves)) => {
                 let guard = InFlight::new(&conn.streams);
                 let open = conn.streams.count.load(Ordering::Relaxed);
-                endpoint::allow_streams(connection, open, &mut allowed, &shared.config);
+                if let Some(allowed) = stream_limit.on_stream(open, status.detector.rtt(), now) {
+                    connection.set_max_concurrent_bi_streams(allowed.into());
+                }
                 let stream = FrameStream::new(peer.number, halves, Arc::clone(status), guard);
                 shared.spawn_stream(handle_stream(Arc::clone(shared), stream));
             }
             Ok(Event::Message(recv_stream)) => {
+                if let Some(allowed) = message_limit.on_stream(0, status.detector.rtt(), now) {
+                    connection.set_max_concurrent_uni_streams(allowed.into());
+                }
                 let guard = InFlight::new(&conn.streams);
                 let receiver = FrameReceiver::new(recv_stream, Arc::clone(status), guard);
                 shared.spawn_stream(handle_message(Arc::clone(shared), Arc::clone(peer), receiver));
@@ -289,7 +298,16 @@ async fn handle_stream(shared: Arc<BackhaulParts>, mut stream: FrameStream) {
     };
     let Some(handlers) = shared.handlers().await else { return };
     match open {
-        Open::Request(preamble) => handlers.inbound.request(stream.peer, *preamble, stream).await,
+        Open::Request(preamble) => {
+            if stream.admit(preamble.app) {
+                handlers.inbound.request(stream.peer, *preamble, stream).await;
+            } else {
+                shared.spawn_stream(stream.refuse(RefuseReason::LinkFull));
+            }
+        }
+        Open::RelayedTerminal(to, terminal) => {
+            shared.spawn(Backhaul(Arc::clone(&shared)).relay_terminal(stream, to, terminal))
+        }
         Open::Gossip(message) => handlers.inbound.gossip(stream.peer, message.into()),
         Open::Udp(message) => handlers.inbound.udp(stream.peer, message.into()),
         Open::Credits(credits) => stream.recv.pass_on_credits(&credits),

@@ -6,23 +6,23 @@
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use skein_model::NodeNumber;
-use skein_model::wire::{Frame, FrameError, MAX_DATA, Open};
+use skein_model::wire::{Frame, FrameError, MAX_DATA, Open, RefuseReason, Refused};
+use skein_model::{AppId, NodeNumber};
 use skein_splice::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::counters::count;
+use super::outgoing::{CANCELLED, Outgoing};
 use super::peers::PeerStatus;
-use super::unread::Unread;
-use super::window::{Credits, ReceiveWindow, SendWindow};
+use super::share::Priority;
+use super::streams::{InFlight, LinkWait};
+use super::window::ReceiveWindow;
 use crate::clock;
 
-/// The local user of the stream cancelled it.
-pub(super) const CANCELLED: VarInt = VarInt::from_u32(0x10);
 /// The peer sent an invalid or unexpected frame.
 pub(super) const INVALID_FRAME: VarInt = VarInt::from_u32(0x11);
 /// The peer opened a stream and did not send its first frame in time.
@@ -83,40 +83,6 @@ impl From<ReadError> for StreamError {
     }
 }
 
-/// State shared by all streams of a connection.
-#[derive(Debug)]
-pub(super) struct Streams {
-    /// The number of open streams, whichever node opened them.
-    pub(super) count: AtomicUsize,
-    unread: Unread,
-    /// `None` if the peer is of an earlier release.
-    pub(super) credits: Option<Arc<Credits>>,
-}
-
-impl Streams {
-    /// `max_unread` is the number of streams that the peer may leave unread.
-    pub(super) fn new(max_unread: usize, credits: Option<Arc<Credits>>) -> Arc<Self> {
-        Arc::new(Self { count: AtomicUsize::new(0), unread: Unread::new(max_unread), credits })
-    }
-}
-
-/// Counts a stream as open until both halves are dropped.
-#[derive(Debug)]
-pub(super) struct InFlight(Arc<Streams>);
-
-impl InFlight {
-    pub(super) fn new(streams: &Arc<Streams>) -> Arc<Self> {
-        streams.count.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self(Arc::clone(streams)))
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.count.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// A bidirectional stream of frames.
 #[derive(Debug)]
 pub struct FrameStream {
@@ -134,12 +100,28 @@ impl FrameStream {
         status: Arc<PeerStatus>,
         in_flight: Arc<InFlight>,
     ) -> Self {
-        let sender = FrameSender {
-            stream: Some(send),
-            window: SendWindow::default(),
-            in_flight: Arc::clone(&in_flight),
-        };
+        let sender = FrameSender(Some(Outgoing::new(send, Arc::clone(&in_flight))));
         Self { peer, send: sender, recv: FrameReceiver::new(recv, status, in_flight) }
+    }
+
+    /// Takes a request of the peer for `app`, unless the link has no room for the response.
+    pub(super) fn admit(&mut self, app: AppId) -> bool {
+        self.send.set_app(Some(app));
+        let Reads { status, in_flight, .. } = &self.recv.reads;
+        let is_full = in_flight.streams.is_full_for(app);
+        if is_full {
+            count(&status.refused_requests);
+        }
+        !is_full
+    }
+
+    /// Tells the peer that what it has sent goes no further.
+    pub(super) async fn refuse(mut self, reason: RefuseReason) {
+        self.send.prioritize(Priority::Control);
+        // If the peer has closed the stream, it needs no refusal.
+        if self.send.send(Frame::Refused(Refused { reason, age_ms: 0, load: 0 })).await.is_ok() {
+            let _ = self.send.finish();
+        }
     }
 
     /// Splits the stream into its two halves.
@@ -151,16 +133,14 @@ impl FrameStream {
 /// Switches both halves of a stream to raw bytes, to carry a TCP connection. Dropping the result resets the stream
 /// unless it was shut down.
 pub fn raw_stream(sender: FrameSender, receiver: FrameReceiver) -> impl Stream + 'static {
-    RawStream { sender: sender.into_raw_sender(), receiver: receiver.into_raw() }
+    RawStream { sender: RawSender(sender.0), receiver: receiver.into_raw() }
 }
 
 #[derive(Debug)]
-pub struct FrameSender {
+pub struct FrameSender(
     /// `None` after the stream was finished or reset, or after a write failed.
-    stream: Option<SendStream>,
-    window: SendWindow,
-    in_flight: Arc<InFlight>,
-}
+    Option<Outgoing>,
+);
 
 impl FrameSender {
     /// Sends a frame and waits while the peer's flow control windows are full. Data longer than
@@ -185,19 +165,18 @@ impl FrameSender {
         if !bytes.is_empty() {
             chunks.push(Bytes::from(bytes));
         }
-        // The stream is taken out during the write: if this future is dropped, the guard resets the
-        // stream.
-        let mut guard = ResetOnDrop(self.stream.take());
-        let stream = guard.0.as_mut().ok_or(StreamError::Closed)?;
+        // The stream is taken out during the write, so that it is reset if this future is dropped.
+        let mut outgoing = self.0.take().ok_or(StreamError::Closed)?;
+        let streams = Arc::clone(outgoing.streams());
         tokio::select! {
             biased;
-            written = self.window.write_all(stream, &mut chunks, self.in_flight.0.credits.as_ref()) => written?,
-            () = self.in_flight.0.unread.until_reset_needed() => {
+            written = outgoing.write_all(&mut chunks) => written?,
+            () = streams.unread.until_reset_needed() => {
                 tracing::info!("a stream was reset: its reader has paused, and other streams need the buffer space");
                 return Err(StreamError::Closed);
             }
         }
-        self.stream = guard.0.take();
+        self.0 = Some(outgoing);
         Ok(())
     }
 
@@ -206,8 +185,7 @@ impl FrameSender {
     /// # Errors
     /// [`StreamError::Closed`] if the stream was already closed.
     pub fn finish(&mut self) -> Result<(), StreamError> {
-        let mut stream = self.stream.take().ok_or(StreamError::Closed)?;
-        stream.finish().map_err(|_| StreamError::Closed)
+        self.0.take().ok_or(StreamError::Closed)?.finish().map_err(|_| StreamError::Closed)
     }
 
     /// Resets the stream: undelivered data is dropped, and the peer gets [`StreamError::Reset`].
@@ -216,16 +194,15 @@ impl FrameSender {
     }
 
     pub(super) fn reset_with(&mut self, code: VarInt) {
-        if let Some(mut stream) = self.stream.take() {
-            // This fails only if the stream is already closed.
-            let _ = stream.reset(code);
+        if let Some(outgoing) = self.0.take() {
+            outgoing.reset(code);
         }
     }
 
     /// Waits until the peer stops reading the stream or the connection is lost. Returns at once if
     /// this side has closed the stream.
     pub async fn stopped(&mut self) -> StreamError {
-        let Some(stream) = &self.stream else { return StreamError::Closed };
+        let Some(stream) = &self.0 else { return StreamError::Closed };
         match stream.stopped().await {
             Ok(Some(code)) => StreamError::Reset(code.into_inner()),
             Ok(None) => StreamError::Closed,
@@ -236,25 +213,20 @@ impl FrameSender {
     /// Switches to raw bytes after [`Frame::Upgraded`] was sent. Shutting the writer down ends the
     /// stream; dropping it before resets the stream.
     pub fn into_raw(self) -> impl AsyncWrite + Send + Unpin + 'static {
-        self.into_raw_sender()
+        RawSender(self.0)
     }
 
-    fn into_raw_sender(mut self) -> RawSender {
-        let (stream, window) = (ResetOnDrop(self.stream.take()), std::mem::take(&mut self.window));
-        RawSender { stream, window, in_flight: Arc::clone(&self.in_flight) }
-    }
-
-    pub(super) fn prioritize(&self, priority: i32) {
-        if let Some(stream) = &self.stream {
-            // This fails only if the stream is already closed; its priority does not matter then.
-            let _ = stream.set_priority(priority);
+    pub(super) fn prioritize(&mut self, priority: Priority) {
+        if let Some(outgoing) = &mut self.0 {
+            outgoing.prioritize(priority);
         }
     }
-}
 
-impl Drop for FrameSender {
-    fn drop(&mut self) {
-        self.reset();
+    /// Counts what is sent towards the backlog of `app`.
+    pub(super) fn set_app(&mut self, app: Option<AppId>) {
+        if let Some(outgoing) = &mut self.0 {
+            outgoing.app = app;
+        }
     }
 }
 
@@ -269,19 +241,6 @@ fn push_chunks(mut frame: Frame, bytes: &mut Vec<u8>, chunks: &mut Vec<Bytes>) {
     if let Some(separate) = frame.encode(bytes) {
         chunks.push(Bytes::from(std::mem::take(bytes)));
         chunks.push(separate);
-    }
-}
-
-/// Resets the stream on drop unless the stream was taken out.
-#[derive(Debug)]
-struct ResetOnDrop(Option<SendStream>);
-
-impl Drop for ResetOnDrop {
-    fn drop(&mut self) {
-        if let Some(mut stream) = self.0.take() {
-            // This fails only if the stream is already closed.
-            let _ = stream.reset(CANCELLED);
-        }
     }
 }
 
@@ -306,7 +265,7 @@ impl Reads {
     fn record(&mut self, stream: &RecvStream, length: usize) {
         let (now, detector) = (clock::now(), &self.status.detector);
         detector.record_message(now);
-        if let Some(credits) = &self.in_flight.0.credits {
+        if let Some(credits) = &self.in_flight.streams.credits {
             self.window.record(length, stream.id(), credits, (now, detector.rtt()));
         }
     }
@@ -329,9 +288,13 @@ impl FrameReceiver {
         Self { stream: Some(stream), buffer: BytesMut::new(), state, reads }
     }
 
+    pub fn link_wait(&self) -> LinkWait {
+        LinkWait(Arc::clone(&self.reads.in_flight))
+    }
+
     /// Gives credits that this stream has carried to the other streams of its connection.
     pub(super) fn pass_on_credits(&self, received: &[(u64, u64)]) {
-        if let Some(credits) = &self.reads.in_flight.0.credits {
+        if let Some(credits) = &self.reads.in_flight.streams.credits {
             credits.receive(received);
         }
     }
@@ -368,8 +331,12 @@ impl FrameReceiver {
                 return Ok(Some(frame));
             }
             let stream = self.stream.as_mut().ok_or(StreamError::Closed)?;
+            let waits_since = (!self.buffer.is_empty()).then(clock::now);
             match stream.read_chunk(MAX_DATA, true).await? {
                 Some(chunk) => {
+                    if let Some(since) = waits_since {
+                        self.reads.in_flight.record_wait(clock::now() - since);
+                    }
                     self.reads.record(stream, chunk.bytes.len());
                     self.buffer.extend_from_slice(&chunk.bytes);
                 }
@@ -428,7 +395,13 @@ fn ends_message(frame: &Frame) -> bool {
         Frame::Open(
             Open::Query(_) | Open::Gossip(_) | Open::Relayed(_) | Open::Udp(_) | Open::Credits(_),
         ) => true,
-        Frame::Open(Open::Request(_) | Open::Outbound(_) | Open::Datagrams(_) | Open::Terminal(_))
+        Frame::Open(
+            Open::Request(_)
+            | Open::Outbound(_)
+            | Open::Datagrams(_)
+            | Open::Terminal(_)
+            | Open::RelayedTerminal(..),
+        )
         | Frame::RequestHead(_)
         | Frame::ResponseHead(_)
         | Frame::Data(_)
@@ -438,37 +411,20 @@ fn ends_message(frame: &Frame) -> bool {
     }
 }
 
-struct RawSender {
-    stream: ResetOnDrop,
-    window: SendWindow,
-    in_flight: Arc<InFlight>,
-}
-
-impl RawSender {
-    fn stream(&mut self) -> io::Result<Pin<&mut SendStream>> {
-        self.stream.0.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
-    }
-}
+struct RawSender(Option<Outgoing>);
 
 impl AsyncWrite for RawSender {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { stream, window, in_flight } = self.get_mut();
-        let stream = stream.0.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        let room = ready!(window.poll_room(cx, stream, in_flight.0.credits.as_ref()));
-        let written = ready!(AsyncWrite::poll_write(Pin::new(stream), cx, &buf[..buf.len().min(room)]))?;
-        window.record(written);
-        Poll::Ready(Ok(written))
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.0.as_mut().ok_or(io::ErrorKind::NotConnected)?.poll_write(cx, buf)
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        AsyncWrite::poll_flush(self.get_mut().stream()?, cx)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // quinn sends written bytes without a flush.
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut().stream.0.take() {
-            Some(mut stream) => Poll::Ready(stream.finish().map_err(io::Error::other)),
-            None => Poll::Ready(Ok(())),
-        }
+    fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(self.0.take().map_or(Ok(()), Outgoing::finish).map_err(io::Error::other))
     }
 }
 
@@ -504,7 +460,7 @@ struct RawStream<R> {
 
 impl<R: AsyncRead + Send + Unpin> Stream for RawStream<R> {
     fn check(&mut self) -> io::Result<()> {
-        let Some(stream) = &self.sender.stream.0 else { return Ok(()) };
+        let Some(stream) = &self.sender.0 else { return Ok(()) };
         match pin!(stream.stopped()).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(Some(_))) => Err(io::ErrorKind::BrokenPipe.into()),
             Poll::Ready(Err(error)) => Err(error.into()),

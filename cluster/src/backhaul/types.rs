@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_model::wire::{
     JoinRefusal, JoinReply, JoinRequest, OpenTerminal, Outbound, OutboundDatagrams, Preamble, Query,
+    RefuseReason,
 };
-use skein_model::{NodeNumber, RegionCode};
+use skein_model::{NodeLabel, NodeName, NodeNumber, RegionCode};
 
 use super::stream::{FrameStream, StreamError};
 use super::tls::TlsError;
@@ -69,6 +70,7 @@ pub trait JoinPolicy: Send + Sync + 'static {
 /// A member of the cluster, as listed in the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRecord {
+    pub name: NodeName,
     /// The address on which the member's backhaul listens.
     pub addr: SocketAddr,
     pub region: RegionCode,
@@ -92,11 +94,13 @@ pub struct BackhaulConfig {
     /// The longest interval between probes of an idle peer. With few peers the interval is shorter.
     /// Default 15 s.
     pub probe_idle: Duration,
-    /// The number of streams that a peer may have open at once. Default 8,192.
+    /// The number of streams that a peer may have open at once. Default 65,536.
     pub streams: u32,
     /// The receive window of a connection, in bytes. Unread streams get at most three quarters of
     /// it. Default 1 GiB.
     pub connection_window: u64,
+    /// Whether links stand for those between regions. Their packets then have the internet's size, also on loopback.
+    pub simulates_distances: bool,
     /// The seed for simulated link faults. `None` uses another seed at each start.
     pub seed: Option<u64>,
     /// The runtimes that carry packets and requests, one single-threaded runtime per core. Empty
@@ -115,8 +119,9 @@ impl BackhaulConfig {
             idle_timeout: Duration::from_secs(4),
             probe_busy: Duration::from_millis(250),
             probe_idle: Duration::from_secs(15),
-            streams: 8_192,
+            streams: 65_536,
             connection_window: 1 << 30,
+            simulates_distances: false,
             seed: None,
             cores: Vec::new(),
         }
@@ -156,14 +161,24 @@ pub enum OpenError {
     #[error("node {0} is not known here")]
     Unknown(NodeNumber),
     /// The peer could not be dialled.
-    #[error("node {node} is not reachable: {reason}")]
-    Unreachable { node: NodeNumber, reason: String },
+    #[error("{node} is not reachable: {reason}")]
+    Unreachable { node: NodeLabel, reason: String },
     /// There was no connection or no free stream in time.
-    #[error("no stream to node {0} could be opened in time")]
-    Timeout(NodeNumber),
+    #[error("no stream to {0} could be opened in time")]
+    Timeout(NodeLabel),
+    /// Too much waits to be sent to the peer.
+    #[error("the link to {0} is full")]
+    Full(NodeLabel),
     /// The stream failed before any of its data was delivered.
     #[error(transparent)]
     Broken(#[from] StreamError),
+}
+
+impl OpenError {
+    /// The refusal that stands for this error.
+    pub fn refuse_reason(&self) -> RefuseReason {
+        if matches!(self, Self::Full(_)) { RefuseReason::LinkFull } else { RefuseReason::Unreachable }
+    }
 }
 
 /// Why a query has no answer.
@@ -176,15 +191,25 @@ pub enum AskError {
     #[error(transparent)]
     Broken(#[from] StreamError),
     /// The query was sent, and no answer came in time. The query may have had an effect.
-    #[error("node {0} did not answer in time")]
-    Timeout(NodeNumber),
+    #[error("{0} did not answer in time")]
+    Timeout(NodeLabel),
     /// The peer answered with an error.
-    #[error("node {node} answered: {reason}")]
+    #[error("{node} answered: {reason}")]
     Refused {
-        node: NodeNumber,
+        node: NodeLabel,
         /// The error text from the peer.
         reason: String,
     },
+}
+
+/// What the current connection with a peer has carried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LinkTraffic {
+    pub sent_packets: u64,
+    /// Of the sent packets.
+    pub lost_packets: u64,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
 }
 
 /// The counters of backhaul since the start of the node.

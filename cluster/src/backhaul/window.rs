@@ -11,8 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use quinn::{SendStream, StreamId, WriteError};
+use quinn::{SendStream, StreamId};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The window with which each stream begins, in bytes. Both ends rely on this number.
@@ -22,8 +21,8 @@ pub(super) const FIRST_WINDOW: u32 = 1 << 20;
 pub(super) const MAX_WINDOW: u32 = 8 << 20;
 /// The number of credits for each window that is read.
 const CREDITS_PER_WINDOW: u32 = 16;
-/// A window doubles if it is read within this number of round trips.
-const GROWTH_ROUND_TRIPS: u32 = 3;
+/// A window doubles if it is read within this number of round trips. On a lossy link, retransmissions take two of them.
+const GROWTH_ROUND_TRIPS: u32 = 4;
 /// The most bytes that all windows of a node have beyond their first size. With the unread streams they fit into the window of
 /// a connection.
 const MAX_SPARE: u64 = 128 << 20;
@@ -161,6 +160,14 @@ impl Default for SendWindow {
 }
 
 impl SendWindow {
+    pub(super) fn written(&self) -> u64 {
+        self.written
+    }
+
+    pub(super) fn has_room(&self, length: usize) -> bool {
+        length as u64 <= self.limit - self.written
+    }
+
     pub(super) fn record(&mut self, length: usize) {
         self.written += length as u64;
     }
@@ -197,29 +204,6 @@ impl SendWindow {
         *waiting = Some(cx.waker().clone());
         drop(received);
         if entry.stopped.as_mut().poll(cx).is_ready() { u64::MAX } else { self.written }
-    }
-
-    /// Writes all chunks, as fast as the credits allow.
-    pub(super) async fn write_all(
-        &mut self,
-        stream: &mut SendStream,
-        chunks: &mut [Bytes],
-        credits: Option<&Arc<Credits>>,
-    ) -> Result<(), WriteError> {
-        let length: usize = chunks.iter().map(Bytes::len).sum();
-        if length as u64 <= self.limit - self.written {
-            self.record(length);
-            return stream.write_all_chunks(chunks).await;
-        }
-        for chunk in chunks {
-            while !chunk.is_empty() {
-                let room = std::future::poll_fn(|cx| self.poll_room(cx, stream, credits)).await;
-                let part = chunk.split_to(room.min(chunk.len()));
-                self.record(part.len());
-                stream.write_chunk(part).await?;
-            }
-        }
-        Ok(())
     }
 }
 

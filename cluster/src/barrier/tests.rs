@@ -80,7 +80,7 @@ fn removed_node_is_skipped() {
     assert_eq!(check_seen(&snapshot, &[versions_of(3, 9, 4)]), Ok(()));
     assert_eq!(
         check_seen(&snapshot, &[versions_of(4, 1, 4)]).unwrap_err().nodes,
-        [NodeNumber(4)],
+        [NodeNumber(4)].map(|number| NodeLabel::new(number, None)),
         "not admitted yet"
     );
 }
@@ -94,7 +94,10 @@ fn missing_node_states_and_registry_entries_are_reported() {
         &[versions_of(1, 6, 9), NodeVersions { generation: 2, ..versions_of(2, 1, 0) }, versions_of(3, 1, 0)],
     )
     .unwrap_err();
-    assert_eq!(missing.nodes, [NodeNumber(1), NodeNumber(2), NodeNumber(3)]);
+    assert_eq!(
+        missing.nodes,
+        [NodeNumber(1), NodeNumber(2), NodeNumber(3)].map(|number| NodeLabel::new(number, None))
+    );
     assert_eq!(
         missing.to_string(),
         "has not seen node 1's latest state, node 2's latest state, node 3's latest state nor registry entry 9 (it is at 4)"
@@ -121,7 +124,7 @@ async fn wait_ends_with_the_first_complete_snapshot() {
     assert_eq!(publish_and_poll(&publisher, snapshot(2, &[(1, 4, true)])).await, Ok(Ok(())));
 
     let missing = wait_until_seen(&reader, &[versions_of(1, 9, 0)], in_five_seconds()).await.unwrap_err();
-    assert_eq!(missing.nodes, [NodeNumber(1)]);
+    assert_eq!(missing.nodes, [NodeNumber(1)].map(|number| NodeLabel::new(number, None)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,13 +162,13 @@ async fn nodes_that_are_behind_at_the_deadline_are_named() {
     let (start, deadline) = (Instant::now(), in_five_seconds());
     let error = run(&reader, versions_of(1, 5, 3), &peers, deadline).await.unwrap_err();
     assert!(start.elapsed() >= Duration::from_secs(5));
-    assert_eq!(error.behind.iter().map(|behind| behind.node).collect::<Vec<_>>(), [NodeNumber(2)]);
-    assert!(error.to_string().starts_with("not every node has seen everything: node 2 "), "{error}");
+    assert_eq!(error.behind.iter().map(|behind| behind.node.number).collect::<Vec<_>>(), [NodeNumber(2)]);
+    assert!(error.to_string().starts_with("not every node has seen everything: node 2: "), "{error}");
 
     let error = run(&reader, versions_of(1, 5, 3), &Peers::default(), in_five_seconds()).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "not every node has seen everything: node 2 is not reachable; node 3 is not reachable"
+        "not every node has seen everything: node 2: is not reachable; node 3: is not reachable"
     );
 }
 
@@ -280,8 +283,8 @@ async fn all_nodes_have_a_change_after_the_barrier() {
     let own = nodes[0].versions(NodeNumber(1)).await;
     let error =
         run(&nodes[0].reader, own, &peers, Instant::now() + Duration::from_secs(1)).await.unwrap_err();
-    assert_eq!(error.behind.iter().map(|behind| behind.node.0).collect::<Vec<_>>(), [2, 3, 4]);
-    assert!(error.to_string().contains("node 2 has not seen node 1's latest state"), "{error}");
+    assert_eq!(error.behind.iter().map(|behind| behind.node.number.0).collect::<Vec<_>>(), [2, 3, 4]);
+    assert!(error.to_string().contains("node 2: has not seen node 1's latest state"), "{error}");
     for other in 2..=4 {
         net.restore_link(1, other);
     }

@@ -134,7 +134,7 @@ async fn missing_state_is_reported_at_the_deadline() {
         result.unwrap_err().to_string()
     };
     assert_eq!(missing_state(Snapshot::default()).await, "the registry has not arrived");
-    assert_eq!(missing_state(initial_snapshot(2)).await, "this node has not seen node 2's latest state");
+    assert_eq!(missing_state(initial_snapshot(2)).await, "this node has not seen iad-2's latest state");
     let unconfigured = with_machine_of_node_2(&initial_snapshot(2), 7);
     assert_eq!(missing_state(unconfigured).await, "1 configurations of Machines have not arrived");
 }

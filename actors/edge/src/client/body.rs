@@ -47,7 +47,7 @@ pub(crate) struct ResponseBody {
     idle_timeout: Option<Box<IdleTimeout>>,
     delayed_error: Option<Box<DelayedError>>,
     protocol: ClientProtocol,
-    _guards: AttemptGuards,
+    guards: AttemptGuards,
 }
 
 /// The protocol of the client, which decides how it learns of an error in the body.
@@ -94,7 +94,7 @@ impl ResponseBody {
             idle_timeout: None,
             delayed_error: None,
             protocol: ClientProtocol::Http1,
-            _guards: guards,
+            guards,
         }
     }
 
@@ -134,7 +134,7 @@ impl ResponseBody {
             idle_timeout: None,
             delayed_error: None,
             protocol: ClientProtocol::Http1,
-            _guards: guards,
+            guards,
         }
     }
 }
@@ -218,6 +218,9 @@ impl Drop for ResponseBody {
     fn drop(&mut self) {
         let has_ended = self.is_end_stream();
         let Some(context) = &mut self.context else { return };
+        if let Some(wait) = &self.guards.link_wait {
+            context.link_wait = wait.so_far();
+        }
         // hyper does not poll a body again after its announced length, and does not poll a body that the
         // response must not have.
         let is_fully_sent = self.content_length.is_some_and(|content_length| context.sent >= content_length);

@@ -40,6 +40,7 @@ pub(crate) struct RequestContext {
     pub(crate) routing: Option<Routing<ProxyState>>,
     /// Bytes of the response's body that were sent.
     pub(crate) sent: u64,
+    pub(crate) link_wait: Duration,
     /// Whether the response was sent completely.
     pub(crate) complete: bool,
     pub(crate) trace: Trace,
@@ -82,6 +83,7 @@ impl RequestContext {
                 why: self.error_text.take(),
                 machine: target.map(|(machine, _)| machine),
                 took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+                link_wait_us: u32::try_from(self.link_wait.as_micros()).unwrap_or(u32::MAX),
                 sent: self.sent,
                 complete: self.complete,
             },

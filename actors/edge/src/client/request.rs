@@ -192,6 +192,7 @@ fn begin_context(
         status: None,
         code: None,
         error_text: None,
+        link_wait: Duration::ZERO,
         routing: None,
         sent: 0,
         complete: false,

@@ -42,7 +42,7 @@ pub(crate) async fn relay_stream(
         Some(reason) => Err(reason),
         None => state.backhaul.open(to, preamble).await.map_err(|error| {
             tracing::debug!(%to, %error, "a stream could not be relayed");
-            RefuseReason::Unreachable
+            error.refuse_reason()
         }),
     };
     let upstream = match opened {

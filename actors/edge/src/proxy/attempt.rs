@@ -206,7 +206,8 @@ impl ProxiedRequest<'_> {
             Ok((response, load)) => {
                 let (mut head, body) = response.into_parts();
                 note_status(&span, &head);
-                let guards = AttemptGuards { in_flight: None, _upload: None, _trace: Some(span) };
+                let guards =
+                    AttemptGuards { in_flight: None, _upload: None, link_wait: None, _trace: Some(span) };
                 let upgrade = self.upgrade.as_ref().and_then(|_| head.extensions.remove::<OnUpgrade>());
                 let body = Box::new(body);
                 let source = match upgrade {

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use hyper::upgrade::OnUpgrade;
-use skein_cluster::backhaul::{FrameReceiver, FrameSender};
+use skein_cluster::backhaul::{FrameReceiver, FrameSender, LinkWait};
 use skein_model::MachineId;
 use tokio::task::JoinHandle;
 
@@ -71,6 +71,7 @@ pub(crate) struct AttemptGuards {
     pub(crate) in_flight: Option<InFlight>,
     /// The task that sends the rest of the request's body to another node.
     pub(crate) _upload: Option<AbortOnDrop>,
+    pub(crate) link_wait: Option<LinkWait>,
     pub(crate) _trace: Option<Trace>,
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use skein_cluster::admission::AdmissionRequest;
-use skein_cluster::backhaul::raw_stream;
+use skein_cluster::backhaul::{OpenError, raw_stream};
 use skein_cluster::entropy::Entropy;
 use skein_cluster::metrics::MachineConnection;
 use skein_cluster::{BoxFuture, clock};
@@ -228,7 +228,11 @@ async fn open_remote<'c>(
     };
     let opened = async {
         let stream = state.backhaul.open_with(node, preamble, [Frame::Upgraded]).await;
-        let (sender, mut receiver) = stream.map_err(|_| Failed::new(Failure::Unreachable))?.split();
+        let (sender, mut receiver) = match stream {
+            Ok(stream) => stream.split(),
+            Err(OpenError::Full(_)) => return Err(Failed::new(Failure::Refused(RefuseReason::LinkFull))),
+            Err(_) => return Err(Failed::new(Failure::Unreachable)),
+        };
         let mut load = 0;
         loop {
             match receiver.next().await {

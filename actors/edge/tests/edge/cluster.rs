@@ -148,7 +148,7 @@ impl TestCluster {
             let links = LinkTable::default();
             let backhaul = Backhaul::bind(config, identity, links.clone(), Arc::clone(&table)).unwrap();
             let addr = backhaul.local_addr();
-            peers.insert(number, PeerRecord { addr, region, key_hash });
+            peers.insert(number, PeerRecord { name: name.clone(), addr, region, key_hash });
             let (publisher, reader) = published_snapshot::channel(Snapshot::default());
             let (local, local_reader) = local::channel();
             let mut config = EdgeConfig::new(number, name, region);

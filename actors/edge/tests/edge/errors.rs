@@ -339,8 +339,8 @@ async fn malformed_heads_are_refused_with_a_code_and_help() {
     }
 }
 
-/// No response has one of the listed codes in `skein-error`, except for three: `autostart.rs` tests PM03, and a
-/// test can't make a Machine reset (PC03) or abort (PC04) a connection while it is opened.
+/// No response has one of the listed codes in `skein-error`, except for four: `autostart.rs` tests PM03,
+/// `long_links.rs` tests PL03, and a test can't make a Machine reset (PC03) or abort (PC04) a connection while it is opened.
 #[test]
 fn every_error_code_is_tested_here_or_listed_as_an_exception() {
     let tested: Vec<&str> = ERROR_STATUSES.iter().map(|(name, _)| *name).collect();
@@ -349,6 +349,6 @@ fn every_error_code_is_tested_here_or_listed_as_an_exception() {
     assert_eq!(
         untested.join(" "),
         "PP01 PU04 PC02 PC03 PC04 PC07 PC08 PE01 PE02 PL01 PL02 PM01 PM02 PM03 PM04 PM05 PM06 PM07 PM08 PM09 PM10 \
-         PM11 PT01 PT02 PT03 PT04 PT05 PT06 PT07 PT08 PT09 PR05"
+         PM11 PT01 PT02 PT03 PT04 PT05 PT06 PT07 PT08 PT09 PR05 PL03"
     );
 }

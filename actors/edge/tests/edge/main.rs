@@ -27,6 +27,7 @@ mod http2_frames;
 mod idle_connections;
 mod idle_timeout;
 mod interim;
+mod long_links;
 mod pg_tls;
 mod pool;
 mod proxy_proto;

@@ -54,8 +54,11 @@ impl Cluster {
         let table = LinkTable::default();
         let links = Arc::new(LinkRules::new(table.clone(), Arc::clone(regions), *region, config.latency));
         let cores = Cores::start(config.threads)?;
-        let backhaul_config =
-            BackhaulConfig { cores: cores.handles(), ..BackhaulConfig::new(socket.local_addr()?, *region) };
+        let backhaul_config = BackhaulConfig {
+            cores: cores.handles(),
+            simulates_distances: config.latency == crate::config::Latency::Real,
+            ..BackhaulConfig::new(socket.local_addr()?, *region)
+        };
         let root = supervised_task::root().await?;
         let supervisor = Arc::new(supervised_task::NodeTaskSupervisor::under(&root));
         let backhaul = Backhaul::with_socket(

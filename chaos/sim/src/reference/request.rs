@@ -89,9 +89,12 @@ impl Reference {
                     format!("{via:?} and {node} heard each other")
                 })
             }
-            Failure::Refused(RefuseReason::NoService | RefuseReason::Connect(_) | RefuseReason::Hops) => {
-                Err(format!("nothing here leads to {failure:?}"))
-            }
+            Failure::Refused(
+                RefuseReason::NoService
+                | RefuseReason::Connect(_)
+                | RefuseReason::Hops
+                | RefuseReason::LinkFull,
+            ) => Err(format!("nothing here leads to {failure:?}")),
             Failure::Broken { code: ErrorCode::PU02, .. } => {
                 cause(was(|status| !status.started), "broken: its process ended", || unchanged("started"))
             }

@@ -22,6 +22,7 @@ pub struct PeerState {
     pub sent: u64,
     /// The packets among them that were lost.
     pub lost: u64,
+    pub sent_bytes: u64,
 }
 
 /// The links of a node to the nodes in one region.
@@ -36,6 +37,8 @@ pub struct LinkReport {
     pub sent: u64,
     /// The number of lost packets among them.
     pub lost: u64,
+    #[serde(default)]
+    pub sent_bytes: u64,
 }
 
 /// Sums up the links of a node by region. Here, `sent` and `lost` count since the start of the current connections.
@@ -56,6 +59,7 @@ pub(super) fn by_region(peers: &[PeerState]) -> BTreeMap<RegionCode, LinkReport>
         link.silent += u32::from(peer.is_silent);
         link.sent += peer.sent;
         link.lost += peer.lost;
+        link.sent_bytes += peer.sent_bytes;
     }
     links
 }
@@ -75,10 +79,14 @@ mod tests {
             is_silent,
             sent: 10,
             lost: 1,
+            sent_bytes: 100,
         };
         let link = |peers: &[PeerState]| by_region(peers)[&region];
         let mixed = link(&[peer(5, true), peer(80, false), peer(79, false), peer(1, true)]);
-        assert_eq!(mixed, LinkReport { rtt_us: 79_000, peers: 4, silent: 2, sent: 40, lost: 4 });
+        assert_eq!(
+            mixed,
+            LinkReport { rtt_us: 79_000, peers: 4, silent: 2, sent: 40, lost: 4, sent_bytes: 400 }
+        );
         assert_eq!(link(&[peer(80, true), peer(79, true)]).rtt_us, 79_000);
     }
 }

@@ -114,7 +114,12 @@ impl LinkReport {
         if self.sent < earlier.sent || self.lost < earlier.lost {
             return self;
         }
-        Self { sent: self.sent - earlier.sent, lost: self.lost - earlier.lost, ..self }
+        Self {
+            sent: self.sent - earlier.sent,
+            lost: self.lost - earlier.lost,
+            sent_bytes: self.sent_bytes.saturating_sub(earlier.sent_bytes),
+            ..self
+        }
     }
 }
 
@@ -179,6 +184,7 @@ mod tests {
                 was_heard: true,
                 sent,
                 lost,
+                sent_bytes: 0,
             };
             ObservedActivity { peers: vec![peer], ..ObservedActivity::default() }
         };

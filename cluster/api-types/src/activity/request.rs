@@ -196,7 +196,7 @@ pub(super) mod tests {
                 is_reserved: false,
             }),
             decided(1),
-            RecordedStep::Relayed(Relayed { at_us: 3, machine, via: NodeNumber(2) }),
+            RecordedStep::Relayed(Relayed { at_us: 3, machine, via: NodeNumber(2), via_name: None }),
         ];
         let summary = RequestSummary::new(&record(1, 200, steps), NodeNumber(3));
         let hop = |node, via: Option<u32>, end| Hop { node: NodeNumber(node), via: via.map(NodeNumber), end };

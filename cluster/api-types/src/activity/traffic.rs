@@ -61,6 +61,10 @@ struct Link {
     report: LinkReport,
     sent: f64,
     lost: f64,
+    /// The bytes of the current period.
+    sent_bytes: u64,
+    /// The Mbit/s of the last period.
+    mbit: f64,
 }
 
 /// The sums of a period.
@@ -87,6 +91,7 @@ impl Traffic {
         for (region, report) in links {
             let link = self.links.entry((node, region)).or_default();
             link.report = report;
+            link.sent_bytes += report.sent_bytes;
             link.sent = link.sent * PACKET_MEMORY + report.sent as f64;
             link.lost = link.lost * PACKET_MEMORY + report.lost as f64;
         }
@@ -121,6 +126,9 @@ impl Traffic {
 
     /// Ends a period of this length and returns its sums.
     pub fn take_period(&mut self, length_ms: u64) -> Period {
+        for link in self.links.values_mut() {
+            link.mbit = std::mem::take(&mut link.sent_bytes) as f64 * 8e-3 / length_ms.max(1) as f64;
+        }
         let in_flight = self.in_flight.values().flatten().copied().collect();
         let (apps, nodes) = (std::mem::take(&mut self.apps), std::mem::take(&mut self.nodes));
         Period { length_ms, apps, nodes, in_flight }
@@ -162,6 +170,7 @@ fn link_row(links: &[Link]) -> LinkRow {
         links: links.iter().map(|link| link.report.peers).sum(),
         silent: links.iter().map(|link| link.report.silent).sum(),
         loss: (loss * 100.0).round() / 100.0,
+        mbit: (links.iter().map(|link| link.mbit).sum::<f64>() * 10.0).floor() / 10.0,
     }
 }
 
@@ -280,15 +289,24 @@ mod tests {
         let mut traffic = Traffic::default();
         let [iad, lhr]: [RegionCode; 2] = ["iad", "lhr"].map(|code| code.parse().unwrap());
         let region = |node: NodeNumber| Some(if node.0 == 1 { iad } else { lhr });
-        let link = |silent, sent, lost| LinkReport { rtt_us: 79_400, peers: 1, silent, sent, lost };
+        let link = |silent, sent, lost| LinkReport {
+            rtt_us: 79_400,
+            peers: 1,
+            silent,
+            sent,
+            lost,
+            sent_bytes: sent * 1_250,
+        };
         let mut report = |node, to, link| {
             traffic.add(NodeNumber(node), NodeReport { links: [(to, link)].into(), ..NodeReport::default() });
             traffic.links(region)
         };
         let few = report(1, lhr, link(0, 4, 1));
-        assert_eq!(few[&(iad, lhr)], LinkRow { rtt_ms: 79.0, links: 1, silent: 0, loss: 0.0 });
+        assert_eq!(few[&(iad, lhr)], LinkRow { rtt_ms: 79.0, links: 1, silent: 0, loss: 0.0, mbit: 0.0 });
         let many = report(2, iad, link(1, 96, 9));
-        assert_eq!(many[&(iad, lhr)], LinkRow { rtt_ms: 79.0, links: 2, silent: 1, loss: 0.1 });
+        assert_eq!(many[&(iad, lhr)], LinkRow { rtt_ms: 79.0, links: 2, silent: 1, loss: 0.1, mbit: 0.0 });
+        traffic.take_period(500);
+        assert_eq!(traffic.links(region)[&(iad, lhr)].mbit, 2.0);
         traffic.retain(|node| node.0 == 1);
         assert_eq!(traffic.links(region)[&(iad, lhr)].links, 1);
     }

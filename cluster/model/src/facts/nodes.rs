@@ -11,6 +11,7 @@ use super::fact::FactKey;
 use super::tables::Facts;
 use super::types::cluster::{JoinToken, Node};
 use crate::id::{NodeName, NodeNumber, TokenId};
+use crate::node_label::NodeLabel;
 use crate::region::RegionCode;
 
 /// A node that asks to be admitted.
@@ -28,6 +29,10 @@ impl Facts {
 
     pub fn node(&self, number: NodeNumber) -> Option<&Arc<Node>> {
         self.nodes.get(&number)
+    }
+
+    pub fn node_label(&self, number: NodeNumber) -> NodeLabel {
+        NodeLabel::new(number, self.node(number).map(|node| &node.name))
     }
 
     /// Whether a node had that number and was removed. `false` for a number that was never assigned.

@@ -38,6 +38,8 @@ pub enum Open {
     /// Ids of QUIC streams, each with the offset up to which the receiving node may write to it. Only on connections with
     /// [`CREDITS_ALPN`](super::CREDITS_ALPN), and on a unidirectional stream.
     Credits(Vec<(u64, u64)>),
+    /// A terminal that the receiving node opens at this other node. The response is `Refused` if it cannot.
+    RelayedTerminal(NodeNumber, Box<OpenTerminal>),
 }
 
 /// A UDP flow from a Machine to another computer.

@@ -116,7 +116,6 @@ impl Query {
         match self {
             Self::Ping
             | Self::ListenAddress
-            | Self::Registry(_)
             | Self::EgressOffer
             | Self::OfferKeys(_)
             | Self::Keys
@@ -124,13 +123,14 @@ impl Query {
             Self::StopIdle { .. }
             | Self::SlotFree(_)
             | Self::Activity
-            | Self::Blob { .. }
+            | Self::Registry(_)
             | Self::Backups(_)
-            | Self::Archive { .. }
             | Self::Images(_) => RelayPolicy::Instead,
             Self::Api(call) if call.method != "GET" => RelayPolicy::Instead,
             Self::Api(_)
             | Self::Config(_)
+            | Self::Blob { .. }
+            | Self::Archive { .. }
             | Self::Version
             | Self::Barrier(_)
             | Self::Explain(_)
@@ -146,8 +146,7 @@ impl Query {
 /// Whether a query may be forwarded through an intermediate node when the direct link is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RelayPolicy {
-    /// Never: the query is about the direct link or connections over it, or belongs to Raft, which has its
-    /// own retries.
+    /// Never: the query is about the direct link or connections over it, or carries the cluster's keys.
     Never,
     /// Only instead of the direct link, since the query has side effects and must not arrive twice.
     Instead,

@@ -79,6 +79,8 @@ pub enum RefuseReason {
     Hops,
     /// The intermediate node cannot reach the Machine's node.
     Unreachable,
+    /// A link between the edge and the Machine's node is offered more than it carries.
+    LinkFull,
 }
 
 impl RefuseReason {
@@ -91,12 +93,38 @@ impl RefuseReason {
 
 /// A refusal by a worker or by an intermediate node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "WireRefusal", into = "WireRefusal")]
 pub struct Refused {
     pub reason: RefuseReason,
     /// How long the worker has known this reason, in milliseconds; 0 if it does not keep the time.
     pub age_ms: u64,
     /// Number of requests in flight at the Machine; 0 unless [`RefuseReason::knows_load`].
     pub load: u32,
+}
+
+/// Nodes before 0.4.0 can't read [`RefuseReason::LinkFull`], so it travels as `Unreachable` with a load. They then try
+/// another Machine too.
+#[derive(Serialize, Deserialize)]
+struct WireRefusal(RefuseReason, u64, u32);
+
+impl From<Refused> for WireRefusal {
+    fn from(Refused { reason, age_ms, load }: Refused) -> Self {
+        if reason == RefuseReason::LinkFull {
+            Self(RefuseReason::Unreachable, age_ms, u32::MAX)
+        } else {
+            Self(reason, age_ms, load)
+        }
+    }
+}
+
+impl From<WireRefusal> for Refused {
+    fn from(WireRefusal(reason, age_ms, load): WireRefusal) -> Self {
+        if reason == RefuseReason::Unreachable && load == u32::MAX {
+            Self { reason: RefuseReason::LinkFull, age_ms, load: 0 }
+        } else {
+            Self { reason, age_ms, load }
+        }
+    }
 }
 
 /// A worker's confirmation that the request goes to this Machine.

@@ -99,6 +99,7 @@ impl TemporaryRefusal {
             | RefuseReason::NoService
             | RefuseReason::Connect(_)
             | RefuseReason::Hops
+            | RefuseReason::LinkFull
             | RefuseReason::Unreachable => None,
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_model::code::ErrorCode;
-use skein_model::id::{MachineId, NodeNumber};
+use skein_model::id::{MachineId, NodeName, NodeNumber};
 use skein_model::region::Regions;
 use skein_model::snapshot::MachineView;
 use skein_model::wire::RefuseReason;
@@ -276,8 +276,8 @@ impl DecisionLog<'_> {
     }
 
     /// Records an attempt that another node relays.
-    pub fn relayed(self, machine: MachineId, via: NodeNumber) {
-        self.steps.push(RecordedStep::Relayed(Relayed { at_us: self.at_us, machine, via }));
+    pub fn relayed(self, machine: MachineId, via: NodeNumber, via_name: Option<NodeName>) {
+        self.steps.push(RecordedStep::Relayed(Relayed { at_us: self.at_us, machine, via, via_name }));
     }
 }
 

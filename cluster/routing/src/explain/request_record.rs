@@ -59,6 +59,9 @@ pub struct RequestOutcome {
     pub machine: Option<MachineId>,
     /// The time from the request's head to the end of the request, in microseconds.
     pub took_us: u64,
+    /// The part of that time in which the last attempt waited for the link to the Machine's node, in microseconds.
+    #[serde(default)]
+    pub link_wait_us: u32,
     /// The number of body bytes that were sent to the client.
     pub sent: u64,
     /// Whether the complete response was sent.

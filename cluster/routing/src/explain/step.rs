@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skein_model::code::ErrorCode;
-use skein_model::id::{MachineId, NodeNumber};
+use skein_model::id::{MachineId, NodeName, NodeNumber};
 use skein_model::region::RegionCode;
 
 use super::DecisionRecord;
@@ -80,13 +80,15 @@ pub struct Failed {
 }
 
 /// An attempt that another node relays.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {
     /// When the attempt began, in microseconds since the request's head.
     pub at_us: u32,
     pub machine: MachineId,
     /// The node that relays the request.
     pub via: NodeNumber,
+    #[serde(default)]
+    pub via_name: Option<NodeName>,
 }
 
 /// A wait for a Machine with room, or for a start.

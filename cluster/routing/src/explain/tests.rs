@@ -289,6 +289,7 @@ fn record_text_has_all_steps_in_order() {
     record.edge = Some("iad-1".parse().unwrap());
     record.trace_id = Some(TraceId(10));
     record.ended = RequestOutcome {
+        link_wait_us: 900,
         status: Some(502),
         code: Some("PA03".into()),
         why: Some("the instruction is not valid".into()),
@@ -373,6 +374,8 @@ fn record_text_describes_disconnects_and_truncated_responses() {
         sent: 9,
         ..RequestOutcome::default()
     };
+    let delayed = end(RequestOutcome { link_wait_us: 310_000, ..truncated.clone() });
+    assert!(delayed.contains("310 ms of this went into waiting for the link"), "{delayed}");
     let timed_out = RequestOutcome { code: Some("idle-timeout".into()), ..truncated.clone() };
     assert_eq!(end(truncated), "  1. 00000000000001 answered 200 (9 bytes in 0 ms, cut off)");
     assert_eq!(end(timed_out), "  1. 00000000000001 answered 200 idle-timeout (9 bytes in 0 ms, cut off)");

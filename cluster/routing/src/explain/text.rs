@@ -1,5 +1,6 @@
 //! Turns a request record into the text that `skein explain` prints.
 
+use skein_model::NodeLabel;
 use skein_model::code::ErrorCode;
 use skein_model::udp::FLOW_METHOD;
 use skein_model::wire::RefuseReason;
@@ -14,6 +15,9 @@ use crate::retry::Failure;
 
 /// The age of data up to which the age is not shown, in milliseconds.
 const FRESH_MS: u32 = 1_000;
+
+/// A shorter wait for a link is not shown.
+const NOTABLE_LINK_WAIT_US: u32 = 50_000;
 
 /// The text of a record: a heading, the numbered steps, and the outcome. `begun` is the time at which the
 /// request's head arrived, as text.
@@ -45,6 +49,12 @@ pub fn lines(record: &RequestRecord, begun: &str) -> Vec<String> {
     }
     let outcome = if *method == FLOW_METHOD { flow_text(&record.ended) } else { outcome_text(&record.ended) };
     lines.push(numbered(outcome));
+    if record.ended.link_wait_us >= NOTABLE_LINK_WAIT_US {
+        let waited = time(record.ended.link_wait_us.into());
+        lines.push(format!(
+            "     {waited} of this went into waiting for the link to its node; see `skein node check`"
+        ));
+    }
     lines
 }
 
@@ -54,8 +64,9 @@ fn step_text(step: &RecordedStep) -> (String, Vec<String>) {
         RecordedStep::Decided(decided) => decision_text(decided),
         RecordedStep::Failed(failed) => (failure_text(failed), Vec::new()),
         RecordedStep::Relayed(relayed) => {
-            let Relayed { machine, via, .. } = relayed;
-            (format!("to {machine} through node {via}: the edge can't reach its node"), Vec::new())
+            let Relayed { machine, via, via_name, .. } = relayed;
+            let via = NodeLabel::new(*via, via_name.as_ref());
+            (format!("to {machine} through {via}: the edge can't reach its node"), Vec::new())
         }
         RecordedStep::Queued(queued) => {
             let took = time(queued.took_us.into());
@@ -249,6 +260,7 @@ fn refusal_text(reason: RefuseReason, is_reserved: bool) -> &'static str {
         RefuseReason::NoService => "no service on the port",
         RefuseReason::Draining => "its node drains",
         RefuseReason::Connect(code) => short_help(code),
+        RefuseReason::LinkFull => "the link to its node is full",
         RefuseReason::Hops => "too many hops",
         RefuseReason::Unreachable => "the relaying node can't reach its node",
     }

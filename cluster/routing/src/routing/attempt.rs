@@ -79,7 +79,8 @@ impl<S: EdgeResources> Routing<S> {
             None
         };
         if let Some(via) = via {
-            self.log(inputs.now).relayed(machine.record.id, via);
+            let name = inputs.snapshot.registry.node(via).map(|node| node.name.clone());
+            self.log(inputs.now).relayed(machine.record.id, via, name);
             inputs.shared.count(Event::Relayed);
         }
         // If the Machine has a free slot left after this request, wake the next queued request.

@@ -128,6 +128,9 @@ impl<S: EdgeResources> Routing<S> {
                     .extend(TemporaryRefusal::of(reason).map(|refusal| (id, refusal)));
             }
         }
+        if failure == Failure::Refused(RefuseReason::LinkFull) {
+            self.exclude_neighbours(machine, inputs);
+        }
         self.refusals.by_full_machines += u32::from(failure == Failure::Refused(RefuseReason::Full));
         self.tries.failed_attempts_code = Some(match (failure, self.tries.failed_attempts_code) {
             // A full Machine takes precedence over later reasons, since it may soon have a free slot.
@@ -136,6 +139,18 @@ impl<S: EdgeResources> Routing<S> {
             (Failure::Unreachable, _) => ErrorCode::PU03,
             (Failure::Broken { code, .. }, _) => code,
         });
+    }
+
+    /// Excludes the app's other Machines on the same node, since each refusal would cost a round trip.
+    fn exclude_neighbours(&mut self, machine: &MachineView, inputs: &RoutingInputs<'_, S>) {
+        let Some(app) = inputs.snapshot.apps.get(&self.route.app) else { return };
+        let excluded = &mut self.route.constraint.exclude;
+        for (id, node) in app.machines.keys() {
+            if *node == machine.node && !excluded.contains(id) {
+                excluded.push(*id);
+                self.refusals.machines.push(*id);
+            }
+        }
     }
 
     /// Takes the retry for the next attempt from the app's budget. Call this only if there is another attempt

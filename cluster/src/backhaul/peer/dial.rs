@@ -7,8 +7,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_model::Random;
 use skein_model::wire::{Frame, Open};
+use skein_model::{AppId, Random};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +18,9 @@ use crate::backhaul::conn::Conn;
 use crate::backhaul::counters::count;
 use crate::backhaul::datagram::{Datagram, HALF_HEADER_LENGTH, HEADER_LENGTH};
 use crate::backhaul::parts::BackhaulParts;
-use crate::backhaul::stream::{FrameStream, InFlight, StreamError};
+use crate::backhaul::share::Priority;
+use crate::backhaul::stream::{FrameStream, StreamError};
+use crate::backhaul::streams::InFlight;
 use crate::backhaul::{OpenError, halves, serve};
 use crate::clock;
 use crate::entropy::Entropy;
@@ -26,6 +28,8 @@ use crate::identity::certificate_name;
 
 /// The number of gossip messages that are kept while the peer is being dialled.
 const MAX_QUEUED_GOSSIP: usize = 2;
+/// The bytes that a datagram takes on the link besides its content, about.
+const DATAGRAM_OVERHEAD: usize = 32;
 /// How long the node with the higher number waits for the other node to dial first.
 const FIRST_DIAL_DELAY: Duration = Duration::from_millis(500);
 /// The first pause before [`Peer::reconnect`] connects again. The pause doubles after each connection or
@@ -70,17 +74,18 @@ impl Peer {
             }
             if peer.remove_connection(&conn) {
                 count(&task_shared.counters.lost_connections);
-                tracing::info!(peer = %peer.number, %reason, "backhaul connection lost");
+                tracing::info!(peer = %peer.label(), %reason, "backhaul connection lost");
             } else {
-                tracing::debug!(peer = %peer.number, %reason, "spare backhaul connection ended");
+                tracing::debug!(peer = %peer.label(), %reason, "spare backhaul connection ended");
             }
         });
     }
 
-    /// Opens a stream on the current connection. Dials if there is none.
+    /// Opens a stream on the current connection. Dials if there is none. `app` is that of a request.
     pub(in crate::backhaul) async fn open(
         self: &Arc<Self>,
         shared: &Arc<BackhaulParts>,
+        app: Option<AppId>,
     ) -> Result<FrameStream, OpenError> {
         let now = clock::now();
         self.status.record_use(now);
@@ -88,10 +93,18 @@ impl Peer {
         let mut may_retry = true;
         loop {
             let conn = self.connect(shared).await?;
+            if app.is_some_and(|app| conn.streams.is_full_for(app)) {
+                count(&self.status.refused_requests);
+                return Err(OpenError::Full(self.label()));
+            }
             let in_flight = InFlight::new(&conn.streams);
             match conn.connection.open_bi().await {
                 Ok(halves) => {
-                    return Ok(FrameStream::new(self.number, halves, Arc::clone(&self.status), in_flight));
+                    in_flight.record_wait(clock::now() - now);
+                    let mut stream =
+                        FrameStream::new(self.number, halves, Arc::clone(&self.status), in_flight);
+                    stream.send.set_app(app);
+                    return Ok(stream);
                 }
                 // The connection was already dead. Nothing was sent, so one retry on another
                 // connection is safe.
@@ -122,7 +135,7 @@ impl Peer {
                         if self.current.load().is_some() {
                             continue;
                         }
-                        return Err(OpenError::Unreachable { node: self.number, reason });
+                        return Err(OpenError::Unreachable { node: self.label(), reason });
                     }
                 }
             }
@@ -142,7 +155,7 @@ impl Peer {
             };
             if let Err(reason) = &result {
                 count(&task_shared.counters.failed_dials);
-                tracing::debug!(peer = %peer.number, %reason, "backhaul dial failed");
+                tracing::debug!(peer = %peer.label(), %reason, "backhaul dial failed");
             }
             peer.dialling.store(false, Ordering::Release);
             peer.dials.send_modify(|(finished, error)| {
@@ -242,9 +255,15 @@ impl Peer {
             self.dial(shared);
             return;
         };
-        if fits(&conn, &message)
-            && conn.connection.send_datagram(Datagram::Gossip(message.clone()).encode()).is_ok()
-        {
+        let datagram = if fits(&conn, &message) {
+            Some(Datagram::Gossip(message.clone()).encode())
+        } else if conn.reads_compressed_gossip {
+            Datagram::compress_gossip(&message)
+        } else {
+            None
+        };
+        // quinn refuses a datagram that is too long.
+        if datagram.is_some_and(|datagram| conn.connection.send_datagram(datagram).is_ok()) {
             return;
         }
         let Ok(permit) = Arc::clone(&self.gossip_streams).try_acquire_owned() else {
@@ -265,7 +284,12 @@ impl Peer {
             self.dial(shared);
             return false;
         };
-        self.status.record_use(clock::now());
+        let now = clock::now();
+        self.status.record_use(now);
+        if !conn.udp_share.take(message.len() + DATAGRAM_OVERHEAD, conn.streams.rate.bytes_per_second(), now)
+        {
+            return false;
+        }
         if fits(&conn, &message) {
             return conn.connection.send_datagram(Datagram::Udp(message).encode()).is_ok();
         }
@@ -305,7 +329,7 @@ async fn send_credits(conn: &Conn) -> Infallible {
 
 async fn send_message(conn: &Conn, message: Open) {
     if let Ok(mut stream) = conn.connection.open_uni().await {
-        let _ = stream.set_priority(2);
+        let _ = stream.set_priority(Priority::Message as i32);
         let mut bytes = Vec::new();
         // `encode` returns only the content of data frames separately.
         let _none = Frame::Open(message).encode(&mut bytes);

@@ -40,7 +40,7 @@ async fn peer_is_suspect_while_its_link_is_cut() {
     // Only one direction is cut: b still receives packets from a.
     b.links.set_faults(rule_for(1, cut()));
     let answer = a.backhaul.ask(number(2), Query::Ping, Duration::from_millis(100)).await;
-    assert_eq!(answer, Err(AskError::Timeout(number(2))));
+    assert_eq!(answer, Err(AskError::Timeout(label(2))));
     tokio::time::timeout(DEADLINE, peers.until_suspect(number(2))).await.expect("the peer becomes suspect");
     assert!(peers.suspect(number(2)));
     assert!(clock::now() - began >= SILENCE, "not before 750 ms of silence");

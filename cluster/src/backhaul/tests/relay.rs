@@ -57,13 +57,27 @@ async fn only_repeatable_queries_are_sent_on_two_paths() {
     assert!(nodes[0].backhaul.proximity().suspect(number(2)));
     assert!(received_queries(&mut nodes[1]) >= 2, "the query was sent on both paths");
     for query in [stop_machine(), slot_hint()] {
-        let refused = AskError::Refused { node: number(2), reason: "no such thing".into() };
+        let refused = AskError::Refused { node: label(2), reason: "no such thing".into() };
         assert_eq!(ask(&nodes[0], query.clone()).await, Err(refused));
         assert_eq!(received_queries(&mut nodes[1]), 1, "{query:?}");
     }
     cut_links(&nodes, &[]);
     nodes[0].until_connected(2).await;
     assert_eq!(nodes[0].echo(2, "healed").await.unwrap(), "\u{1}healed");
+}
+
+#[tokio::test]
+async fn registry_is_reached_around_a_cut_link_while_a_detour_exists() {
+    let (_cluster, nodes) = Cluster::start_nodes::<3>();
+    until_all_connected(&nodes).await;
+    cut_links(&nodes, &[(1, 2), (2, 1)]);
+    eventually(|| nodes[0].report(2), |report| report.suspect).await;
+    let is_reached = || nodes[0].backhaul.proximity().is_reached(number(2));
+    assert!(!is_reached());
+    assert_eq!(nodes[0].echo(2, "entry").await.unwrap(), "\u{1}entry");
+    assert!(is_reached());
+    cut_links(&nodes, &[(1, 2), (2, 1), (2, 3), (3, 2)]);
+    eventually(is_reached, |is_reached| !is_reached).await;
 }
 
 /// The first relaying node cannot reach the target either. Queries that must not be repeated are
@@ -84,7 +98,7 @@ async fn query_is_tried_through_every_other_node() {
             Ok(text) => assert_eq!(text, "details for 1"),
             Err(error) => {
                 let reason = "no such thing".into();
-                assert_eq!((query, error), (stop_machine(), AskError::Refused { node: number(2), reason }));
+                assert_eq!((query, error), (stop_machine(), AskError::Refused { node: label(2), reason }));
             }
         }
     }
@@ -104,15 +118,15 @@ async fn only_the_own_queries_of_members_are_relayed() {
     for (via, from, to, query, reason) in [
         (3, 2, 2, explain(), "the query was relayed already"),
         (2, 9, 2, explain(), "the sender of the query is not a member of the cluster"),
-        (3, 1, 2, Query::Registry(vec![1]), "this type of query can't be relayed"),
+        (3, 1, 2, Query::Keys, "this type of query can't be relayed"),
     ] {
-        let refused = AskError::Refused { node: number(via), reason: reason.into() };
+        let refused = AskError::Refused { node: label(via), reason: reason.into() };
         assert_eq!(relay(via, from, to, query).await, Err(refused));
     }
     nodes[1].backhaul.set_fenced(BTreeSet::from([nodes[2].identity.key_hash()]));
     nodes[1].backhaul.set_peers(&cluster.peers.without(&number(3)));
     let refused = AskError::Refused {
-        node: number(2),
+        node: label(2),
         reason: "the sender of the query is not a member of the cluster".into(),
     };
     assert_eq!(relay(2, 3, 2, explain()).await, Err(refused), "node 3 was removed");
@@ -166,7 +180,7 @@ async fn relayed_query_without_an_answer_times_out() {
     cut_links(&nodes, &[(1, 2), (2, 1)]);
     eventually(|| nodes[0].report(2), |report| !report.connected).await;
     let answer = nodes[0].backhaul.ask(number(2), Query::Version, Duration::from_secs(3)).await;
-    assert_eq!(answer, Err(AskError::Timeout(number(2))));
+    assert_eq!(answer, Err(AskError::Timeout(label(2))));
     assert!(received_queries(&mut nodes[1]) >= 1);
 }
 

@@ -16,6 +16,10 @@ pub(super) fn number(number: u32) -> NodeNumber {
     NodeNumber(number)
 }
 
+pub(super) fn label(node: u32) -> NodeLabel {
+    NodeLabel::new(number(node), Some(&format!("iad-{node}").parse().unwrap()))
+}
+
 /// Waits until the condition is fulfilled. Panics with the last state after the deadline.
 pub(super) async fn eventually<T: std::fmt::Debug>(mut state: impl FnMut() -> T, holds: impl Fn(&T) -> bool) {
     let deadline = clock::now() + DEADLINE;
@@ -135,7 +139,8 @@ impl Cluster {
         let (threads, received_threads) = mpsc::unbounded_channel();
         backhaul.serve(Arc::new(Handler { requests, gossip, threads }), Arc::new(RefuseJoins));
         let (addr, key_hash) = (backhaul.local_addr(), identity.key_hash());
-        self.peers.insert(identity.number(), PeerRecord { addr, region, key_hash });
+        self.peers
+            .insert(identity.number(), PeerRecord { name: identity.name().clone(), addr, region, key_hash });
         let received =
             ReceivedCalls { requests: received_requests, gossip: received_gossip, threads: received_threads };
         Node { identity, backhaul, links, received }

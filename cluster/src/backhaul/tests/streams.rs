@@ -12,11 +12,11 @@ async fn query_returns_the_answer_or_the_error_of_the_peer() {
     assert_eq!(b.echo(1, "hello").await.unwrap(), "\u{2}hello");
     assert_eq!(a.backhaul.ask(number(2), Query::Ping, DEADLINE).await.unwrap(), "");
     let refused = a.backhaul.ask(number(2), Query::Barrier(vec![]), DEADLINE).await.unwrap_err();
-    assert_eq!(refused, AskError::Refused { node: number(2), reason: "no such thing".into() });
+    assert_eq!(refused, AskError::Refused { node: label(2), reason: "no such thing".into() });
     let unknown = a.echo(9, "x").await.unwrap_err();
     assert_eq!(unknown, AskError::Open(OpenError::Unknown(number(9))));
     let late = a.backhaul.ask(number(2), Query::Version, Duration::from_millis(50)).await.unwrap_err();
-    assert_eq!(late, AskError::Timeout(number(2)));
+    assert_eq!(late, AskError::Timeout(label(2)));
     assert!(!a.report(2).suspect, "a slow answer does not make a peer suspect");
 }
 
@@ -125,7 +125,8 @@ async fn incomplete_and_dropped_streams_are_reported_as_errors() {
 #[tokio::test]
 async fn stream_is_reset_with_a_distinct_code_when_its_first_frame_is_not_valid() {
     let (_cluster, [a, _b]) = Cluster::start_nodes();
-    let mut stream = a.backhaul.open_stream(number(2), DEADLINE, 0, [Frame::Continue]).await.unwrap();
+    let mut stream =
+        a.backhaul.open_stream(number(2), DEADLINE, Priority::Small, None, [Frame::Continue]).await.unwrap();
     let error = stream.recv.next().await.unwrap_err();
     assert!(error.is_unknown_frame(), "{error}");
     assert!(!StreamError::Reset(0x10).is_unknown_frame());
@@ -189,9 +190,11 @@ async fn small_gossip_uses_datagrams_and_large_gossip_uses_streams() {
     first.sort();
     assert_eq!(first, [(number(1), "kept".into()), (number(1), "kept too".into())]);
     assert_eq!(a.backhaul.counts().gossip_dropped, 1);
-    let large = Bytes::from(vec![5; 100_000]);
-    a.backhaul.send_gossip(number(2), large.clone());
-    assert_eq!(b.received.gossip.recv().await.unwrap(), (number(1), large));
+    for length in [8_000, 100_000] {
+        let large = Bytes::from(vec![5; length]);
+        a.backhaul.send_gossip(number(2), large.clone());
+        assert_eq!(b.received.gossip.recv().await.unwrap(), (number(1), large));
+    }
     a.backhaul.send_gossip(number(9), "to an unknown peer".into());
     assert_eq!(a.backhaul.counts().gossip_dropped, 2);
 }

@@ -87,7 +87,12 @@ impl ProxiedRequest<'_> {
         let (load, is_head_only) = (head.load, head.is_head_only);
         let Some(head) = response_parts(head) else { return broken_attempt(ErrorCode::PU02, true) };
         note_status(&span, &head);
-        let guards = AttemptGuards { in_flight: None, _upload: upload, _trace: Some(span) };
+        let guards = AttemptGuards {
+            in_flight: None,
+            _upload: upload,
+            link_wait: Some(receiver.link_wait()),
+            _trace: Some(span),
+        };
         let source = match upgrade_sender {
             Some(sender) if head.status == StatusCode::SWITCHING_PROTOCOLS => {
                 match confirm_upgrade(receiver, sender).await {
@@ -264,19 +269,23 @@ impl AttemptPath<'_> {
         // If gossip has received nothing from this node for seconds, over any path, the attempt fails once the
         // node is suspect, even without an alternative. Later attempts fail at once while it stays suspect.
         let is_dead = snapshot.nodes.get(&node).is_some_and(|node| !node.alive);
+        let timeout = || Err(OpenError::Timeout(state.backhaul.label(node)));
         let mut is_budget_charged = false;
         let opened = tokio::select! {
             biased;
             opened = state.backhaul.open_with(node, preamble, frames) => opened,
             () = abandoned => {
                 is_budget_charged = true;
-                Err(OpenError::Timeout(node))
+                timeout()
             }
-            () = state.peers.until_suspect(node), if is_dead => Err(OpenError::Timeout(node)),
-            () = expect::sleep_until(replay_until) => Err(OpenError::Timeout(node)),
+            () = state.peers.until_suspect(node), if is_dead => timeout(),
+            () = expect::sleep_until(replay_until) => timeout(),
         };
         opened.map_err(|error| {
             tracing::debug!(%node, %error, "no stream to the worker could be opened");
+            if matches!(error, OpenError::Full(_)) {
+                return Failed::new(Failure::Refused(RefuseReason::LinkFull));
+            }
             self.failure(Failed::new(Failure::Unreachable), is_budget_charged)
         })
     }

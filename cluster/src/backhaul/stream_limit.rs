@@ -1,0 +1,53 @@
+//! The number of streams that a peer may open. It grows on demand: quinn allocates about 70 bytes for each stream in
+//! advance, and most connections of a large cluster carry few.
+
+use std::time::{Duration, Instant};
+
+pub(super) struct StreamLimit {
+    allowed: u32,
+    most: u32,
+    /// The streams that were accepted after `since`. The peer gets the place of a stream back up to two round trips after
+    /// this node has finished it.
+    recent: usize,
+    since: Instant,
+}
+
+impl StreamLimit {
+    pub(super) fn new(allowed: u32, most: u32, now: Instant) -> Self {
+        Self { allowed, most, recent: 0, since: now }
+    }
+
+    /// Records a new stream beside `open` others. Returns the new limit if it grows.
+    pub(super) fn on_stream(&mut self, open: usize, rtt: Duration, now: Instant) -> Option<u32> {
+        if now - self.since > rtt * 2 {
+            self.recent = 0;
+            self.since = now;
+        }
+        self.recent += 1;
+        if self.allowed == self.most || open + self.recent < self.allowed as usize / 2 {
+            return None;
+        }
+        self.allowed = (self.allowed * 4).min(self.most);
+        Some(self.allowed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit after 1,000 streams a second.
+    fn grown(open: usize, rtt_ms: u64) -> Option<u32> {
+        let start = crate::clock::now();
+        let mut limit = StreamLimit::new(512, 10_000, start);
+        let ms = Duration::from_millis;
+        (0..5_000).filter_map(|at| limit.on_stream(open, ms(rtt_ms), start + ms(at))).max()
+    }
+
+    #[test]
+    fn limit_grows_with_open_streams_and_with_the_round_trip() {
+        assert_eq!(grown(1, 5), None);
+        assert_eq!(grown(1, 300), Some(2_048));
+        assert_eq!(grown(9_000, 5), Some(10_000));
+    }
+}
