@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwap;
 use skein_cluster::clock;
 use skein_cluster::interface::Interface;
-use skein_model::NodeNumber;
 use skein_model::sixpn::PrivateAddress;
+use skein_model::{NodeLabel, NodeName, NodeNumber};
 
 use crate::endpoints::TunnelRemote;
 use crate::mesh::Mesh;
@@ -28,6 +28,7 @@ pub(crate) struct Delivery {
     pub(crate) here: NodeNumber,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) peers: PeerLocations,
+    names: ArcSwap<BTreeMap<NodeNumber, NodeName>>,
     interfaces: ArcSwap<Interfaces>,
     /// The nodes that this node can't reach directly, each with the node that forwards packets to it.
     relays: ArcSwap<BTreeMap<NodeNumber, NodeNumber>>,
@@ -36,7 +37,15 @@ pub(crate) struct Delivery {
 impl Delivery {
     pub(crate) fn new(here: NodeNumber, mesh: Arc<Mesh>) -> Self {
         let (interfaces, relays) = (ArcSwap::default(), ArcSwap::default());
-        Self { here, mesh, peers: PeerLocations::default(), interfaces, relays }
+        Self { here, mesh, peers: PeerLocations::default(), names: ArcSwap::default(), interfaces, relays }
+    }
+
+    pub(crate) fn set_names(&self, names: BTreeMap<NodeNumber, NodeName>) {
+        self.names.store(Arc::new(names));
+    }
+
+    pub(crate) fn label(&self, node: NodeNumber) -> NodeLabel {
+        NodeLabel::new(node, self.names.load().get(&node))
     }
 
     /// Adds the interface of a Machine. The interface is removed after its owner has dropped it.
@@ -128,12 +137,13 @@ impl Delivery {
         }
         for (node, via) in relays.iter().filter(|(node, via)| before.get(node) != Some(via)) {
             tracing::warn!(
-                "node {} can't reach {node} in the private network: node {via} relays the packets",
-                self.here
+                "this node can't reach {} in the private network: {} relays the packets",
+                self.label(*node),
+                self.label(*via)
             );
         }
         for node in before.keys().filter(|node| !relays.contains_key(node)) {
-            tracing::info!("node {} reaches {node} in the private network directly again", self.here);
+            tracing::info!("this node reaches {} in the private network directly again", self.label(*node));
         }
         self.relays.store(Arc::new(relays));
     }

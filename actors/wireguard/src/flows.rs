@@ -10,7 +10,7 @@ use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_splice::{Stream, splice};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
@@ -30,6 +30,8 @@ const MAX_PORT_TRIES: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A UDP flow ends after this time without a datagram. RFC 4787, section 4.3, asks for at least two minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The connections that may have wide buffers at once. They take up to 128 MiB together.
+const MAX_WIDE_CONNECTIONS: usize = 32;
 
 /// Opens flows. Clones share them.
 #[derive(Clone)]
@@ -41,6 +43,7 @@ pub(crate) struct Flows {
     runtime: Handle,
     /// Tracks the TCP connections that exchange packets. It is closed when the node shuts down.
     connections: TaskTracker,
+    wide_connections: Arc<Semaphore>,
 }
 
 impl Flows {
@@ -58,6 +61,7 @@ impl Flows {
             policies,
             runtime: Handle::current(),
             connections: TaskTracker::new(),
+            wide_connections: Arc::new(Semaphore::new(MAX_WIDE_CONNECTIONS)),
         }
     }
 
@@ -106,7 +110,16 @@ impl Flows {
             let opened =
                 connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|server| {
                     let opening = Opening::Accept(first.clone());
-                    Ok((stack::open(addresses, opening, packets, this.sender(client))?, server))
+                    Ok((
+                        stack::open(
+                            addresses,
+                            opening,
+                            packets,
+                            this.sender(client),
+                            this.wide_buffers(client),
+                        )?,
+                        server,
+                    ))
                 });
             match opened {
                 Ok(((stream, driver), server)) => {
@@ -124,6 +137,14 @@ impl Flows {
             }
         });
         true
+    }
+
+    /// The permit for wide buffers, if the other end is not on this node and one is left.
+    fn wide_buffers(&self, other: PrivateAddress) -> Option<OwnedSemaphorePermit> {
+        if !other.is_peer() && other.node == self.delivery.here {
+            return None;
+        }
+        Arc::clone(&self.wide_connections).try_acquire_owned().ok()
     }
 
     /// The function by which a TCP stack sends its packets to a client.
@@ -155,7 +176,13 @@ impl Flows {
             Some((addresses, self.table.open(remote, Protocol::Tcp, addresses)?))
         });
         let (addresses, (entry, packets)) = opened.ok_or(io::ErrorKind::AddrInUse)?;
-        let (stream, driver) = stack::open(addresses, Opening::Connect, packets, self.sender(remote))?;
+        let (stream, driver) = stack::open(
+            addresses,
+            Opening::Connect,
+            packets,
+            self.sender(remote),
+            self.wide_buffers(remote),
+        )?;
         self.runtime.spawn(self.track(entry, driver));
         timeout(CONNECT_TIMEOUT, stream.accepted()).await.map_err(|_| io::ErrorKind::TimedOut)??;
         Ok(Box::new(stream))

@@ -80,12 +80,16 @@ impl LinkProbes {
         match learned {
             Some(TunnelChange::OneWay) => {
                 tracing::warn!(
-                    "the private network is one-way {node}->{here}: node {node} receives no packets from {here}"
+                    "the private network is one-way: {} receives no packets from this node",
+                    self.delivery.label(node)
                 );
                 self.peers.renew_tunnel(TunnelRemote::Node(node));
             }
             Some(TunnelChange::Restored) => {
-                tracing::info!("packets pass in both directions between {here} and {node} again")
+                tracing::info!(
+                    "packets pass in both directions between this node and {} again",
+                    self.delivery.label(node)
+                )
             }
             None => {}
         }

@@ -128,6 +128,7 @@ impl PacketRouter {
     /// If an actor does not start.
     pub async fn set_endpoints(&self, nodes: &[NodePeer], peers: &[Peer]) -> Result<(), AddError> {
         self.0.delivery.peers.set(peers);
+        self.0.delivery.set_names(nodes.iter().map(|node| (node.number, node.name.clone())).collect());
         let all = nodes.iter().map(NodePeer::entry).chain(peers.iter().map(Peer::entry));
         self.0.peer_actors.update(all.collect()).await
     }

@@ -3,6 +3,8 @@
 //!
 //! Each connection has a stack of its own with one socket, so no connection waits for another.
 
+mod send_window;
+
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -20,15 +22,17 @@ use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{HardwareAddress, IpEndpoint, TcpControl, TcpPacket, TcpSeqNumber};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
+use self::send_window::SendWindow;
 use crate::packets::reply;
 use crate::packets::transport::parse_ip;
 
-/// The buffer of a connection in each direction, in bytes. A larger one needs window scaling, whose rounding can take a
-/// byte of the window back. smoltcp would cut that byte off the last segment, and still accept its FIN.
-const BUFFER_SIZE: usize = u16::MAX as usize;
+/// The buffer of a connection in each direction, in bytes.
+const NARROW_BUFFER: usize = u16::MAX as usize;
+/// The same for a connection that crosses a distance. It allows 200 Mbit/s at a round trip of 80 ms.
+const WIDE_BUFFER: usize = 2 << 20;
 /// The time without a packet after which the Machine is asked whether it still has the connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// The time without an answer after which the connection ends.
@@ -131,6 +135,8 @@ struct Stack<F> {
     socket: SocketHandle,
     addresses: FlowAddresses,
     begun: Instant,
+    /// The window of a connection with wide buffers, and the permit for their memory.
+    wide: Option<(SendWindow, OwnedSemaphorePermit)>,
     /// The newest acknowledgement in the current burst of packets.
     acknowledgement: Option<Acknowledgement>,
     /// Whether this node has closed its direction. The socket may be told later.
@@ -160,7 +166,8 @@ pub(crate) struct MachineStream<F: Deliver> {
     resets_on_drop: bool,
 }
 
-/// Opens a connection with the Machine at `addresses.from`, whose packets arrive in `packets`.
+/// Opens a connection with the Machine at `addresses.from`, whose packets arrive in `packets`. With `wide`, it gets the
+/// buffers for a long round trip.
 ///
 /// Returns the stream, and the driver that exchanges its packets. The driver runs until both directions are closed, one
 /// end resets the connection, the Machine is gone, or the sender of `packets` is dropped.
@@ -172,6 +179,7 @@ pub(crate) fn open<F: Deliver>(
     opening: Opening,
     packets: mpsc::Receiver<Vec<u8>>,
     deliver: F,
+    wide: Option<OwnedSemaphorePermit>,
 ) -> io::Result<(MachineStream<F>, impl Future<Output = ()>)> {
     let mut device = PacketDevice { received: None, deliver, gone: false };
     let mut config = Config::new(HardwareAddress::Ip);
@@ -180,7 +188,7 @@ pub(crate) fn open<F: Deliver>(
     let mut interface = Interface::new(config, &mut device, StackInstant::ZERO);
     // The stack accepts any address, because it represents the one that the Machine wants.
     interface.set_any_ip(true);
-    let buffer = || SocketBuffer::new(vec![0; BUFFER_SIZE]);
+    let buffer = || SocketBuffer::new(vec![0; if wide.is_some() { WIDE_BUFFER } else { NARROW_BUFFER }]);
     let mut socket = Socket::new(buffer(), buffer());
     socket.set_nagle_enabled(false);
     socket.set_ack_delay(None);
@@ -206,6 +214,7 @@ pub(crate) fn open<F: Deliver>(
         socket,
         addresses,
         begun: Instant::now(),
+        wide: wide.map(|permit| (SendWindow::new(), permit)),
         acknowledgement: None,
         is_shut_down: false,
         received_fin: false,
@@ -237,9 +246,17 @@ async fn drive<F: Deliver>(stack: Arc<Mutex<Stack<F>>>, mut packets: mpsc::Recei
         stack.driver = Some(cx.waker().clone());
         loop {
             while !stack.has_ended
-                && let Poll::Ready(packet) = packets.poll_recv(cx)
+                && let Poll::Ready(mut packet) = packets.poll_recv(cx)
             {
+                let fin = packet.as_mut().and_then(|packet| stack.split_off_fin(packet));
                 stack.receive(packet);
+                if fin.is_some() {
+                    stack.receive(fin);
+                }
+            }
+            let unacknowledged = stack.socket().send_queue();
+            if let Some((window, _)) = &mut stack.wide {
+                window.on_acknowledgement(unacknowledged, Instant::now());
             }
             stack.poll_interface();
             stack.resume_retransmission();
@@ -267,6 +284,33 @@ impl<F: Deliver> Stack<F> {
     fn poll_delay(&mut self) -> Option<Duration> {
         let now = self.now();
         self.interface.poll_delay(now, &self.sockets).map(Into::into)
+    }
+
+    /// Moves the FIN of a segment with a payload to a packet of its own.
+    ///
+    /// A wide buffer needs window scaling, whose rounding can take some bytes of the window back. smoltcp would cut these
+    /// off the last segment, and still accept its FIN.
+    fn split_off_fin(&self, packet: &mut [u8]) -> Option<Vec<u8>> {
+        self.wide.as_ref()?;
+        let (source, destination, _, payload) = parse_ip(packet)?;
+        let start = packet.len() - payload.len();
+        let mut segment = TcpPacket::new_checked(&mut packet[start..]).ok()?;
+        let length = segment.payload_mut().len();
+        if !segment.fin() || length == 0 || !segment.verify_checksum(&source.into(), &destination.into()) {
+            return None;
+        }
+        segment.set_fin(false);
+        segment.fill_checksum(&source.into(), &destination.into());
+        let FlowAddresses { from, to } = self.addresses;
+        let acknowledged = segment.ack().then(|| segment.ack_number());
+        reply::empty_segment(
+            from,
+            to,
+            TcpControl::Fin,
+            segment.seq_number() + length,
+            acknowledged,
+            segment.window_len(),
+        )
     }
 
     /// Handles a packet of the Machine. `None` means that the flow was ended, for example by a network policy.
@@ -430,7 +474,13 @@ impl<F: Deliver> AsyncWrite for MachineStream<F> {
         if stack.is_shut_down {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         }
-        let length = stack.socket().send_slice(buf).map_err(|_| io::ErrorKind::NotConnected)?;
+        let unacknowledged = stack.socket().send_queue();
+        let room =
+            stack.wide.as_mut().map_or(buf.len(), |(window, _)| window.room(buf.len(), unacknowledged));
+        let length = stack.socket().send_slice(&buf[..room]).map_err(|_| io::ErrorKind::NotConnected)?;
+        if let Some((window, _)) = &mut stack.wide {
+            window.on_write(length, Instant::now());
+        }
         if length == 0 && !buf.is_empty() {
             stack.writer = Some(cx.waker().clone());
             return Poll::Pending;
@@ -454,142 +504,4 @@ impl<F: Deliver> AsyncWrite for MachineStream<F> {
 }
 
 #[cfg(test)]
-mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::task::JoinSet;
-
-    use super::*;
-
-    /// The two ends of a connection between two stacks, and their drivers.
-    async fn connection() -> (impl Stream, impl Stream, JoinSet<()>) {
-        let (from, to) = ("[fdaa::1]:40000".parse().unwrap(), "[fdaa::2]:80".parse().unwrap());
-        let ((to_client, client_packets), (to_server, mut server_packets)) =
-            (mpsc::channel(256), mpsc::channel(256));
-        let sending = |to: mpsc::Sender<Vec<u8>>| move |bytes: &[u8]| to.try_send(bytes.to_vec()).is_ok();
-        let (client, client_driver) =
-            open(FlowAddresses { from: to, to: from }, Opening::Connect, client_packets, sending(to_server))
-                .unwrap();
-        let opening = Opening::Accept(server_packets.recv().await.unwrap());
-        let (server, server_driver) =
-            open(FlowAddresses { from, to }, opening, server_packets, sending(to_client)).unwrap();
-        let mut drivers = JoinSet::new();
-        drivers.spawn(client_driver);
-        drivers.spawn(server_driver);
-        client.accepted().await.unwrap();
-        (client, server, drivers)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn received_bytes_can_be_read_long_after_the_last_packet() {
-        let (mut client, mut server, drivers) = connection().await;
-        server.shutdown().await.unwrap();
-        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
-        client.write_all(&[7; 50_000]).await.unwrap();
-        client.shutdown().await.unwrap();
-        drivers.join_all().await;
-        tokio::time::sleep(TIMEOUT * 2).await;
-        assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), 50_000);
-    }
-
-    /// The Machine's end of a connection, played packet by packet.
-    struct Machine {
-        to_stack: mpsc::Sender<Vec<u8>>,
-        from_stack: mpsc::Receiver<Vec<u8>>,
-        addresses: FlowAddresses,
-        next_to_send: TcpSeqNumber,
-        next_to_receive: TcpSeqNumber,
-        _driver: JoinSet<()>,
-    }
-
-    impl Machine {
-        async fn accept(window: u16) -> (Self, impl Stream) {
-            let addresses = FlowAddresses {
-                from: "[fdaa::2]:80".parse().unwrap(),
-                to: "[fdaa::1]:40000".parse().unwrap(),
-            };
-            let ((to_stack, packets), (to_machine, mut from_stack)) =
-                (mpsc::channel(256), mpsc::channel(256));
-            let deliver = move |bytes: &[u8]| to_machine.try_send(bytes.to_vec()).is_ok();
-            let (stream, driver) = open(addresses, Opening::Connect, packets, deliver).unwrap();
-            let next_to_receive = segment(&from_stack.recv().await.unwrap()).seq_number() + 1;
-            let (next_to_send, _driver) = (TcpSeqNumber(0), JoinSet::from_iter([driver]));
-            let mut machine =
-                Self { to_stack, from_stack, addresses, next_to_send, next_to_receive, _driver };
-            machine.send(TcpControl::Syn, window).await;
-            (machine, stream)
-        }
-
-        async fn send(&mut self, control: TcpControl, window: u16) {
-            let (FlowAddresses { from, to }, ack) = (self.addresses, Some(self.next_to_receive));
-            let packet = reply::empty_segment(from, to, control, self.next_to_send, ack, window).unwrap();
-            self.next_to_send += control.len();
-            self.to_stack.send(packet).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-
-        /// Opens the window, and takes the segments that come in order, up to the end of the stream.
-        async fn read_to_end(&mut self) -> Vec<u8> {
-            let mut received = Vec::new();
-            self.send(TcpControl::None, 9_000).await;
-            loop {
-                let packet = tokio::time::timeout(KEEP_ALIVE / 2, self.from_stack.recv()).await;
-                let packet = packet.expect("the connection stalls").unwrap();
-                let segment = segment(&packet);
-                if segment.seq_number() == self.next_to_receive && segment.segment_len() > 0 {
-                    received.extend(segment.payload());
-                    if segment.fin() {
-                        return received;
-                    }
-                    self.next_to_receive += segment.segment_len();
-                    self.send(TcpControl::None, 9_000).await;
-                }
-            }
-        }
-    }
-
-    fn segment(packet: &[u8]) -> TcpPacket<&[u8]> {
-        TcpPacket::new_checked(parse_ip(packet).unwrap().3).unwrap()
-    }
-
-    /// Linux discards segments and closes the window when a socket is out of memory.
-    async fn assert_discarded_bytes_are_sent_again(control_of_machine: TcpControl) {
-        let (mut machine, mut stream) = Machine::accept(9_000).await;
-        machine.send(control_of_machine, 9_000).await;
-        stream.write_all(&[7; 3_000]).await.unwrap();
-        stream.shutdown().await.unwrap();
-        tokio::time::sleep(Duration::from_millis(1)).await;
-
-        machine.next_to_receive += 1_000;
-        machine.send(TcpControl::None, 0).await;
-        while machine.from_stack.try_recv().is_ok() {}
-
-        assert_eq!(machine.read_to_end().await, [7; 2_000]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn discarded_bytes_are_sent_again_when_the_window_opens() {
-        assert_discarded_bytes_are_sent_again(TcpControl::None).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn discarded_bytes_are_sent_again_to_a_machine_that_has_half_closed() {
-        assert_discarded_bytes_are_sent_again(TcpControl::Fin).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn machine_that_has_half_closed_can_pause_for_longer_than_the_timeout() {
-        let (mut machine, mut stream) = Machine::accept(0).await;
-        machine.send(TcpControl::Fin, 0).await;
-        stream.write_all(&[7; 3_000]).await.unwrap();
-        drop(stream);
-
-        let resumes_at = Instant::now() + TIMEOUT * 3;
-        while let Ok(packet) = tokio::time::timeout_at(resumes_at, machine.from_stack.recv()).await {
-            if segment(&packet.expect("the connection has ended")).segment_len() > 0 {
-                machine.send(TcpControl::None, 0).await;
-            }
-        }
-
-        assert_eq!(machine.read_to_end().await, [7; 3_000]);
-    }
-}
+mod tests;
