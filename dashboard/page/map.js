@@ -191,17 +191,18 @@ function legsOf(request, layout) {
   return legs;
 }
 
-/** What a link shows: its round trip, and what is wrong with it. */
+/** What a link shows: its round trip and rate, and what is wrong with it. */
 function linkState(link, faults) {
   const isCut = faults.some(({ fault }) => fault.link === "partition");
   if (isCut) return { kind: "cut", value: "✕ cut", note: "" };
   const injected = faults.map(({ text }) => text.split(" ").filter((word, index) => index === 0 || index > 2).join(" "));
   const isSilent = link.silent > 0 && link.silent >= link.links / 2;
-  const loss = link.loss >= 0.02 ? `${Math.round(link.loss * 100)} % lost` : "";
+  const loss = link.loss >= 0.01 ? `${Math.round(link.loss * 100)} % lost` : "";
+  const carried = link.mbit >= 1 ? `${Math.round(link.mbit)} Mbit/s` : "";
   return {
     kind: isSilent ? "silent" : faults.length > 0 || loss ? "faulty" : "",
     value: isSilent ? "no answer" : duration(link.rtt_ms),
-    note: [...injected, loss].filter(Boolean).join(", "),
+    note: [...injected, loss, carried].filter(Boolean).join(", "),
   };
 }
 

@@ -202,6 +202,35 @@ groups:
             Add nodes in {{ $labels.region }}, or send its clients elsewhere with
             `skein node drain {{ $labels.host }}`.
 
+      # The few packets of an idle link say little.
+      - alert: SkeinLinkLossy
+        expr: >-
+          rate(skein_backhaul_lost_packets[10m]) / (rate(skein_backhaul_sent_packets[10m]) > 1) > 0.02
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The link from {{ $labels.host }} to {{ $labels.peer }} loses {{ $value | humanizePercentage }} of its packets.
+          description: Requests between these nodes take longer. `skein node check` measures all links.
+
+      - alert: SkeinLinkSlow
+        expr: skein_backhaul_rtt_seconds > 0.1 + 1.5 * quantile_over_time(0.5, skein_backhaul_rtt_seconds[1d])
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The round trip from {{ $labels.host }} to {{ $labels.peer }} has risen to {{ $value | humanizeDuration }}.
+          description: The route has changed, or other traffic fills it. `skein node check` measures all links.
+
+      - alert: SkeinLinkFull
+        expr: rate(skein_backhaul_refused_requests[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The link from {{ $labels.host }} to {{ $labels.peer }} is offered more than it carries.
+          description: Requests go to other regions, or fail with PL03. Run Machines of the busy apps near their clients.
+
       # The time of a sample is that of Prometheus' own clock.
       - alert: SkeinClockWrong
         expr: abs(skein_time_seconds - timestamp(skein_time_seconds)) > 3

@@ -12,6 +12,8 @@ use crate::out::{self, Table};
 const MIN_MTU: u16 = 1_280;
 /// The greatest difference between two clocks that is in order, in milliseconds.
 const MAX_CLOCK_MS: f64 = 1_000.0;
+/// A link that loses a greater share of its packets gets a warning.
+const MAX_LOSS: f64 = 0.02;
 
 pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let check = |node: skein_api_types::NodeJson| {
@@ -35,6 +37,7 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         out::json(&serde_json::json!({ "links": links, "changes": changes }))?;
     } else {
         table(&links).print()?;
+        links.iter().filter_map(loss_warning).for_each(|warning| out::note(&warning));
         changes.iter().for_each(|change| out::note(change));
     }
     ensure!(changes.is_empty(), "the network between the nodes is not in order");
@@ -43,7 +46,17 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
 }
 
 fn table(links: &[LinkCheckJson]) -> Table {
-    let mut table = Table::new(&["FROM", "TO", "BACKHAUL", "PRIVATE NETWORK", "MTU", "CLOCK"]);
+    let mut table = Table::new(&[
+        "FROM",
+        "TO",
+        "BACKHAUL",
+        "PRIVATE NETWORK",
+        "MTU",
+        "CLOCK",
+        "ROUND TRIP",
+        "LOSS",
+        "RATE",
+    ]);
     let state = |is_reached| if is_reached { "ok" } else { "blocked" }.to_owned();
     for link in links {
         table.row([
@@ -53,9 +66,21 @@ fn table(links: &[LinkCheckJson]) -> Table {
             state(link.mtu.is_some()),
             link.mtu.map(|mtu| mtu.to_string()).unwrap_or_default(),
             link.clock_ahead_ms.map(|ms| format!("{:+} ms", ms.round() as i64)).unwrap_or_default(),
+            link.quality.map(|quality| format!("{:.1} ms", quality.rtt_ms)).unwrap_or_default(),
+            link.quality.map(|quality| format!("{:.1} %", quality.loss * 100.0)).unwrap_or_default(),
+            link.quality.map(|quality| format!("{:.1} Mbit/s", quality.mbit)).unwrap_or_default(),
         ]);
     }
     table
+}
+
+/// A lossy link still works, so it does not fail the check.
+fn loss_warning(LinkCheckJson { from, to, backhaul, quality, .. }: &LinkCheckJson) -> Option<String> {
+    let percent = quality.filter(|quality| quality.loss > MAX_LOSS)?.loss * 100.0;
+    let address = backhaul.ip();
+    Some(format!(
+        "warning: {percent:.1} % of the packets from {from} to {to} are lost; `mtr {address}` on {from} shows where"
+    ))
 }
 
 /// What the operator has to change about one link.
@@ -104,6 +129,7 @@ mod tests {
             wireguard: "192.0.2.1:51820".parse().ok(),
             mtu: Some(MIN_MTU),
             clock_ahead_ms: Some(900.0),
+            quality: None,
         };
         assert!(advice(&good).is_empty());
         for (link, expected) in [

@@ -34,6 +34,7 @@ mod interrupted;
 mod isolation;
 mod keys;
 mod lifecycle;
+mod links;
 mod lost_nodes;
 mod machines;
 mod privileges;

@@ -210,6 +210,30 @@ tests:
         eval_time: 5h
         exp_samples: [{labels: '{alertname="SkeinBackupFailing"}', value: 1}]
 
+  - name: a good link that becomes lossy, slow and full
+    interval: 1m
+    input_series:
+      - series: up{job="skein", host="iad-1", region="iad"}
+        values: 1x90
+      - series: skein_backhaul_sent_packets{host="iad-1", peer="lhr-1"}
+        values: 0+1000x90
+      - series: skein_backhaul_lost_packets{host="iad-1", peer="lhr-1"}
+        values: 0+5x59 300+50x30
+      - series: skein_backhaul_rtt_seconds{host="iad-1", peer="lhr-1"}
+        values: 0.08x59 0.3x30
+      - series: skein_backhaul_refused_requests{host="iad-1", peer="lhr-1"}
+        values: 0x59 0+10x30
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 90m
+        exp_samples:
+          - {labels: '{alertname="SkeinLinkLossy"}', value: 1}
+          - {labels: '{alertname="SkeinLinkSlow"}', value: 1}
+          - {labels: '{alertname="SkeinLinkFull"}', value: 1}
+
   - name: no metrics at all
     interval: 30s
     input_series: []

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use skein_cluster::backhaul::{LinkTraffic, PeerReport};
 use skein_cluster::identity::expires_at_ms;
 use skein_cluster::metrics::Families;
 use skein_cluster::{clock, descriptors};
@@ -117,7 +118,35 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_view_skipped_changes", help, [(vec![], node.publish_status.left_out())]);
 }
 
+fn add_links(families: &mut Families, node: &NodeHandle) {
+    let facts = node.registry.state();
+    let with_labels =
+        |peer: PeerReport| Some((vec![("peer", facts.node(peer.node)?.name.to_string())], peer));
+    let peers: Vec<_> = node.peers.report().into_iter().filter_map(with_labels).collect();
+    let answering = peers.iter().filter(|(_, peer)| peer.measured && !peer.suspect);
+    let rtts = answering.map(|(labels, peer)| (labels.clone(), peer.rtt.as_secs_f64()));
+    families.gauges("skein_backhaul_rtt_seconds", "The round trip to a node that answers.", rtts);
+    let refused = peers.iter().map(|(labels, peer)| (labels.clone(), peer.refused_requests));
+    let help = "Requests that were refused because the link to a node was full.";
+    families.counters("skein_backhaul_refused_requests", help, refused);
+    let mut counter = |name, help, read: fn(LinkTraffic) -> u64| {
+        let samples = peers
+            .iter()
+            .map(|(labels, peer)| (labels.clone(), node.backhaul.traffic(peer.node).map_or(0, read)));
+        families.counters(name, help, samples);
+    };
+    counter("skein_backhaul_sent_packets", "Packets sent on the connection to a node.", |link| {
+        link.sent_packets
+    });
+    counter("skein_backhaul_lost_packets", "Packets lost on their way to a node.", |link| link.lost_packets);
+    counter("skein_backhaul_sent_bytes", "Bytes sent on the connection to a node.", |link| link.sent_bytes);
+    counter("skein_backhaul_received_bytes", "Bytes received on the connection to a node.", |link| {
+        link.received_bytes
+    });
+}
+
 fn add_backhaul(families: &mut Families, node: &NodeHandle) {
+    add_links(families, node);
     let counts = node.backhaul.counts();
     let help =
         "Backhaul connections that were refused: from removed nodes, copies of this node, or other clusters.";
