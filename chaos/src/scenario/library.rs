@@ -108,6 +108,11 @@ const BUILTINS: &[Builtin] = builtins! {
         "65-death-in-a-deploy"
         "66-closed-laptop"
     ;
+    "LONG LINKS":
+        "67-ocean-link"
+        "68-overfull-cable"
+        "69-leader-behind-a-cut"
+    ;
 };
 
 const fn short_name(file: &'static str) -> &'static str {
