@@ -63,7 +63,8 @@ mod tests {
         let start = crate::clock::now();
         let share = Share::new(start);
         let taken = |ms| {
-            (0..1_000).filter(|_| share.take(1_024, 1_024_000, start + Duration::from_millis(ms))).count()
+            let now = start + Duration::from_millis(ms);
+            (0..1_000).filter(|_| share.take(1_024, 1_024_000, now)).count()
         };
         assert_eq!([0, 100, 200, 60_000].map(taken), [192, 40, 40, 192]);
     }

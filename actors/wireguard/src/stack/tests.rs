@@ -9,7 +9,8 @@ fn wide() -> Option<OwnedSemaphorePermit> {
 
 /// The two ends of a connection between two stacks, and their drivers.
 async fn connection() -> (impl Stream, impl Stream, JoinSet<()>) {
-    let (from, to) = ("[fdaa::1]:40000".parse().unwrap(), "[fdaa::2]:80".parse().unwrap());
+    let from = "[fdaa::1]:40000".parse().unwrap();
+    let to = "[fdaa::2]:80".parse().unwrap();
     let ((to_client, client_packets), (to_server, mut server_packets)) =
         (mpsc::channel(256), mpsc::channel(256));
     let sending = |to: mpsc::Sender<Vec<u8>>| move |bytes: &[u8]| to.try_send(bytes.to_vec()).is_ok();
@@ -61,8 +62,14 @@ impl Machine {
         let deliver = move |bytes: &[u8]| to_machine.try_send(bytes.to_vec()).is_ok();
         let (stream, driver) = open(addresses, Opening::Connect, packets, deliver, wide()).unwrap();
         let next_to_receive = segment(&from_stack.recv().await.unwrap()).seq_number() + 1;
-        let (next_to_send, _driver) = (TcpSeqNumber(0), JoinSet::from_iter([driver]));
-        let mut machine = Self { to_stack, from_stack, addresses, next_to_send, next_to_receive, _driver };
+        let mut machine = Self {
+            to_stack,
+            from_stack,
+            addresses,
+            next_to_send: TcpSeqNumber(0),
+            next_to_receive,
+            _driver: JoinSet::from_iter([driver]),
+        };
         machine.send(TcpControl::Syn, window).await;
         (machine, stream)
     }
