@@ -123,7 +123,8 @@ END"
         let user = json!({"name": "skein", "credentials": [{"accessKey": "skein", "secretKey": "s3cret"}], "actions": ["Admin", "Read", "List", "Write"]});
         internet.write("/root/s3.json", json!({"identities": [user]}).to_string());
         let options = "-ip=10.66.0.2 -dir=/var/lib -master.volumeSizeLimitMB=64 -master.telemetry=false -s3 -s3.config=/root/s3.json";
-        internet.daemon("weed", &format!("weed server {options}"));
+        // By default it refuses writes when less than a hundredth of the disk is free, however much that is.
+        internet.daemon("weed", &format!("weed server {options} -volume.minFreeSpace=200MiB"));
         let variables = format!(
             "AWS_ACCESS_KEY_ID=skein\nAWS_SECRET_ACCESS_KEY=s3cret\nAWS_ENDPOINT_URL=http://{INTERNET}:8333\n"
         );
