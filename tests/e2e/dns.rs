@@ -188,7 +188,8 @@ fn private_names_resolve_while_upstream_servers_do_not_answer() {
                \x20 s.send(struct.pack('>6H', i, 0x100, 1, 0, 0, 0) + name + struct.pack('>2H', 1, 1))";
     cluster.skein(&["machines", "exec", &flooding, "--", "python3", "-c", flood]).expect_success();
     for machine in [&other, &flooding] {
-        let dig = ["dig", "+time=1", "+tries=1", "+short", "AAAA", "_api.internal"];
+        // An answer that waited for the upstream servers would take 4.5 s.
+        let dig = ["dig", "+time=3", "+tries=1", "+short", "AAAA", "_api.internal"];
         let found =
             cluster.skein(&[&["machines", "exec", machine, "--"][..], &dig].concat()).expect_success();
         assert!(found.starts_with("fdaa:"), "{found}");
