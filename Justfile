@@ -84,6 +84,10 @@ testbed regions="iad,lhr,nrt" *args:
 sim *args:
     cargo run --locked --quiet -p skein-sim -- run "$@"
 
+# 1,000 seeds of random releases while nodes fail.
+sim-releases *args:
+    cargo run --locked --quiet -p skein-sim -- releases "$@"
+
 # Each bug of chaos/sim/mutations, or those named, must be found by the simulator.
 sim-planted *names:
     chaos/sim/mutations/check "$@"

@@ -11,7 +11,7 @@ use skein_model::AppName;
 /// The app that a command applies to.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AppArg {
-    /// The app [default: the app of ./fly.toml]
+    /// The app [default: $FLY_APP, or the app of ./fly.toml]
     #[arg(short, long)]
     app: Option<AppName>,
 }
@@ -29,9 +29,28 @@ impl AppArg {
     pub(crate) fn name(self) -> anyhow::Result<AppName> {
         match self.app {
             Some(app) => Ok(app),
-            None => app_in_folder(Path::new(".")),
+            None => {
+                let of_file = app_in_folder(Path::new("."));
+                app_of_environment(of_file.as_ref().ok().map(AppName::as_str))?.map_or(of_file, Ok)
+            }
         }
     }
+}
+
+/// The app that `FLY_APP` names. As on the platform, it takes precedence over that of the file.
+pub(crate) fn app_of_environment(of_file: Option<&str>) -> anyhow::Result<Option<AppName>> {
+    let value = std::env::var_os("FLY_APP").unwrap_or_default();
+    let name = value.to_string_lossy();
+    if name.trim().is_empty() {
+        return Ok(None);
+    }
+    let app: AppName = name.trim().parse().context("read FLY_APP")?;
+    if let Some(other) = of_file.filter(|other| *other != app.as_str()) {
+        crate::out::note(&format!(
+            "FLY_APP names the app {app}, so this command is not for {other} of fly.toml"
+        ));
+    }
+    Ok(Some(app))
 }
 
 /// Parses `NAME=VALUE`.

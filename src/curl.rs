@@ -14,7 +14,7 @@ use skein_model::tls::is_local;
 use skein_routing::explain::{RequestRef, lines};
 use tokio::process::Command;
 
-use crate::app_arg::AppArg;
+use crate::app_arg::{AppArg, app_of_environment};
 use crate::ctx::Ctx;
 use crate::out;
 
@@ -27,7 +27,7 @@ pub(crate) struct CurlArgs {
     /// The region of the client, or on servers also its address [default: that of the first node]
     #[arg(long, value_name = "REGION")]
     from: Option<String>,
-    /// The app [default: that of ./fly.toml, or the only one with a URL]
+    /// The app [default: $FLY_APP, that of ./fly.toml, or the only one with a URL]
     #[arg(short, long)]
     app: Option<AppName>,
     /// Also shows the route of the request, and where its time went
@@ -118,7 +118,9 @@ pub(crate) async fn run(mut args: CurlArgs, ctx: &Ctx) -> anyhow::Result<ExitCod
     let (status, apps) = (client.status().await?, client.urls().await?);
     let app = match (args.app.clone(), apps.keys().next()) {
         (Some(app), _) => app,
-        (None, Some(only)) if apps.len() == 1 && !std::path::Path::new("fly.toml").exists() => only.clone(),
+        (None, Some(only)) if apps.len() == 1 && !std::path::Path::new("fly.toml").exists() => {
+            app_of_environment(None)?.unwrap_or_else(|| only.clone())
+        }
         (None, _) => AppArg::default().name()?,
     };
     let Some(urls) = apps.get(&app) else {

@@ -9,38 +9,42 @@ mod guest_files;
 mod image_paths;
 mod origin;
 mod plan;
+mod preview;
 mod project;
 mod release;
 mod start;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 use skein_api_client::{CallError, Client, MachineList, name_app};
 use skein_api_types::NodeJson;
 use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
-use skein_api_types::releases::{Change, Options, Strategy, Target};
+use skein_api_types::releases::{Change, Deployment, Options, Strategy, Target};
 use skein_cluster::clock;
 use skein_model::facts::is_placeholder;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
+use skein_model::region::Regions;
 use skein_model::tls::is_local;
 use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug};
-use skein_releases::plan::{Stage, forward};
-use skein_releases::target::target;
-use skein_releases::{Role, Run, Seen};
+use skein_releases::Role;
+use skein_releases::plan::Stage;
 use ulid::Ulid;
 
 pub(crate) use self::args::{Deploy, DeployArgs, Placement};
 use self::contents::Contents;
 pub(crate) use self::environment::local_environment;
-use self::plan::{addresses_to_allocate, check_addresses, check_regions};
+use self::plan::{addresses_to_allocate, check_addresses};
+use self::preview::Preview;
 use self::project::Sources;
 pub(crate) use self::release::one_off_config;
-pub(crate) use self::start::{wait_until_serving, wait_until_started, wait_until_started_or_done};
+pub(crate) use self::start::wait_until_started;
+use super::app_arg::app_of_environment;
 use super::ctx::Ctx;
+use super::fleet::ApiFleet;
 use super::open::Web;
+use super::restart::stage_secrets;
 use super::{apps, config, egress, ips, machines, out, releases};
 
 #[derive(Debug, Clone, Serialize)]
@@ -66,20 +70,24 @@ pub(crate) struct Skipped {
 
 pub(crate) async fn run(args: DeployArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
-    match plan_and_deploy(&client, args.into()).await? {
+    let deploy = Deploy::from(args);
+    let is_detached = deploy.rollout.detach;
+    match plan_and_deploy(&client, deploy).await? {
         Outcome::Deployed(deployed) if ctx.json => out::json(&deployed),
+        Outcome::Deployed(Deployed { app, .. }) if is_detached => {
+            out::note(&format!("`skein releases -a {app}` shows its result"));
+            Ok(())
+        }
         Outcome::Deployed(deployed) => report(&client, &deployed).await,
-        Outcome::Planned(stages) if ctx.json => out::json(&serde_json::json!({ "stages": stages })),
-        Outcome::Planned(stages) => stages.iter().zip(1..).try_for_each(|(stage, number)| {
-            stage.iter().try_for_each(|step| out::data(&format!("{number}. {step}")))
-        }),
+        Outcome::Planned(preview) if ctx.json => out::json(&preview),
+        Outcome::Planned(preview) => preview.print(),
     }
 }
 
 enum Outcome {
     Deployed(Deployed),
     /// Of a dry run.
-    Planned(Vec<Stage>),
+    Planned(Box<Preview>),
 }
 
 /// Deploys an app. Returns when the Machines have started and every live node knows them.
@@ -97,8 +105,16 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     let (mut file, ignored_keys_note) = config::load_valid_with_notes(&deploy.config)?;
     file.build.image = deploy.image.clone().or(file.build.image);
     file.env.extend(deploy.env.iter().cloned());
-    let app = match (&deploy.app, &file.app) {
-        (Some(app), _) => app.clone(),
+    if let Some(region) = &deploy.primary_region {
+        file.primary_region =
+            Some(Regions::default().find(&region.trim().to_ascii_lowercase())?.code.to_string());
+    }
+    let mut named = deploy.app.clone();
+    if named.is_none() && deploy.reads_environment {
+        named = app_of_environment(file.app.as_deref())?;
+    }
+    let app = match (named, &file.app) {
+        (Some(app), _) => app,
         (None, Some(name)) => name.parse()?,
         (None, None) => bail!("{} names no app; name one with -a", deploy.config.display()),
     };
@@ -110,6 +126,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     let folder =
         deploy.folder.clone().map_or_else(std::env::current_dir, Ok).context("find the current folder")?;
     let status = client.status().await?;
+    deploy.rollout.check_support(&status)?;
     let Deploy { config, command, build_args, .. } = &deploy;
     let sources = Sources { folder: &folder, config, file: &file, command, build_args };
     let mut contents = Contents::plan(client, &status, &deploy, sources, &existing.machines).await?;
@@ -119,8 +136,9 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     for config in configs.filter(|config| config.has_command() || config.names_image()) {
         config.metadata.insert(DEPLOYMENT_KEY.to_owned(), deployment.to_string());
     }
-    let seen = Seen::all(&existing.machines, |_| false);
-    let is_member = |machine: &&MachineJson| Role::of(&machine.config) == Role::Member;
+    let fleet = ApiFleet::new(client, &app);
+    let inventory = fleet.inventory(&existing.machines).await?;
+    let is_member = |machine: &&MachineJson| !Role::of(&machine.config).is_temporary();
     // An app that was made private must not get public addresses because its Machines are out of sight.
     let is_first_deploy =
         existing.machines.iter().find(is_member).is_none() && existing.unknown_nodes.is_empty();
@@ -136,42 +154,44 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
             options = Options { strategy: Strategy::Immediate, ..options };
         }
         let groups = release::groups(contents.configs.clone(), &file);
-        anyhow::Ok(Change::Deploy {
+        anyhow::Ok(Deployment {
             groups,
             regions: regions.clone(),
             is_default_region,
-            options: Box::new(options),
+            options,
+            scope: deploy.rollout.scope(),
+            may_detach_volumes: false,
         })
     };
-    // The cluster gives the release its real number.
-    let expected = |contents: &Contents| target(change(contents)?, u32::MAX, None, &seen);
-    let planned = expected(&contents)?;
-    let stages = forward(&planned, &seen);
-    let is_remembered = status.has_releases && !seen.is_empty();
+    let preview = Preview::of(change(&contents)?, &inventory)?;
+    let is_remembered = status.has_releases && inventory.members().next().is_some();
     check_nodes(
-        &stages,
+        &preview.stages,
         &nodes,
         is_default_region,
         if is_remembered { &[] } else { &existing.unknown_nodes },
     )?;
-    let machine_count = planned.counts.values().flat_map(BTreeMap::values).sum::<u32>() as usize;
+    let machine_count = preview.target.wanted().len();
+    if let Placement::Regions(named) = &deploy.placement {
+        preview.note_other_regions(named);
+    }
+    warn_about_primary_region(&file, &nodes);
     contents.hint(sources, machine_count).iter().for_each(|hint| out::note(hint));
     if deploy.is_dry_run {
-        planned
+        preview
+            .target
             .options
             .release_command
             .iter()
             .for_each(|command| out::note(&format!("first the release command: {}", command.line)));
-        return Ok(Outcome::Planned(stages));
+        return Ok(Outcome::Planned(Box::new(preview)));
     }
+    let may_detach_volumes = preview.confirm_volumes(deploy.rollout.confirmed, status.has_rollouts)?;
     let image = contents.make_image(&status, &deploy, sources).await?;
 
     ensure_app(client, &app, &deploy.org).await?;
-    if !deploy.secrets.is_empty() {
-        let values = deploy.secrets.iter().map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
-        client.update_secrets(&app, &skein_api_types::secrets::UpdateSecrets { values }).await?;
-        client.barrier().await?;
-    }
+    let secrets = deploy.secrets.iter().map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
+    stage_secrets(client, &app, secrets).await?;
     if let Some(image) = image {
         contents.send_image(client, &app, &image).await?;
     }
@@ -179,15 +199,22 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         client.allocate_ip(&app, &AllocateIp { kind: kind.to_owned(), ..AllocateIp::default() }).await?;
     }
     let (release, skipped) = if status.has_releases {
-        let mut change = change(&contents)?;
-        release::complete(client, &app, &mut change).await?;
-        let release = releases::release(client, &app, &change).await?;
+        let mut deployment = Deployment { may_detach_volumes, ..change(&contents)? };
+        release::complete(client, &app, &mut deployment.groups).await?;
+        let change = Change::Deploy(Box::new(deployment));
+        let release = if deploy.rollout.detach {
+            releases::begin(client, &app, &change).await?
+        } else {
+            releases::release(client, &app, &change).await?
+        };
         (Some(release.number), release.behind.into_keys().map(|id| (id, true)).collect())
     } else {
-        (None, deploy_unrecorded(client, &app, expected(&contents)?, &existing.machines).await?)
+        (None, deploy_unrecorded(fleet, Preview::of(change(&contents)?, &inventory)?.target).await?)
     };
-    client.barrier().await?;
-    crate::certs::await_own(client, &app).await?;
+    if !deploy.rollout.detach {
+        client.barrier().await?;
+        crate::certs::await_own(client, &app).await?;
+    }
     if is_local(&status.base_domain) {
         // In a testbed this opens the app's usual ports, where its user may already be waiting.
         client.urls().optional().await?;
@@ -212,6 +239,16 @@ fn regions(placement: &Placement, file: &fly_toml::AppConfig, nodes: &[NodeJson]
     }
 }
 
+fn warn_about_primary_region(file: &fly_toml::AppConfig, nodes: &[NodeJson]) {
+    if let Some(primary) = file.primary_region.as_ref().filter(|region| !region.is_empty())
+        && !nodes.iter().any(|node| node.region.as_str().eq_ignore_ascii_case(primary))
+    {
+        out::note(&format!(
+            "warning: no node is in the primary region {primary}, so replays to PRIMARY_REGION fail; name another with --primary-region"
+        ));
+    }
+}
+
 /// `unknown` are the nodes of whose Machines nothing is known.
 fn check_nodes(
     stages: &[Stage],
@@ -219,8 +256,7 @@ fn check_nodes(
     is_default_region: bool,
     unknown: &[String],
 ) -> anyhow::Result<()> {
-    let (steps, accepting) = (stages.concat(), nodes.iter().filter(|node| node.alive && !node.draining));
-    check_regions(&steps, &accepting.map(|node| node.region).collect())?;
+    let steps = stages.concat();
     for node in nodes.iter().filter(|node| unknown.iter().any(|name| name == node.name.as_str())) {
         plan::check_no_duplicates(&steps, is_default_region, &node.name, node.region)?;
         out::note(&format!(
@@ -232,20 +268,14 @@ fn check_nodes(
 }
 
 /// A cluster with nodes of an earlier program stores no releases, so this command updates all Machines at once.
-async fn deploy_unrecorded(
-    client: &Client,
-    app: &AppName,
-    target: Target,
-    machines: &[MachineJson],
-) -> anyhow::Result<BTreeMap<MachineId, bool>> {
-    if !machines.is_empty() {
+async fn deploy_unrecorded(fleet: ApiFleet, target: Target) -> anyhow::Result<BTreeMap<MachineId, bool>> {
+    if !target.before().is_empty() {
         out::note("until every node is upgraded, a deploy updates all Machines at once, and undoes nothing");
     }
-    let before = machines.iter().map(|machine| machine.id).collect();
-    let run =
-        Run::new(client.clone(), app.clone(), target, before, Arc::new(|line| out::note(&line))).unrecorded();
-    run.release_command().await?;
-    run.perform(forward(run.target(), &run.seen(machines)), machines).await?;
+    let run = fleet.run(target);
+    run.release_command(true).await?;
+    run.roll_out().await?;
+    run.finish().await?;
     Ok(run.skipped())
 }
 

@@ -111,7 +111,7 @@ pub(crate) async fn run(command: MachinesCommand, ctx: &Ctx) -> anyhow::Result<(
         MachinesCommand::Status { id, app } => print_status(&client, &id, app.as_ref(), ctx).await,
         MachinesCommand::Start(ids) => run_verb(&client, ids, MachineVerb::Start, None).await,
         MachinesCommand::Stop { ids, signal, timeout } => {
-            let request = StopMachine { signal: signal.map(Signal::Name), timeout };
+            let request = StopMachine { signal: signal.map(Signal::Name), timeout, ..StopMachine::default() };
             run_verb(&client, ids, MachineVerb::Stop, Some(&request)).await
         }
         MachinesCommand::Suspend(ids) => run_verb(&client, ids, MachineVerb::Suspend, None).await,

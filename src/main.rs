@@ -30,6 +30,7 @@ mod down;
 mod egress;
 mod endpoint;
 mod explain;
+mod fleet;
 mod generate;
 mod help;
 mod images;
@@ -132,7 +133,7 @@ enum Verb {
     Keys(keys::KeysCommand),
     /// Deploys an app from its fly.toml
     Deploy(Box<deploy::DeployArgs>),
-    /// Lists the releases of an app, or deploys one again: rollback
+    /// Lists the releases of an app, or deploys one again: rollback, cancel
     Releases(releases::ReleasesArgs),
     /// Numbers and sizes of an app's Machines: count, show, memory, vm
     #[command(subcommand)]
@@ -405,7 +406,8 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         Verb::Machines(command) => machines::run(command, ctx).await,
         Verb::Checks(command) => checks::run(command, ctx).await,
         Verb::Apps(apps::AppsCommand::Restart { name, app }) => {
-            restart::restart_app(&ctx.client()?, &name.map_or_else(|| app.name(), Ok)?).await
+            restart::restart_app(&ctx.client()?, &name.map_or_else(|| app.name(), Ok)?, Default::default())
+                .await
         }
         Verb::Apps(command) => apps::run(command, ctx).await,
         Verb::Orgs(command) => orgs::run(command, ctx).await,

@@ -122,7 +122,7 @@ pub(crate) fn error(error: &anyhow::Error) {
 }
 
 /// The option `--yes` of commands that can interrupt running apps or delete data.
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct Confirmed {
     /// Skips the confirmation prompt
     #[arg(short, long, alias = "auto-confirm")]
@@ -130,6 +130,10 @@ pub(crate) struct Confirmed {
 }
 
 impl Confirmed {
+    pub(crate) fn is_given(self) -> bool {
+        self.yes
+    }
+
     /// Asks for confirmation at a terminal. Scripts continue without a question.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
-//! `skein releases`: lists an app's releases, and returns to an earlier one. Other commands begin releases through this.
+//! `skein releases`: lists an app's releases, cancels one, and returns to an earlier one. Other commands begin releases through this.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
 use skein_api_client::{Call, CallError, Client};
 use skein_api_types::releases::{Change, ReleaseJson, Strategy, Target};
@@ -20,6 +20,8 @@ use crate::progress;
 /// How long the API may be away before the command gives up beginning or following a release.
 const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
+/// A conflict that comes this often without another release has another cause.
+const MAX_CONFLICTS: u32 = 10;
 
 /// The arguments of `skein releases`.
 #[derive(Debug, Args)]
@@ -41,9 +43,17 @@ enum ReleasesCommand {
         /// The number of the release [default: the one before the current one]
         #[arg(value_parser = number)]
         number: Option<u32>,
-        /// rolling, immediate, canary or bluegreen [default: that of the release]
+        /// rolling, immediate, canary or bluegreen [default: that of the release's fly.toml]
         #[arg(long)]
         strategy: Option<Strategy>,
+        /// Lets other volumes replace those of the release that are gone
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        app: AppArg,
+    },
+    /// Ends the release that is under way, and undoes it
+    Cancel {
         #[command(flatten)]
         app: AppArg,
     },
@@ -57,8 +67,17 @@ fn number(text: &str) -> Result<u32, &'static str> {
 
 pub(crate) async fn run(args: ReleasesArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
-    if let Some(ReleasesCommand::Rollback { number, strategy, app }) = args.command {
-        let release = release(&client, &app.name()?, &Change::Rollback { to: number, strategy }).await?;
+    if let Some(ReleasesCommand::Cancel { app }) = args.command {
+        let release = cancel(&client, &app.name()?).await?;
+        return if ctx.json { out::json(&release) } else { Ok(()) };
+    }
+    if let Some(ReleasesCommand::Rollback { number, strategy, yes, app }) = args.command {
+        let release = release(
+            &client,
+            &app.name()?,
+            &Change::Rollback { to: number, strategy, may_replace_volumes: yes },
+        )
+        .await?;
         if release.source.starts_with('/') {
             out::note(&format!(
                 "warning: {} runs in place, so only the configuration is restored; with --copy its files are too",
@@ -93,6 +112,8 @@ fn status(release: &ReleaseJson) -> String {
     let name = match release.status {
         ReleaseStatus::Preparing | ReleaseStatus::Running => "running",
         ReleaseStatus::RollingBack => "rolling back",
+        ReleaseStatus::Complete if release.is_partial && release.is_current => "partial, current",
+        ReleaseStatus::Complete if release.is_partial => "partial",
         ReleaseStatus::Complete if release.is_current => "complete, current",
         ReleaseStatus::Complete => "complete",
         ReleaseStatus::RolledBack => "failed, undone",
@@ -113,27 +134,62 @@ pub(crate) async fn current_target(client: &Client, app: &AppName) -> anyhow::Re
     Ok(client.release_target(app, current.number).await?)
 }
 
-/// Begins a release once no other is under way, and prints its steps until it has ended.
-pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
+async fn under_way(client: &Client, app: &AppName) -> Result<Option<u32>, CallError> {
+    let releases = retry_unanswered(|| client.releases(app)).await?;
+    Ok(releases.first().filter(|latest| !latest.status.has_ended()).map(|latest| latest.number))
+}
+
+async fn cancel(client: &Client, app: &AppName) -> anyhow::Result<ReleaseJson> {
+    ensure!(
+        client.status().await?.has_rollouts,
+        "a release can be cancelled only once every node is upgraded"
+    );
+    let number =
+        under_way(client, app).await?.with_context(|| format!("no release of {app} is under way"))?;
+    retry_unanswered(|| client.cancel_release(app, number)).await?;
+    let release = follow_with_progress(client, app, number).await?;
+    let outcome = release.error.as_deref().unwrap_or_default();
+    ensure!(
+        release.status == ReleaseStatus::RolledBack,
+        "release v{number} has ended, but is not undone: {outcome}"
+    );
+    out::note(&format!("release v{number} has ended: {outcome}"));
+    Ok(release)
+}
+
+/// Returns whether a release was under way.
+pub(crate) async fn wait_for_other(client: &Client, app: &AppName) -> anyhow::Result<bool> {
+    let Some(number) = under_way(client, app).await? else { return Ok(false) };
+    out::note(&format!(
+        "waiting for release v{number}, which is under way; `skein releases cancel -a {app}` ends it"
+    ));
+    follow(client, app, number, &|_| {}).await.map(|_| true)
+}
+
+/// Begins a release once no other is under way.
+pub(crate) async fn begin(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
     let call_id = fastrand::u64(..);
-    let number = loop {
+    let mut conflicts = 0;
+    let release = loop {
         match retry_unanswered(|| client.begin_release(app, change, call_id)).await {
-            Err(CallError::Refused { status: 409, .. }) => {}
-            begun => break begun?.number,
+            Err(CallError::Refused { status: 409, .. }) if conflicts < MAX_CONFLICTS => {}
+            begun => break begun?,
         }
-        match retry_unanswered(|| client.releases(app))
-            .await?
-            .first()
-            .filter(|other| !other.status.has_ended())
-        {
-            Some(other) => {
-                out::note(&format!("waiting for release v{}, which is under way", other.number));
-                follow(client, app, other.number, &|_| {}).await?;
-            }
-            None => sleep(RETRY_PAUSE).await,
+        if !wait_for_other(client, app).await? {
+            conflicts += 1;
+            sleep(RETRY_PAUSE).await;
         }
     };
-    out::note(&format!("release v{number} has begun; the cluster finishes it also without this command"));
+    out::note(&format!(
+        "release v{} has begun; the cluster finishes it also without this command",
+        release.number
+    ));
+    Ok(release)
+}
+
+/// Begins a release, and prints its steps until it has ended.
+pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
+    let number = begin(client, app, change).await?.number;
     let release = follow_with_progress(client, app, number).await?;
     if let Some(error) = &release.error {
         bail!("release v{number} has failed: {error}");

@@ -1,80 +1,66 @@
 //! Restarts the Machines of an app, for `skein apps restart` and for changed secrets.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail};
-use skein_api_client::{Client, MachineVerb, Wait};
-use skein_api_types::machines::UNREACHABLE;
-use skein_model::machine::{MachineJson, MachineState};
-use skein_model::{AppName, NodeName};
+use anyhow::{Context as _, ensure};
+use skein_api_client::Client;
+use skein_api_types::releases::Change;
+use skein_api_types::secrets::UpdateSecrets;
+use skein_model::AppName;
+use skein_releases::history::History;
+use skein_releases::target::target;
 
-use crate::deploy::wait_until_serving;
-use crate::{machines, out};
+use crate::fleet::ApiFleet;
+use crate::{machines, out, releases};
 
-/// The timeout for a Machine to start again.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// A name without a value is removed.
+pub(crate) type SecretValues = BTreeMap<String, Option<String>>;
 
-/// Running Machines are restarted one after another, so that the others keep
-/// serving. Suspended ones are stopped, because their processes would continue with the old secrets.
-pub(crate) async fn restart_app(client: &Client, app: &AppName) -> anyhow::Result<()> {
-    let listing = machines::listing(client, app).await?;
-    let mut unreachable: Vec<_> = listing.unknown_nodes.iter().map(|node| format!("any on {node}")).collect();
-    let mut absent: Vec<NodeName> =
-        listing.unknown_nodes.iter().filter_map(|name| name.parse().ok()).collect();
-    for machine in listing.machines {
-        let MachineJson { id, region, state, .. } = machine;
-        if !matches!(state, MachineState::Started | MachineState::Suspended) {
-            continue;
-        }
-        if machine.host_status == UNREACHABLE {
-            unreachable.push(format!("{id} ({region})"));
-            absent.extend(machine.node);
-        } else if state == MachineState::Suspended {
-            let stopped = change(client, app, &machine, MachineVerb::Stop, MachineState::Stopped).await;
-            stopped.with_context(|| format!("stop the suspended Machine {id}"))?;
-            out::note(&format!("Machine {id} in {region} was suspended, and is stopped now"));
-        } else {
-            restart_machine(client, app, &machine).await.with_context(|| format!("restart Machine {id}"))?;
-            out::note(&format!("Machine {id} in {region} was restarted"));
-        }
-    }
-    if !absent.is_empty() && client.status().await?.has_releases {
-        client.restart_later(app, &absent).await?;
-        out::note(&format!(
-            "warning: these Machines can't be reached, and are restarted when their nodes are back: {}",
-            unreachable.join(", ")
-        ));
-    } else if !unreachable.is_empty() {
-        bail!(
-            "these Machines can't be reached, and may keep the old secrets: {}; run `skein secrets deploy -a {app}` when \
-             their nodes are back",
-            unreachable.join(", ")
-        );
-    }
-    Ok(())
-}
-
-/// Applies `verb`, and waits until the Machine has entered `state` because of it.
-async fn change(
+/// Changes secrets without a restart.
+pub(crate) async fn stage_secrets(
     client: &Client,
     app: &AppName,
-    machine: &MachineJson,
-    verb: MachineVerb,
-    state: MachineState,
+    values: SecretValues,
 ) -> anyhow::Result<()> {
-    client.change_machine(app, &machine.id, verb).await?;
-    let after_event = machine.events.first().map(|event| event.id.as_str());
-    let wait = Wait { states: &[state], version: None, after_event, timeout: RESTART_TIMEOUT };
-    client.wait(app, &machine.id, wait).await?;
+    if !values.is_empty() {
+        client.update_secrets(app, &UpdateSecrets { values }).await?;
+        // A Machine's node must know the new secrets before it starts the Machine.
+        client.barrier().await?;
+    }
     Ok(())
 }
 
-async fn restart_machine(client: &Client, app: &AppName, machine: &MachineJson) -> anyhow::Result<()> {
-    change(client, app, machine, MachineVerb::Restart, MachineState::Started).await?;
-    wait_until_serving(client, app, machine.id).await?;
-    // The next Machine stops only when all edges use this one again.
-    if let Err(error) = client.gossip_barrier().await {
-        out::note(&format!("warning: not all nodes know yet that Machine {} serves: {error}", machine.id));
+pub(crate) async fn restart_app(client: &Client, app: &AppName, values: SecretValues) -> anyhow::Result<()> {
+    let listing = machines::listing(client, app).await?;
+    if listing.machines.is_empty() && listing.unknown_nodes.is_empty() {
+        return stage_secrets(client, app, values).await;
     }
+    let change = Change::Restart {
+        set: values.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect(),
+        unset: values.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name.clone()).collect(),
+    };
+    let status = client.status().await?;
+    if status.has_rollouts {
+        return releases::release(client, app, &change).await.map(drop);
+    }
+
+    let fleet = ApiFleet::new(client, app);
+    let target = target(change, 0, &History::default(), &fleet.inventory(&listing.machines).await?, 0)?;
+    stage_secrets(client, app, values).await?;
+    let run = fleet.run(target);
+    run.roll_out()
+        .await
+        .context("the restart has stopped; until every node is upgraded, changed secrets stay changed")?;
+    if run.skipped().is_empty() && listing.unknown_nodes.is_empty() {
+        return Ok(());
+    }
+    let absent = Vec::from_iter(run.absent_nodes());
+    let names = absent.iter().map(|node| node.as_str()).collect::<Vec<_>>().join(", ");
+    ensure!(
+        status.has_releases,
+        "the Machines on {names} may keep the old secrets; run `skein secrets deploy -a {app}` when they are back"
+    );
+    client.restart_later(app, &absent).await?;
+    out::note(&format!("warning: the Machines on {names} are restarted when their nodes are back"));
     Ok(())
 }

@@ -10,17 +10,17 @@ use skein_api_client::Client;
 use skein_api_types::releases::Change;
 use skein_model::machine::Guest;
 use skein_model::{AppName, ProcessGroup};
-use skein_releases::{Role, Seen};
+use skein_releases::{Role, is_deployed};
 
 use crate::app_arg::{AppArg, memory};
 use crate::ctx::Ctx;
-use crate::out::{self, Confirmed, Table};
+use crate::out::{self, Table};
 use crate::{machines, releases};
 
 /// The subcommands of `skein scale`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScaleCommand {
-    /// Sets the number of Machines. Volumes are never destroyed
+    /// Sets the number of Machines. Of those with volumes the newest go first, and their volumes stay
     Count {
         /// A number, or GROUP=NUMBER
         #[arg(required = true, value_name = "COUNT", value_parser = count)]
@@ -33,8 +33,9 @@ pub(crate) enum ScaleCommand {
         max_per_region: Option<u32>,
         #[command(flatten)]
         of: GroupArgs,
-        #[command(flatten)]
-        confirmed: Confirmed,
+        /// Scaling asks nothing, but scripts for flyctl and for earlier versions pass this
+        #[arg(short, long, alias = "auto-confirm", hide = true)]
+        yes: bool,
     },
     /// Shows the numbers and the sizes of Machines
     Show {
@@ -97,8 +98,9 @@ pub(crate) async fn run(command: ScaleCommand, ctx: &Ctx) -> anyhow::Result<()> 
             let guest = Guest { cpu_kind, cpus: Some(size.cpus), memory_mb, ..Guest::default() };
             (of.app.name()?, Change::Size { group: of.process_group, guest })
         }
-        ScaleCommand::Count { counts: given, region: regions, max_per_region, of, confirmed } => {
-            let (app, mut counts) = (of.app.name()?, BTreeMap::new());
+        ScaleCommand::Count { counts: given, region: regions, max_per_region, of, yes: _ } => {
+            let app = of.app.name()?;
+            let mut counts = BTreeMap::new();
             let groups = releases::current_target(&client, &app).await?.groups;
             // As on the platform, a plain number is for the group `app`, or else for the first one.
             let usual = groups.keys().find(|group| group.as_str() == "app").or(groups.keys().next());
@@ -112,14 +114,8 @@ pub(crate) async fn run(command: ScaleCommand, ctx: &Ctx) -> anyhow::Result<()> 
                 }
             }
             for (group, _) in counts.iter().filter(|(_, count)| **count == 0) {
-                let consequence = format!(
-                    "This destroys the Machines of group {group}; `skein scale count 1` or a deploy makes a new one."
-                );
-                if !confirmed.confirm(&consequence)? {
-                    return Ok(());
-                }
                 out::note(&format!(
-                    "warning: with 0 Machines, group {group} serves nothing there; its volumes stay"
+                    "warning: with 0 Machines, group {group} serves nothing there until `skein scale count 1` or a deploy; its volumes stay"
                 ));
             }
             (app, Change::Count { counts, regions, max_per_region })
@@ -143,10 +139,13 @@ async fn show(client: &Client, app: &AppName, ctx: &Ctx) -> anyhow::Result<()> {
             (name, GroupScale { guest: group.config.guest.unwrap_or_default(), ..GroupScale::default() })
         })
         .collect();
-    for machine in Seen::all(&machines::list(client, app).await?, |_| false) {
-        if let Some(group) = groups.get_mut(&machine.group).filter(|_| machine.role == Role::Member) {
+    for machine in machines::list(client, app).await? {
+        if let Some(group) = groups.get_mut(&machine.config.process_group())
+            && is_deployed(&machine)
+            && Role::of(&machine.config) == Role::Member
+        {
             group.count += 1;
-            *group.regions.entry(machine.region).or_default() += 1;
+            *group.regions.entry(machine.region.to_string()).or_default() += 1;
         }
     }
     if ctx.json {

@@ -9,13 +9,12 @@ use std::io::Read as _;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use skein_api_client::Client;
-use skein_api_types::secrets::UpdateSecrets;
 use skein_model::SecretName;
 
 use super::app_arg::AppArg;
 use super::ctx::Ctx;
 use super::out::{self, Table};
-use super::restart::restart_app;
+use super::restart::{restart_app, stage_secrets};
 use super::text;
 
 /// The limit for a file or for standard input, in bytes.
@@ -24,7 +23,7 @@ const MAX_INPUT_BYTES: u64 = 4 << 20;
 /// The subcommands of `skein secrets`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretsCommand {
-    /// Sets secrets, restarts the app's running Machines and stops the suspended ones
+    /// Sets secrets and restarts the app's Machines; undoes that if a Machine fails
     Set {
         #[command(flatten)]
         change: Change,
@@ -32,7 +31,7 @@ pub(crate) enum SecretsCommand {
         #[arg(required = true, value_name = "NAME=VALUE")]
         secrets: Vec<String>,
     },
-    /// Removes secrets, restarts the app's running Machines and stops the suspended ones
+    /// Removes secrets and restarts the app's Machines; undoes that if a Machine fails
     Unset {
         #[command(flatten)]
         change: Change,
@@ -98,7 +97,7 @@ pub(crate) async fn run(command: SecretsCommand, ctx: &Ctx) -> anyhow::Result<()
             }
             table.print()
         }
-        SecretsCommand::Deploy { app } => restart_app(&client, &app.name()?).await,
+        SecretsCommand::Deploy { app } => restart_app(&client, &app.name()?, BTreeMap::new()).await,
     }
 }
 
@@ -109,15 +108,16 @@ async fn apply(
 ) -> anyhow::Result<()> {
     let app = change.app.name()?;
     let names: Vec<String> = values.keys().cloned().collect();
-    client.update_secrets(&app, &UpdateSecrets { values }).await?;
-    // A Machine's node must know the new secrets before it restarts the Machine.
-    client.barrier().await?;
+    if change.stage {
+        stage_secrets(client, &app, values).await?;
+    } else {
+        restart_app(client, &app, values).await?;
+    }
     out::note(&format!("{}: the secrets of {app} are changed", names.join(", ")));
     if change.stage {
         out::note(&format!("Machines get them at their next restart: `skein secrets deploy -a {app}`"));
-        return Ok(());
     }
-    restart_app(client, &app).await
+    Ok(())
 }
 
 fn read_stdin() -> anyhow::Result<String> {

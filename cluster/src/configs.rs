@@ -16,6 +16,7 @@ use ring::digest::{SHA256, digest};
 use skein_model::machine::MachineConfig;
 use skein_model::snapshot::Snapshot;
 use skein_model::{ConfigHash, NodeNumber, Random};
+use skein_supervise::progress;
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinSet};
 use tokio::time::{self, Instant};
@@ -199,6 +200,10 @@ pub async fn run(
     loop {
         let now = Instant::now();
         let missing = missing_by_hash(&reader.load());
+        progress::pending((!missing.is_empty()).then(|| format!("fetch {} configurations", missing.len())));
+        if missing.is_empty() {
+            progress::succeeded();
+        }
         states.retain(|hash, state| state.in_flight || missing.contains_key(hash));
         for (hash, owners) in &missing {
             let new = || MissingConfig {
@@ -227,40 +232,41 @@ pub async fn run(
         let next_retry = states.values().filter(|state| !state.in_flight && state.not_before > now);
         let next_retry = next_retry.map(|state| state.not_before).min();
         tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = versions.changed() => if changed.is_err() { return },
-            () = time::sleep_until(next_retry.unwrap_or(now)), if next_retry.is_some() => {}
-            Some(finished) = in_flight.join_next_with_id() => {
-                let (id, answer) = match finished {
-                    Ok((id, answer)) => (id, Some(answer)),
-                    // The source panicked. This counts as no answer.
-                    Err(error) => (error.id(), None),
-                };
-                let Some((hash, node)) = requests.remove(&id) else { continue };
-                let config = check_answer(hash, answer, &counters);
-                if let Some(state) = states.get_mut(&hash) {
-                    state.in_flight = false;
-                    if state.asked_at.elapsed() >= state.timeout {
-                        state.timeout = (state.timeout * 2).min(LONGEST_TIMEOUT);
+                    () = cancel.cancelled() => return,
+                    changed = versions.changed() => if changed.is_err() { return },
+                    () = time::sleep_until(next_retry.unwrap_or(now)), if next_retry.is_some() => {}
+                    Some(finished) = in_flight.join_next_with_id() => {
+                        let (id, answer) = match finished {
+                            Ok((id, answer)) => (id, Some(answer)),
+                            // The source panicked. This counts as no answer.
+                            Err(error) => (error.id(), None),
+                        };
+                        let Some((hash, node)) = requests.remove(&id) else { continue };
+                        let config = check_answer(hash, answer, &counters);
+                        if let Some(state) = states.get_mut(&hash) {
+                            state.in_flight = false;
+                            if state.asked_at.elapsed() >= state.timeout {
+                                state.timeout = (state.timeout * 2).min(LONGEST_TIMEOUT);
+                            }
+                            let failures = if config.is_some() {
+                                state.retry.record_arrival();
+                                0
+                            } else {
+        progress::failed(format_args!("{} has not sent a configuration", reader.load().registry.node_label(node)));
+                                state.retry.record_failure(node)
+                            };
+                            state.not_before = Instant::now() + pause(failures, &mut rng);
+                        }
+                        if let Some((config, json)) = config {
+                            tokio::select! {
+                                () = cancel.cancelled() => return,
+                                sent = outputs.snapshot.send((hash, Arc::new(config))) => if sent.is_err() { return },
+                            }
+                            // Configurations must not wait for a slow disk.
+                            let _ = outputs.cache.try_send((hash, json));
+                        }
                     }
-                    let failures = if config.is_some() {
-                        state.retry.record_arrival();
-                        0
-                    } else {
-                        state.retry.record_failure(node)
-                    };
-                    state.not_before = Instant::now() + pause(failures, &mut rng);
                 }
-                if let Some((config, json)) = config {
-                    tokio::select! {
-                        () = cancel.cancelled() => return,
-                        sent = outputs.snapshot.send((hash, Arc::new(config))) => if sent.is_err() { return },
-                    }
-                    // Configurations must not wait for a slow disk.
-                    let _ = outputs.cache.try_send((hash, json));
-                }
-            }
-        }
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) struct DeployArgs {
     /// The configuration
     #[arg(short, long, default_value = "fly.toml")]
     config: PathBuf,
-    /// The app, instead of the one that the configuration names; created if it does not exist
+    /// The app, instead of the one that FLY_APP or the configuration names; created if it does not exist
     #[arg(short, long)]
     app: Option<AppName>,
     /// The organization of the app, if the app does not exist yet
@@ -25,6 +25,9 @@ pub(crate) struct DeployArgs {
     /// One Machine per process group in each of these instead of in the primary region; iad:2 means two
     #[arg(long, value_delimiter = ',', value_parser = region)]
     regions: Vec<(String, u16)>,
+    /// Replaces primary_region of the configuration
+    #[arg(long, value_name = "REGION")]
+    primary_region: Option<String>,
     /// Two Machines instead of one for a new process group, and in each of --regions
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     ha: bool,
@@ -68,13 +71,11 @@ macro_rules! platform_args {
         struct PlatformArgs {
             $(#[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")] $flag: Option<String>,)*
             $(#[arg(long, hide = true)] $option: Option<String>,)*
-            #[arg(short, long, hide = true, alias = "auto-confirm")]
-            yes: bool,
         }
 
         impl PlatformArgs {
             fn given(&self) -> Vec<String> {
-                let all = [$((stringify!($flag), self.$flag.is_some()),)* $((stringify!($option), self.$option.is_some()),)* ("yes", self.yes)];
+                let all = [$((stringify!($flag), self.$flag.is_some()),)* $((stringify!($option), self.$option.is_some()),)*];
                 all.iter().filter(|(_, is_given)| *is_given).map(|(name, _)| format!("--{}", name.replace('_', "-"))).collect()
             }
         }
@@ -133,6 +134,9 @@ pub(crate) struct Deploy {
     pub env: Vec<(String, String)>,
     pub rollout: RolloutArgs,
     pub is_dry_run: bool,
+    pub primary_region: Option<String>,
+    /// Whether `FLY_APP` applies.
+    pub reads_environment: bool,
     /// The app's folder, if it is not the current one.
     pub folder: Option<PathBuf>,
     /// Secrets that are set before the release command runs.
@@ -156,6 +160,8 @@ impl Deploy {
             env: Vec::new(),
             rollout: RolloutArgs::default(),
             is_dry_run: false,
+            primary_region: None,
+            reads_environment: false,
             folder: None,
             secrets: Default::default(),
         }
@@ -169,6 +175,7 @@ impl From<DeployArgs> for Deploy {
             app,
             org,
             regions,
+            primary_region,
             ha,
             env,
             external,
@@ -209,6 +216,8 @@ impl From<DeployArgs> for Deploy {
             env,
             rollout,
             is_dry_run: dry_run,
+            primary_region,
+            reads_environment: true,
             folder: None,
             secrets: Default::default(),
         }

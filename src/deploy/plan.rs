@@ -1,6 +1,6 @@
 //! Plans a deploy: pure functions of the file and the current state of the app.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use fly_toml::AppConfig;
@@ -8,8 +8,7 @@ use skein_api_types::address_check;
 use skein_api_types::ips::{self, IpJson};
 use skein_app_config::machine_config;
 use skein_model::facts::AddressKind;
-use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig, MachineJson, MachineState};
-use skein_model::region::Regions;
+use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig};
 use skein_model::service::HandlerChain;
 use skein_model::{NodeName, ProcessGroup, RegionCode};
 
@@ -178,7 +177,7 @@ pub(super) fn check_no_duplicates(
         |region: &str| !is_default_region && !region.eq_ignore_ascii_case(node_region.as_str());
     for step in steps {
         if let Step::Create { group, region, role: Role::Member, .. } = step
-            && (region.is_empty() || !is_elsewhere(region))
+            && !is_elsewhere(region)
         {
             bail!(
                 "{node} does not answer, and may have a Machine of group {group} already; deploy when it is back or \
@@ -187,65 +186,6 @@ pub(super) fn check_no_duplicates(
         }
     }
     Ok(())
-}
-
-/// Checks that each new Machine can be placed. `accepting` are the regions with nodes that accept Machines.
-///
-/// # Errors
-/// When a region does not exist or none of its nodes accepts Machines. The message names the regions that do.
-pub(super) fn check_regions(steps: &[Step], accepting: &BTreeSet<RegionCode>) -> anyhow::Result<()> {
-    let regions = Regions::default();
-    let names = || accepting.iter().map(RegionCode::as_str).collect::<Vec<_>>().join(", ");
-    for region in steps.iter().filter_map(Step::new_region) {
-        let requested = Some(region)
-            .filter(|region| !region.is_empty())
-            .map(|region| regions.find(region))
-            .transpose()?;
-        match requested.map(|region| region.code) {
-            _ if accepting.is_empty() => {
-                bail!("no node accepts Machines: all are draining or dead; see `skein status`")
-            }
-            Some(region) if !accepting.contains(&region) => bail!(
-                "no node in {region} accepts Machines; there are nodes in {}: name regions with --regions",
-                names()
-            ),
-            Some(_) | None => {}
-        }
-    }
-    Ok(())
-}
-
-/// Whether the process of the Machine has exited with code 0.
-pub(super) fn is_done(machine: &MachineJson) -> bool {
-    machine.state == MachineState::Stopped && exit_event(machine).and_then(exit_code) == Some(0)
-}
-
-/// The last event about the end of the process or a failed start.
-fn exit_event(machine: &MachineJson) -> Option<&serde_json::Value> {
-    let event = machine.events.iter().find(|event| event.kind == "exit" || event.kind == "start_failed")?;
-    let request = event.request.as_ref()?;
-    Some(request.get("exit_event").unwrap_or(request))
-}
-
-fn exit_code(exit: &serde_json::Value) -> Option<i64> {
-    exit.get("exit_code").or_else(|| exit.get("guest_exit_code"))?.as_i64()
-}
-
-/// The reason why a Machine does not run, from its events or else from its state.
-pub(super) fn failure_reason(machine: &MachineJson) -> Option<String> {
-    exit_reason(machine).or_else(|| machine.error.as_ref().map(|error| format!("; {error}")))
-}
-
-fn exit_reason(machine: &MachineJson) -> Option<String> {
-    let exit = exit_event(machine)?;
-    let error = exit.get("error").or_else(|| exit.get("guest_error")).and_then(|error| error.as_str());
-    if let Some(error) = error.filter(|error| !error.is_empty()) {
-        return Some(format!("; {error}"));
-    }
-    if exit["oom_killed"] == true {
-        return Some("; it ran out of memory: see `memory` in [[vm]]".to_owned());
-    }
-    Some(format!("; its process exited with code {}", exit_code(exit)?))
 }
 
 #[cfg(test)]

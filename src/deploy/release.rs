@@ -3,20 +3,23 @@
 
 use std::path::Path;
 
+use anyhow::ensure;
 use clap::Args;
 use fly_toml::{AppConfig, GoDuration, Mount};
 use serde_json::Value;
 use skein_api_client::Client;
-use skein_api_types::releases::{Change, Group, GroupMount, Groups, Options, ReleaseCommand, Strategy};
-use skein_model::AppName;
+use skein_api_types::StatusJson;
+use skein_api_types::releases::{Group, GroupMount, Groups, Options, Pace, ReleaseCommand, Scope, Strategy};
 use skein_model::machine::{
     EXTERNAL_KEY, Init, MachineConfig, PROCESS_GROUP_KEY, Restart, RestartPolicy, StopConfig,
 };
+use skein_model::{AppName, MachineId, ProcessGroup};
 use skein_releases::RELEASE_GROUP;
 use skein_releases::target::SCALED_KEY;
 
 use super::plan::Configs;
 use crate::images::{self, ReadyImage};
+use crate::out::Confirmed;
 
 /// The options of `skein deploy` that say how Machines are replaced.
 #[derive(Debug, Clone, Default, Args)]
@@ -39,6 +42,29 @@ pub(crate) struct RolloutArgs {
     /// Leaves the Machines of a failed deploy as they are
     #[arg(long)]
     no_rollback: bool,
+    /// The time for requests in flight before a Machine stops, if another one serves [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    drain_timeout: Option<GoDuration>,
+    /// Deploys only to the Machines in these regions
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
+    only_regions: Vec<String>,
+    /// Leaves the Machines in these regions as they are
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
+    exclude_regions: Vec<String>,
+    /// Deploys only to these Machines
+    #[arg(long, value_name = "IDS", value_delimiter = ',')]
+    only_machines: Vec<MachineId>,
+    /// Deploys only to these process groups
+    #[arg(long, value_name = "GROUPS", value_delimiter = ',')]
+    process_groups: Vec<ProcessGroup>,
+    /// Gives no group or region further Machines
+    #[arg(long)]
+    update_only: bool,
+    /// Returns once the release has begun, without its result
+    #[arg(long)]
+    pub(super) detach: bool,
+    #[command(flatten)]
+    pub(super) confirmed: Confirmed,
 }
 
 /// A number alone is seconds.
@@ -47,6 +73,26 @@ fn duration(text: &str) -> Result<GoDuration, fly_toml::InvalidDuration> {
 }
 
 impl RolloutArgs {
+    pub(super) fn scope(&self) -> Scope {
+        let Self { only_regions, exclude_regions, only_machines, process_groups, update_only, .. } =
+            self.clone();
+        Scope { only_regions, exclude_regions, only_machines, process_groups, update_only }
+    }
+
+    /// Refuses options that nodes of an earlier version would ignore.
+    pub(super) fn check_support(&self, status: &StatusJson) -> anyhow::Result<()> {
+        ensure!(
+            status.has_rollouts || self.scope() == Scope::default(),
+            "a deploy can be limited only once every node is upgraded"
+        );
+        ensure!(
+            status.has_rollouts || self.drain_timeout.is_none(),
+            "--drain-timeout works only once every node is upgraded"
+        );
+        ensure!(status.has_releases || !self.detach, "--detach works only once every node is upgraded");
+        Ok(())
+    }
+
     /// `command` is the configuration of the release command's Machine.
     pub(super) fn options(
         &self,
@@ -66,8 +112,14 @@ impl RolloutArgs {
                 timeout,
             }
         });
+        let usual = Pace {
+            strategy: of_file.map_err(anyhow::Error::msg)?.unwrap_or_default(),
+            max_unavailable: file.deploy.max_unavailable,
+        };
         Ok(Options {
-            strategy: self.strategy.or(of_file.map_err(anyhow::Error::msg)?).unwrap_or_default(),
+            usual_pace: Some(usual),
+            drain_timeout: self.drain_timeout,
+            strategy: self.strategy.unwrap_or(usual.strategy),
             max_unavailable: self.max_unavailable.or(file.deploy.max_unavailable),
             wait_timeout: self
                 .wait_timeout
@@ -86,7 +138,7 @@ pub(super) fn groups(configs: Configs, file: &AppConfig) -> Groups {
         size_gb,
         snapshot_retention_days,
     };
-    let group = |(name, config): (skein_model::ProcessGroup, MachineConfig)| {
+    let group = |(name, config): (ProcessGroup, MachineConfig)| {
         let mounts = file.mounts(name.as_str()).into_iter().map(mount).collect();
         let checks = file
             .machine_checks(name.as_str())
@@ -99,8 +151,7 @@ pub(super) fn groups(configs: Configs, file: &AppConfig) -> Groups {
 }
 
 /// Pulls the images of machine checks, and lets groups keep the sizes of `skein scale` unless the file states one.
-pub(super) async fn complete(client: &Client, app: &AppName, change: &mut Change) -> anyhow::Result<()> {
-    let Change::Deploy { groups, .. } = change else { return Ok(()) };
+pub(super) async fn complete(client: &Client, app: &AppName, groups: &mut Groups) -> anyhow::Result<()> {
     let current = client.releases(app).await?.into_iter().find(|release| release.is_current);
     let mut before = match current {
         Some(current) => client.release_target(app, current.number).await?.groups,

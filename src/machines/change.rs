@@ -14,7 +14,7 @@ use skein_model::{AppName, MachineId};
 use super::list::{app_of, table};
 use crate::app_arg::{memory, pair};
 use crate::ctx::Ctx;
-use crate::deploy::wait_until_started_or_done;
+use crate::deploy::wait_until_started;
 use crate::images::{self, ReadyImage};
 use crate::out::{self, Confirmed};
 
@@ -153,7 +153,7 @@ async fn finish(
     ctx: &Ctx,
 ) -> anyhow::Result<()> {
     if starts {
-        wait_until_started_or_done(client, &app, machine).await?;
+        wait_until_started(client, &app, machine, true).await?;
     }
     client.barrier().await?;
     let machine = client.machine(&app, &machine.id).await?;

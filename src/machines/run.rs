@@ -13,7 +13,7 @@ use super::list::table;
 use super::ports::{PortArg, services};
 use crate::app_arg::{AppArg, pair};
 use crate::ctx::Ctx;
-use crate::deploy::{local_environment, wait_until_started_or_done};
+use crate::deploy::{local_environment, wait_until_started};
 use crate::images::{self, ReadyImage};
 use crate::{egress, out};
 
@@ -108,7 +108,7 @@ pub(super) async fn run(args: RunArgs, client: &Client, ctx: &Ctx) -> anyhow::Re
     if !skip_start {
         let not_running =
             || format!("Machine {} was created but does not run; see its node's log", created.id);
-        wait_until_started_or_done(client, &app, &created).await.with_context(not_running)?;
+        wait_until_started(client, &app, &created, true).await.with_context(not_running)?;
     }
     client.barrier().await?;
     egress::warn(client, &app, None).await?;

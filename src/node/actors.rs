@@ -1,6 +1,6 @@
 //! `skein node actors`: the tree of a node's supervisors and actors.
 
-use skein_api_types::actors::ActorTreeJson;
+use skein_api_types::actors::{ActorStatus, ActorTreeJson};
 
 use crate::out::Table;
 
@@ -13,7 +13,12 @@ pub(super) fn table(tree: &ActorTreeJson) -> Table {
         for (index, actor) in supervisor.actors.iter().enumerate() {
             let branch = if index + 1 == supervisor.actors.len() { "└─" } else { "├─" };
             let (name, restarts) = (format!("{branch} {}", actor.name), actor.restarts.to_string());
-            table.row([&name, actor.status.as_str(), &restarts, &actor.state]);
+            let status = match &actor.progress {
+                Some(progress) if progress.is_stuck => "stuck",
+                Some(progress) if progress.is_failing && actor.status == ActorStatus::Running => "failing",
+                Some(_) | None => actor.status.as_str(),
+            };
+            table.row([&name, status, &restarts, &actor.state]);
         }
     }
     table

@@ -1,18 +1,20 @@
 //! Moves the volumes of a node, with their Machines, before the node is removed.
 //!
 //! Each volume and each Machine gets a successor with a new id. The originals are destroyed once the successor works.
+//! A release does that. Only in a cluster with nodes of an earlier version does this command make the steps itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use skein_api_client::{Client, MachineVerb};
 use skein_api_types::NodeJson;
 use skein_api_types::machines::CreateMachine;
+use skein_api_types::releases::Change;
 use skein_api_types::volumes::{CreateVolume, VolumeJson};
 use skein_model::machine::{FOLDER_KEY, MachineJson, MachineState};
 use skein_model::{AppName, MachineId, NodeName};
 
-use crate::{deploy, machines, out};
+use crate::{deploy, machines, out, releases};
 
 /// The volumes of all apps on a node.
 pub(super) async fn volumes_on(client: &Client, node: &NodeName) -> anyhow::Result<Vec<VolumeJson>> {
@@ -47,6 +49,21 @@ pub(super) async fn run(
         .filter(|node| to.map_or(node.region == from.region, |to| node.name == *to))
         .min_by_key(|node| node.machines);
     let to = &to.context("no node can take the volumes; name a live one with --move-volumes --to NODE")?.name;
+    if client.status().await?.has_rollouts {
+        for app in
+            volumes.iter().map(|volume| volume.app_name.parse()).collect::<Result<BTreeSet<AppName>, _>>()?
+        {
+            // That may be the move of an interrupted command.
+            releases::wait_for_other(client, &app).await?;
+            while client.volumes(&app).await?.iter().any(|volume| volume.zone.as_ref() == Some(name)) {
+                let moved =
+                    releases::release(client, &app, &Change::Move { from: name.clone(), to: to.clone() })
+                        .await;
+                moved.with_context(|| format!("a volume of {app} was not moved, and {name} stays"))?;
+            }
+        }
+        return Ok(client.barrier().await?);
+    }
     let mut by_machine = BTreeMap::<(AppName, Option<MachineId>), Vec<&VolumeJson>>::new();
     for volume in volumes {
         by_machine.entry((volume.app_name.parse()?, volume.attached_machine_id)).or_default().push(volume);
@@ -127,7 +144,7 @@ impl Move<'_> {
         let created = client.create_machine(app, &request).await?;
         self.successor = Some(created.id);
         if runs(machine) {
-            deploy::wait_until_started_or_done(client, app, &created).await?;
+            deploy::wait_until_started(client, app, &created, true).await?;
         }
         Ok(())
     }

@@ -78,12 +78,12 @@ impl App {
 
     /// Runs a script in the Machine in iad.
     #[track_caller]
-    fn exec(&self, script: &str) -> CommandResult {
+    pub(crate) fn exec(&self, script: &str) -> CommandResult {
         self.skein(&["machines", "exec", &self.machine(), "--", "sh", "-ec", script])
     }
 
     #[track_caller]
-    fn expect_log(&self, text: &str) {
+    pub(crate) fn expect_log(&self, text: &str) {
         eventually(text, TIMEOUT, || {
             Some(self.skein(&["logs"]).expect_success()).filter(|log| !log.contains(text)).map_or(Ok(()), Err)
         });

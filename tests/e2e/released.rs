@@ -137,6 +137,9 @@ fn data_directories_of_earlier_releases_load_completely() {
             let reply = node.call(token, method, path).body("{}").reply();
             assert_eq!(reply.status, status, "{archive:?}: {method}: {}", reply.text());
         }
+        if read("facts.json").contains("\"shop\"") {
+            roll_back_shop(&environment, &node);
+        }
         node.stop();
     }
 }
@@ -196,6 +199,21 @@ fn add_notes(node: &Node) {
     });
 }
 
+fn roll_back_shop(environment: &TestEnvironment, node: &Node) {
+    let version = || {
+        node.call(node.operator.trim(), "GET", "/v1/apps/shop/machines").reply().json()[0]["config"]["env"]["VERSION"].take()
+    };
+    assert_eq!(version(), "2");
+    skein(environment, node, "releases rollback -a shop");
+    assert_eq!(version(), Value::Null);
+}
+
+fn skein(environment: &TestEnvironment, node: &Node, line: &str) {
+    let mut skein = environment.command();
+    skein.env("SKEIN_API_URL", format!("http://{}", node.api)).env("SKEIN_API_TOKEN", node.operator.trim());
+    run(skein.current_dir(environment.path()).args(line.split(' ')), COMMAND_TIMEOUT).expect_success();
+}
+
 /// Creates an app with two releases, and a token for it alone.
 fn add_releases(environment: &TestEnvironment, node: &Node) {
     let config = "app = 'shop'\nprimary_region = 'iad'\nbuild.image = 'skein/hello'\nhttp_service.internal_port = 8080";
@@ -203,11 +221,7 @@ fn add_releases(environment: &TestEnvironment, node: &Node) {
     for line in
         ["deploy -o acme", "deploy -e VERSION=2 --strategy immediate", "tokens create -a shop -x 36500d"]
     {
-        let mut skein = environment.command();
-        skein
-            .env("SKEIN_API_URL", format!("http://{}", node.api))
-            .env("SKEIN_API_TOKEN", node.operator.trim());
-        run(skein.current_dir(environment.path()).args(line.split(' ')), COMMAND_TIMEOUT).expect_success();
+        skein(environment, node, line);
     }
 }
 

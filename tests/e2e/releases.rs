@@ -21,12 +21,13 @@ use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, eventually, now, scal
 const SERVER: &str = "import http.server, os, socketserver, sys, threading, time
 fault, version = os.environ.get('FAULT'), os.environ.get('VERSION', '')
 print('booting', version, flush=True)
-if fault == 'at-once': sys.exit('no database')
+if fault == 'at-once' or not all(map(os.environ.get, os.environ.get('NEEDS', '').split())): sys.exit('no database')
 time.sleep(600 if fault == 'deaf' else float(os.environ.get('BOOT', 0)))
 if fault == 'later': threading.Timer(1, os._exit, [3]).start()
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.rfile.read(int(self.headers.get('content-length', 0)))
+        if self.path == '/slow': print('slow request', flush=True); time.sleep(8)
         if fault == 'dies-of-check': os._exit(4)
         body = (version + os.environ.get('KEY', '')).encode()
         self.send_response(500 if fault == 'check' else 200); self.send_header('content-length', len(body)); self.end_headers(); self.wfile.write(body)
@@ -36,33 +37,33 @@ socketserver.ThreadingTCPServer.request_queue_size, socketserver.ThreadingTCPSer
 socketserver.ThreadingTCPServer(('0.0.0.0', int(os.environ.get('PORT', 8080))), Handler).serve_forever()";
 const CHECK: &str = "[[http_service.checks]]\npath = \"/\"\ninterval = \"1s\"\ntimeout = \"5s\"\n";
 
-fn config(app: &str, more: &str) -> String {
+pub(crate) fn config(app: &str, more: &str) -> String {
     format!(
         "app = {app:?}\nprimary_region = \"iad\"\n[processes]\napp = \"python3 server.py\"\n{more}\n\
          [http_service]\ninternal_port = 8080\nprocesses = [\"app\"]\n{CHECK}"
     )
 }
 
-fn server(app: App) -> App {
+pub(crate) fn server(app: App) -> App {
     app.write("server.py", SERVER);
     app.write("fly.toml", config(app.name, ""));
     app
 }
 
 #[track_caller]
-fn deploy(app: &App, options: &str) -> CommandResult {
+pub(crate) fn deploy(app: &App, options: &str) -> CommandResult {
     app.skein(&["deploy"].into_iter().chain(options.split(' ')).collect::<Vec<_>>())
 }
 
 #[track_caller]
-fn json_of(app: &App, line: &str) -> Value {
+pub(crate) fn json_of(app: &App, line: &str) -> Value {
     serde_json::from_str(&app.skein(&line.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect_success())
         .unwrap()
 }
 
 /// The value of `VERSION` in each Machine, once the list has no others than `count` started ones.
 #[track_caller]
-fn versions(app: &App, count: usize) -> BTreeSet<String> {
+pub(crate) fn versions(app: &App, count: usize) -> BTreeSet<String> {
     eventually("the Machines run", TIMEOUT, || {
         let machines = app.cluster.machines(app.name);
         let is_settled = machines.len() == count
@@ -76,7 +77,7 @@ fn versions(app: &App, count: usize) -> BTreeSet<String> {
 }
 
 /// Runs `work` while each node gets `rate` requests a second, a tenth of them POSTs. None may fail. Returns the slowest.
-fn under_load(app: &App, rate: u32, work: impl FnOnce()) -> Duration {
+pub(crate) fn under_load(app: &App, rate: u32, work: impl FnOnce()) -> Duration {
     let (is_done, nodes) = (AtomicBool::new(false), app.cluster.node_names());
     let client = |at| {
         let (mut slowest, begin) = (Duration::ZERO, now());

@@ -54,7 +54,11 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
         "it starts the built program and uses only its API; the dashboard must load while no node lives",
     ),
     ("skein-chaos", &[CLIENTS, &["skein-testbed"]], "its checks must use only what a user can observe"),
-    ("skein-releases", &[CLIENTS], "nodes and the command line run the same steps"),
+    (
+        "skein-releases",
+        &[&["skein-api-types", "skein-cluster", "skein-model", "skein-supervise"]],
+        "nodes, the simulator and the command line run the same steps",
+    ),
     ("skein-hello", &[], "it is an app like any other"),
     (
         "skein-sim",

@@ -74,7 +74,9 @@ impl TestEnvironment {
     /// Points `SKEIN_HOME` at the temporary folder, and removes the inherited environment variables that affect
     /// `skein`.
     fn set_environment(&self, command: &mut Command) {
-        for name in ["SKEIN_API_URL", "SKEIN_API_TOKEN", "FLY_FLAPS_BASE_URL", "FLY_API_TOKEN", "RUST_LOG"] {
+        for name in
+            ["SKEIN_API_URL", "SKEIN_API_TOKEN", "FLY_FLAPS_BASE_URL", "FLY_API_TOKEN", "FLY_APP", "RUST_LOG"]
+        {
             command.env_remove(name);
         }
         command.env("SKEIN_HOME", self.path().join("state"));

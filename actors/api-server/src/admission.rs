@@ -255,7 +255,14 @@ mod tests {
         [(Scope::Cluster, None), (org, None), (org, Some(AppId(Ulid(2))))].map(|(scope, machine_app)| {
             call.is_admitted_despite(
                 doubt,
-                &Caller { scope, read_only: false, token: TokenId(Ulid(3)), only_app: None, machine_app },
+                &Caller {
+                    scope,
+                    read_only: false,
+                    token: TokenId(Ulid(3)),
+                    only_app: None,
+                    release: None,
+                    machine_app,
+                },
             )
         })
     }

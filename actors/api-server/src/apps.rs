@@ -113,7 +113,7 @@ async fn destroy(
     state.propose(Command::DestroyApp { id }).await?;
     let reader = &state.node().reader;
     let machines_gone = async {
-        if let Err(error) = state.node().barrier(DESTROY_TIMEOUT).await {
+        if let Err(error) = state.node().convergence().barrier(DESTROY_TIMEOUT).await {
             tracing::warn!(
                 app,
                 error = format!("{error:#}"),

@@ -27,6 +27,8 @@ pub(crate) struct Caller {
     pub(crate) machine_app: Option<AppId>,
     /// Set for a token that is limited to one app.
     pub(crate) only_app: Option<AppId>,
+    /// Set when a node calls for a release.
+    pub(crate) release: Option<ReleaseToken>,
 }
 
 impl Caller {
@@ -47,6 +49,7 @@ impl Caller {
                 token: TokenId(token.app.0),
                 machine_app: None,
                 only_app: None,
+                release: Some(token),
             });
         }
         let machine_app =
@@ -60,6 +63,7 @@ impl Caller {
                     token: TokenId(app.0),
                     machine_app: Some(app),
                     only_app: None,
+                    release: None,
                 })
             }
             None => Self::from_api_token(&facts, headers),
@@ -82,6 +86,7 @@ impl Caller {
             token: stored.id,
             machine_app: None,
             only_app,
+            release: None,
         })
     }
 
@@ -100,6 +105,11 @@ impl Caller {
     /// Whether the token is valid for the whole cluster.
     pub(crate) fn is_operator(&self) -> bool {
         self.scope == Scope::Cluster
+    }
+
+    /// Drops a setting unless the caller is a release.
+    pub(crate) fn if_release<T>(&self, setting: Option<T>) -> Option<T> {
+        self.release.and(setting)
     }
 
     pub(crate) fn author(&self) -> Author {

@@ -56,7 +56,7 @@ pub fn api(node: NodeHandle) -> Api {
         .layer(middleware::map_request(forward::ignore_headers_of_clients))
         .layer(middleware::from_fn_with_state(state.clone(), add_request_id))
         .with_state(state.clone());
-    let tasks = releases::tasks(&state, &router);
+    let tasks = releases::tasks(&state);
     Api { router, tasks }
 }
 

@@ -17,9 +17,13 @@ mod target;
 mod verbs;
 mod wait;
 
+pub(super) use create::{create_here, wait_until_visible};
+pub(super) use deferred::defer;
+pub(super) use leases::check_lease;
 pub(super) use list::all_of;
 pub(super) use owner::at_owner;
 pub(super) use target::TargetMachine;
+pub(super) use verbs::{destroy_here, update_here};
 
 use super::route::{Access, Route, any, delete, get, patch, post, put};
 

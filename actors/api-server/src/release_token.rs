@@ -1,9 +1,9 @@
-//! The token with which a node calls the API for a release. It never leaves the nodes.
+//! The token with which a node calls other nodes for a release. It never leaves the nodes.
 
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use skein_cluster::identity::DataKey;
-use skein_model::facts::Facts;
+use skein_model::facts::{Facts, ReleaseStatus};
 use skein_model::{AppId, NodeNumber};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +42,12 @@ impl ReleaseToken {
         facts.latest_release(self.app).map_or(self.number == 0, |latest| {
             latest.number == self.number && (latest.status.has_ended() || latest.driver == self.node)
         })
+    }
+
+    /// Whether the release still goes forward, for the end of a call that has taken long.
+    pub(crate) fn is_running(self, facts: &Facts) -> bool {
+        self.is_valid(facts)
+            && facts.latest_release(self.app).is_some_and(|latest| latest.status == ReleaseStatus::Running)
     }
 }
 

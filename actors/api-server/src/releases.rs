@@ -1,35 +1,38 @@
 //! The routes for releases. A call only records a release; [`driver`] carries it out.
 
-mod catch_up;
-mod driver;
-mod record;
-mod timed_starts;
+mod fleet;
+mod host;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use skein_api_types::releases::{Change, ReleaseJson, Target};
+use skein_api_types::releases::{Change, ReleaseJson, Scope, Target};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_machine::validate::check_and_set_defaults;
-use skein_model::facts::{App, Command, DueRestart, Facts, RELEASES_LEVEL, Refusal, Release, ReleaseStatus};
+use skein_model::facts::{
+    App, Command, DueRestart, Facts, RELEASES_LEVEL, ROLLOUTS_LEVEL, Refusal, Release, SecretsChange,
+};
 use skein_model::machine::FOLDER_KEY;
 use skein_model::{NodeName, TokenId};
 use skein_node::ApiTask;
-use skein_releases::{Seen, target};
+use skein_releases::history::Entry;
+use skein_releases::record::{Request, Survey, next_number};
+use skein_releases::{TargetError, controller, driver};
 use skein_storage::registry::Registry as _;
 
-use self::record::{Draft, read_target};
+use self::fleet::NodeFleet;
+use self::host::NodeHost;
 use crate::auth::Caller;
 use crate::body::{JsonBody, Params, ok, ok_true};
 use crate::error::ApiError;
 use crate::route::{Access, Route, get, post};
-use crate::{ApiState, machines, placement, silence};
+use crate::{ApiState, secrets, silence};
 
 /// How long a call waits for news of a release.
 const NEWS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,25 +43,28 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/apps/{app}/releases", Access::Token, begin),
         get("/skein/v1/apps/{app}/releases/{release}", Access::Token, show),
         get("/skein/v1/apps/{app}/releases/{release}/target", Access::Token, show_target),
+        post("/skein/v1/apps/{app}/releases/{release}/cancel", Access::Token, cancel),
         post("/skein/v1/apps/{app}/restart_later", Access::Token, restart_later),
     ]
 }
 
-pub(super) fn tasks(state: &ApiState, router: &axum::Router) -> Vec<(&'static str, ApiTask)> {
-    let own = record::OwnApi { state: state.clone(), router: router.clone() };
-    let (of_driver, state) = (own.clone(), state.clone());
+pub(super) fn tasks(state: &ApiState) -> Vec<(&'static str, ApiTask)> {
+    let driving = NodeHost::new(state);
+    let controlling = driving.clone();
     vec![
-        ("releases", Arc::new(move |cancel| Box::pin(driver::run(of_driver.clone(), cancel)))),
-        ("missed releases", Arc::new(move |cancel| Box::pin(catch_up::run(own.clone(), cancel)))),
-        (
-            "standbys and schedules",
-            Arc::new(move |cancel| Box::pin(timed_starts::run(state.clone(), cancel))),
-        ),
+        ("releases", Arc::new(move || Box::pin(driver::run(driving.clone())))),
+        ("controller", Arc::new(move || Box::pin(controller::run(controlling.clone())))),
     ]
 }
 
-fn json(facts: &Facts, release: &Release) -> Result<ReleaseJson, ApiError> {
-    let Target { groups, counts, .. } = read_target(release)?;
+fn read_target(release: &Arc<Release>) -> Result<Target, ApiError> {
+    Ok(Entry::of(release).map_err(|error| ApiError::internal(error.to_string()))?.target)
+}
+
+fn json(facts: &Facts, release: &Arc<Release>) -> Result<ReleaseJson, ApiError> {
+    let target = read_target(release)?;
+    let is_partial = target.is_partial();
+    let Target { groups, counts, machines, .. } = target;
     let config = groups.values().next().map(|group| &group.config);
     let folder =
         config.filter(|_| release.images.is_empty()).and_then(|config| config.metadata.get(FOLDER_KEY));
@@ -74,6 +80,8 @@ fn json(facts: &Facts, release: &Release) -> Result<ReleaseJson, ApiError> {
         created_at: clock::rfc3339(release.created_ms),
         source: folder.or(config.map(|config| &config.image)).cloned().unwrap_or_default(),
         counts,
+        is_partial,
+        machines: machines.unwrap_or_default(),
         behind: behind
             .filter_map(|(id, machine)| Some((*id, facts.node(machine.node)?.name.clone())))
             .collect(),
@@ -144,9 +152,7 @@ async fn begin(
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?;
     let JsonBody(change) = body?;
-    if facts.level() < RELEASES_LEVEL {
-        return Err(ApiError::not_supported("until every node is upgraded, a release"));
-    }
+    check_allowed(&facts, caller, &change)?;
     let call_id = params.get("call_id").map(|text| text.parse::<u64>()).transpose();
     let call_id = call_id.map_err(|_| ApiError::bad_request("call_id must be a whole number"))?;
     if let Some(begun) = call_id.and_then(|id| begun_by_call(&facts, app, id)) {
@@ -156,36 +162,89 @@ async fn begin(
     if let Some(running) = latest.filter(|latest| !latest.status.has_ended()) {
         return Err(Refusal::ReleaseUnderWay(running.number).into());
     }
-    let machines = machines::all_of(&state, app, &headers).await;
-    let adopted = record::adopt(&state, app, &machines).await?;
-    let number = latest.map_or(0, |latest| latest.number) + u32::from(adopted) + 1;
-
-    let facts = state.facts();
-    let (description, base) = describe(&facts, app, &change)?;
-    let by_operator = caller.is_operator() && base.is_none_or(|base| base.by_operator);
-    let (base, seen) = (base.map(|base| read_target(base)).transpose()?, Seen::all(&machines, |_| false));
-    let target = target::target(change, number, base, &seen)
-        .map_err(|error| ApiError::unprocessable(error.to_string()))?;
-    let target = Target { call_id, ..target };
-    check(&state, app, &target, &seen)?;
-    let who = facts.token(caller.token).map(|token| token.name.clone()).filter(|name| !name.is_empty());
-    let status = if target.options.release_command.is_some() {
-        ReleaseStatus::Preparing
-    } else {
-        ReleaseStatus::Running
-    };
-    let draft = Draft {
-        number,
-        status,
-        who: who.unwrap_or_else(|| caller.token.to_string()),
-        by_operator,
-        description,
-    };
-    let release = record::begin(&state, app, draft, &target, &machines).await?;
-    if let Err(error) = order_own_certificate(&state, &facts, app, &target).await {
+    let mut secrets = SecretsChange::default();
+    if let Change::Restart { set, unset } = &change {
+        let set = set.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
+        secrets = secrets::seal_all(
+            &state,
+            caller,
+            app.id,
+            unset.iter().map(|name| (name.clone(), None)).chain(set).collect(),
+        )?;
+    }
+    let own = state.node().number;
+    // These facts match the survey: a node may catch up after it has answered.
+    let mut before = Arc::clone(&facts);
+    let survey = Survey::of(&NodeFleet::of_caller(&state, app.id, headers)).await;
+    let survey = survey.map_err(|error| ApiError::unavailable(error.to_string()))?;
+    if let Some(adoption) = survey.adopt(&facts, app.id, own).map_err(|error| refusal(&state, error))? {
+        state.propose(adoption).await?;
+        before = state.facts();
+    }
+    let name = facts.token(caller.token).map(|token| token.name.clone()).filter(|name| !name.is_empty());
+    let who = name.unwrap_or_else(|| caller.token.to_string());
+    let request = Request { change, secrets, who, by_operator: caller.is_operator(), call_id };
+    let (command, target) =
+        survey.begin(&before, app.id, own, request).map_err(|error| refusal(&state, error))?;
+    if target.restart.is_none() && target.moved.is_none() {
+        check(&state, app, &target)?;
+    }
+    state.propose(command).await?;
+    if let Err(error) = order_own_certificate(&state, &before, app, &target).await {
         tracing::warn!(app = %app.name, error = error.message, "the app gets no certificate by itself");
     }
-    Ok(ok(&json(&facts, &release)?))
+    let facts = state.facts();
+    let release = facts.app_release(app.id, next_number(&before, app.id));
+    Ok(ok(&json(
+        &facts,
+        release.ok_or_else(|| ApiError::unavailable("the release has begun, but this node lags behind"))?,
+    )?))
+}
+
+fn check_allowed(facts: &Facts, caller: Caller, change: &Change) -> Result<(), ApiError> {
+    let level = match change {
+        Change::Move { .. } => caller.require_operator().map(|()| ROLLOUTS_LEVEL)?,
+        Change::Restart { .. } => ROLLOUTS_LEVEL,
+        Change::Deploy(deployment) if deployment.scope != Scope::default() => ROLLOUTS_LEVEL,
+        Change::Deploy(_) | Change::Rollback { .. } | Change::Count { .. } | Change::Size { .. } => {
+            RELEASES_LEVEL
+        }
+    };
+    if facts.level() < level {
+        return Err(ApiError::not_supported("until every node is upgraded, such a release"));
+    }
+    Ok(())
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the others are mistakes in the request")]
+fn refusal(state: &ApiState, error: TargetError) -> ApiError {
+    let refused = ApiError::unprocessable(error.to_string());
+    match error {
+        TargetError::EmptyRegion { region, .. } => match state.node().regions.find(&region) {
+            Ok(_) => refused.with_code("insufficient_capacity"),
+            Err(unknown) => ApiError::bad_request(unknown.to_string()),
+        },
+        TargetError::NoNode => refused.with_code("insufficient_capacity"),
+        TargetError::Unreadable(_) => ApiError::internal(refused.message),
+        _ => refused,
+    }
+}
+
+async fn cancel(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(path): Path<(String, String)>,
+) -> Result<Response, ApiError> {
+    let facts = state.facts();
+    let release = find(&facts, caller, &path)?;
+    let Release { app, number, .. } = **release;
+    match state.propose(Command::CancelRollout { app, number }).await {
+        Ok(_) => Ok(ok(&json(&facts, release)?)),
+        Err(error) if error.status == StatusCode::NOT_FOUND => Err(ApiError::conflict(format!(
+            "release v{number} can't be undone any more; `skein releases rollback -a APP` returns to the one before it"
+        ))),
+        Err(error) => Err(error),
+    }
 }
 
 fn begun_by_call<'a>(facts: &'a Facts, app: &App, id: u64) -> Option<&'a Arc<Release>> {
@@ -211,12 +270,7 @@ async fn order_own_certificate(
     let Some(settings) = before.settings().filter(|_| state.node().config.acme.app_certificates) else {
         return Ok(());
     };
-    let had_tls = before
-        .current_release(app.id)
-        .map(|current| read_target(current))
-        .transpose()?
-        .as_ref()
-        .is_some_and(has_tls);
+    let had_tls = before.current_release(app.id).map(read_target).transpose()?.as_ref().is_some_and(has_tls);
     let name = format!("{}.{}", app.name, settings.base_domain);
     if had_tls
         || !has_tls(target)
@@ -234,39 +288,8 @@ async fn order_own_certificate(
         .map(drop)
 }
 
-/// The description of a change, and the release from which it starts.
-fn describe<'a>(
-    facts: &'a Facts,
-    app: &App,
-    change: &Change,
-) -> Result<(String, Option<&'a Arc<Release>>), ApiError> {
-    let current = facts.current_release(app.id);
-    Ok(match change {
-        Change::Deploy { .. } => ("deploy".to_owned(), None),
-        Change::Count { .. } => ("scale count".to_owned(), current),
-        Change::Size { .. } => ("scale size".to_owned(), current),
-        Change::Rollback { to, .. } => {
-            let version = |release: &Release| read_target(release).ok().map(|target| target.version);
-            // After a failure that was not undone, the current release is the one to return to.
-            let is_broken =
-                facts.latest_release(app.id).is_some_and(|latest| latest.status == ReleaseStatus::Failed);
-            let running = current.filter(|_| !is_broken).and_then(|current| version(current));
-            let mut complete =
-                facts.releases_of(app.id).filter(|release| release.status == ReleaseStatus::Complete);
-            let base = complete
-                .rfind(|release| to.map_or_else(|| version(release) != running, |to| release.number == to));
-            let missing = || {
-                ApiError::unprocessable(
-                    "there is no such complete release to return to; see `skein releases -a APP`",
-                )
-            };
-            (format!("rollback to v{}", base.ok_or_else(missing)?.number), base)
-        }
-    })
-}
-
 /// Refuses what the API would refuse at a later step.
-fn check(state: &ApiState, app: &App, target: &Target, machines: &[Seen]) -> Result<(), ApiError> {
+fn check(state: &ApiState, app: &App, target: &Target) -> Result<(), ApiError> {
     for (name, group) in &target.groups {
         for config in std::iter::once(&group.config).chain(&group.checks) {
             check_and_set_defaults(&mut config.clone())?;
@@ -285,17 +308,6 @@ fn check(state: &ApiState, app: &App, target: &Target, machines: &[Seen]) -> Res
                 group.config.image
             )));
         }
-    }
-    let snapshot = state.node().reader.load();
-    let steps = skein_releases::plan::forward(target, machines).concat();
-    let regions: BTreeSet<_> = steps.iter().filter_map(skein_releases::plan::Step::new_region).collect();
-    for region in regions {
-        placement::choose_node(
-            &snapshot,
-            &state.node().regions,
-            Some(region).filter(|region| !region.is_empty()),
-            &[],
-        )?;
     }
     Ok(())
 }

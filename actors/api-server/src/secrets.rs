@@ -13,7 +13,7 @@ use ring::hmac;
 use skein_api_types::secrets::{SecretJson, SecretList, SetSecret, UpdateSecrets};
 use skein_cluster::clock;
 use skein_cluster::identity::DataKey;
-use skein_model::facts::{Command, MAX_SECRET, Secret, TENANCY_LEVEL};
+use skein_model::facts::{Command, MAX_SECRET, Secret, SecretsChange, TENANCY_LEVEL};
 use skein_model::{AppId, SecretName};
 use skein_node::secrets::context;
 
@@ -136,6 +136,29 @@ async fn show(
     Ok(ok(&secret_json(secret.ok_or_else(|| ApiError::not_found("secret"))?)))
 }
 
+/// Encrypts the values. A name without one is removed.
+pub(super) fn seal_all(
+    state: &ApiState,
+    caller: Caller,
+    app: AppId,
+    values: BTreeMap<String, Option<String>>,
+) -> Result<SecretsChange, ApiError> {
+    let key = state.node().identity.data_key();
+    let facts = state.facts();
+    let mut set = Vec::new();
+    let mut unset = BTreeSet::new();
+    for (name, value) in values {
+        let name = parse_name(&name)?;
+        match value {
+            Some(value) => set.push(seal(key, app, name, &value)?),
+            // `null` only removes variables, not a secret key with the same name.
+            None if facts.secret_keys_of(app).any(|secret| secret.name == name) => {}
+            None => drop(unset.insert(name)),
+        }
+    }
+    Ok(SecretsChange { set, unset, by_operator: caller.is_operator() && facts.level() >= TENANCY_LEVEL })
+}
+
 /// Changes several secrets atomically. Returns those that were set, and the registry's version after the change.
 async fn change(
     state: &ApiState,
@@ -143,20 +166,10 @@ async fn change(
     app: AppId,
     values: BTreeMap<String, Option<String>>,
 ) -> Result<(Vec<Secret>, u64), ApiError> {
-    let (key, facts) = (state.node().identity.data_key(), state.facts());
-    let (mut secrets, mut unset) = (Vec::new(), BTreeSet::new());
-    for (name, value) in values {
-        let name = parse_name(&name)?;
-        match value {
-            Some(value) => secrets.push(seal(key, app, name, &value)?),
-            // `null` only removes variables, not a secret key with the same name.
-            None if facts.secret_keys_of(app).any(|secret| secret.name == name) => {}
-            None => drop(unset.insert(name)),
-        }
-    }
+    let SecretsChange { set: secrets, unset, by_operator } = seal_all(state, caller, app, values)?;
     if !secrets.is_empty() || !unset.is_empty() {
         let set = secrets.clone();
-        let command = if caller.is_operator() && facts.level() >= TENANCY_LEVEL {
+        let command = if by_operator {
             Command::ChangeSecretsAsOperator { app, set, unset }
         } else {
             Command::ChangeSecrets { app, set, unset }

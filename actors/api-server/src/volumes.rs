@@ -15,7 +15,7 @@ use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, Facts, Volume};
-use skein_model::{NodeNumber, VolumeId};
+use skein_model::{AppId, NodeNumber, VolumeId};
 use snapshots::Source;
 pub(super) use snapshots::run_to_completion;
 
@@ -96,12 +96,7 @@ async fn create(
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.id;
     check_file_system(body.fstype.as_deref())?;
-    let snapshot_retention = retention(body.snapshot_retention, DEFAULT_RETENTION_DAYS)?;
     let source = Source::named(body.snapshot_id.as_deref(), body.source_volume_id.as_deref())?;
-    let name = body
-        .name
-        .parse()
-        .map_err(|error: skein_model::id::InvalidId| ApiError::bad_request(error.to_string()))?;
     let node = node_for_new_volume(&state, &facts, &body, source.as_ref())?;
     if source.is_some() && node != state.node().number {
         // The receiver must not choose another node.
@@ -110,8 +105,27 @@ async fn create(
         let call = forward::call(&state, &headers, "POST", uri.path(), body.into());
         return forward::ask(&state, node, call, VOLUME_COPY_TIMEOUT).await.map(forward::response);
     }
+    create_on(&state, caller, app, node, body).await
+}
+
+/// For a copy, `node` has to be this one.
+pub(crate) async fn create_on(
+    state: &ApiState,
+    caller: Caller,
+    app: AppId,
+    node: NodeNumber,
+    body: CreateVolume,
+) -> Result<Response, ApiError> {
+    let source = Source::named(body.snapshot_id.as_deref(), body.source_volume_id.as_deref())?;
+    let snapshot_retention = retention(body.snapshot_retention, DEFAULT_RETENTION_DAYS)?;
+    let name = body
+        .name
+        .parse()
+        .map_err(|error: skein_model::id::InvalidId| ApiError::bad_request(error.to_string()))?;
     let volume = Volume {
-        id: VolumeId::generate(clock::unix_ms(), &mut Entropy::default()),
+        id: caller
+            .if_release(body.skein_id)
+            .unwrap_or_else(|| VolumeId::generate(clock::unix_ms(), &mut Entropy::default())),
         app,
         node,
         name,
@@ -121,10 +135,14 @@ async fn create(
         created_ms: clock::unix_ms(),
         is_destroyed: false,
     };
-    let Some(source) = source else { return put_volume(&state, volume).await };
+    let Some(source) = source else { return put_volume(state, volume).await };
     let copy_state = state.clone();
-    run_to_completion(&state, async move {
+    run_to_completion(state, async move {
         let copy = source.copy(&copy_state, caller, &volume).await?;
+        if caller.release.is_some_and(|release| !release.is_running(&copy_state.facts())) {
+            copy.discard().await?;
+            return Err(ApiError::conflict("the move was undone during the copy"));
+        }
         register_copy(&copy_state, volume, copy).await
     })
     .await?

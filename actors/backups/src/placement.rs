@@ -103,6 +103,7 @@ pub(crate) fn carried_facts(
         | Fact::LastPeer(_)
         | Fact::Deferred(_)
         | Fact::DueRestart(_)
+        | Fact::Rollout(_)
         | Fact::Egress(_)
         | Fact::EgressAssignment(_)
         | Fact::Volume(_)

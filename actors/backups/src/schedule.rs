@@ -5,6 +5,7 @@ use std::time::Duration;
 use skein_cluster::clock;
 use skein_model::NodeNumber;
 use skein_model::facts::{BackupPlan, Facts};
+use skein_supervise::progress;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -67,6 +68,9 @@ impl Backups {
                     }
                     swept_ms = tick_ms;
                 }
+                if facts.backup_plan().is_none_or(|plan| plan.failure.is_none()) {
+                    progress::succeeded();
+                }
                 let Some(plan) = facts.backup_plan().filter(|plan| is_due(plan, clock::unix_ms())) else {
                     continue;
                 };
@@ -80,8 +84,8 @@ impl Backups {
                     && !is_repeated
                     && maker(&facts, registry.status().leader) == Some(self.config.node)
                 {
-                    // The result goes to the log and to the registry.
-                    let _result = self.create().await;
+                    // The result also goes to the log and to the registry.
+                    progress::record(&progress::during("make a backup", self.create()).await);
                     attempt = Some((BackupPlan::clone(plan), clock::monotonic_ms()));
                 }
             }

@@ -22,6 +22,7 @@ use skein_model::facts::{
 };
 use skein_model::{AppId, HostName, NodeNumber, Random as _};
 use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -117,7 +118,7 @@ impl Orderer {
                 due_hosts.iter().map(|due| due.at_ms).find(|at| *at > now_ms).unwrap_or(u64::MAX);
             if !ready.is_empty() || !work.is_empty() {
                 if lease_end_ms <= now_ms + LEASE_MS / 2 {
-                    lease_end_ms = self.take_lease(&facts, now_ms).await;
+                    lease_end_ms = progress::step("take the lease", self.take_lease(&facts, now_ms)).await;
                 }
                 // Renew this node's lease after half of it. A lease of another node can expire without a change of
                 // the registry.
@@ -128,15 +129,19 @@ impl Orderer {
                     for due in ready.into_iter().take(MAX_CONCURRENT.saturating_sub(work.len())) {
                         busy.insert(due.host.clone());
                         let (this, due, facts) = (Arc::clone(&self), due.clone(), Arc::clone(&facts));
-                        work.spawn(async move {
+                        work.spawn(progress::inherit(async move {
                             this.process_host(&due, &facts).await;
                             due.host
-                        });
+                        }));
                     }
                 }
             } else if lease_end_ms > now_ms {
                 self.release_lease(now_ms).await;
                 lease_end_ms = 0;
+            }
+            progress::pending(busy.iter().map(|host| format!("check or order {host}")));
+            if busy.is_empty() {
+                progress::succeeded();
             }
             let wait = Duration::from_millis(wake_ms.min(next_query_ms).saturating_sub(now_ms))
                 .clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1);
@@ -183,6 +188,7 @@ impl Orderer {
             Err(ProposeError::Refused(Refusal::LeaseHeld(_))) => 0,
             Err(error) => {
                 tracing::warn!(%error, "certificates of host names cannot be checked or ordered");
+                progress::failed(error);
                 0
             }
         }
@@ -214,6 +220,7 @@ impl Orderer {
             // A host name is checked again later, and the missing result is then written. An ACME account
             // that is not stored is used until this node stops, and then replaced.
             tracing::warn!(%error, "the registry did not store the result of a host name's check or order");
+            progress::failed(error);
         }
         result.is_ok()
     }
@@ -276,6 +283,7 @@ impl Orderer {
         );
         let again_in_s = issuance.next_ms.saturating_sub(now_ms) / 1_000;
         tracing::info!(%host, code, message, again_in_s, "a host name has no valid certificate");
+        progress::failed(format_args!("{host}: {message}"));
         self.propose_or_log(Command::PutIssuance { issuance }).await;
     }
 

@@ -12,6 +12,7 @@ use skein_model::facts::{Command, Facts, Image, Release, Work};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, NodeNumber, OrgId};
+use skein_supervise::progress;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -31,8 +32,8 @@ pub type UsedImages = Arc<dyn Fn() -> BTreeSet<(AppId, Digest)> + Send + Sync>;
 
 /// Runs until it is cancelled. Copies are made beside the other duties, because one can take long.
 pub async fn run(images: Images, used: UsedImages, cancel: CancellationToken) {
-    let copying = repeat(|| images.make_copies());
-    let reporting = repeat(|| images.report_and_remove(&used));
+    let copying = repeat(|| progress::during("copy images", images.make_copies()));
+    let reporting = repeat(|| progress::step("report the images in use", images.report_and_remove(&used)));
     let sweeping = repeat(|| images.sweep(&used));
     cancel.run_until_cancelled(async { tokio::join!(copying, reporting, sweeping) }).await;
 }
@@ -42,6 +43,7 @@ async fn repeat<F: Future<Output = Result<(), ImageError>>>(duty: impl Fn() -> F
     loop {
         skein_cluster::clock::next_tick(INTERVAL).await;
         let result = duty().await;
+        progress::record(&result);
         if let Some(error) = result.as_ref().err().filter(|_| result != last) {
             tracing::warn!(%error, "a step of the upkeep of images failed; it is retried");
         }

@@ -14,6 +14,7 @@ use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{MachineId, NodeNumber, RegionCode};
 use skein_routing::autostop::start::{Demand, RegionalPort, Starter};
 use skein_routing::autostop::{IdleAction, decider, stop};
+use skein_supervise::progress;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -117,39 +118,42 @@ pub async fn run(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            () = cancel.cancelled() => return,
-            Some((edge, port, demand)) = arrivals.recv() => {
-                let now = clock::now();
-                starter.report_demand(now, edge, port, demand);
-                for machine in starter.take_due_starts(now, port, &decider.reader.load()) {
-                    let decider = Arc::clone(&decider);
-                    starting.spawn(async move {
-                        (machine.id, decider.start(machine.node, machine.id).await)
-                    });
+                    () = cancel.cancelled() => return,
+                    Some((edge, port, demand)) = arrivals.recv() => {
+                        let now = clock::now();
+                        starter.report_demand(now, edge, port, demand);
+                        for machine in starter.take_due_starts(now, port, &decider.reader.load()) {
+                            let decider = Arc::clone(&decider);
+                            starting.spawn(async move {
+                                (machine.id, decider.start(machine.node, machine.id).await)
+                            });
+                        }
+                    }
+                    Ok(()) = snapshots.changed(), if starter.has_attempts() => {
+                        starter.update(clock::now(), &decider.reader.load());
+                    }
+                    Some(ended) = starting.join_next() => match ended {
+                        Ok((_, Ok(()))) => {}
+                        Ok((machine, Err(error))) => {
+                            tracing::warn!(%machine, %error, "a Machine that traffic needs was not started");
+        progress::failed(format_args!("start Machine {machine}: {error}"));
+                            starter.record_failure(clock::now(), machine);
+                        }
+                        Err(error) => tracing::error!(%error, "the task that starts a Machine failed"),
+                    },
+                    Some(ended) = stopping.join_next() => if let Err(error) = ended {
+                        tracing::error!(%error, "the search for idle Machines failed");
+                    },
+                    _ = ticks.tick() => {
+                        let now = clock::now();
+                        starter.remove_expired(now);
+        progress::pending((!starting.is_empty()).then(|| format!("start {} Machines", starting.len())));
+        progress::succeeded();
+                        if decider.owner.observe_requests(now) && stopping.is_empty() {
+                            decider.stop_idle(&mut stopping);
+                        }
+                    }
                 }
-            }
-            Ok(()) = snapshots.changed(), if starter.has_attempts() => {
-                starter.update(clock::now(), &decider.reader.load());
-            }
-            Some(ended) = starting.join_next() => match ended {
-                Ok((_, Ok(()))) => {}
-                Ok((machine, Err(error))) => {
-                    tracing::warn!(%machine, %error, "a Machine that traffic needs was not started");
-                    starter.record_failure(clock::now(), machine);
-                }
-                Err(error) => tracing::error!(%error, "the task that starts a Machine failed"),
-            },
-            Some(ended) = stopping.join_next() => if let Err(error) = ended {
-                tracing::error!(%error, "the search for idle Machines failed");
-            },
-            _ = ticks.tick() => {
-                let now = clock::now();
-                starter.remove_expired(now);
-                if decider.owner.observe_requests(now) && stopping.is_empty() {
-                    decider.stop_idle(&mut stopping);
-                }
-            }
-        }
     }
 }
 

@@ -6,18 +6,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use skein_api_types::activity::{Activity, NodeReport, PeerState, Reporter, Tables, Traffic};
-use skein_cluster::backhaul::PeerReport;
-use skein_cluster::clock;
+use skein_cluster::backhaul::{Backhaul, PeerReport, Peers};
+use skein_cluster::{SnapshotReader, clock};
+use skein_edge::Edge;
 use skein_model::NodeNumber;
+use skein_model::region::Regions;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_routing::explain::Cursor;
+use skein_storage::registry::RaftRegistry;
+use skein_supervise::progress;
 use tokio::sync::{Notify, watch};
 use tokio::task::{self, JoinSet};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::handle::NodeHandle;
+use crate::edge_state::EdgeState;
 
 /// The shortest interval between two states.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -29,6 +33,19 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PEER_SILENCE: Duration = Duration::from_secs(2);
 /// The maximum number of nodes that are asked at once. In larger clusters, each node is asked less often.
 const NODES_PER_ROUND: usize = 50;
+
+/// The parts of a node from which activity is read.
+#[derive(Clone)]
+pub(crate) struct ActivitySources {
+    pub(crate) number: NodeNumber,
+    pub(crate) edge: Edge,
+    pub(crate) edges: EdgeState,
+    pub(crate) reader: SnapshotReader,
+    pub(crate) backhaul: Backhaul,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) registry: RaftRegistry,
+    pub(crate) regions: Arc<Regions>,
+}
 
 /// The collected activity, and this node's reports to others. Clones share their state.
 #[derive(Debug, Clone, Default)]
@@ -87,7 +104,7 @@ impl ActivityFeed {
     }
 
     /// Returns what `node`, on which this is called, did since the last report to the node `to`.
-    pub fn report(&self, node: &NodeHandle, to: NodeNumber) -> NodeReport {
+    pub(crate) fn report(&self, node: &ActivitySources, to: NodeNumber) -> NodeReport {
         let now_ms = clock::monotonic_ms();
         let mut reporters = self.0.reporters.lock().unwrap_or_else(PoisonError::into_inner);
         reporters.retain(|_, known| !known.reporter.is_idle(now_ms));
@@ -97,27 +114,28 @@ impl ActivityFeed {
         reporter.report(now_ms, observed)
     }
 
-    async fn run(&self, node: &NodeHandle) {
+    async fn run(&self, node: &ActivitySources) {
         loop {
             if self.0.activity.receiver_count() > 0 {
                 Collection::new(node.clone(), self.clone()).run().await;
                 self.0.activity.send_replace(None);
             }
+            progress::succeeded();
             self.0.watched.notified().await;
         }
     }
 }
 
 /// Collects the activity while a live view is open, until cancelled.
-pub(super) async fn run(node: NodeHandle, cancel: CancellationToken) {
+pub(super) async fn run(feed: ActivityFeed, node: ActivitySources, cancel: CancellationToken) {
     tokio::select! {
-        () = node.activity.run(&node) => {}
-        () = cancel.cancelled() => node.activity.0.ended.cancel(),
+        () = feed.run(&node) => {}
+        () = cancel.cancelled() => feed.0.ended.cancel(),
     }
 }
 
 /// The live peers of a node.
-fn peers(node: &NodeHandle) -> Vec<PeerState> {
+fn peers(node: &ActivitySources) -> Vec<PeerState> {
     let snapshot = node.reader.load();
     let peer = |peer: PeerReport| {
         let other = snapshot.nodes.get(&peer.node).filter(|other| other.alive)?;
@@ -138,7 +156,7 @@ fn peers(node: &NodeHandle) -> Vec<PeerState> {
 
 /// One collection, from the first client to the last.
 struct Collection {
-    node: NodeHandle,
+    node: ActivitySources,
     feed: ActivityFeed,
     traffic: Traffic,
     queries: Queries,
@@ -196,7 +214,7 @@ struct Source {
 }
 
 impl Collection {
-    fn new(node: NodeHandle, feed: ActivityFeed) -> Self {
+    fn new(node: ActivitySources, feed: ActivityFeed) -> Self {
         Self {
             node,
             feed,
@@ -215,13 +233,14 @@ impl Collection {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.feed.0.activity.receiver_count() > 0 {
             tokio::select! {
-                _ = interval.tick() => {
-                    let snapshot = self.node.reader.load();
-                    self.ask_nodes(&snapshot);
-                    self.publish(&snapshot);
-                }
-                Some((node, report)) = self.queries.next() => self.add(node, report),
-            }
+                            _ = interval.tick() => {
+                                let snapshot = self.node.reader.load();
+                                self.ask_nodes(&snapshot);
+                                self.publish(&snapshot);
+            progress::succeeded();
+                            }
+                            Some((node, report)) = self.queries.next() => self.add(node, report),
+                        }
         }
     }
 
@@ -243,6 +262,7 @@ impl Collection {
     }
 
     fn add(&mut self, node: NodeNumber, report: Result<NodeReport, String>) {
+        progress::record(&report);
         match report {
             Ok(report) => self.traffic.add(node, report),
             Err(error) => tracing::debug!(%node, error, "a node did not report its activity"),

@@ -4,9 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ractor::ActorRef;
-use skein_api_types::actors::{ActorJson, ActorStatus, SupervisorJson};
+use skein_api_types::actors::{ActorJson, ActorStatus, ProgressJson, SupervisorJson};
 use skein_cluster::metrics::Families;
+use skein_supervise::progress::ProgressReport;
 use skein_supervise::{ChildReport, ChildStatus, SupervisorMessage};
+
+/// Names by which scenarios for earlier versions crash what the controller does.
+const CONTROLLER_ALIASES: [&str; 5] =
+    ["deferred work", "destroyed volumes", "missed releases", "orphaned Machines", "standbys and schedules"];
 
 /// The reason why no actor was crashed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +49,7 @@ impl ActorTree {
         for (report, (_, supervisor)) in self.report().await.into_iter().zip(self.0.iter()) {
             actors.extend(report.actors.into_iter().map(|actor| (actor.name, supervisor)));
         }
+        let words = if CONTROLLER_ALIASES.contains(&words) { "controller" } else { words };
         let prefix = format!("{words} ");
         let exact = actors.iter().find(|(name, _)| name == words);
         let found = exact.or_else(|| actors.iter().find(|(name, _)| name.starts_with(&prefix)));
@@ -73,13 +79,29 @@ impl ActorTree {
     }
 }
 
-fn actor_json(ChildReport { name, kind, status, restarts }: ChildReport) -> ActorJson {
+fn actor_json(ChildReport { name, kind, status, restarts, progress }: ChildReport) -> ActorJson {
     let (status, state) = match status {
+        ChildStatus::Running(state) if progress.as_ref().is_some_and(|progress| progress.is_stuck) => {
+            (ActorStatus::Unresponsive, state)
+        }
         ChildStatus::Running(state) => (ActorStatus::Running, state),
         ChildStatus::Starting => (ActorStatus::Starting, String::new()),
         ChildStatus::Unresponsive => (ActorStatus::Unresponsive, String::new()),
         ChildStatus::Restarting => (ActorStatus::Restarting, String::new()),
         ChildStatus::Abandoned => (ActorStatus::Abandoned, String::new()),
     };
-    ActorJson { name, kind: kind.to_owned(), status, state, restarts }
+    let state = progress.as_ref().map_or(state, ProgressReport::to_string);
+    ActorJson { name, kind: kind.to_owned(), status, state, restarts, progress: progress.map(progress_json) }
+}
+
+fn progress_json(report: ProgressReport) -> ProgressJson {
+    let (last_error, last_error_ago) = report.last_error.unzip();
+    ProgressJson {
+        last_success_ago_ms: report.last_success.map(|ago| ago.as_millis() as u64),
+        pending: report.pending.into_iter().map(|(what, _)| what).collect(),
+        last_error,
+        last_error_ago_ms: last_error_ago.map(|ago| ago.as_millis() as u64),
+        is_failing: report.is_failing,
+        is_stuck: report.is_stuck,
+    }
 }

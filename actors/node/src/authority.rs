@@ -9,6 +9,7 @@ use skein_cluster::identity::DataKey;
 use skein_model::NodeNumber;
 use skein_model::facts::{Command, Refusal};
 use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before the leader retries, and before a node checks again whether it is the leader.
@@ -44,8 +45,10 @@ pub(super) async fn run(
         let mut states = registry.watch();
         loop {
             let (_, state) = states.borrow_and_update().clone();
-            if state.app_authority().is_some() && state.private_authority().is_some() {
-                return;
+            let is_missing = state.app_authority().is_none() || state.private_authority().is_none();
+            progress::pending(is_missing.then_some("create the authorities, on the registry's leader"));
+            if !is_missing {
+                return progress::succeeded();
             }
             if let Some(settings) = state.settings()
                 && registry.status().leader == Some(own)
@@ -77,11 +80,11 @@ pub(super) async fn run(
 }
 
 async fn create_authority(registry: &RaftRegistry, command: Result<Command, RootError>) {
-    let command = match command {
+    let command = match command.inspect_err(|error| progress::failed(error)) {
         Ok(command) => command,
         Err(error) => return tracing::error!(%error, "an authority for apps could not be created"),
     };
-    match registry.propose(command).await {
+    match progress::attempt("store an authority", registry.propose(command)).await {
         Ok(_) => tracing::info!("an authority for apps was created"),
         Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
         Err(error) => tracing::warn!(%error, "an authority for apps was not created; trying again"),

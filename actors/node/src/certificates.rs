@@ -7,12 +7,13 @@ use anyhow::Context as _;
 use data_encoding::BASE64URL_NOPAD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use skein_certs::{AcmeConfig, ExternalAccount, Orderer};
+use skein_certs::{AcmeConfig, ExternalAccount, Orderer, Resolver};
 use skein_cluster::BoxFuture;
+use skein_cluster::identity::DataKey;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Acme;
-use super::handle::NodeHandle;
+use super::convergence::Convergence;
 
 /// How long edges may take to learn of an ACME challenge. A node that is silent for longer does not count as live.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,14 +52,20 @@ fn external_account(acme: &Acme) -> anyhow::Result<Option<ExternalAccount>> {
 }
 
 /// Orders and renews certificates while this node has the lease, until cancelled.
-pub(super) async fn run(config: AcmeConfig, node: NodeHandle, cancel: CancellationToken) {
-    let barrier_node = node.clone();
+pub(super) async fn run(
+    config: AcmeConfig,
+    convergence: Convergence,
+    resolver: Resolver,
+    data_key: DataKey,
+    cancel: CancellationToken,
+) {
+    let Convergence { number, registry, .. } = convergence.clone();
     let barrier = move || -> BoxFuture<'static, Result<(), String>> {
-        let node = barrier_node.clone();
-        Box::pin(async move { node.barrier(BARRIER_TIMEOUT).await.map_err(|error| format!("{error:#}")) })
+        let convergence = convergence.clone();
+        Box::pin(
+            async move { convergence.barrier(BARRIER_TIMEOUT).await.map_err(|error| format!("{error:#}")) },
+        )
     };
-    let data_key = node.identity.data_key().clone();
-    let orderer =
-        Orderer::new(config, node.number, node.registry, node.resolver, data_key, Arc::new(barrier));
+    let orderer = Orderer::new(config, number, registry, resolver, data_key, Arc::new(barrier));
     Arc::new(orderer).run(cancel).await;
 }

@@ -6,17 +6,23 @@ use std::time::Duration;
 
 use skein_cluster::clock;
 use skein_cluster::descriptors::DescriptorUse;
-use skein_cluster::gossip::Membership as _;
+use skein_cluster::gossip::{Gossip, Membership as _};
+use skein_cluster::metrics::Durations;
+use skein_dns::Dns;
+use skein_model::NodeNumber;
 use skein_model::edge_tracker::EdgeTracker;
 use skein_model::edges::{EdgeReport, Route, Unready};
 use skein_model::facts::OPERATIONS_LEVEL;
+use skein_storage::registry::RaftRegistry;
+use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::anycast::{self, Announcer, RENEW_INTERVAL};
-use crate::config::AnycastSettings;
-use crate::handle::NodeHandle;
+use crate::config::{AnycastSettings, NodeConfig};
+use crate::edge_state::EdgeState;
+use crate::readiness::Readiness;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has just started leaves the route to others for this long.
@@ -45,7 +51,20 @@ impl Overload {
     }
 }
 
-pub(super) async fn run(node: NodeHandle, cancel: CancellationToken) {
+/// The parts of a node by which edges are judged, and those that get the result.
+#[derive(Clone)]
+pub(crate) struct EdgeParts {
+    pub(crate) number: NodeNumber,
+    pub(crate) config: Arc<NodeConfig>,
+    pub(crate) readiness: Readiness,
+    pub(crate) registry: RaftRegistry,
+    pub(crate) gossip: Gossip,
+    pub(crate) edges: EdgeState,
+    pub(crate) dns: Dns,
+    pub(crate) thread_delays: Arc<Durations>,
+}
+
+pub(super) async fn run(node: EdgeParts, cancel: CancellationToken) {
     let (overloaded, route) = (watch::Sender::new(false), watch::Sender::new(None));
     let is_server = node.config.public_bind.is_some();
     let announcing = async {
@@ -63,20 +82,25 @@ pub(super) async fn run(node: NodeHandle, cancel: CancellationToken) {
 }
 
 async fn judge(
-    node: &NodeHandle,
+    node: &EdgeParts,
     overloaded: &watch::Sender<bool>,
     route: &watch::Sender<Option<Route>>,
 ) -> Infallible {
     let (mut tracker, mut members) = (EdgeTracker::default(), node.gossip.members());
     let (mut leaving, mut route) = (node.edges.leaving.subscribe(), route.subscribe());
     loop {
-        let unready = node.unready().or(overloaded.borrow().then_some(Unready::Overloaded));
+        let unready = node.readiness.unready().or(overloaded.borrow().then_some(Unready::Overloaded));
         let (report, facts) =
             (EdgeReport { unready, route: *route.borrow_and_update() }, node.registry.state());
         if facts.level() >= OPERATIONS_LEVEL
             && let Err(error) = node.gossip.set_edge(report)
         {
             tracing::warn!(%error, "the other nodes were not informed of this edge");
+            progress::failed(error);
+        } else if let Some((_, problem)) = report.route.and_then(|route| route.problem()) {
+            progress::failed(problem);
+        } else {
+            progress::succeeded();
         }
         let known = members.borrow_and_update().clone();
         let edges = Arc::new(tracker.observe((node.number, report), &facts, &known, clock::monotonic_ms()));
@@ -94,7 +118,7 @@ async fn judge(
 }
 
 /// A node is busy while requests wait for its threads, or while it has no open files left for clients.
-async fn measure(node: &NodeHandle, overloaded: &watch::Sender<bool>) -> Infallible {
+async fn measure(node: &EdgeParts, overloaded: &watch::Sender<bool>) -> Infallible {
     let totals = || (node.thread_delays.sum(), node.thread_delays.count());
     let mut overload = Overload::default();
     loop {
@@ -113,7 +137,7 @@ async fn measure(node: &NodeHandle, overloaded: &watch::Sender<bool>) -> Infalli
 }
 
 async fn announce(
-    node: &NodeHandle,
+    node: &EdgeParts,
     settings: &AnycastSettings,
     route: &watch::Sender<Option<Route>>,
 ) -> Infallible {
@@ -130,7 +154,11 @@ async fn announce(
         loop {
             let is_wanted =
                 edges.borrow_and_update().should_announce(node.number, began.elapsed() < NEW_TIME);
-            let own = announcer.set(is_wanted, settings, &node.registry.state()).await;
+            let own = progress::step(
+                "set the anycast route",
+                announcer.set(is_wanted, settings, &node.registry.state()),
+            )
+            .await;
             let now = bird.borrow().filter(|_| own.problem().is_none()).unwrap_or(own);
             if route.send_if_modified(|known| known.replace(now) != Some(now)) {
                 match now.problem() {

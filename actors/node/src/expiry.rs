@@ -11,6 +11,7 @@ use skein_cluster::identity::{Identity, expires_at_ms};
 use skein_model::facts::{Facts, Source};
 use skein_model::{HostName, NodeNumber};
 use skein_storage::registry::RaftRegistry;
+use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The interval between checks of the certificates of host names.
@@ -99,6 +100,7 @@ async fn check_node_certificates(identity: &Identity) -> Infallible {
             warn_about_node_certificates(identity, now_ms);
             checked_ms = now_ms;
         }
+        progress::succeeded();
         clock::next_tick(CLOCK_INTERVAL).await;
     }
 }
@@ -118,6 +120,7 @@ async fn check_host_certificates(registry: &RaftRegistry, own: NodeNumber) -> In
             let remedy = source.remedy(host.as_str(), app);
             let next = remedy.as_str();
             if expires_at_ms <= now_ms {
+                progress::failed(format_args!("the certificate of {host} has expired"));
                 tracing::error!(%host, app, next, "a certificate has expired");
             } else {
                 tracing::warn!(%host, app, ends_in_days, next, "a certificate expires soon");

@@ -7,6 +7,7 @@ use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeNumber, codec};
 use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before nodes are asked again, and before a node checks again whether it is the leader.
@@ -24,13 +25,21 @@ pub(super) async fn run(
         let mut states = registry.watch();
         loop {
             let state = states.borrow_and_update().1.clone();
+            progress::pending(
+                (state.level() < NEWEST_LEVEL).then_some("raise the level, once every node is upgraded"),
+            );
             if state.level() >= NEWEST_LEVEL {
-                return;
+                return progress::succeeded();
             }
             if registry.status().leader == Some(own) {
                 let level = common_level(&state, own, &backhaul).await;
                 if level > state.level() {
-                    match registry.propose(Command::RaiseLevel { level }).await {
+                    match progress::attempt(
+                        "raise the level",
+                        registry.propose(Command::RaiseLevel { level }),
+                    )
+                    .await
+                    {
                         Ok(_) => {
                             tracing::info!(level, "all nodes support this format level; it is now used")
                         }

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use skein_backups::Backups;
 use skein_cluster::backhaul::{Backhaul, Peers};
 use skein_cluster::gossip::Gossip;
 use skein_cluster::identity::Identity;
 use skein_cluster::metrics::Durations;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{SnapshotReader, barrier, clock};
+use skein_cluster::{SnapshotReader, barrier};
 use skein_dns::Dns;
 use skein_edge::Edge;
 use skein_images::Images;
@@ -21,20 +20,23 @@ use skein_model::key::NodeRecord;
 use skein_model::region::Regions;
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
-use skein_storage::registry::{Outdated, RaftRegistry, Registry as _};
+use skein_storage::registry::{RaftRegistry, Registry as _};
 use skein_wireguard::PacketRouter;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::activity::ActivityFeed;
+use super::activity::{ActivityFeed, ActivitySources};
 use super::actor_tree::ActorTree;
 use super::autostop::Autostop;
 use super::config::{AppPorts, NodeConfig};
+use super::convergence::Convergence;
 use super::edge_state::EdgeState;
 use super::egress::Egress;
 use super::faults::InjectedFaults;
+use super::keys::KeyKeeper;
 use super::links::LinkRules;
 use super::mappings::Mappings;
+use super::readiness::Readiness;
 use super::transport::{BackhaulTransport, GossipOnly};
 
 /// The parts of a running node.
@@ -94,52 +96,67 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// The versions of gossip and the registry that this node has reached.
-    ///
-    /// # Errors
-    /// When gossip has ended.
-    pub async fn own_versions(&self) -> anyhow::Result<NodeVersions> {
-        // The tasks that do this may not have run since the last change.
-        crate::propagate::gossip_machines(&self.machines, &self.gossip);
-        crate::propagate::gossip_record(&self.record.subscribe(), &self.gossip);
-        let (generation, version) = self.gossip.own_version().await.context("gossip has ended")?;
-        Ok(NodeVersions { node: self.number, generation, version, applied: self.registry.applied() })
+    pub fn convergence(&self) -> Convergence {
+        Convergence {
+            number: self.number,
+            machines: self.machines.clone(),
+            gossip: self.gossip.clone(),
+            record: self.record.clone(),
+            registry: self.registry.clone(),
+            backhaul: self.backhaul.clone(),
+            reader: self.reader.clone(),
+        }
     }
 
-    /// Returns once every live node has seen everything that this node and each of them knew at the time of the call.
-    ///
-    /// # Errors
-    /// When `timeout` has passed; the error names the nodes that are behind.
-    pub async fn barrier(&self, timeout: Duration) -> anyhow::Result<()> {
-        let own = self.own_versions().await?;
-        let transport = BackhaulTransport(self.backhaul.clone());
-        barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
-        Ok(())
+    pub(crate) fn readiness(&self) -> Readiness {
+        Readiness {
+            number: self.number,
+            registry: self.registry.clone(),
+            edge: self.edge.clone(),
+            edges: self.edges.clone(),
+            record: self.record.clone(),
+            publish_status: self.publish_status.clone(),
+        }
     }
 
-    /// As [`Self::barrier`], without the registry, so that a node which is behind the registry can be drained.
+    pub fn key_keeper(&self) -> KeyKeeper {
+        KeyKeeper {
+            name: self.name.clone(),
+            number: self.number,
+            identity: self.identity.clone(),
+            config: self.config.clone(),
+            registry: self.registry.clone(),
+            backhaul: self.backhaul.clone(),
+        }
+    }
+
+    pub(crate) fn activity_sources(&self) -> ActivitySources {
+        ActivitySources {
+            number: self.number,
+            edge: self.edge.clone(),
+            edges: self.edges.clone(),
+            reader: self.reader.clone(),
+            backhaul: self.backhaul.clone(),
+            peers: self.peers.clone(),
+            registry: self.registry.clone(),
+            regions: self.regions.clone(),
+        }
+    }
+
+    /// As [`Convergence::barrier`], without the registry, so that a node which is behind the registry can be drained.
     ///
     /// # Errors
-    /// As [`Self::barrier`].
+    /// As [`Convergence::barrier`].
     pub async fn gossip_barrier(&self, timeout: Duration) -> anyhow::Result<()> {
-        let own = NodeVersions { applied: 0, ..self.own_versions().await? };
+        let own = NodeVersions { applied: 0, ..self.convergence().own_versions().await? };
         let transport = GossipOnly(BackhaulTransport(self.backhaul.clone()));
         barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
         Ok(())
     }
 
-    /// Why this node should get no clients. One that is only cut off stays ready: its apps work, and all other nodes may be
-    /// cut off as well.
+    /// Why this node should get no clients.
     pub fn unready(&self) -> Option<Unready> {
-        let is_untrusted =
-            matches!(self.registry.outdated(), Some(Outdated::Restored | Outdated::Diverged(_)));
-        let reasons = [
-            (!self.edge.accepts_clients(), Unready::Starting),
-            (is_untrusted || self.registry.state().node(self.number).is_none(), Unready::Registry),
-            (self.is_draining() || self.edges.leaving.borrow().is_some(), Unready::Draining),
-            (self.publish_status.is_stale(clock::monotonic_ms()), Unready::Stale),
-        ];
-        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+        self.readiness().unready()
     }
 
     /// Sends new clients to other edges, while the Machines still take requests.

@@ -6,15 +6,20 @@
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::STALE_VIEW;
 use skein_cluster::clock;
+use skein_cluster::gossip::Gossip;
+use skein_cluster::publish::PublishStatus;
+use skein_edge::Edge;
 use skein_storage::registry::{Outdated, RaftRegistry};
+use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{NodeHandle, reserve};
+use super::reserve;
 
 /// The interval between two checks of the snapshot, and of the registry's copy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,8 +32,26 @@ struct Problems {
     is_stale: bool,
 }
 
+impl Problems {
+    fn trouble(&self) -> Option<String> {
+        if self.is_stale {
+            return Some(STALE_VIEW.to_owned());
+        }
+        self.registry.clone().or(self.outdated.as_ref().map(Outdated::to_string))
+    }
+}
+
+/// The parts of a node that can have problems, and those that react to them.
+#[derive(Clone)]
+pub(crate) struct HealthSources {
+    pub(crate) registry: RaftRegistry,
+    pub(crate) publish_status: Arc<PublishStatus>,
+    pub(crate) edge: Edge,
+    pub(crate) gossip: Gossip,
+}
+
 /// Follows the node's problems until cancelled.
-pub(super) async fn run(node: NodeHandle, data_dir: PathBuf, cancel: CancellationToken) {
+pub(super) async fn run(node: HealthSources, data_dir: PathBuf, cancel: CancellationToken) {
     let problems = watch::Sender::new(Problems::default());
     tokio::select! {
         () = cancel.cancelled() => {}
@@ -75,10 +98,11 @@ async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Probl
     }
 }
 
-async fn follow_snapshots(node: &NodeHandle, problems: &watch::Sender<Problems>) -> Infallible {
+async fn follow_snapshots(node: &HealthSources, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
         clock::next_tick(CHECK_INTERVAL).await;
         let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
+        problems.borrow().trouble().map_or_else(progress::succeeded, progress::failed);
         if !problems
             .send_if_modified(|problems| std::mem::replace(&mut problems.is_stale, is_stale) != is_stale)
         {
@@ -96,14 +120,9 @@ async fn follow_snapshots(node: &NodeHandle, problems: &watch::Sender<Problems>)
     }
 }
 
-async fn publish(node: &NodeHandle, mut problems: watch::Receiver<Problems>) {
+async fn publish(node: &HealthSources, mut problems: watch::Receiver<Problems>) {
     while problems.changed().await.is_ok() {
-        let trouble = match &*problems.borrow_and_update() {
-            Problems { is_stale: true, .. } => Some(STALE_VIEW.to_owned()),
-            Problems { registry, outdated, .. } => {
-                registry.clone().or(outdated.as_ref().map(Outdated::to_string))
-            }
-        };
+        let trouble = problems.borrow_and_update().trouble();
         if let Err(error) = node.gossip.set_trouble(trouble) {
             tracing::warn!(%error, "the other nodes were not informed");
         }

@@ -50,7 +50,8 @@ impl Inbound for NodeInbound {
                 Query::Config(hash) => Ok(this.node.machines.config_json(hash).unwrap_or_default()),
                 Query::Registry(message) => this.node.registry.handle(peer, message.into()).await,
                 Query::Version => {
-                    let versions = this.node.own_versions().await.map_err(|error| error.to_string())?;
+                    let versions =
+                        this.node.convergence().own_versions().await.map_err(|error| error.to_string())?;
                     Ok(codec::encode(&versions).into())
                 }
                 Query::Barrier(versions) => {
@@ -86,7 +87,7 @@ impl Inbound for NodeInbound {
                     Ok(address.map(|address| codec::encode(&address).into()).unwrap_or_default())
                 }
                 Query::Activity => {
-                    let report = this.node.activity.report(&this.node, peer);
+                    let report = this.node.activity.report(&this.node.activity_sources(), peer);
                     serde_json::to_vec(&report).map(Bytes::from).map_err(|error| error.to_string())
                 }
                 Query::Blob { digest, offset, length } => {
@@ -97,8 +98,8 @@ impl Inbound for NodeInbound {
                 Query::Archive { name, offset, length } => {
                     this.node.backups.answer_part(name, offset, length).await
                 }
-                Query::OfferKeys(offered) => keys::answer(&this.node, peer, Some(offered)).await,
-                Query::Keys => keys::answer(&this.node, peer, None).await,
+                Query::OfferKeys(offered) => keys::answer(&this.node.key_keeper(), peer, Some(offered)).await,
+                Query::Keys => keys::answer(&this.node.key_keeper(), peer, None).await,
                 Query::Clock => Ok(Bytes::copy_from_slice(&clock::unix_us().to_be_bytes())),
                 Query::EgressOffer => Ok(codec::encode(&this.node.egress.offer()).into()),
                 Query::Level => Ok(codec::encode(&NEWEST_LEVEL).into()),

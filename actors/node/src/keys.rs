@@ -5,22 +5,25 @@
 //! travel only between nodes whose own keys the registry lists, because a thief of a server can certify further nodes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
+use skein_cluster::backhaul::Backhaul;
 use skein_cluster::certificates::RootCa;
-use skein_cluster::identity::{Authority, DataKey, is_due_for_renewal};
+use skein_cluster::identity::{Authority, DataKey, Identity, is_due_for_renewal};
 use skein_cluster::{clock, sealed};
 use skein_model::facts::{AppAuthority, Command, NewAuthorities};
 use skein_model::wire::{ClusterKeys, Query};
-use skein_model::{NodeNumber, codec};
-use skein_storage::registry::Registry as _;
+use skein_model::{NodeName, NodeNumber, codec};
+use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::handle::NodeHandle;
+use crate::config::NodeConfig;
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the clock is compared with the certificate, and a failed step is retried.
@@ -29,9 +32,20 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RESEAL_INTERVAL: Duration = Duration::from_secs(60);
 const SWITCH_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The parts of a node that hold and exchange keys.
+#[derive(Clone)]
+pub struct KeyKeeper {
+    pub(crate) name: NodeName,
+    pub(crate) number: NodeNumber,
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) config: Arc<NodeConfig>,
+    pub(crate) registry: RaftRegistry,
+    pub(crate) backhaul: Backhaul,
+}
+
 /// Answers [`Query::Keys`], or [`Query::OfferKeys`] with `offered`.
 pub(crate) async fn answer(
-    node: &NodeHandle,
+    node: &KeyKeeper,
     peer: NodeNumber,
     offered: Option<ClusterKeys>,
 ) -> Result<Bytes, String> {
@@ -46,12 +60,12 @@ pub(crate) async fn answer(
     }
 }
 
-async fn accept(node: &NodeHandle, keys: ClusterKeys) -> anyhow::Result<()> {
+async fn accept(node: &KeyKeeper, keys: ClusterKeys) -> anyhow::Result<()> {
     let (identity, data_dir) = (node.identity.clone(), node.config.data_dir.clone());
     Ok(spawn_blocking(move || identity.accept_keys(&data_dir, keys)).await??)
 }
 
-async fn keys_of(node: &NodeHandle, other: NodeNumber) -> anyhow::Result<ClusterKeys> {
+async fn keys_of(node: &KeyKeeper, other: NodeNumber) -> anyhow::Result<ClusterKeys> {
     match other == node.number {
         true => Ok(node.identity.cluster_keys()),
         false => Ok(codec::decode(&node.backhaul.ask(other, Query::Keys, ASK_TIMEOUT).await?)?),
@@ -62,7 +76,7 @@ async fn keys_of(node: &NodeHandle, other: NodeNumber) -> anyhow::Result<Cluster
 ///
 /// # Errors
 /// When a node does not store the key, or the registry refuses. The cluster keeps its keys then.
-pub async fn replace(node: &NodeHandle) -> anyhow::Result<Vec<u8>> {
+pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
     let facts = node.registry.state();
     let settings = facts.settings().context("the cluster is not initialized")?;
     let (data_key, authority) = (DataKey::generate(), Authority::succeed(&settings.authority)?);
@@ -90,7 +104,7 @@ pub async fn replace(node: &NodeHandle) -> anyhow::Result<Vec<u8>> {
 ///
 /// # Errors
 /// When a node or the registry does not answer. The leader completes the work later.
-pub async fn complete(node: &NodeHandle, authority: &[u8]) -> anyhow::Result<()> {
+pub async fn complete(node: &KeyKeeper, authority: &[u8]) -> anyhow::Result<()> {
     let deadline = Instant::now() + ASK_TIMEOUT;
     for other in node.registry.state().nodes() {
         while keys_of(node, other.number).await?.authority != authority {
@@ -102,7 +116,7 @@ pub async fn complete(node: &NodeHandle, authority: &[u8]) -> anyhow::Result<()>
     reseal(node).await
 }
 
-async fn reseal(node: &NodeHandle) -> anyhow::Result<()> {
+async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
     let (data_key, mut stale) = (node.identity.data_key(), Vec::new());
     for before in node.registry.state().facts() {
         let mut after = before.clone();
@@ -118,20 +132,22 @@ async fn reseal(node: &NodeHandle) -> anyhow::Result<()> {
 }
 
 /// Follows the registry's authority, and renews the node's certificate in time, until cancelled.
-pub(crate) async fn run(node: NodeHandle, cancel: CancellationToken) {
+pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
     let following = async {
         let (mut states, mut last_error, mut resealed) = (node.registry.watch(), None, Instant::now());
         loop {
             states.mark_unchanged();
-            let mut result = follow(&node).await;
+            let mut result = progress::step("renew the keys", follow(&node)).await;
             let is_leader = node.registry.status().leader == Some(node.number);
             if result.is_ok()
                 && is_leader
                 && node.identity.data_key().all().len() > 1
                 && resealed.elapsed() > RESEAL_INTERVAL
             {
-                (result, resealed) = (reseal(&node).await, Instant::now());
+                result = progress::step("encrypt secrets again", reseal(&node)).await;
+                resealed = Instant::now();
             }
+            progress::record(&result);
             let error = result.err().map(|error| format!("{error:#}"));
             if error.is_some() && error != last_error {
                 tracing::error!(error, "this node's keys are not current; it tries again");
@@ -145,7 +161,7 @@ pub(crate) async fn run(node: NodeHandle, cancel: CancellationToken) {
     cancel.run_until_cancelled(following).await;
 }
 
-async fn follow(node: &NodeHandle) -> anyhow::Result<()> {
+async fn follow(node: &KeyKeeper) -> anyhow::Result<()> {
     let (facts, identity) = (node.registry.state(), &node.identity);
     // After a start, the registry can be older than the identity.
     let Some(settings) = facts.settings().filter(|settings| !identity.has_replaced(&settings.authority))

@@ -10,6 +10,7 @@ use skein_cluster::entropy::Entropy;
 use skein_model::facts::{Command, Scope, Token};
 use skein_model::{NodeNumber, TokenId};
 use skein_storage::registry::RaftRegistry;
+use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 use crate::{OPERATOR_TOKEN, TokenText, files};
@@ -49,7 +50,9 @@ pub(crate) async fn run(registry: RaftRegistry, data_dir: PathBuf, cancel: Cance
         // Every attempt has the same token, because a proposal without an answer can have been accepted.
         let (text, token) = generate();
         while data_dir.join(REQUEST).exists() {
-            if let Err(error) = create(&registry, &data_dir, &text, &token).await {
+            if let Err(error) =
+                progress::attempt("create the token", create(&registry, &data_dir, &text, &token)).await
+            {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "the new operator's token is not ready; it is retried"
@@ -57,6 +60,7 @@ pub(crate) async fn run(registry: RaftRegistry, data_dir: PathBuf, cancel: Cance
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+        progress::succeeded();
     };
     cancel.run_until_cancelled(creating).await;
     cancel.cancelled().await;

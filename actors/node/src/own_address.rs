@@ -10,6 +10,7 @@ use skein_model::facts::{Command, Entrance, Facts, OPERATIONS_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeName, NodeNumber, codec};
 use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before a failed update of the registry is retried.
@@ -68,8 +69,12 @@ pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance,
     };
     let publishing = async {
         let mut states = registry.watch();
+        if !is_due(&registry.state()) {
+            progress::succeeded();
+        }
         while states.wait_for(|(_, facts)| is_due(facts)).await.is_ok() {
-            if let Err(error) = registry.propose(Command::SetEntrance { entrance: entrance.clone() }).await {
+            let storing = registry.propose(Command::SetEntrance { entrance: entrance.clone() });
+            if let Err(error) = progress::attempt("store the addresses", storing).await {
                 tracing::warn!(%error, "this node's addresses for clients were not stored in the registry");
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

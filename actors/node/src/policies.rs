@@ -15,6 +15,7 @@ use skein_model::policy::{Direction, NetworkPolicy, PacketFilter, Rule, RuleRef,
 use skein_model::sixpn::FlowAddresses;
 use skein_model::{AppId, MachineId, PolicyId};
 use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use skein_wireguard::{Filters, PacketRouter};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -59,6 +60,7 @@ impl FilteringRouter {
         loop {
             states.mark_unchanged();
             self.refresh();
+            progress::succeeded();
             if !matches!(cancel.run_until_cancelled(states.changed()).await, Some(Ok(()))) {
                 return;
             }

@@ -14,7 +14,7 @@ use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::snapshot::Snapshot;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::{SupervisorMessage, TaskGroup};
+use skein_supervise::{SupervisorMessage, TaskGroup, progress};
 use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
 
@@ -90,7 +90,7 @@ impl PrivateNetwork {
                 open(router.clone(), Arc::clone(&filtering), registry.clone(), snapshots.clone(), own);
             let filtering = Arc::clone(&filtering);
             async move {
-                cancel.run_until_cancelled(opening).await;
+                cancel.run_until_cancelled(progress::step("catch up with the registry", opening)).await;
                 filtering.follow_registry(cancel).await;
             }
         })
@@ -147,7 +147,9 @@ async fn update_peers(
         if applied.as_ref() != Some(&current) {
             let (nodes, peers) = &current;
             links.set_mesh_addresses(nodes.iter().map(|node| (node.number, node.endpoint.at)).collect());
-            if let Err(error) = router.set_endpoints(nodes, peers).await {
+            if let Err(error) =
+                progress::attempt("update the peers", router.set_endpoints(nodes, peers)).await
+            {
                 return tracing::error!(%error, "the actor of a WireGuard peer did not start");
             }
             applied = Some(current);

@@ -10,6 +10,7 @@ use skein_model::NodeNumber;
 use skein_model::facts::Facts;
 use skein_model::key::NodeRecord;
 use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -61,6 +62,7 @@ pub(super) async fn nodes(
     loop {
         let (_, state) = states.borrow_and_update().clone();
         apply_nodes(&state, own, &backhaul, &links, &gossip);
+        progress::succeeded();
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = states.changed() => if changed.is_err() { return },
@@ -71,6 +73,7 @@ pub(super) async fn nodes(
 /// Gives gossip the current records of the Machines. They stay borrowed meanwhile, so that they cannot overwrite later ones.
 pub(super) fn gossip_machines(machines: &Machines, gossip: &Gossip) {
     let result = gossip.set_machines(&machines.records().borrow());
+    progress::record(&result);
     if let Err(error) = result {
         tracing::error!(%error, "a Machine's record can't be gossiped");
     }
@@ -79,6 +82,7 @@ pub(super) fn gossip_machines(machines: &Machines, gossip: &Gossip) {
 /// As [`gossip_machines`], for the node's own record.
 pub(super) fn gossip_record(record: &watch::Receiver<NodeRecord>, gossip: &Gossip) {
     let result = gossip.set_node(&record.borrow());
+    progress::record(&result);
     if let Err(error) = result {
         tracing::error!(%error, "this node's record can't be gossiped");
     }

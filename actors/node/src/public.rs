@@ -14,6 +14,7 @@ use skein_model::facts::{Address, AddressKind};
 use skein_model::machine::Service;
 use skein_model::snapshot::Snapshot;
 use skein_model::{AppName, NodeNumber, OrgId};
+use skein_supervise::progress;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -78,14 +79,18 @@ pub(super) async fn listen(
         }
         for address in tcp {
             problems.extend(
-                edge.listen(address).await.err().map(|error| Problem::Bind("TCP", error.to_string())),
+                progress::step("open a port", edge.listen(address))
+                    .await
+                    .err()
+                    .map(|error| Problem::Bind("TCP", error.to_string())),
             );
         }
         for address in udp {
-            let error = edge.map_udp(address, Some(address)).await.err();
+            let error = progress::step("open a port", edge.map_udp(address, Some(address))).await.err();
             problems.extend(error.map(|error| Problem::Bind("UDP", error.to_string())));
         }
         problems.difference(&logged).for_each(|problem| tracing::error!("{problem}"));
+        problems.first().map_or_else(progress::succeeded, progress::failed);
         logged = problems;
         let changed = tokio::time::timeout(RETRY_INTERVAL, versions.changed());
         tokio::select! {

@@ -19,6 +19,7 @@ use skein_dns::{Dns, DnsClient, QueryType};
 use skein_model::MachineId;
 use skein_model::sixpn::PrivateAddress;
 use skein_splice::splice;
+use skein_supervise::progress;
 use skein_wireguard::PacketRouter;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -68,6 +69,7 @@ impl Socks {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "the SOCKS proxy for the private network failed"),
         };
+        progress::succeeded();
         let (this, mut connections) = (Arc::new(self), JoinSet::new());
         loop {
             while connections.try_join_next().is_some() {}
@@ -75,6 +77,7 @@ impl Socks {
                 () = cancel.cancelled() => return,
                 accepted = listener.accept() => accepted,
             };
+            progress::record(&accepted);
             match accepted {
                 Ok((stream, _)) if !DescriptorUse::Client.may_keep(&stream) => {
                     DescriptorShortage::log("a Machine's SOCKS connection was closed");

@@ -9,28 +9,14 @@ use std::time::Duration;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use skein_cluster::clock;
 use skein_cluster::supervision::{self, TaskSupervisor};
+use skein_supervise::progress::{self, Progress};
 use skein_supervise::{
     ActorTasks, AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, Supervised, SupervisorMessage,
 };
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Waits until a task has to process the registry's state again: after a change, or after `retry` if work is left.
-/// Returns `false` if the task has to end.
-pub(super) async fn next_run<T>(
-    states: &mut watch::Receiver<T>,
-    retry: Option<Duration>,
-    cancel: &CancellationToken,
-) -> bool {
-    tokio::select! {
-        () = cancel.cancelled() => false,
-        () = tokio::time::sleep(retry.unwrap_or_default()), if retry.is_some() => true,
-        changed = states.changed() => changed.is_ok(),
-    }
-}
-
-/// The actor of a background task. It has no state but the task, so its only message asks for a report.
+/// The actor of a background task. The task writes its own [`Progress`], so the only message shows that the actor lives.
 #[derive(Clone, Copy)]
 struct TaskActor;
 
@@ -79,6 +65,16 @@ impl Supervised for TaskActor {
     }
 }
 
+fn child(name: String, work: supervision::RestartableTask) -> Child {
+    let progress = Progress::default();
+    let of_task = progress.clone();
+    let work: supervision::RestartableTask = Arc::new(move |cancel| {
+        let work = work(cancel);
+        Box::pin(of_task.scope(async { work.await.inspect_err(|reason| progress::failed(reason)) }))
+    });
+    Child { progress: Some(progress), ..Child::of(name, TaskActor, work) }
+}
+
 /// Starts the node's root supervisor. A task that keeps failing ends the node, so that the launcher or service manager
 /// notices.
 pub(super) async fn root() -> anyhow::Result<ActorRef<SupervisorMessage>> {
@@ -102,7 +98,7 @@ pub(super) async fn add<F: Future<Output = ()> + Send + 'static>(
         restart_policy: RestartPolicy::Permanent,
         restart_limit: RestartLimit::default(),
         on_restart_limit: OnRestartLimit::Escalate,
-        ..Child::of(name.to_owned(), TaskActor, work)
+        ..child(name.to_owned(), work)
     };
     Ok(skein_supervise::add(root, child).await?)
 }
@@ -135,7 +131,7 @@ impl TaskSupervisor for NodeTaskSupervisor {
         let child = Child {
             restart_limit: UNLIMITED_RESTARTS,
             on_restart_limit: OnRestartLimit::Escalate,
-            ..Child::of(name.clone(), TaskActor, task)
+            ..child(name.clone(), task)
         };
         let root = self.root.clone();
         self.tasks.spawn(async move {

@@ -1,10 +1,22 @@
-//! Plans releases, and carries them out through the API.
+//! Plans releases, carries them out, and keeps each node's Machines in line with the registry.
 
+pub mod controller;
+pub mod driver;
+mod error;
+pub mod fleet;
 pub mod health;
+pub mod history;
+pub mod inventory;
 mod machine;
 pub mod plan;
+pub mod record;
+mod remembered;
 mod run;
 pub mod target;
+#[cfg(test)]
+mod testing;
 
-pub use machine::{RELEASE_GROUP, Role, Seen, expected_config, is_deployed, version_of};
+pub use error::{RolloutError, TargetError};
+pub use machine::{RELEASE_GROUP, Role, Seen, is_deployed};
+pub use remembered::remembered_machines;
 pub use run::{PULL_NOTE, Report, Run};

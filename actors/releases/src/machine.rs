@@ -1,21 +1,25 @@
-//! What releases write into the metadata of Machines, and what a plan knows of a Machine.
+//! The typed state of a Machine. Only this file reads and writes the metadata in which a Machine shows it.
+
+use std::collections::BTreeMap;
 
 use skein_api_types::machines::UNREACHABLE;
-use skein_api_types::releases::Target;
+use skein_api_types::releases::{Assignment, Condition, Group, Process, Target};
 use skein_model::machine::{
-    MachineConfig, MachineJson, MachineState, PROCESS_GROUP_KEY, RELEASE_KEY, ROLE_KEY,
+    EXTERNAL_KEY, FOLDER_KEY, MachineConfig, MachineJson, MachineMount, MachineState, PROCESS_GROUP_KEY,
+    RELEASE_KEY, ROLE_KEY,
 };
-use skein_model::{MachineId, ProcessGroup};
 
-/// Marks the Machines of deploys, as on the platform. Releases touch no others.
-pub(crate) const DEPLOY_MARKER: (&str, &str) = ("fly_platform_version", "v2");
+use crate::health;
+
+/// Marks the Machines of deploys, as on the platform. Releases configure no others.
+const DEPLOY_MARKER: (&str, &str) = ("fly_platform_version", "v2");
 /// The process group of a release command.
 pub const RELEASE_GROUP: &str = "fly_app_release_command";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It stays.
+    /// A deploy has made it, and it stays.
     Member,
     /// It serves while the only Machine of its group is updated.
     Deputy,
@@ -23,80 +27,147 @@ pub enum Role {
     Canary,
     /// It runs a release command or a check.
     Command,
+    /// It was made through the Machines API.
+    Unmanaged,
 }
 
 impl Role {
+    const TEMPORARY: [Self; 3] = [Self::Deputy, Self::Canary, Self::Command];
+
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Member => "Machine",
+            Self::Member | Self::Unmanaged => "Machine",
             Self::Deputy => "deputy",
             Self::Canary => "canary",
             Self::Command => "command",
         }
     }
 
-    pub fn of(config: &MachineConfig) -> Self {
-        let name = config.metadata.get(ROLE_KEY).map(String::as_str);
-        let named =
-            [Self::Deputy, Self::Canary, Self::Command].into_iter().find(|role| Some(role.name()) == name);
-        named.unwrap_or(if config.process_group().as_str() == RELEASE_GROUP {
-            Self::Command
-        } else {
-            Self::Member
-        })
+    pub fn is_temporary(self) -> bool {
+        Self::TEMPORARY.contains(&self)
     }
+
+    pub fn of(config: &MachineConfig) -> Self {
+        let value = |key| config.metadata.get(key).map(String::as_str);
+        if value(DEPLOY_MARKER.0) != Some(DEPLOY_MARKER.1) {
+            return Self::Unmanaged;
+        }
+        let unnamed =
+            if config.process_group().as_str() == RELEASE_GROUP { Self::Command } else { Self::Member };
+        Self::TEMPORARY.into_iter().find(|role| Some(role.name()) == value(ROLE_KEY)).unwrap_or(unnamed)
+    }
+}
+
+pub(crate) fn exists(machine: &MachineJson) -> bool {
+    !machine.state.is_final() && machine.state != MachineState::Destroying
 }
 
 /// Whether a deploy has created the Machine, and it still exists.
 pub fn is_deployed(machine: &MachineJson) -> bool {
-    let is_marked =
-        machine.config.metadata.get(DEPLOY_MARKER.0).is_some_and(|value| value == DEPLOY_MARKER.1);
-    is_marked && !machine.state.is_final() && machine.state != MachineState::Destroying
+    Role::of(&machine.config) != Role::Unmanaged && exists(machine)
 }
 
-/// 0 if no release has configured the Machine.
-pub fn version_of(config: &MachineConfig) -> u32 {
-    config.metadata.get(RELEASE_KEY).and_then(|text| text.parse().ok()).unwrap_or(0)
+/// Whether a configuration has what only the operator may choose.
+pub(crate) fn is_privileged(config: &MachineConfig) -> bool {
+    [FOLDER_KEY, EXTERNAL_KEY].iter().any(|key| config.metadata.contains_key(*key))
+}
+
+/// Whether a further Machine can serve in the place of one of the group. An external server is the same for all.
+pub(crate) fn can_double(group: &Group) -> bool {
+    group.mounts.is_empty()
+        && !group.config.services.is_empty()
+        && !group.config.metadata.contains_key(EXTERNAL_KEY)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
-    pub id: MachineId,
-    pub group: ProcessGroup,
-    pub region: String,
-    pub version: u32,
+    /// What it is now. A Machine does not tell the version of its secrets.
+    pub actual: Assignment,
     pub role: Role,
-    /// Whether the release under way has created it.
-    pub is_new: bool,
+    pub process: Process,
     pub is_started: bool,
-    pub is_cordoned: bool,
     pub is_reachable: bool,
+    pub has_autostart: bool,
+    pub has_listened: bool,
+    pub is_privileged: bool,
+    /// A release creates Machines with a cordon, which makes no event.
+    pub was_cordoned_by_call: bool,
 }
 
 impl Seen {
-    /// The deployed ones of an app's Machines, the oldest first.
-    pub fn all(machines: &[MachineJson], is_new: impl Fn(MachineId) -> bool) -> Vec<Self> {
-        let seen = |machine: &MachineJson| Self {
-            id: machine.id,
-            group: machine.config.process_group(),
-            region: machine.region.to_string(),
-            version: version_of(&machine.config),
-            role: Role::of(&machine.config),
-            is_new: is_new(machine.id),
+    /// `None` for a Machine that is destroyed.
+    pub fn of(machine: &MachineJson, now_ms: u64) -> Option<Self> {
+        let config = &machine.config;
+        let is_reachable = machine.host_status != UNREACHABLE;
+        let volumes =
+            config.mounts.iter().filter_map(|mount| Some((mount.volume.clone(), mount.volume.parse().ok()?)));
+        exists(machine).then_some(Self {
+            actual: Assignment {
+                id: machine.id,
+                group: config.process_group(),
+                region: machine.region.to_string(),
+                node: machine.node.clone()?,
+                // An inventory knows their names.
+                volumes: volumes.collect(),
+                version: config.metadata.get(RELEASE_KEY).and_then(|text| text.parse().ok()).unwrap_or(0),
+                secrets: 0,
+                takes_requests: !machine.cordoned,
+            },
+            role: Role::of(config),
+            process: Process { condition: health::condition(machine, now_ms), run: health::run_of(machine) },
             is_started: machine.state == MachineState::Started,
-            is_cordoned: machine.cordoned,
-            is_reachable: machine.host_status != UNREACHABLE,
-        };
-        machines.iter().rev().filter(|machine| is_deployed(machine)).map(seen).collect()
+            is_reachable,
+            has_autostart: config.services.iter().any(|service| service.autostart != Some(false)),
+            has_listened: machine.start_ms > 0 || !is_reachable,
+            is_privileged: is_privileged(config),
+            was_cordoned_by_call: machine.events.iter().any(|event| event.kind == "cordon"),
+        })
+    }
+
+    pub(crate) fn serves(&self) -> bool {
+        self.is_started && self.is_reachable && self.actual.takes_requests
+    }
+
+    /// Whether neither a user nor autostop has stopped it.
+    pub(crate) fn should_run(&self) -> bool {
+        matches!(self.process.condition, Condition::Running | Condition::Failing)
     }
 }
 
-/// The configuration of a group's Machine, without its mounts. One that `is_behind` has an unknown version.
-pub fn expected_config(target: &Target, group: &str, is_behind: bool) -> MachineConfig {
-    let known = target.groups.iter().find(|(name, _)| name.as_str() == group);
-    let mut config = known.map(|(_, group)| group.config.clone()).unwrap_or_default();
-    let version = if is_behind { 0 } else { target.version }.to_string();
-    let marks = [DEPLOY_MARKER, (PROCESS_GROUP_KEY, group), (RELEASE_KEY, &version)];
-    config.metadata.extend(marks.map(|(key, value)| (key.to_owned(), value.to_owned())));
+/// Marks a configuration as that of a deploy. The version 0 stands for none.
+pub(crate) fn stamped(config: &MachineConfig, version: u32, role: Role) -> MachineConfig {
+    let mut config = config.clone();
+    let version = (version > 0).then(|| version.to_string());
+    let role = role.is_temporary().then(|| role.name().to_owned());
+    for (key, value) in
+        [(DEPLOY_MARKER.0, Some(DEPLOY_MARKER.1.to_owned())), (RELEASE_KEY, version), (ROLE_KEY, role)]
+    {
+        config.metadata.remove(key);
+        config.metadata.extend(value.map(|value| (key.to_owned(), value)));
+    }
+    config
+}
+
+/// The configuration that a Machine should have, for one whose node is away. One that `is_behind` has an unknown version.
+pub(crate) fn expected_config(
+    target: &Target,
+    group: &str,
+    recorded: Option<&Assignment>,
+    is_behind: bool,
+) -> MachineConfig {
+    let known = target.groups.get(group).cloned().unwrap_or_default();
+    let version = if is_behind { 0 } else { recorded.map_or(target.version, |recorded| recorded.version) };
+    let mut config = stamped(&known.config, version, Role::Member);
+    config.metadata.insert(PROCESS_GROUP_KEY.to_owned(), group.to_owned());
+    for (name, volume) in recorded.map_or(&BTreeMap::new(), |recorded| &recorded.volumes) {
+        let mount = known.mounts.iter().find(|mount| mount.source == *name);
+        let path = mount.map(|mount| mount.destination.clone()).unwrap_or_default();
+        config.mounts.push(MachineMount {
+            volume: volume.to_string(),
+            path,
+            name: name.clone(),
+            ..MachineMount::default()
+        });
+    }
     config
 }

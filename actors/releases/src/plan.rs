@@ -1,81 +1,26 @@
 //! The stages that lead from an app's Machines to a target, or back. A plan needs no memory of earlier steps.
 
-use std::collections::BTreeMap;
-use std::fmt;
+mod restart;
+mod step;
 
-use serde::Serialize;
-use skein_api_types::releases::{Group, Strategy, Target};
-use skein_model::machine::EXTERNAL_KEY;
-use skein_model::{MachineId, ProcessGroup};
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::machine::{Role, Seen};
+use skein_api_types::releases::{Assignment, Strategy, Target, find};
+use skein_model::ProcessGroup;
+
+pub use self::step::{Stage, Step};
+use crate::history::Sources;
+use crate::inventory::Inventory;
+use crate::machine::{Role, Seen, can_double, is_privileged};
 
 const DEFAULT_MAX_UNAVAILABLE: f64 = 0.33;
 
-/// Steps that run at the same time. A stage begins when the one before it has succeeded.
-pub type Stage = Vec<Step>;
-
-/// A step that starts a process succeeds when the Machine is healthy. A step for a Machine whose node is away is
-/// skipped, and left to that node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(tag = "step", rename_all = "snake_case")]
-pub enum Step {
-    /// An empty region is any.
-    Create {
-        group: ProcessGroup,
-        region: String,
-        role: Role,
-        is_cordoned: bool,
-    },
-    Update {
-        id: MachineId,
-        group: ProcessGroup,
-        region: String,
-    },
-    /// For a Machine that an interrupted run has created or updated.
-    Verify {
-        id: MachineId,
-        group: ProcessGroup,
-    },
-    /// Uncordons the Machines that the release has created, except canaries.
-    Open,
-    /// Stops and destroys a Machine. It can't fail the release.
-    Remove {
-        id: MachineId,
-        region: String,
-    },
-    /// The same for all Machines with this role.
-    RemoveAll {
-        role: Role,
-    },
-}
-
-impl Step {
-    /// The region in which the step creates a Machine.
-    pub fn new_region(&self) -> Option<&str> {
-        if let Self::Create { region, .. } = self { Some(region) } else { None }
-    }
-}
-
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Create { group, region, role, is_cordoned } => {
-                let (region, state) = (
-                    if region.is_empty() { "any region" } else { region },
-                    if *is_cordoned { "cordoned " } else { "" },
-                );
-                write!(f, "create a {state}{} of group {group} in {region}", role.name())
-            }
-            Self::Update { id, group, region } => {
-                write!(f, "update Machine {id} of group {group} in {region}")
-            }
-            Self::Verify { id, group } => write!(f, "wait for Machine {id} of group {group}"),
-            Self::Open => write!(f, "send requests to the new Machines"),
-            Self::Remove { id, region } => write!(f, "destroy Machine {id} in {region}"),
-            Self::RemoveAll { role } => write!(f, "destroy each {}", role.name()),
-        }
-    }
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// They destroy none of the app's Machines, so they can be undone.
+    pub stages: Vec<Stage>,
+    /// Follows when all stages have succeeded.
+    pub removals: Stage,
 }
 
 /// The phases of a plan. Those of all groups run together.
@@ -86,158 +31,175 @@ struct Phases {
     create: Stage,
     opens: bool,
     updates: Vec<Stage>,
-    has_deputies: bool,
-    remove: Stage,
 }
 
-/// Nothing is destroyed before all new Machines are healthy, so a failure can always be undone.
-pub fn forward(target: &Target, machines: &[Seen]) -> Vec<Stage> {
-    let mut phases = Phases::default();
-    for (name, group) in &target.groups {
-        let members =
-            machines.iter().filter(|machine| machine.group == *name && machine.role == Role::Member);
-        let deputy = machines
-            .iter()
-            .find(|machine| machine.group == *name && machine.role == Role::Deputy && machine.is_new);
-        phases.add_group(target, (name, group), members.collect(), deputy);
-    }
-    let is_surplus =
-        |machine: &&Seen| machine.role == Role::Member && !target.groups.contains_key(&machine.group);
-    let has = |role| machines.iter().any(|machine| machine.role == role);
-    let remove_all = |role, is_needed: bool| Stage::from_iter(is_needed.then_some(Step::RemoveAll { role }));
-    let Phases { verify, canaries, create, opens, updates, has_deputies, mut remove } = phases;
-    remove.extend(machines.iter().filter(is_surplus).map(removal));
-    remove.extend(remove_all(Role::Deputy, has_deputies || has(Role::Deputy)));
-    let end_canaries = remove_all(Role::Canary, !canaries.is_empty() || has(Role::Canary));
-    let first = [verify, canaries, end_canaries, create, Stage::from_iter(opens.then_some(Step::Open))];
-    first.into_iter().chain(updates).chain([remove]).filter(|stage| !stage.is_empty()).collect()
+#[derive(Clone, Copy)]
+pub struct Planner<'a> {
+    pub target: &'a Target,
+    pub inventory: &'a Inventory,
+    pub sources: &'a Sources,
 }
 
-impl Phases {
-    fn add_group(
-        &mut self,
-        target: &Target,
-        (name, group): (&ProcessGroup, &Group),
-        members: Vec<&Seen>,
-        deputy: Option<&Seen>,
-    ) {
-        let strategy = target.options.strategy;
-        // An external server is the same process for each of its Machines.
-        let can_double = group.mounts.is_empty()
-            && !group.config.services.is_empty()
-            && !group.config.metadata.contains_key(EXTERNAL_KEY);
-        let is_outdated = |machine: &Seen| machine.version != target.version;
-        let is_replaced = |machine: &Seen| {
-            strategy == Strategy::Bluegreen && can_double && is_outdated(machine) && machine.is_reachable
-        };
-        let (replaced, mut staying): (Vec<&Seen>, Vec<&Seen>) =
-            members.iter().partition(|machine| is_replaced(machine));
-        let create = |region: &str, role, is_cordoned| Step::Create {
-            group: name.clone(),
-            region: region.to_owned(),
-            role,
-            is_cordoned,
-        };
-
-        // Of too many Machines, those that serve stay.
-        staying.sort_by_key(|machine| (!machine.is_reachable, !machine.is_started));
-        let mut missing = target.counts.get(name).cloned().unwrap_or_default();
-        staying.retain(|machine| {
-            let key = [machine.region.as_str(), ""]
-                .into_iter()
-                .find(|key| missing.get(*key).is_some_and(|count| *count > 0));
-            let count = key.and_then(|key| missing.get_mut(key));
-            self.remove.extend(count.is_none().then(|| removal(machine)));
-            count.map(|count| *count -= 1).is_some()
-        });
-        for (region, count) in missing {
-            self.create.extend((0..count).map(|_| create(&region, Role::Member, !replaced.is_empty())));
+impl<'a> Planner<'a> {
+    pub fn forward(self) -> Plan {
+        let mut phases = Phases::default();
+        for group in groups(self.target.wanted()) {
+            self.add_group(&mut phases, group);
         }
-        self.opens |= !replaced.is_empty()
-            || staying.iter().copied().chain(deputy).any(|machine| machine.is_new && machine.is_cordoned);
-        self.remove.extend(replaced.into_iter().map(removal));
+        let Phases { verify, canaries, create, opens, updates } = phases;
+        let end_canaries = self.remove_all(Role::Canary, &canaries);
+        let mut stages =
+            vec![verify, canaries, end_canaries, create, Stage::from_iter(opens.then_some(Step::Open))];
+        stages.extend(updates);
+        if let Some(before) = &self.target.restart {
+            stages.extend(restart::forward(before, self.inventory, |seen| self.deputy_for_restart(seen)));
+        }
+        stages.retain(|stage| !stage.is_empty());
+        let surplus = self.target.before().iter().filter(|machine| {
+            find(self.target.wanted(), machine.id).is_none() && self.inventory.machine(machine.id).is_some()
+        });
+        let removals =
+            surplus.map(Step::remove).chain(self.remove_all(Role::Deputy, &stages.concat())).collect();
+        Plan { stages, removals }
+    }
 
-        let (outdated, done): (Vec<&Seen>, Vec<&Seen>) =
-            staying.iter().partition(|machine| is_outdated(machine));
-        // Once `bluegreen` has opened its Machines, old ones may be gone, so it must not fail any more.
-        let is_open = |machine: &Seen| strategy == Strategy::Bluegreen && can_double && !machine.is_cordoned;
-        let is_touched = |machine: &&Seen| (machine.is_new || target.has_new_version) && !is_open(machine);
-        let touched = done.iter().copied().chain(deputy).filter(is_touched);
-        self.verify.extend(touched.map(|machine| Step::Verify { id: machine.id, group: name.clone() }));
+    /// The Machines that the release has created go last, because they may be all that serves.
+    pub(crate) fn backward(self) -> Plan {
+        let Self { target, inventory, sources } = self;
+        let mut stages = Vec::new();
+        for group in groups(target.before()) {
+            let mut changed = self.pairs(target.before(), group);
+            changed.retain(|(before, seen)| sources.is_outdated(&seen.actual, before));
+            merge(&mut stages, self.batches(changed, group));
+        }
+        stages.extend(target.restart.iter().flat_map(|before| restart::backward(before, inventory)));
+        stages.retain(|stage| !stage.is_empty());
+        // A node that is away may have made its Machine without anybody knowing.
+        let added = target.wanted().iter().filter(|machine| find(target.before(), machine.id).is_none());
+        let temporary =
+            inventory.machines.iter().filter(|seen| seen.role.is_temporary()).map(|seen| &seen.actual);
+        Plan { stages, removals: added.chain(temporary).map(Step::remove).collect() }
+    }
 
-        let serving: Vec<_> =
-            staying.iter().filter(|machine| machine.is_started && machine.is_reachable).collect();
-        let is_careful = can_double && strategy != Strategy::Immediate && deputy.is_none();
-        match (serving.as_slice(), outdated.iter().find(|machine| machine.is_reachable)) {
-            ([only], _)
-                if is_careful
-                    && is_outdated(only)
-                    && staying.iter().filter(|machine| machine.is_reachable).count() == 1 =>
-            {
-                self.create.push(create(&only.region, Role::Deputy, true));
-                (self.opens, self.has_deputies) = (true, true);
+    fn add_group(self, phases: &mut Phases, group: &ProcessGroup) {
+        let Self { target, inventory, sources } = self;
+        let is_new = |machine: &Assignment| find(target.before(), machine.id).is_none();
+        let replaces = target.options.strategy == Strategy::Bluegreen
+            && target
+                .before()
+                .iter()
+                .any(|old| old.group == *group && find(target.wanted(), old.id).is_none());
+        for machine in target.wanted().iter().filter(|machine| machine.group == *group && is_new(machine)) {
+            match inventory.machine(machine.id) {
+                Some(seen) => phases.opens |= !seen.actual.takes_requests,
+                None => {
+                    phases.create.push(Step::create(machine, Role::Member, replaces));
+                    phases.opens |= replaces;
+                }
             }
-            (_, Some(first)) if is_careful && strategy == Strategy::Canary && done.is_empty() => {
-                self.canaries.push(create(&first.region, Role::Canary, true));
+        }
+        let (outdated, mut done): (Vec<_>, Vec<_>) = self
+            .pairs(target.wanted(), group)
+            .into_iter()
+            .partition(|(wanted, seen)| sources.is_outdated(&seen.actual, wanted));
+        done.retain(|(wanted, _)| target.changes(wanted));
+        phases.verify.extend(done.iter().map(|(wanted, _)| Step::verify(wanted)));
+
+        let reachable: Vec<_> = outdated.iter().filter(|(_, seen)| seen.is_reachable).collect();
+        match reachable[..] {
+            [(wanted, seen)] if self.may_double(wanted) && self.serves_alone(seen) => {
+                phases.create.push(self.deputy(wanted));
+                phases.opens = true;
+            }
+            [(wanted, _), ..]
+                if self.may_double(wanted)
+                    && target.options.strategy == Strategy::Canary
+                    && done.is_empty() =>
+            {
+                phases.canaries.push(Step::create(wanted, Role::Canary, true));
             }
             _ => {}
         }
-        merge(&mut self.updates, batches(target, outdated, serving.len()));
+        merge(&mut phases.updates, self.batches(outdated, group));
+    }
+
+    /// The Machines of a group that exist, each with what it should be.
+    fn pairs(self, machines: &'a [Assignment], group: &ProcessGroup) -> Vec<(&'a Assignment, &'a Seen)> {
+        let of_group = machines.iter().filter(|machine| machine.group == *group);
+        of_group.filter_map(|machine| Some((machine, self.inventory.machine(machine.id)?))).collect()
+    }
+
+    fn serving(self, group: &ProcessGroup) -> usize {
+        self.inventory.members().filter(|seen| seen.actual.group == *group && seen.serves()).count()
+    }
+
+    fn serves_alone(self, seen: &Seen) -> bool {
+        seen.serves() && self.serving(&seen.actual.group) == 1
+    }
+
+    fn may_double(self, machine: &Assignment) -> bool {
+        self.target.options.strategy != Strategy::Immediate
+            && self.sources.of(machine).is_some_and(|source| can_double(source.group))
+    }
+
+    fn deputy(self, machine: &Assignment) -> Step {
+        let existing = self.inventory.machines.iter().find(|Seen { actual, role, is_reachable, .. }| {
+            *role == Role::Deputy
+                && *is_reachable
+                && actual.group == machine.group
+                && actual.version == machine.version
+        });
+        existing.map_or_else(|| Step::create(machine, Role::Deputy, true), |seen| Step::verify(&seen.actual))
+    }
+
+    /// An organization may restart a Machine of the operator's, but not make another.
+    fn deputy_for_restart(self, seen: &Seen) -> Option<Step> {
+        let wanted = find(self.target.wanted(), seen.actual.id)?;
+        let source = self.sources.of(wanted).filter(|source| source.version == seen.actual.version)?;
+        let is_allowed = source.by_operator || !is_privileged(&source.group.config);
+        (is_allowed && wanted.volumes.is_empty() && self.may_double(wanted) && self.serves_alone(seen))
+            .then(|| self.deputy(wanted))
+    }
+
+    fn remove_all(self, role: Role, earlier: &[Step]) -> Stage {
+        let is_needed = self.inventory.machines.iter().any(|seen| seen.role == role)
+            || earlier
+                .iter()
+                .any(|step| matches!(step, Step::Create { role: created, .. } if *created == role));
+        Stage::from_iter(is_needed.then_some(Step::RemoveAll { role }))
+    }
+
+    /// One Machine first, and then as many as may be unavailable. Those that do not serve come first, and the others
+    /// alternate between the regions.
+    fn batches(self, machines: Vec<(&Assignment, &Seen)>, group: &ProcessGroup) -> Vec<Stage> {
+        let mut seen_in_region: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut ranked = Vec::new();
+        for (machine, seen) in machines {
+            let turn = *seen_in_region.entry(&machine.region).and_modify(|turn| *turn += 1).or_default();
+            let step = Step::Update { id: machine.id, group: group.clone(), region: machine.region.clone() };
+            ranked.push(((!seen.is_reachable, seen.serves(), turn), step));
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let steps: Stage = ranked.into_iter().map(|(_, step)| step).collect();
+        let allowed = self.target.options.max_unavailable.unwrap_or(DEFAULT_MAX_UNAVAILABLE);
+        let size =
+            if allowed < 1.0 { (allowed * self.serving(group) as f64).ceil() } else { allowed } as usize;
+        match steps.split_first() {
+            Some((first, rest)) if self.target.options.strategy != Strategy::Immediate => {
+                std::iter::once(vec![first.clone()])
+                    .chain(rest.chunks(size.max(1)).map(<[Step]>::to_vec))
+                    .collect()
+            }
+            Some(_) | None => vec![steps],
+        }
     }
 }
 
-/// One Machine first, and then as many as may be unavailable. Stopped Machines come first, and the others
-/// alternate between the regions.
-fn batches(target: &Target, machines: Vec<&Seen>, serving: usize) -> Vec<Stage> {
-    let mut seen_in_region: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut ranked = Vec::new();
-    for machine in machines {
-        let turn = *seen_in_region.entry(&machine.region).and_modify(|turn| *turn += 1).or_default();
-        ranked.push(((!machine.is_reachable, machine.is_started, turn), machine));
-    }
-    ranked.sort_by_key(|(rank, _)| *rank);
-    let update = |(_, machine): (_, &Seen)| Step::Update {
-        id: machine.id,
-        group: machine.group.clone(),
-        region: machine.region.clone(),
-    };
-    let steps: Stage = ranked.into_iter().map(update).collect();
-    let allowed = target.options.max_unavailable.unwrap_or(DEFAULT_MAX_UNAVAILABLE);
-    let size = if allowed < 1.0 { (allowed * serving as f64).ceil() } else { allowed } as usize;
-    match steps.split_first() {
-        Some((first, rest)) if target.options.strategy != Strategy::Immediate => {
-            std::iter::once(vec![first.clone()])
-                .chain(rest.chunks(size.max(1)).map(<[Step]>::to_vec))
-                .collect()
-        }
-        Some(_) | None => vec![steps],
-    }
+fn groups(machines: &[Assignment]) -> BTreeSet<&ProcessGroup> {
+    machines.iter().map(|machine| &machine.group).collect()
 }
 
 fn merge(all: &mut Vec<Stage>, of_group: Vec<Stage>) {
     all.resize(all.len().max(of_group.len()), Stage::new());
     all.iter_mut().zip(of_group).for_each(|(stage, steps)| stage.extend(steps));
-}
-
-fn removal(machine: &Seen) -> Step {
-    Step::Remove { id: machine.id, region: machine.region.clone() }
-}
-
-/// The stages that restore `previous` after a release with the version `failed`. Updates use `previous`. The Machines
-/// that the release has created go last, because they may be all that serves.
-pub fn backward(failed: u32, previous: &Target, machines: &[Seen]) -> Vec<Stage> {
-    let is_added =
-        |machine: &Seen| machine.role != Role::Member || (machine.is_new && machine.version == failed);
-    let mut stages = Vec::new();
-    for name in previous.groups.keys() {
-        let members = || machines.iter().filter(|machine| machine.group == *name && !is_added(machine));
-        let changed = members().filter(|machine| machine.version == failed && failed != previous.version);
-        merge(
-            &mut stages,
-            batches(previous, changed.collect(), members().filter(|machine| machine.is_started).count()),
-        );
-    }
-    stages.push(machines.iter().filter(|machine| is_added(machine)).map(removal).collect());
-    stages.retain(|stage| !stage.is_empty());
-    stages
 }

@@ -2,8 +2,8 @@
 
 mod command;
 mod context;
+mod stages;
 mod steps;
-mod volumes;
 mod watch;
 
 pub use self::context::{Report, Run};

@@ -1,244 +1,301 @@
-//! Validates a change of an app, and decides what should run after it.
+//! Validates a change of an app, and decides what each Machine should be after it.
+
+mod counts;
+mod lineup;
+mod rollback;
+mod volumes;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use skein_api_types::releases::{Change, Group, GroupMount, Groups, Options, Strategy, Target};
+use skein_api_types::releases::{
+    Assignment, Change, Deployment, Group, GroupMount, Groups, Options, Scope, Strategy, Target, find,
+};
 use skein_model::ProcessGroup;
-use skein_model::machine::{Guest, MachineJson, RELEASE_KEY};
+use skein_model::machine::{Guest, MachineJson};
 
-use crate::machine::{Role, Seen, is_deployed};
-
-/// The Machines that releases give one app.
-pub const MAX_MACHINES: u64 = 500;
+use self::counts::{counts, fill, spread};
+pub(crate) use self::lineup::Lineup;
+use self::lineup::{check_count, primary_region};
+pub use self::volumes::VolumeChange;
+use crate::error::TargetError;
+use crate::history::{Entry, History, Sources};
+use crate::inventory::Inventory;
+use crate::machine::{Role, exists, stamped};
 
 /// The metadata key of a configuration whose size `skein scale` has set. Deploys keep such a size.
 pub const SCALED_KEY: &str = "skein_scaled";
+const MAX_DRAIN: Duration = Duration::from_secs(3_600);
 
-type Counts = BTreeMap<String, u32>;
+/// The release whose configurations a change takes over.
+pub(crate) fn base<'a>(change: &Change, history: &'a History) -> Result<Option<&'a Entry>, TargetError> {
+    match change {
+        Change::Deploy(_) => Ok(None),
+        Change::Count { .. } | Change::Size { .. } => {
+            history.current().map(Some).ok_or(TargetError::NoRelease)
+        }
+        Change::Rollback { to, .. } => history.earlier(*to).map(Some).ok_or(TargetError::NoEarlierRelease),
+        Change::Restart { .. } | Change::Move { .. } => Ok(history.in_effect()),
+    }
+}
 
-/// The target of the release `number`. `base` is that of the current release, or of the one to which a rollback leads.
-///
-/// # Errors
-/// A message for the user.
+/// The target of the release `number`. The ids of new Machines and volumes follow from `seed`.
 pub fn target(
     change: Change,
     number: u32,
-    base: Option<Target>,
-    machines: &[Seen],
-) -> anyhow::Result<Target> {
-    let base = || {
-        let base = base.context("the app has no complete release; deploy it first")?;
-        let counts = counts(&base.groups, machines);
-        let options = Options { release_command: None, no_rollback: false, ..base.options };
-        anyhow::Ok(Target { counts, options, has_new_version: false, ..base })
+    history: &History,
+    inventory: &Inventory,
+    seed: u64,
+) -> Result<Target, TargetError> {
+    let entry = base(&change, history)?;
+    let base = entry.map(|entry| entry.target.clone()).unwrap_or_default();
+    let before = history.lineup(inventory);
+    let has_new_version = matches!(change, Change::Deploy(_) | Change::Rollback { .. } | Change::Size { .. });
+    let target = Target {
+        version: if has_new_version { number } else { base.version },
+        has_new_version,
+        groups: base.groups.clone(),
+        options: Options { release_command: None, no_rollback: false, ..base.options.clone() },
+        before: Some(before.clone()),
+        listening: inventory
+            .machines
+            .iter()
+            .filter(|seen| seen.has_listened)
+            .map(|seen| seen.actual.group.clone())
+            .collect(),
+        ..Target::default()
     };
-    let target = match change {
-        Change::Deploy { groups, regions, is_default_region, options } => {
-            let mut counts = counts(&groups, machines);
-            counts.values_mut().for_each(|counts| fill(counts, &regions, is_default_region));
-            Target {
-                version: number,
-                has_new_version: true,
-                groups,
-                counts,
-                options: *options,
-                call_id: None,
+    let mut draft = Draft { target, lineup: Lineup::new(before, inventory, history, seed), history, base };
+    match change {
+        Change::Deploy(deployment) => draft.deploy(*deployment)?,
+        Change::Rollback { strategy, may_replace_volumes, .. } => {
+            draft.roll_back(
+                entry.and_then(|entry| history.last_machines_of(entry)),
+                strategy,
+                may_replace_volumes,
+            )?;
+        }
+        Change::Count { counts, regions, max_per_region } => draft.scale(counts, &regions, max_per_region)?,
+        Change::Size { group, guest } => draft.resize(group, &guest)?,
+        Change::Restart { .. } => {
+            let known = inventory.machines.iter().filter(|seen| seen.is_reachable);
+            draft.target.restart = Some(known.map(|seen| (seen.actual.id, seen.process)).collect());
+        }
+        Change::Move { from, to } => draft.target.moved = Some(draft.lineup.move_volumes(from, to)?),
+    }
+    Ok(draft.finish(number))
+}
+
+struct Draft<'a> {
+    target: Target,
+    lineup: Lineup<'a>,
+    history: &'a History,
+    base: Target,
+}
+
+impl Draft<'_> {
+    fn sources(&self) -> Sources {
+        self.history.sources(false).with(&self.target, false)
+    }
+
+    fn deploy(&mut self, deployment: Deployment) -> Result<(), TargetError> {
+        let Deployment { groups, mut regions, is_default_region, options, scope, may_detach_volumes } =
+            deployment;
+        self.target.groups = groups;
+        self.target.options = options;
+        for group in &scope.process_groups {
+            known_group(&mut self.target.groups, group)?;
+        }
+        if let Some(id) = scope.only_machines.iter().find(|id| find(self.target.before(), **id).is_none()) {
+            return Err(TargetError::UnknownMachine(*id));
+        }
+        self.lineup.renew(&self.target, &scope);
+        self.target.counts = counts(&self.target.groups, &self.lineup.machines);
+        regions.retain(|region| {
+            scope.has_region(region) && !scope.update_only && scope.only_machines.is_empty()
+        });
+        for group in self.target.groups.keys().filter(|group| scope.has_group(group)) {
+            fill(self.target.counts.entry(group.clone()).or_default(), &regions, is_default_region);
+        }
+        self.lineup.fit(&self.target, &self.sources())?;
+        if scope != Scope::default()
+            && self.lineup.machines.iter().all(|machine| machine.version != self.target.version)
+        {
+            return Err(TargetError::EmptyScope);
+        }
+        self.apply_strategy()?;
+        self.target.machines = Some(self.lineup.machines.clone());
+        let detached = VolumeChange::detached(&self.target);
+        if !detached.is_empty() && !may_detach_volumes {
+            return Err(TargetError::TakesVolumes(VolumeChange::list(&detached)));
+        }
+        Ok(())
+    }
+
+    fn roll_back(
+        &mut self,
+        earlier: Option<Vec<Assignment>>,
+        strategy: Option<Strategy>,
+        may_replace_volumes: bool,
+    ) -> Result<(), TargetError> {
+        self.target.options.return_to_usual_pace();
+        self.target.options.strategy = strategy.unwrap_or(self.target.options.strategy);
+        if let Some(mut earlier) = earlier {
+            let is_partial = self.base.is_partial();
+            for machine in
+                earlier.iter_mut().filter(|machine| machine.version == self.base.version || !is_partial)
+            {
+                machine.version = self.target.version;
+            }
+            self.target.notes = self.lineup.restore(&earlier, &self.sources(), may_replace_volumes)?;
+        } else {
+            // A release from below format level 4 has only numbers. Regions that have lost their nodes are left out.
+            self.lineup.renew(&self.target, &Scope::default());
+            self.target.counts = counts(&self.target.groups, &self.lineup.machines);
+            let nodes = &self.lineup.inventory.nodes;
+            for (group, mut counts) in self.base.counts.clone() {
+                let had_machines = !counts.is_empty();
+                counts
+                    .retain(|region, _| region.is_empty() || nodes.iter().any(|node| node.region == *region));
+                if !counts.is_empty() || !had_machines {
+                    self.target.counts.insert(group, counts);
+                }
+            }
+            self.lineup.fit(&self.target, &self.sources())?;
+        }
+        self.apply_strategy()
+    }
+
+    fn scale(
+        &mut self,
+        totals: BTreeMap<ProcessGroup, u32>,
+        regions: &[String],
+        most: Option<u32>,
+    ) -> Result<(), TargetError> {
+        if !self.base.is_partial() {
+            self.lineup.renew(&self.target, &Scope::default());
+        }
+        self.target.counts = counts(&self.target.groups, &self.lineup.machines);
+        for (group, total) in totals {
+            check_count(total.into())?;
+            let home = primary_region(known_group(&mut self.target.groups, &group)?);
+            let with_volumes = self
+                .lineup
+                .machines
+                .iter()
+                .filter(|machine| machine.group == group && !machine.volumes.is_empty());
+            let with_volumes: Vec<_> = with_volumes.map(|machine| machine.region.as_str()).collect();
+            spread(self.target.counts.entry(group).or_default(), total, regions, &home, most, &with_volumes)?;
+        }
+        self.lineup.fit(&self.target, &self.sources())
+    }
+
+    fn resize(&mut self, group: Option<ProcessGroup>, guest: &Guest) -> Result<(), TargetError> {
+        if self.base.is_partial() {
+            return Err(TargetError::Partial);
+        }
+        self.target.options.return_to_usual_pace();
+        for name in group.map_or_else(|| self.target.groups.keys().cloned().collect(), |group| vec![group]) {
+            let config = &mut known_group(&mut self.target.groups, &name)?.config;
+            config.metadata.insert(SCALED_KEY.to_owned(), "true".to_owned());
+            let old = config.guest.get_or_insert_default();
+            old.cpu_kind = guest.cpu_kind.clone().or(old.cpu_kind.take());
+            old.cpus = guest.cpus.or(old.cpus);
+            old.memory_mb = guest.memory_mb.or(old.memory_mb);
+        }
+        self.lineup.renew(&self.target, &Scope::default());
+        self.lineup.equip(&self.sources());
+        self.apply_strategy()
+    }
+
+    fn apply_strategy(&mut self) -> Result<(), TargetError> {
+        let Target { groups, options, .. } = &self.target;
+        let name = match options.strategy {
+            Strategy::Canary => Some("canary"),
+            Strategy::Bluegreen => Some("bluegreen"),
+            Strategy::Rolling | Strategy::Immediate => None,
+        };
+        if let Some((name, (group, _))) = name.zip(groups.iter().find(|(_, group)| !group.mounts.is_empty()))
+        {
+            return Err(TargetError::StrategyWithVolumes(name, group.clone()));
+        }
+        if !options.max_unavailable.is_none_or(|share| share > 0.0) {
+            return Err(TargetError::NoneUnavailable);
+        }
+        if options.drain_timeout.is_some_and(|time| time.0 > MAX_DRAIN) {
+            return Err(TargetError::LongDrain(MAX_DRAIN.as_secs()));
+        }
+        self.lineup.double(&self.target, &self.sources())
+    }
+
+    fn finish(self, number: u32) -> Target {
+        let Self { mut target, mut lineup, .. } = self;
+        for machine in &mut lineup.machines {
+            if target.restart.is_some() || target.changes(machine) {
+                machine.secrets = number;
             }
         }
-        Change::Rollback { strategy, .. } => {
-            let mut target = Target { version: number, has_new_version: true, ..base()? };
-            target.options.strategy = strategy.unwrap_or(target.options.strategy);
-            // A group that a later release has removed returns.
-            let is_gone = |group: &ProcessGroup| machines.iter().all(|machine| machine.group != *group);
-            for (group, counts) in target.counts.iter_mut().filter(|(group, _)| is_gone(group)) {
-                counts.insert(primary_region(&target.groups[group]), 1);
-            }
-            target
+        target.counts = counts(&target.groups, &lineup.machines);
+        target.machines = Some(lineup.machines);
+        if target.moved.is_none() {
+            let changes = VolumeChange::all(&target, lineup.inventory).into_iter();
+            let named = changes
+                .filter(|change| matches!(change, VolumeChange::Attach { .. } | VolumeChange::Detach { .. }));
+            target.notes.extend(named.map(|change| change.to_string()));
         }
-        Change::Count { counts, regions, max_per_region } => {
-            let mut target = base()?;
-            for (group, count) in counts {
-                ensure!(u64::from(count) <= MAX_MACHINES, too_many(count.into()));
-                let home = primary_region(known_group(&mut target.groups, &group)?);
-                spread(target.counts.entry(group).or_default(), count, &regions, home, max_per_region)?;
-            }
-            return check_count(target);
-        }
-        Change::Size { group, guest } => {
-            let mut target = Target { version: number, has_new_version: true, ..base()? };
-            for name in group.map_or_else(|| target.groups.keys().cloned().collect(), |group| vec![group]) {
-                let config = &mut known_group(&mut target.groups, &name)?.config;
-                config.metadata.insert(SCALED_KEY.to_owned(), "true".to_owned());
-                let old = config.guest.get_or_insert_default();
-                let Guest { cpu_kind, cpus, memory_mb, .. } = guest.clone();
-                (old.cpu_kind, old.cpus, old.memory_mb) =
-                    (cpu_kind.or(old.cpu_kind.take()), cpus.or(old.cpus), memory_mb.or(old.memory_mb));
-            }
-            target
-        }
-    };
-    check_strategy(&target)?;
-    check_count(target)
+        target
+    }
+}
+
+/// Below format level 4 a release records numbers of Machines. Returns Machines that fit them, from the present ones.
+pub(crate) fn by_counts(
+    target: &Target,
+    inventory: &Inventory,
+    sources: &Sources,
+    seed: u64,
+) -> Result<Vec<Assignment>, TargetError> {
+    let history = History::default();
+    let mut present: Vec<_> = inventory.members().map(|seen| seen.actual.clone()).collect();
+    for machine in &mut present {
+        machine.takes_requests |= find(target.before(), machine.id).is_none();
+    }
+    let mut lineup = Lineup::new(present, inventory, &history, seed);
+    lineup.renew(target, &Scope::default());
+    lineup.fit(target, sources)?;
+    lineup.double(target, sources)?;
+    Ok(lineup.machines)
 }
 
 /// The target that describes Machines from before an app's first release.
-pub fn adopt(machines: &[MachineJson]) -> Target {
+pub(crate) fn adopt(machines: &[MachineJson], inventory: &Inventory) -> Target {
     let mut groups = Groups::new();
-    let members =
-        machines.iter().filter(|machine| is_deployed(machine) && Role::of(&machine.config) == Role::Member);
+    let mut members: Vec<_> = machines
+        .iter()
+        .filter(|machine| exists(machine) && Role::of(&machine.config) == Role::Member)
+        .collect();
     // A Machine that has just been created or updated has the newest configuration.
-    let mut members: Vec<_> = members.collect();
     members.sort_by_key(|machine| machine.instance_id);
     for machine in members {
-        let mut config = machine.config.clone();
-        config.metadata.remove(RELEASE_KEY);
-        let mounts = config.mounts.drain(..).map(|mount| GroupMount {
-            source: mount.name,
-            destination: mount.path,
-            ..GroupMount::default()
+        let mut config = stamped(&machine.config, 0, Role::Member);
+        let mounts = config.mounts.drain(..).map(|mount| {
+            let known = inventory.volumes.iter().find(|volume| volume.id.as_str() == mount.volume);
+            GroupMount {
+                source: known.map_or(mount.name, |volume| volume.name.clone()),
+                destination: mount.path,
+                ..GroupMount::default()
+            }
         });
         let mounts = mounts.collect();
         groups.insert(config.process_group(), Group { config, mounts, checks: Vec::new() });
     }
-    Target { counts: counts(&groups, &Seen::all(machines, |_| false)), groups, ..Target::default() }
+    let machines = History::default().lineup(inventory);
+    Target { counts: counts(&groups, &machines), groups, machines: Some(machines), ..Target::default() }
 }
 
-fn counts(groups: &Groups, machines: &[Seen]) -> BTreeMap<ProcessGroup, Counts> {
-    let mut all: BTreeMap<_, _> = groups.keys().map(|group| (group.clone(), Counts::new())).collect();
-    for machine in machines.iter().filter(|machine| machine.role == Role::Member) {
-        if let Some(counts) = all.get_mut(&machine.group) {
-            *counts.entry(machine.region.clone()).or_default() += 1;
-        }
-    }
-    all
-}
-
-/// Raises the numbers to how often `regions` has each.
-fn fill(counts: &mut Counts, regions: &[String], is_default_region: bool) {
-    let (has_machines, mut wanted) = (!counts.is_empty(), Counts::new());
-    for region in regions.iter().filter(|region| !has_machines || !(is_default_region || region.is_empty())) {
-        *wanted.entry(region.trim().to_ascii_lowercase()).or_default() += 1;
-    }
-    for (region, wanted) in wanted {
-        let count = counts.entry(region).or_default();
-        *count = wanted.max(*count);
-    }
-}
-
-/// Adds Machines to the emptiest of the regions, or takes them from the fullest. The primary region is favoured.
-fn spread(
-    counts: &mut Counts,
-    total: u32,
-    regions: &[String],
-    home: String,
-    max: Option<u32>,
-) -> anyhow::Result<()> {
-    let mut regions: Vec<String> = regions.iter().map(|region| region.trim().to_ascii_lowercase()).collect();
-    if regions.is_empty() {
-        regions = if counts.is_empty() { vec![home.clone()] } else { counts.keys().cloned().collect() };
-    }
-    let max = max.unwrap_or(u32::MAX);
-    let mut chosen: Counts = regions
-        .into_iter()
-        .map(|region| (region.clone(), counts.remove(&region).unwrap_or(0).min(max)))
-        .collect();
-    ensure!(
-        u64::from(total) <= u64::from(max) * chosen.len() as u64,
-        "{total} Machines do not fit into {} regions of at most {max}",
-        chosen.len()
-    );
-    loop {
-        let (sum, rank) = (chosen.values().sum::<u32>(), |(region, count): &(&String, &mut u32)| {
-            (**count, **region != home)
-        });
-        match sum.cmp(&total) {
-            std::cmp::Ordering::Less => {
-                chosen.iter_mut().min_by_key(rank).into_iter().for_each(|(_, count)| *count += 1)
-            }
-            std::cmp::Ordering::Greater => {
-                chosen.iter_mut().max_by_key(rank).into_iter().for_each(|(_, count)| *count -= 1)
-            }
-            std::cmp::Ordering::Equal => break,
-        }
-    }
-    counts.extend(chosen.into_iter().filter(|(_, count)| *count > 0));
-    Ok(())
-}
-
-fn primary_region(group: &Group) -> String {
-    group.config.env.get("PRIMARY_REGION").map(|region| region.to_ascii_lowercase()).unwrap_or_default()
-}
-
-fn known_group<'a>(groups: &'a mut Groups, name: &ProcessGroup) -> anyhow::Result<&'a mut Group> {
-    let names = groups.keys().map(ProcessGroup::as_str).collect::<Vec<_>>().join(", ");
-    groups.get_mut(name).with_context(|| format!("the app has no process group {name}; it has {names}"))
-}
-
-fn check_strategy(Target { groups, options, .. }: &Target) -> anyhow::Result<()> {
-    let name = match options.strategy {
-        Strategy::Canary => Some("canary"),
-        Strategy::Bluegreen => Some("bluegreen"),
-        Strategy::Rolling | Strategy::Immediate => None,
-    };
-    if let Some((name, (group, _))) = name.zip(groups.iter().find(|(_, group)| !group.mounts.is_empty())) {
-        bail!(
-            "the strategy {name} starts further Machines, which would lack the volumes of group {group}; use rolling"
-        );
-    }
-    ensure!(options.max_unavailable.is_none_or(|share| share > 0.0), "max_unavailable must be above 0");
-    Ok(())
-}
-
-fn too_many(count: u64) -> String {
-    format!("an app may have at most {MAX_MACHINES} deployed Machines, not {count}")
-}
-
-fn check_count(target: Target) -> anyhow::Result<Target> {
-    let count = target.counts.values().flat_map(Counts::values).map(|count| u64::from(*count)).sum();
-    ensure!(count <= MAX_MACHINES, too_many(count));
-    Ok(target)
+fn known_group<'a>(groups: &'a mut Groups, name: &ProcessGroup) -> Result<&'a mut Group, TargetError> {
+    let known = groups.keys().map(ProcessGroup::as_str).collect::<Vec<_>>().join(", ");
+    groups.get_mut(name).ok_or_else(|| TargetError::UnknownGroup { name: name.clone(), known })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn counts(text: &str) -> Counts {
-        text.split_terminator(' ').map(|pair| (pair[..3].to_owned(), pair[3..].parse().unwrap())).collect()
-    }
-
-    fn regions(text: &str) -> Vec<String> {
-        text.split_terminator(' ').map(str::to_owned).collect()
-    }
-
-    #[test]
-    fn deploy_adds_machines_only_where_they_are_missing() {
-        for (before, named, is_default, after) in [
-            ("", "iad", true, "iad1"),
-            ("lhr1", "iad", true, "lhr1"),
-            ("iad1 nrt3", "IAD iad lhr nrt", false, "iad2 lhr1 nrt3"),
-        ] {
-            let mut filled = counts(before);
-            fill(&mut filled, &regions(named), is_default);
-            assert_eq!(filled, counts(after), "{before} {named}");
-        }
-    }
-
-    #[test]
-    fn count_is_spread_over_the_regions_in_turn() {
-        for (before, total, named, max, after) in [
-            ("iad1 lhr1", 5, "", None, Some("iad2 lhr3")),
-            ("iad3 lhr1", 1, "", None, Some("lhr1")),
-            ("iad2", 2, "nrt syd", None, Some("iad2 nrt1 syd1")),
-            ("iad2 lhr1", 0, "", None, Some("")),
-            ("", 2, "", None, Some("lhr2")),
-            ("iad3 lhr1", 4, "", Some(2), Some("iad2 lhr2")),
-            ("iad1", 3, "", Some(2), None),
-        ] {
-            let mut spread_out = counts(before);
-            let result = spread(&mut spread_out, total, &regions(named), "lhr".to_owned(), max);
-            assert_eq!(result.ok().map(|()| spread_out), after.map(counts), "{before} {total}");
-        }
-    }
-}
+mod tests;

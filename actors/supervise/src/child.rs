@@ -8,6 +8,7 @@ use std::sync::Arc;
 use ractor::{Actor, ActorCell, RpcReplyPort, SpawnErr};
 
 use crate::policy::{RestartLimit, RestartPolicy};
+use crate::progress::Progress;
 
 /// Starts a child that is linked to the given supervisor.
 pub type Start =
@@ -45,6 +46,7 @@ pub struct Child {
     /// Called for the first start and for each restart.
     pub start: Start,
     pub ask_report: AskReport,
+    pub progress: Option<Progress>,
 }
 
 impl Child {
@@ -57,6 +59,7 @@ impl Child {
             restart_limit: RestartLimit { restarts: u32::MAX, ..RestartLimit::default() },
             on_restart_limit: OnRestartLimit::Abandon,
             start,
+            progress: None,
             // If the actor has just ended, the dropped reply tells so.
             ask_report: |actor, reply| drop(actor.send_message(A::report(reply))),
         }

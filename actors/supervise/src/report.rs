@@ -5,6 +5,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use crate::progress::ProgressReport;
+
 /// How long the children of a supervisor may take to describe themselves.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,6 +33,7 @@ pub struct ChildReport {
     pub status: ChildStatus,
     /// The completed restarts since the child was added.
     pub restarts: u64,
+    pub progress: Option<ProgressReport>,
 }
 
 /// A report, with the outstanding answer of the child's actor if it has one.

@@ -68,8 +68,9 @@ struct ChildState {
 
 impl ChildState {
     fn report(&self, status: ChildStatus) -> ChildReport {
-        let Child { name, kind, .. } = &self.child;
-        ChildReport { name: name.clone(), kind, status, restarts: self.restart_count }
+        let Child { name, kind, progress, .. } = &self.child;
+        let progress = progress.as_ref().map(|progress| progress.report());
+        ChildReport { name: name.clone(), kind, status, restarts: self.restart_count, progress }
     }
 
     fn ask_report(&self) -> PendingReport {

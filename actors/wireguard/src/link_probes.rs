@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_cluster::clock;
 use skein_model::NodeNumber;
+use skein_supervise::progress;
 
 use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;
@@ -62,6 +63,10 @@ impl LinkProbes {
             idle.iter().for_each(|node| self.links().entry(*node).or_default().mark_idle());
             let relay = |node: &NodeNumber| Some((*node, self.outside.relay_node(*node, &cut)?));
             self.delivery.set_relays(cut.iter().filter_map(relay).collect());
+            progress::pending(
+                (!cut.is_empty()).then(|| format!("probe {} tunnels that do not answer", cut.len())),
+            );
+            progress::succeeded();
         }
     }
 

@@ -25,8 +25,7 @@ pub mod peers;
 pub mod queue;
 pub mod reference;
 pub mod registry;
-#[cfg(test)]
-mod releases;
+pub mod releases;
 pub mod request;
 pub mod run;
 pub mod schedule;

@@ -1,5 +1,6 @@
 //! `skein-sim`: the command line of the simulator.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -8,7 +9,7 @@ use skein_model::Random;
 use skein_model::random::Seed;
 use skein_sim::run::{Plan, shrink};
 use skein_sim::world::IncidentCounts;
-use skein_sim::{figures, fit};
+use skein_sim::{figures, fit, releases};
 
 #[derive(Debug, Parser)]
 #[command(name = "skein-sim", about = "Simulates many nodes on a virtual clock and network")]
@@ -43,6 +44,15 @@ enum Command {
         first: u64,
         /// The number of seeds.
         #[arg(long, default_value_t = 200)]
+        count: u64,
+    },
+    /// Runs seeds of random releases while nodes fail. Prints failed seeds with their logs.
+    Releases {
+        /// The first seed.
+        #[arg(long, default_value_t = 1)]
+        first: u64,
+        /// The number of seeds.
+        #[arg(long, default_value_t = 1_000)]
         count: u64,
     },
     /// Measures gossip for several cluster sizes and loss rates, and writes a table and a plot.
@@ -101,6 +111,7 @@ fn main() -> anyhow::Result<ExitCode> {
             Ok(run(&Plan { seed, nodes, steps, keep }, shrinking))
         }
         Command::Seeds { first, count } => Ok(run_seeds(first..first + count)),
+        Command::Releases { first, count } => Ok(run_releases(first..first + count)),
         Command::Figures { out, nodes, loss } => {
             let mut figures = Vec::new();
             for nodes in nodes {
@@ -180,4 +191,21 @@ fn run_seeds(seeds: std::ops::Range<u64>) -> ExitCode {
     }
     print_causes(&all);
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+#[expect(clippy::print_stdout, reason = "the command prints the failed seeds")]
+fn run_releases(seeds: std::ops::Range<u64>) -> ExitCode {
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut failed = 0;
+    for seed in seeds.clone() {
+        let outcome = releases::run(seed);
+        outcome.happenings.into_iter().for_each(|what| *counts.entry(what).or_default() += 1);
+        if let Err(violation) = outcome.verdict {
+            println!("{}\nseed {seed}: {violation:#}", outcome.log.join("\n"));
+            failed += 1;
+        }
+    }
+    counts.iter().for_each(|(what, count)| println!("{count:>7} {what}"));
+    println!("{failed} of {} seeds failed", seeds.count());
+    if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

@@ -1,198 +1,245 @@
-//! Drives the plans of releases, with one failure at each step in turn.
+//! Runs the driver of releases and the controller of Machines on simulated nodes, with a virtual clock.
+//!
+//! A user deploys, sets secrets, scales, rolls back, moves volumes and cancels, while nodes are cut off, crash and reboot.
+//! Once all are back, the app must be exactly what the user was told. While no node fails, it must keep serving.
 
-use std::collections::BTreeSet;
+mod expected;
+mod host;
+mod process;
+mod user;
+mod world;
 
-use skein_api_types::releases::{Change, Group, Options, Strategy, Target};
-use skein_model::MachineId;
-use skein_model::machine::Service;
-use skein_releases::plan::{Stage, Step, backward, forward};
-use skein_releases::target::target;
-use skein_releases::{Role, Seen};
+use std::time::Duration;
 
-const OLD: u32 = 1;
-const NEW: u32 = 2;
+use anyhow::{bail, ensure};
+use skein_api_types::releases::{Change, Strategy};
+use skein_model::facts::{Command, ReleaseStatus};
+use skein_releases::fleet::Host as _;
+use skein_releases::record::{Survey, next_number};
+use skein_releases::{controller, driver};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::expected::Expected;
+use self::host::SimHost;
+use self::world::{APP, REGIONS, SharedWorld};
+
+const COMMANDS: usize = 12;
+const TICK: Duration = Duration::from_millis(200);
+/// A release that takes longer is stuck.
+const MAX_TICKS: usize = 3_000;
+const SETTLE_TIME: Duration = Duration::from_secs(20);
+
+pub struct Outcome {
+    pub verdict: anyhow::Result<()>,
+    pub log: Vec<String>,
+    /// The result of each command, and the kind of each fault.
+    pub happenings: Vec<String>,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Failure {
-    /// The Machine that the step starts does not become healthy.
-    Machine,
-    /// The node of the step's Machine dies.
-    Node,
-    /// The node that drives the release dies after the step, and another one plans again.
-    Driver,
+enum Fault {
+    /// The node goes on with what it knows.
+    Cut,
+    /// Its Machines go on.
+    Crash,
+    Reboot,
 }
 
-#[derive(Debug)]
-enum Stop {
-    Failed,
-    DriverLost,
+struct Simulation {
+    world: SharedWorld,
+    /// The driver and the controller of each node.
+    tasks: Vec<JoinSet<()>>,
+    /// For each node, with the ticks that are left.
+    faults: Vec<Option<(Fault, usize)>>,
+    /// Whether a node has failed since the app was last checked.
+    is_disturbed: bool,
+    expected: Expected,
+    happenings: Vec<String>,
 }
 
-struct World {
-    machines: Vec<Seen>,
-    strategy: Strategy,
-    failure: (usize, Failure),
-    steps: usize,
-    has_lost_a_node: bool,
+/// A seed always gives the same outcome.
+pub fn run(seed: u64) -> Outcome {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("invariant: a runtime without I/O starts").block_on(async {
+        let mut simulation = Simulation {
+            world: SharedWorld::new(seed),
+            tasks: REGIONS.map(|_| JoinSet::new()).into(),
+            faults: vec![None; REGIONS.len()],
+            is_disturbed: false,
+            expected: Expected::default(),
+            happenings: Vec::new(),
+        };
+        let verdict = simulation.run().await;
+        let log = std::mem::take(&mut simulation.world.get().log);
+        Outcome { verdict, log, happenings: simulation.happenings }
+    })
 }
 
-impl World {
-    fn serving(&self, except: &[MachineId]) -> usize {
-        let serves = |machine: &&Seen| machine.is_started && machine.is_reachable && !machine.is_cordoned;
-        let web = self.machines.iter().filter(|machine| machine.group.as_str() == "web");
-        web.filter(serves).filter(|machine| !except.contains(&machine.id)).count()
-    }
-
-    fn perform(&mut self, stages: Vec<Stage>, version: u32) -> Result<(), Stop> {
-        for stage in stages {
-            let id_of = |step: &Step| {
-                if let Step::Update { id, .. } | Step::Remove { id, .. } = step { Some(*id) } else { None }
-            };
-            let unavailable: Vec<_> = stage.iter().filter_map(id_of).collect();
-            let may_pause = self.strategy == Strategy::Immediate || self.has_lost_a_node;
-            assert!(
-                may_pause || self.serving(&unavailable) > 0,
-                "nothing serves during {stage:?}: {:?}",
-                self.machines
-            );
-            let results: Vec<_> = stage.into_iter().map(|step| self.step(step, version)).collect();
-            results.into_iter().collect::<Result<(), _>>()?;
-            let workers = self.machines.iter().filter(|machine| machine.group.as_str() == "worker");
-            assert!(workers.count() <= 1, "a group without services is doubled");
+impl Simulation {
+    async fn run(&mut self) -> anyhow::Result<()> {
+        (0..REGIONS.len()).for_each(|node| self.start(node));
+        for turn in 0..COMMANDS {
+            self.command(turn).await?;
+            if turn + 1 == COMMANDS || self.world.below(3) == 0 {
+                (0..REGIONS.len()).for_each(|node| self.heal(node));
+                sleep(SETTLE_TIME).await;
+                self.expected.check(&self.world.get())?;
+                self.is_disturbed = false;
+            }
         }
         Ok(())
     }
 
-    fn step(&mut self, step: Step, version: u32) -> Result<(), Stop> {
-        self.steps += 1;
-        let failure = Some(self.failure.1).filter(|_| self.steps == self.failure.0);
-        let started = match step {
-            Step::Create { group, region, role, is_cordoned } => {
-                let id = MachineId::from_bits(100 + self.steps as u64);
-                self.machines.push(Seen {
-                    id,
-                    group,
-                    region,
-                    version,
-                    role,
-                    is_new: true,
-                    is_started: true,
-                    is_cordoned,
-                    is_reachable: true,
-                });
-                Some(id)
-            }
-            Step::Update { id, .. } | Step::Verify { id, .. } => Some(id),
-            Step::Open => {
-                let opened =
-                    self.machines.iter_mut().filter(|machine| machine.is_new && machine.role != Role::Canary);
-                opened.for_each(|machine| machine.is_cordoned = false);
-                None
-            }
-            Step::Remove { id, .. } => {
-                self.machines.retain(|machine| machine.id != id);
-                None
-            }
-            Step::RemoveAll { role } => {
-                self.machines.retain(|machine| machine.role != role);
-                None
-            }
+    fn host(&self, index: usize) -> SimHost {
+        SimHost { world: self.world.clone(), index, release: 0 }
+    }
+
+    fn start(&mut self, node: usize) {
+        let host = self.host(node);
+        self.tasks[node].spawn(driver::run(host.clone()));
+        self.tasks[node].spawn(controller::run(host));
+    }
+
+    async fn command(&mut self, turn: usize) -> anyhow::Result<()> {
+        let (kind, request) = user::command(&self.world, &self.expected, turn);
+        let change = request.change.clone();
+        let live: Vec<_> = (0..REGIONS.len()).filter(|node| self.faults[*node].is_none()).collect();
+        let host = self.host(live[self.world.below(live.len())]);
+        let facts = host.current_facts();
+        let number = next_number(&facts, APP);
+        let begun = Survey::of(&host).await?.begin(&facts, APP, host.number(), request);
+        self.world.get().nodes.iter_mut().for_each(|node| node.is_draining = false);
+        // This user does not accept a rollback that leaves Machines out.
+        let Some((command, target)) =
+            begun.ok().filter(|(_, target)| target.notes.iter().all(|note| !note.starts_with("warning")))
+        else {
+            self.happenings.push(format!("{kind}: refused"));
+            return Ok(());
         };
-        let machine =
-            self.machines.iter_mut().find(|machine| Some(machine.id) == started && machine.is_reachable);
-        match (machine, failure) {
-            (Some(machine), Some(Failure::Node)) => {
-                (machine.is_reachable, self.has_lost_a_node) = (false, true)
+        self.world.get().note(format!(
+            "v{number} at node {}: {}",
+            host.index + 1,
+            serde_json::to_string(&change)?
+        ));
+        self.world.get().apply(command)?;
+        // A failed deploy is undone at the pace of the release before it.
+        let was_immediate = facts
+            .current_release(APP)
+            .map(skein_releases::history::Entry::of)
+            .transpose()?
+            .is_none_or(|entry| entry.target.options.strategy == Strategy::Immediate);
+        let must_serve = !was_immediate
+            && target.options.strategy != Strategy::Immediate
+            && !matches!(change, Change::Move { .. });
+        let status = self.follow(number, turn > 0, must_serve).await?;
+        self.happenings.push(format!("{kind}: {status:?}"));
+        self.world.get().note(format!("v{number} is {status:?}"));
+        ensure!(status != ReleaseStatus::Failed, "v{number} is not undone");
+        if status == ReleaseStatus::Complete {
+            self.expected.acknowledge(&change, number, &target, &self.world.get())?;
+        }
+        Ok(())
+    }
+
+    async fn follow(
+        &mut self,
+        number: u32,
+        has_faults: bool,
+        must_serve: bool,
+    ) -> anyhow::Result<ReleaseStatus> {
+        for _ in 0..MAX_TICKS {
+            sleep(TICK).await;
+            if has_faults {
+                self.disturb(number);
             }
-            (Some(machine), _) => {
-                (machine.version, machine.is_started) = (version, failure != Some(Failure::Machine))
+            let world = self.world.get();
+            let serves = world.machines().any(|machine| {
+                machine.is_healthy() && !machine.json.cordoned && !machine.json.config.services.is_empty()
+            });
+            ensure!(serves || self.is_disturbed || !must_serve, "nothing serves during v{number}");
+            if let Some(release) =
+                world.facts.app_release(APP, number).filter(|release| release.status.has_ended())
+            {
+                return Ok(release.status);
             }
-            (None, _) => {}
         }
-        match failure {
-            Some(Failure::Machine) if started.is_some() => Err(Stop::Failed),
-            Some(Failure::Driver) => Err(Stop::DriverLost),
-            Some(Failure::Machine | Failure::Node) | None => Ok(()),
+        bail!("v{number} does not end")
+    }
+
+    fn disturb(&mut self, number: u32) {
+        for node in 0..REGIONS.len() {
+            match &mut self.faults[node] {
+                Some((_, 0)) => self.heal(node),
+                Some((_, ticks)) => *ticks -= 1,
+                None => {}
+            }
         }
+        let node = self.world.below(REGIONS.len());
+        match self.world.below(400) {
+            0 if self.world.get().apply(Command::CancelRollout { app: APP, number }).is_ok() => {
+                self.happenings.push("cancel".to_owned())
+            }
+            1..=9 if self.faults[node].is_none() && self.faults.iter().flatten().count() < 2 => {
+                self.fail(node)
+            }
+            10..=60 => self.world.get().gossip(),
+            _ => {}
+        }
+    }
+
+    fn fail(&mut self, node: usize) {
+        let fault = [Fault::Cut, Fault::Crash, Fault::Reboot][self.world.below(3)];
+        self.faults[node] = Some((fault, self.world.below([15, 60, 300][self.world.below(3)])));
+        self.is_disturbed = true;
+        self.happenings.push(format!("fault: {fault:?}"));
+        if fault != Fault::Cut {
+            self.tasks[node] = JoinSet::new();
+        }
+        let mut world = self.world.get();
+        world.nodes[node].away_ms = Some(world.now_ms());
+        world.note(format!("{fault:?} of node {}", node + 1));
+    }
+
+    fn heal(&mut self, node: usize) {
+        let Some((fault, _)) = self.faults[node].take() else { return };
+        if fault == Fault::Reboot {
+            self.world.get().boot(node);
+        }
+        if fault != Fault::Cut {
+            self.start(node);
+        }
+        let mut world = self.world.get();
+        world.nodes[node].away_ms = None;
+        world.replicate();
+        world.note(format!("node {} is back", node + 1));
     }
 }
 
-fn deploy(number: u32, strategy: Strategy, machines: &[Seen]) -> Target {
-    let mut web = Group::default();
-    web.config.services.push(Service::default());
-    let groups = [("web".parse().unwrap(), web), ("worker".parse().unwrap(), Group::default())].into();
-    let options = Box::new(Options { strategy, ..Options::default() });
-    target(
-        Change::Deploy { groups, regions: Vec::new(), is_default_region: true, options },
-        number,
-        None,
-        machines,
-    )
-    .unwrap()
-}
+#[cfg(test)]
+mod tests {
+    use super::run;
 
-/// Returns whether the release has had a step with this number.
-fn simulate(strategy: Strategy, regions: &[&str], failure: (usize, Failure)) -> bool {
-    let members =
-        regions.iter().map(|region| ("web", *region)).chain([("worker", "iad"), ("removed", "iad")]);
-    let machine = |((group, region), id): ((&str, &str), u64)| Seen {
-        id: MachineId::from_bits(id),
-        group: group.parse().unwrap(),
-        region: region.to_owned(),
-        version: OLD,
-        role: Role::Member,
-        is_new: false,
-        is_started: true,
-        is_cordoned: false,
-        is_reachable: true,
-    };
-    let before: Vec<Seen> = members.zip(1..).map(machine).collect();
-    let (old, new) = (deploy(OLD, strategy, &before), deploy(NEW, strategy, &before));
-    let mut world = World { machines: before.clone(), strategy, failure, steps: 0, has_lost_a_node: false };
-    let mut result = world.perform(forward(&new, &world.machines), NEW);
-    if matches!(result, Err(Stop::DriverLost)) {
-        result = world.perform(forward(&new, &world.machines), NEW);
-    }
-    let (has_reached, context) = (world.steps >= failure.0, format!("{strategy:?} {regions:?} {failure:?}"));
-    if result.is_err() {
-        world.perform(backward(NEW, &old, &world.machines), OLD).unwrap();
-        assert_eq!(world.machines, before, "{context}");
-        return has_reached;
-    }
-    let places = |machines: &[Seen]| {
-        let mut places: Vec<_> = machines
-            .iter()
-            .filter(|machine| machine.group.as_str() != "removed")
-            .map(|machine| (machine.group.clone(), machine.region.clone()))
-            .collect();
-        places.sort();
-        places
-    };
-    assert_eq!(
-        (places(&world.machines), world.machines.len()),
-        (places(&before), before.len() - 1),
-        "{context}"
-    );
-    let reached = world.machines.iter().filter(|machine| machine.is_reachable);
-    assert!(
-        reached.clone().all(|machine| machine.version == NEW && machine.is_started && !machine.is_cordoned),
-        "{context}"
-    );
-    let kept: BTreeSet<_> =
-        reached.filter(|machine| machine.group.as_str() == "web").map(|machine| machine.is_new).collect();
-    assert!(!kept.contains(&(strategy != Strategy::Bluegreen)), "only bluegreen changes ids: {context}");
-    has_reached
-}
-
-#[test]
-fn release_ends_on_one_version_and_keeps_serving_whichever_step_fails() {
-    let layouts: [&[&str]; 3] = [&["iad"], &["iad", "lhr"], &["iad", "iad", "lhr", "lhr", "nrt", "nrt"]];
-    for strategy in [Strategy::Rolling, Strategy::Immediate, Strategy::Canary, Strategy::Bluegreen] {
-        for (regions, failure) in layouts.iter().flat_map(|regions| {
-            [Failure::Machine, Failure::Node, Failure::Driver].map(|failure| (regions, failure))
-        }) {
-            let steps = (1..).take_while(|step| simulate(strategy, regions, (*step, failure))).count();
-            assert!(steps > regions.len(), "{strategy:?} {regions:?} has only {steps} steps");
+    #[test]
+    fn app_ends_as_acknowledged_whichever_nodes_fail() {
+        let mut happenings = Vec::new();
+        for seed in 1..=30 {
+            let outcome = run(seed);
+            assert!(
+                outcome.verdict.is_ok(),
+                "{}\nseed {seed}: {:?}",
+                outcome.log.join("\n"),
+                outcome.verdict
+            );
+            happenings.extend(outcome.happenings);
         }
+        for kind in ["deploy", "secrets", "scale", "rollback", "move"] {
+            assert!(happenings.contains(&format!("{kind}: Complete")), "no {kind} was complete");
+        }
+    }
+
+    #[test]
+    fn seed_repeats_its_run() {
+        assert_eq!(run(1).log, run(1).log);
     }
 }

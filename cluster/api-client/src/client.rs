@@ -1,8 +1,6 @@
 //! Sends requests and receives responses, as bytes.
 
 use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,39 +62,9 @@ pub struct Client {
     before_change: Option<fn()>,
     timeout: Duration,
     is_internal: bool,
-    in_process: Option<InProcess>,
-}
-
-/// Answers calls without a connection.
-pub type Handler = Arc<
-    dyn Fn(
-            Request<Bytes>,
-        ) -> Pin<
-            Box<
-                dyn Future<Output = Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>>> + Send,
-            >,
-        > + Send
-        + Sync,
->;
-
-#[derive(Clone)]
-struct InProcess(Handler);
-
-impl std::fmt::Debug for InProcess {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("InProcess")
-    }
 }
 
 impl Client {
-    /// Creates a client for a node's calls of its own API. It can't open streams.
-    pub fn in_process(token: &str, handler: Handler) -> Self {
-        Self {
-            in_process: Some(InProcess(handler)),
-            ..Self::trusting(RootCertStore::empty(), Target::new("", token))
-        }
-    }
-
     /// Creates a client for the commands of a user. Its errors tell what to do next.
     ///
     /// # Errors
@@ -121,14 +89,7 @@ impl Client {
 
     fn trusting(roots: RootCertStore, target: Target) -> Self {
         let nodes = Nodes::new(roots, [&target.url].into_iter().chain(&target.others).cloned().collect());
-        Self {
-            nodes,
-            target,
-            before_change: None,
-            timeout: CALL_TIMEOUT,
-            is_internal: false,
-            in_process: None,
-        }
+        Self { nodes, target, before_change: None, timeout: CALL_TIMEOUT, is_internal: false }
     }
 
     /// Returns a client that calls `announce` before each request that can change something.
@@ -187,16 +148,8 @@ impl Client {
         }
         let timeout = self.timeout;
         let body = Bytes::copy_from_slice(body);
-        let in_process = self.in_process.clone();
         let nodes = self.nodes.clone();
-        let response = async move {
-            match in_process {
-                Some(InProcess(handler)) => {
-                    handler(request.body(body)?).await.map_err(TransportError::InProcess)
-                }
-                None => collect(nodes.send(request, body).await?).await,
-            }
-        };
+        let response = async move { collect(nodes.send(request, body).await?).await };
         let call = self.describe(path);
         let failed = call.clone();
         let response = Box::pin(async move {

@@ -131,8 +131,6 @@ pub fn name_app(error: &str, app: &str) -> String {
 /// Why a request got no complete response.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    #[error(transparent)]
-    InProcess(Box<dyn std::error::Error + Send + Sync>),
     /// The connection could not be opened.
     #[error(transparent)]
     Connect(#[from] skein_http::ClientError),

@@ -11,7 +11,7 @@ mod servers;
 mod skein_api;
 
 pub use call::{Call, escape};
-pub use client::{ByteStream, Client, Handler, Target};
+pub use client::{ByteStream, Client, Target};
 pub use error::{CallError, ErrorChain, FailedCall, TlsError, TransportError, name_app};
 pub use machines_api::{MachineList, MachineVerb, Wait};
 

@@ -24,6 +24,11 @@ impl Client {
         self.get(&path!("/skein/v1/apps/{}/releases/{}?known_lines={}", app, number, known_lines))
     }
 
+    /// Returns at once; the cluster undoes the release.
+    pub fn cancel_release(&self, app: &AppName, number: u32) -> Call<ReleaseJson> {
+        self.post(&path!("/skein/v1/apps/{}/releases/{}/cancel", app, number), &serde_json::Map::new())
+    }
+
     pub fn release_target(&self, app: &AppName, number: u32) -> Call<Target> {
         self.get(&path!("/skein/v1/apps/{}/releases/{}/target", app, number))
     }

@@ -30,6 +30,21 @@ pub struct ActorJson {
     /// What a running actor says about its state. The text is for people, and its form may change.
     pub state: String,
     pub restarts: u64,
+    /// Of the kind `task`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressJson>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgressJson {
+    pub last_success_ago_ms: Option<u64>,
+    /// The oldest first.
+    pub pending: Vec<String>,
+    pub last_error: Option<String>,
+    pub last_error_ago_ms: Option<u64>,
+    /// Whether nothing has succeeded since the last error.
+    pub is_failing: bool,
+    pub is_stuck: bool,
 }
 
 /// The phase of an actor's life.
@@ -38,7 +53,7 @@ pub struct ActorJson {
 pub enum ActorStatus {
     Starting,
     Running,
-    /// It has not answered within a second.
+    /// It has not answered within a second, or its task is stuck.
     Unresponsive,
     /// It has failed, and its successor has not started yet.
     Restarting,

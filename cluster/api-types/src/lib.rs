@@ -192,6 +192,9 @@ pub struct StatusJson {
     /// Whether every node has a program that stores releases.
     #[serde(default)]
     pub has_releases: bool,
+    /// Whether secrets, restarts and moves are releases too, and a release can be partial or cancelled.
+    #[serde(default)]
+    pub has_rollouts: bool,
     /// The id of the node's computer, if the cluster has no other.
     #[serde(default)]
     pub computer: Option<String>,

@@ -25,6 +25,9 @@ pub struct CreateMachine {
     /// The user that the Machine's processes run as. An extension of Skein, and only for operators.
     pub user: Option<String>,
     pub lsvd: bool,
+    /// The id that a release has chosen. Other callers cannot choose one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skein_id: Option<skein_model::MachineId>,
 }
 
 /// The request that gives a Machine a new configuration.
@@ -42,6 +45,9 @@ pub struct UpdateMachine {
     pub skip_service_registration: bool,
     /// Requests a volume that is kept in object storage (Fly.io's LSVD). Not supported: `true` is refused.
     pub lsvd: bool,
+    /// The time that a release gives requests in flight. It is ignored for other callers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skein_drain: Option<GoDuration>,
 }
 
 /// The request that stops or restarts a Machine.
@@ -50,6 +56,9 @@ pub struct UpdateMachine {
 pub struct StopMachine {
     pub signal: Option<Signal>,
     pub timeout: Option<GoDuration>,
+    /// The time that a release gives requests in flight. It is ignored for other callers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skein_drain: Option<GoDuration>,
 }
 
 /// A signal by name or number: the `kill` call of fly-go sends the number 9.

@@ -1,12 +1,14 @@
 //! Releases: what an app should run, and how its Machines get there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use skein_model::facts::ReleaseStatus;
 use skein_model::machine::{GoDuration, Guest, MachineConfig};
-use skein_model::{MachineId, NodeName, ProcessGroup};
+use skein_model::{MachineId, NodeName, ProcessGroup, VolumeId};
+
+use crate::volumes::CreateVolume;
 
 pub type Groups = BTreeMap<ProcessGroup, Group>;
 
@@ -29,6 +31,18 @@ pub struct GroupMount {
     pub destination: String,
     pub size_gb: Option<u32>,
     pub snapshot_retention_days: Option<u32>,
+}
+
+impl GroupMount {
+    pub fn volume_on(&self, node: &NodeName) -> CreateVolume {
+        CreateVolume {
+            name: self.source.clone(),
+            node: Some(node.clone()),
+            size_gb: self.size_gb,
+            snapshot_retention: self.snapshot_retention_days,
+            ..CreateVolume::default()
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -64,6 +78,25 @@ pub struct Options {
     pub wait_timeout: Option<GoDuration>,
     pub no_rollback: bool,
     pub release_command: Option<ReleaseCommand>,
+    /// The time for requests in flight, where another Machine serves meanwhile.
+    pub drain_timeout: Option<GoDuration>,
+    /// That of `fly.toml`, without the options of one command.
+    pub usual_pace: Option<Pace>,
+}
+
+impl Options {
+    pub fn return_to_usual_pace(&mut self) {
+        if let Some(usual) = self.usual_pace {
+            self.strategy = usual.strategy;
+            self.max_unavailable = usual.max_unavailable;
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Pace {
+    pub strategy: Strategy,
+    pub max_unavailable: Option<f64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -75,24 +108,155 @@ pub struct ReleaseCommand {
     pub timeout: Option<GoDuration>,
 }
 
-/// The request for a release.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// The request for a release. It has no `Debug` output, because it can contain secrets.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Change {
-    Deploy {
-        groups: Groups,
-        /// Each group gets a Machine for each entry. An empty text is any region.
-        regions: Vec<String>,
-        /// Whether `regions` apply only to groups without Machines.
-        is_default_region: bool,
-        options: Box<Options>,
-    },
+    Deploy(Box<Deployment>),
     /// To the complete release before the current one, unless a number is given.
-    Rollback { to: Option<u32>, strategy: Option<Strategy> },
+    Rollback {
+        to: Option<u32>,
+        strategy: Option<Strategy>,
+        /// Whether other volumes may replace those that are gone.
+        #[serde(default)]
+        may_replace_volumes: bool,
+    },
     /// The numbers of Machines in `regions` together, or in all regions if none is named.
-    Count { counts: BTreeMap<ProcessGroup, u32>, regions: Vec<String>, max_per_region: Option<u32> },
+    Count {
+        counts: BTreeMap<ProcessGroup, u32>,
+        regions: Vec<String>,
+        max_per_region: Option<u32>,
+    },
     /// The members of `guest` that are set, for one group or for all.
-    Size { group: Option<ProcessGroup>, guest: Guest },
+    Size {
+        group: Option<ProcessGroup>,
+        guest: Guest,
+    },
+    /// Changes these secrets, and gives every process the app's secrets.
+    Restart {
+        #[serde(default)]
+        set: BTreeMap<String, String>,
+        #[serde(default)]
+        unset: BTreeSet<String>,
+    },
+    /// Moves the volumes of one Machine of a drained node, or else those without a Machine. Only for the operator.
+    Move {
+        from: NodeName,
+        to: NodeName,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Deployment {
+    pub groups: Groups,
+    /// Each group gets a Machine for each entry. An empty text is any region.
+    pub regions: Vec<String>,
+    /// Whether `regions` apply only to groups without Machines.
+    pub is_default_region: bool,
+    pub options: Options,
+    #[serde(default)]
+    pub scope: Scope,
+    #[serde(default)]
+    pub may_detach_volumes: bool,
+}
+
+/// The Machines that a deploy reaches. An empty list sets no limit.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Scope {
+    pub only_regions: Vec<String>,
+    pub exclude_regions: Vec<String>,
+    pub only_machines: Vec<MachineId>,
+    pub process_groups: Vec<ProcessGroup>,
+    /// Whether groups and regions get no further Machines.
+    pub update_only: bool,
+}
+
+impl Scope {
+    pub fn has_region(&self, region: &str) -> bool {
+        let is_in =
+            |regions: &[String]| regions.iter().any(|other| other.trim().eq_ignore_ascii_case(region.trim()));
+        (self.only_regions.is_empty() || is_in(&self.only_regions)) && !is_in(&self.exclude_regions)
+    }
+
+    pub fn has_group(&self, group: &ProcessGroup) -> bool {
+        self.process_groups.is_empty() || self.process_groups.contains(group)
+    }
+
+    pub fn has_machine(&self, machine: &Assignment) -> bool {
+        self.has_region(&machine.region)
+            && self.has_group(&machine.group)
+            && (self.only_machines.is_empty() || self.only_machines.contains(&machine.id))
+    }
+}
+
+/// What one Machine should be.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    pub id: MachineId,
+    pub group: ProcessGroup,
+    pub region: String,
+    pub node: NodeName,
+    /// By their names.
+    #[serde(default)]
+    pub volumes: BTreeMap<String, VolumeId>,
+    /// The number of the release that has its configuration.
+    pub version: u32,
+    /// The number of the release that has last given it the app's secrets.
+    pub secrets: u32,
+    pub takes_requests: bool,
+}
+
+impl Assignment {
+    pub fn has_volume(&self, volume: &VolumeId) -> bool {
+        self.volumes.values().any(|own| own == volume)
+    }
+}
+
+pub fn find(machines: &[Assignment], id: MachineId) -> Option<&Assignment> {
+    machines.iter().find(|machine| machine.id == id)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Condition {
+    Running,
+    /// It crashes, has used up its restarts, or fails a check.
+    Failing,
+    Suspended,
+    /// A user or autostop has stopped it, or its work is done.
+    Resting,
+}
+
+impl Condition {
+    pub fn is_asleep(self) -> bool {
+        matches!(self, Self::Suspended | Self::Resting)
+    }
+}
+
+/// The process of a Machine at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    pub condition: Condition,
+    /// Changes with each start.
+    pub run: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    pub from: NodeName,
+    pub to: NodeName,
+    /// The id of each copy, by that of its original.
+    pub copies: BTreeMap<VolumeId, VolumeId>,
+    pub machine: Option<MovedMachine>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedMachine {
+    pub id: MachineId,
+    pub successor: MachineId,
+    pub process: Process,
+    pub takes_requests: bool,
 }
 
 /// What a release wants.
@@ -110,6 +274,44 @@ pub struct Target {
     /// The id that the client gave its call. Another call with this id begins no second release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub call_id: Option<u64>,
+    /// The deployed Machines after the release, the oldest first. `None` below format level 4.
+    pub machines: Option<Vec<Assignment>>,
+    /// Those before it. `None` if a node of an earlier version has begun it.
+    pub before: Option<Vec<Assignment>>,
+    /// The groups of which a Machine has accepted connections before.
+    pub listening: BTreeSet<ProcessGroup>,
+    /// If the release restarts all Machines, their processes before it.
+    pub restart: Option<BTreeMap<MachineId, Process>>,
+    pub moved: Option<Move>,
+    /// The first lines of its log.
+    pub notes: Vec<String>,
+}
+
+impl Target {
+    pub fn wanted(&self) -> &[Assignment] {
+        self.machines.as_deref().unwrap_or_default()
+    }
+
+    pub fn before(&self) -> &[Assignment] {
+        self.before.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the release creates this Machine, or gives it another configuration.
+    pub fn changes(&self, wanted: &Assignment) -> bool {
+        find(self.before(), wanted.id).is_none_or(|before| before.version != wanted.version)
+    }
+
+    /// Whether some Machines keep another version.
+    pub fn is_partial(&self) -> bool {
+        self.wanted().iter().any(|machine| machine.version != self.version)
+    }
+
+    /// Known for the Machines of a restart, and for the successor in a move.
+    pub fn process_before(&self, id: MachineId) -> Option<Process> {
+        let moved =
+            self.moved.as_ref().and_then(|moved| moved.machine).filter(|machine| machine.successor == id);
+        moved.map(|machine| machine.process).or_else(|| self.restart.as_ref()?.get(&id).copied())
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -128,6 +330,12 @@ pub struct ReleaseJson {
     /// The Machines that have yet to get it, and their nodes.
     #[serde(default)]
     pub behind: BTreeMap<MachineId, NodeName>,
+    /// Whether some Machines keep another version.
+    #[serde(default)]
+    pub is_partial: bool,
+    /// What each Machine should be. Empty below format level 4.
+    #[serde(default)]
+    pub machines: Vec<Assignment>,
     /// Its steps so far. In a list, only the last one.
     pub log: Vec<String>,
     pub error: Option<String>,

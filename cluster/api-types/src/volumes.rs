@@ -43,6 +43,9 @@ pub struct CreateVolume {
     pub source_volume_id: Option<String>,
     /// The node for the new volume. An extension of Skein: an existing Machine needs its volumes on its own node.
     pub node: Option<NodeName>,
+    /// The id that a release has chosen. Other callers cannot choose one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skein_id: Option<VolumeId>,
 }
 
 /// A snapshot in the API's form, with sizes in bytes.

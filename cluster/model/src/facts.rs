@@ -28,6 +28,7 @@ mod policies;
 mod pools;
 mod releases;
 mod replay_settings;
+mod rollouts;
 mod secrets;
 mod storage;
 mod tables;
@@ -39,7 +40,9 @@ mod volumes;
 pub use command::{Command, Outcome, Proposal, Refusal};
 pub use entrances::is_placeholder;
 pub use fact::{Fact, FactKey};
-pub use level::{IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL, TENANCY_LEVEL};
+pub use level::{
+    IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL, ROLLOUTS_LEVEL, TENANCY_LEVEL,
+};
 pub use replay_settings::ReplayDenied;
 pub use tables::Facts;
 pub use types::addresses::{
@@ -58,7 +61,7 @@ pub use types::hostnames::{
 pub use types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
 pub use types::releases::{
     DueRestart, KEPT_RELEASES, MAX_RELEASE_BYTES, MAX_RELEASE_LINES, Release, ReleaseProgress, ReleaseStatus,
-    ReleasedMachine,
+    ReleasedMachine, ReplacedSecret, Rollout, RolloutPhase, SecretsChange,
 };
 
 #[cfg(test)]

@@ -191,6 +191,18 @@ fn folder_name(unix_ms: u64, rng: &mut impl crate::Random) -> String {
     Ulid::from_parts(unix_ms, random).to_string().to_lowercase()
 }
 
+impl std::borrow::Borrow<str> for ProcessGroup {
+    fn borrow(&self) -> &str {
+        self.as_str()
+    }
+}
+
+impl std::borrow::Borrow<str> for VolumeId {
+    fn borrow(&self) -> &str {
+        self.as_str()
+    }
+}
+
 impl VolumeId {
     /// Generates an id from the wall clock (milliseconds since the Unix epoch) and random bits.
     pub fn generate(unix_ms: u64, rng: &mut impl crate::Random) -> Self {

@@ -9,6 +9,7 @@ use chitchat::{
 };
 use skein_model::NodeNumber;
 use skein_model::key::GossipKey;
+use skein_supervise::progress;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -191,8 +192,9 @@ impl Driver<'_> {
                 }
             }
             sync_due = false;
-            match self.sync(chitchat).await {
+            match progress::step("exchange the state", self.sync(chitchat)).await {
                 Ok(version) => {
+                    progress::succeeded();
                     for reply in self.pending_replies.drain(..) {
                         // The caller may have stopped waiting.
                         let _ = reply.send((self.generation, version));

@@ -17,7 +17,7 @@ pub use ports::unused_address;
 use skein_model::facts::{Command, Facts, JoinToken, Proposal, Scope, Settings, Token};
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;
-use skein_model::machine::MachineState;
+use skein_model::machine::{MachineConfig, MachineJson, MachineState};
 use skein_model::record::MachineRecord;
 use skein_model::snapshot::NodeFacts;
 use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, ProcessGroup, TokenId, VersionId};
@@ -78,6 +78,32 @@ pub fn node(number: u32, region: &str) -> NodeRecord {
         draining: false,
         build: String::new(),
         wireguard: None,
+    }
+}
+
+/// A Machine that was just created on the first node of a region.
+pub fn machine(id: MachineId, region: &str, config: MachineConfig) -> MachineJson {
+    MachineJson {
+        id,
+        name: String::new(),
+        state: MachineState::Created,
+        region: region.parse().unwrap(),
+        instance_id: VersionId(Ulid(0)),
+        private_ip: String::new(),
+        image_ref: config.image_ref(),
+        config,
+        created_at: String::new(),
+        updated_at: String::new(),
+        events: Vec::new(),
+        checks: Vec::new(),
+        host_status: "ok".to_owned(),
+        cordoned: false,
+        node: format!("{region}-1").parse().ok(),
+        start_ms: 0,
+        resume_ms: 0,
+        user: None,
+        error: None,
+        pull: None,
     }
 }
 

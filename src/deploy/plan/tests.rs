@@ -1,22 +1,21 @@
 //! Tests of the plans for small configuration files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use fly_toml::{AppConfig, Format};
 use skein_api_types::ips::IpJson;
-use skein_api_types::releases::{Change, Group, Options, Strategy};
+use skein_api_types::releases::{Deployment, Group, Options, Strategy};
 use skein_app_config::load;
 use skein_model::machine::{ImageRef, MachineJson, MachineState};
 use skein_model::{MachineId, VersionId};
-use skein_releases::Seen;
-use skein_releases::health::pending_check;
-use skein_releases::plan::{Step, forward};
-use skein_releases::target::target;
+use skein_releases::inventory::{Inventory, KnownNode};
+use skein_releases::plan::Step;
 
 use super::{
-    Configs, Project, addresses_to_allocate, check_addresses, check_flycast, check_regions, configs,
-    failure_reason, is_done, is_udp_without_ipv4, private_addresses,
+    Configs, Project, addresses_to_allocate, check_addresses, check_flycast, configs, is_udp_without_ipv4,
+    private_addresses,
 };
+use crate::deploy::preview::Preview;
 
 const HTTP: &str = "app = \"shop\"\nprimary_region = \"lhr\"\n[http_service]\ninternal_port = 3000\n";
 const GROUPS: &str = "app = \"shop\"\n[processes]\nweb = \"node server.js\"\nworker = \"node work.js\"\n\
@@ -55,7 +54,7 @@ fn machine(id: u64, group: &str, region: &str) -> MachineJson {
         checks: vec![],
         host_status: "ok".into(),
         cordoned: false,
-        node: None,
+        node: format!("{region}-1").parse().ok(),
         start_ms: 0,
         resume_ms: 0,
         user: None,
@@ -70,29 +69,48 @@ fn changes(
     regions: &[Option<String>],
     is_default_region: bool,
 ) -> Vec<Step> {
+    preview(configs, existing, regions, is_default_region, &["iad", "lhr", "nrt"]).unwrap().stages.concat()
+}
+
+fn preview(
+    configs: &Configs,
+    existing: &[MachineJson],
+    regions: &[Option<String>],
+    is_default_region: bool,
+    open: &[&str],
+) -> anyhow::Result<Preview> {
     let groups = configs
         .iter()
         .map(|(name, config)| (name.clone(), Group { config: config.clone(), ..Group::default() }))
         .collect();
     let regions = regions.iter().map(|region| region.clone().unwrap_or_default()).collect();
-    let options = Box::new(Options { strategy: Strategy::Immediate, ..Options::default() });
-    let mut seen = Seen::all(existing, |_| false);
-    seen.reverse();
-    forward(
-        &target(Change::Deploy { groups, regions, is_default_region, options }, 1, None, &seen).unwrap(),
-        &seen,
+    let options = Options { strategy: Strategy::Immediate, ..Options::default() };
+    let node = |region: &&str| KnownNode {
+        name: format!("{region}-1").parse().unwrap(),
+        region: region.to_string(),
+        is_alive: true,
+        is_draining: false,
+        machines: 0,
+    };
+    let inventory = Inventory::new(existing, Vec::new(), open.iter().map(node).collect(), 0);
+    Preview::of(
+        Deployment { groups, regions, is_default_region, options, ..Deployment::default() },
+        &inventory,
     )
-    .concat()
 }
 
 fn describe(steps: &[Step]) -> Vec<String> {
     let text = |step: &Step| match step {
         Step::Create { group, region, .. } => {
-            format!("create {group} {}", if region.is_empty() { "?" } else { region })
+            format!("create {group} {region}")
         }
         Step::Update { id, .. } => format!("update {}", id.bits()),
         Step::Remove { id, .. } => format!("destroy {}", id.bits()),
-        Step::Verify { .. } | Step::Open | Step::RemoveAll { .. } => step.to_string(),
+        Step::Verify { .. }
+        | Step::Restart { .. }
+        | Step::Stop { .. }
+        | Step::Open
+        | Step::RemoveAll { .. } => step.to_string(),
     };
     steps.iter().map(text).collect()
 }
@@ -110,12 +128,12 @@ fn command_is_stored_in_init_exec_and_the_file_replaces_variables_of_the_project
         ..Project::default()
     };
     let one = configs(&file(&format!("{HTTP}[env]\nB = \"file\"\n")), &project, None).unwrap();
-    let config = &one[&"app".parse().unwrap()];
+    let config = &one["app"];
     assert_eq!(config.init.exec, ["node", "server.js"]);
     assert_eq!((config.env["A"].as_str(), config.env["B"].as_str()), ("image", "file"));
     assert_eq!(config.stop_config.as_ref().unwrap().signal, project.stop_signal);
     let external = configs(&file(HTTP), &Project::default(), Some("127.0.0.1:3000")).unwrap();
-    let external = &external[&"app".parse().unwrap()];
+    let external = &external["app"];
     assert_eq!(external.metadata["skein_external"], "127.0.0.1:3000");
     assert!(external.init.exec.is_empty());
 }
@@ -180,7 +198,7 @@ fn first_deploy_creates_one_machine_per_group_and_region() {
         describe(&changes(&configs, &[], &in_regions(&["iad", "lhr"]), false)),
         ["create web iad", "create web lhr", "create worker iad", "create worker lhr"]
     );
-    assert_eq!(describe(&changes(&configs, &[], &[None], false)), ["create web ?", "create worker ?"]);
+    assert_eq!(describe(&changes(&configs, &[], &[None], false)), ["create web iad", "create worker iad"]);
 }
 
 #[test]
@@ -216,56 +234,18 @@ fn machines_of_removed_groups_are_destroyed_but_not_manual_ones() {
 }
 
 #[test]
-fn deploy_waits_only_for_checks_of_services() {
-    let mut running = machine(1, "app", "lhr");
-    let check = |name: &str, status: &str| skein_model::machine::CheckStatus {
-        name: name.into(),
-        status: status.into(),
-        output: String::new(),
-        updated_at: String::new(),
-    };
-    running.checks = vec![check("alive", "critical"), check("servicecheck-00-http-3000", "passing")];
-    assert!(pending_check(&running).is_none());
-    running.checks.push(check("servicecheck-01-tcp-3000", "warning"));
-    assert_eq!(pending_check(&running).unwrap().name, "servicecheck-01-tcp-3000");
-}
-
-#[test]
-fn error_for_a_failed_machine_gives_the_reason() {
-    let mut stopped = machine(1, "app", "lhr");
-    assert_eq!(failure_reason(&stopped), None);
-    let event = serde_json::json!({
-        "id": "e", "type": "exit", "status": "stopped", "source": "flyd", "timestamp": 1,
-        "request": {"exit_event": {"exit_code": 3, "error": ""}},
-    });
-    stopped.events.push(serde_json::from_value(event).unwrap());
-    assert_eq!(failure_reason(&stopped).unwrap(), "; its process exited with code 3");
-    let mut never_ran = machine(2, "app", "lhr");
-    never_ran.error = Some("the program `poetry` is not there".into());
-    assert_eq!(failure_reason(&never_ran).unwrap(), "; the program `poetry` is not there");
-    stopped.state = MachineState::Stopped;
-    assert!(!is_done(&stopped));
-    stopped.events[0].request = Some(serde_json::json!({"exit_event": {"exit_code": 0, "error": ""}}));
-    assert!(is_done(&stopped));
-    stopped.state = MachineState::Started;
-    assert!(!is_done(&stopped), "it runs again");
-}
-
-#[test]
 fn new_machine_needs_a_region_with_an_accepting_node() {
     let configs = configs_of(HTTP);
-    let open = ["iad", "lhr"].map(|region| region.parse().unwrap()).into();
     let check = |regions: &[&str], existing: &[MachineJson]| {
-        let regions: Vec<_> = regions.iter().map(|region| Some((*region).to_owned())).collect();
-        check_regions(&changes(&configs, existing, &regions, false), &open).map_err(|error| error.to_string())
+        preview(&configs, existing, &in_regions(regions), false, &["iad", "lhr"])
+            .map(drop)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(check(&["iad", "lhr"], &[]), Ok(()));
     assert!(check(&["iad", "lrh"], &[]).unwrap_err().contains("near ones are lhr"));
     assert!(check(&["iad", "nrt"], &[]).unwrap_err().contains("there are nodes in iad, lhr"));
     assert_eq!(check(&["nrt"], &[machine(1, "app", "nrt")]), Ok(()), "an existing Machine is only updated");
-    let anywhere = changes(&configs, &[], &[None], false);
-    assert!(check_regions(&anywhere, &open).is_ok());
-    assert!(check_regions(&anywhere, &BTreeSet::new()).unwrap_err().to_string().contains("skein status"));
+    assert!(preview(&configs, &[], &[None], false, &[]).unwrap_err().to_string().contains("skein status"));
 }
 
 #[test]

@@ -49,17 +49,7 @@ pub(super) async fn create(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.clone();
-    let config = body.config.as_mut().ok_or_else(|| ApiError::bad_request("config is needed"))?;
-    config.pin_image(None);
-    // The Machine's own node checks this too, but that node may run an older release without the check.
-    if facts.level() < IMAGES_LEVEL || !config.names_image() {
-        Privileged::default().updated_by(caller.author(), config, body.user.clone())?;
-    }
-    check_and_set_defaults(config)?;
-    check_public_ports(&state, app.id, config)?;
-    if body.lsvd {
-        return Err(lsvd_not_supported());
-    }
+    let config = &check(&state, caller, &app, &mut body)?;
     let primary: Option<RegionCode> = config.env.get(PRIMARY_REGION).and_then(|region| region.parse().ok());
     let own = state.node().number;
     let node = if forwarded {
@@ -95,12 +85,42 @@ pub(super) async fn create(
         let call = forward::call(&state, &headers, "POST", target(&app), bytes(&body)?);
         return create_at(&state, app.id, node, call).await;
     }
-    if let Some(config) = &mut body.config {
-        ImageRequest { state: &state, caller, headers: &headers, app: &app }.pin(config, None).await?;
-    }
-    let created = create_locally(&state, caller, &app, body).await?;
+    let created = create_locally(&state, caller, &app, &headers, body).await?;
     wait_until_visible(&state, app.id, created.machine.id).await?;
     Ok(ok(&created))
+}
+
+/// Returns the configuration, with its defaults.
+fn check(
+    state: &ApiState,
+    caller: Caller,
+    app: &App,
+    body: &mut CreateMachine,
+) -> Result<MachineConfig, ApiError> {
+    let config = body.config.as_mut().ok_or_else(|| ApiError::bad_request("config is needed"))?;
+    config.pin_image(None);
+    // The Machine's own node checks this too, but that node may run an older release without the check.
+    if state.facts().level() < IMAGES_LEVEL || !config.names_image() {
+        Privileged::default().updated_by(caller.author(), config, body.user.clone())?;
+    }
+    check_and_set_defaults(config)?;
+    check_public_ports(state, app.id, config)?;
+    if body.lsvd {
+        return Err(lsvd_not_supported());
+    }
+    Ok(config.clone())
+}
+
+/// Creates a Machine on this node, for a release.
+pub(crate) async fn create_here(
+    state: &ApiState,
+    caller: Caller,
+    app: &App,
+    headers: &HeaderMap,
+    mut body: CreateMachine,
+) -> Result<MachineJson, ApiError> {
+    check(state, caller, app, &mut body)?;
+    Ok(create_locally(state, caller, app, headers, body).await?.machine)
 }
 
 fn target(app: &App) -> String {
@@ -156,10 +176,22 @@ async fn create_locally(
     state: &ApiState,
     caller: Caller,
     app: &App,
+    headers: &HeaderMap,
     body: CreateMachine,
 ) -> Result<CreatedMachine, ApiError> {
-    let config = body.config.unwrap_or_default();
+    let mut config = body.config.unwrap_or_default();
+    ImageRequest { state, caller, headers, app }.pin(&mut config, None).await?;
+    let id = caller.if_release(body.skein_id);
+    // A node that continues a release may repeat a call that is still under way.
+    let _id_guard;
+    if let Some(id) = id {
+        _id_guard = state.name_locks.lock(app.id, &id.to_string()).await;
+        if state.node().machines.app_of(id).is_some_and(|(owner, _)| owner == app.id) {
+            return Ok(CreatedMachine { machine: state.node().machines.get(id)?, nonce: None });
+        }
+    }
     let create = Create {
+        id,
         app: app.id,
         app_name: app.name.clone(),
         network: app.network,
@@ -182,7 +214,7 @@ async fn create_locally(
 ///
 /// # Errors
 /// 404 when the app was deleted in the meantime. The Machine's node then destroys the Machine.
-async fn wait_until_visible(state: &ApiState, app: AppId, id: MachineId) -> Result<(), ApiError> {
+pub(crate) async fn wait_until_visible(state: &ApiState, app: AppId, id: MachineId) -> Result<(), ApiError> {
     let reader = &state.node().reader;
     let mut versions = reader.watch();
     let exists = || state.facts().app(app).is_some();

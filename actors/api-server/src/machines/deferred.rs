@@ -8,7 +8,7 @@ use bytes::Bytes;
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::facts::{App, Command, Deferred, MAX_DEFERRED_CONFIG, Work};
-use skein_model::{MachineId, NodeNumber, TokenId};
+use skein_model::{AppId, MachineId, NodeNumber, TokenId};
 
 use super::create::check_public_ports;
 use super::target::last_known_machine;
@@ -77,13 +77,22 @@ impl Deferrable {
                 Work::Update { version: machine_json.instance_id, config, by_operator: caller.is_operator() }
             }
         };
-        let id = TokenId::generate(clock::unix_ms(), &mut Entropy::default()).0;
-        state.propose(Command::Defer { deferred: Deferred { id, machine, app: app.id, node, work } }).await?;
+        defer(state, app.id, (machine, node), work).await?;
         Ok(match self {
             Self::Destroy => ok_true(),
             Self::Update => json(StatusCode::ACCEPTED, &machine_json),
         })
     }
+}
+
+pub(crate) async fn defer(
+    state: &ApiState,
+    app: AppId,
+    (machine, node): (MachineId, NodeNumber),
+    work: Work,
+) -> Result<(), ApiError> {
+    let id = TokenId::generate(clock::unix_ms(), &mut Entropy::default()).0;
+    state.propose(Command::Defer { deferred: Deferred { id, machine, app, node, work } }).await.map(drop)
 }
 
 #[cfg(test)]

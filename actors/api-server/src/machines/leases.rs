@@ -51,7 +51,7 @@ fn nonce(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Refuses a change while another caller holds the Machine's lease.
-pub(super) fn check_lease(state: &ApiState, id: MachineId, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn check_lease(state: &ApiState, id: MachineId, headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(state.leases(|leases| leases.allows(id, nonce(headers), now().monotonic))?)
 }
 

@@ -11,11 +11,12 @@ use serde::Serialize;
 use skein_api_types::machines::UNKNOWN_NODES;
 use skein_cluster::clock;
 use skein_model::facts::App;
-use skein_model::machine::{ImageRef, MachineJson, MachineState};
+use skein_model::machine::{ImageRef, MachineConfig, MachineJson, MachineState};
 use skein_model::region::RegionCode;
 use skein_model::{MachineId, NodeNumber, VersionId};
+use skein_releases::remembered_machines;
 
-use super::target::{from_snapshot, released_machines};
+use super::target::from_snapshot;
 use crate::auth::Caller;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
@@ -99,6 +100,18 @@ pub(crate) async fn all_of(state: &ApiState, app: &App, headers: &HeaderMap) -> 
     let remote = remote_machines(state, app, headers, &format!("/v1/apps/{}/machines", app.name)).await;
     let mut machines = [state.node().machines.list(Some(app.id)), remote.current, remote.last_known].concat();
     let facts = state.facts();
+    // A node may have gone away before gossip told of its Machines, or of their configurations.
+    for (_, released) in
+        remembered_machines(&facts, app.id).into_iter().filter(|(node, _)| !remote.answered.contains(node))
+    {
+        if !machines
+            .iter()
+            .any(|machine| machine.id == released.id && machine.config != MachineConfig::default())
+        {
+            machines.retain(|machine| machine.id != released.id);
+            machines.push(released);
+        }
+    }
     machines.retain(|machine| !facts.is_destroyed(machine.id));
     machines
 }
@@ -139,6 +152,8 @@ pub(super) struct RemoteMachines {
     pub(super) current: Vec<MachineJson>,
     /// The Machines of the other nodes, from the snapshot or from the latest release.
     pub(super) last_known: Vec<MachineJson>,
+    /// With this node.
+    answered: BTreeSet<NodeNumber>,
     /// The nodes that have not answered and are not in the snapshot. They may have further Machines.
     pub(super) unknown_nodes: Vec<NodeNumber>,
 }
@@ -153,7 +168,10 @@ pub(super) async fn remote_machines(
     let OtherNodes { mut alive, mut unheard, .. } = OtherNodes::of(state);
     let snapshot = state.node().reader.load();
     let known = || snapshot.apps.get(&app.id).into_iter().flat_map(|view| view.machines.values());
-    let with_machines: BTreeSet<NodeNumber> = known().map(|machine| machine.node).collect();
+    let mut with_machines: BTreeSet<NodeNumber> = known().map(|machine| machine.node).collect();
+    if let Some(latest) = state.facts().latest_release(app.id) {
+        with_machines.extend(latest.machines.values().map(|machine| machine.node));
+    }
     alive.retain(|node| with_machines.contains(node));
     let answers: BTreeMap<NodeNumber, Vec<MachineJson>> =
         forward::ask_all(state, alive.into_iter().chain(unheard.clone()), headers, target).await;
@@ -164,14 +182,20 @@ pub(super) async fn remote_machines(
         .filter_map(|machine| Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?)))
         .chain(
             (!unheard.is_empty())
-                .then(|| released_machines(&state.facts(), app))
+                .then(|| remembered_machines(&state.facts(), app.id))
                 .into_iter()
                 .flatten()
                 .filter(|(node, _)| unheard.contains(node))
                 .map(|(_, machine)| machine),
         )
         .collect();
-    RemoteMachines { current: answers.into_values().flatten().collect(), last_known, unknown_nodes: unheard }
+    let answered = answers.keys().copied().chain([state.node().number]).collect();
+    RemoteMachines {
+        answered,
+        current: answers.into_values().flatten().collect(),
+        last_known,
+        unknown_nodes: unheard,
+    }
 }
 
 #[cfg(test)]

@@ -3,12 +3,12 @@
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use skein_api_types::machines::UNREACHABLE;
-use skein_api_types::releases::Target;
 use skein_cluster::clock;
-use skein_model::facts::{App, Facts, ReleasedMachine};
-use skein_model::machine::{MachineJson, MachineState};
+use skein_model::facts::App;
+use skein_model::machine::MachineJson;
 use skein_model::snapshot::{MachineView, NodeView};
-use skein_model::{MachineId, NodeNumber, sixpn};
+use skein_model::{MachineId, sixpn};
+use skein_releases::remembered_machines;
 
 use crate::ApiState;
 use crate::auth::Caller;
@@ -40,54 +40,11 @@ pub(super) fn last_known_machine(state: &ApiState, app: &App, id: MachineId) -> 
     let snapshot = state.node().reader.load();
     match snapshot.machine(id).filter(|machine| machine.record.app == app.id) {
         Some(machine) => Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?)),
-        None => released_machines(&state.facts(), app)
+        None => remembered_machines(&state.facts(), app.id)
+            .into_iter()
             .map(|(_, machine)| machine)
             .find(|machine| machine.id == id),
     }
-}
-
-/// The Machines that the app's latest release remembers, for nodes of which gossip has nothing. Each is shown as started,
-/// with the configuration that it should have.
-pub(super) fn released_machines(
-    facts: &Facts,
-    app: &App,
-) -> impl Iterator<Item = (NodeNumber, MachineJson)> + use<> {
-    let Some(latest) = facts.latest_release(app.id) else { return Vec::new().into_iter() };
-    let current = facts.current_release(app.id).unwrap_or(latest);
-    let target = std::cell::LazyCell::new(|| {
-        serde_json::from_slice::<Target>(&current.target).unwrap_or_else(|error| {
-            tracing::warn!(app = %app.name, %error, "a release can't be read; its Machines are listed without configuration");
-            Target::default()
-        })
-    });
-    let machine = |(id, released): (&MachineId, &ReleasedMachine)| {
-        let (node, time) = (facts.node(released.node)?, clock::rfc3339(released.version.0.timestamp_ms()));
-        let config = skein_releases::expected_config(&target, &released.group, released.is_behind);
-        let machine = MachineJson {
-            id: *id,
-            name: released.name.clone(),
-            state: MachineState::Started,
-            region: node.region,
-            instance_id: released.version,
-            private_ip: released.private_ip.clone(),
-            image_ref: config.image_ref(),
-            config,
-            created_at: time.clone(),
-            updated_at: time,
-            events: Vec::new(),
-            checks: Vec::new(),
-            host_status: UNREACHABLE.to_owned(),
-            cordoned: false,
-            node: Some(node.name.clone()),
-            start_ms: 0,
-            resume_ms: 0,
-            user: None,
-            error: None,
-            pull: None,
-        };
-        Some((released.node, machine))
-    };
-    latest.machines.iter().filter_map(machine).collect::<Vec<_>>().into_iter()
 }
 
 /// Builds a Machine's JSON from the snapshot. The name, the events and the results of checks are missing, because

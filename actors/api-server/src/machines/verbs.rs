@@ -10,6 +10,7 @@ use serde::Serialize;
 use skein_api_types::machines::{SendSignal, StopMachine, UpdateMachine};
 use skein_machine::validate::check_and_set_defaults;
 use skein_machine::{MachineError, Update};
+use skein_model::MachineId;
 use skein_model::machine::{GoDuration, MachineConfig, MachineJson, MachineState};
 
 use super::create::{check_public_ports, lsvd_not_supported};
@@ -48,16 +49,25 @@ pub(super) async fn update(
     State(state): State<ApiState>,
     target: TargetMachine,
     headers: HeaderMap,
-    JsonBody(mut body): JsonBody<UpdateMachine>,
+    JsonBody(body): JsonBody<UpdateMachine>,
 ) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
+    Ok(ok(&update_here(&state, &target, &headers, body).await?))
+}
+
+pub(crate) async fn update_here(
+    state: &ApiState,
+    target: &TargetMachine,
+    headers: &HeaderMap,
+    mut body: UpdateMachine,
+) -> Result<MachineJson, ApiError> {
+    check_lease(state, target.id, headers)?;
     let mut config = take_config(&mut body)?;
     let facts = state.facts();
     // Look the Machine up on this node: the gossip snapshot may not contain a newly created Machine yet.
     let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
     let app = app.ok_or_else(|| ApiError::not_found("app"))?;
-    check_public_ports(&state, app.id, &config)?;
-    if let Some(node) = node_of_volumes(&state, app, &config, Some(target.id))?
+    check_public_ports(state, app.id, &config)?;
+    if let Some(node) = node_of_volumes(state, app, &config, Some(target.id))?
         && node != state.node().number
     {
         return Err(ApiError::unprocessable(
@@ -70,22 +80,21 @@ pub(super) async fn update(
             "the Machine is in {region} and can't be moved; create one in the other region"
         )));
     }
-    let MachineJson { name, config: previous, state: before, .. } = target.machine(&state)?;
+    let MachineJson { name, config: previous, state: before, .. } = target.machine(state)?;
     if body.name.is_some_and(|requested| !requested.is_empty() && requested != name) {
         return Err(ApiError::bad_request(format!("the Machine's name is {name:?} and can't be changed")));
     }
-    ImageRequest { state: &state, caller: target.caller, headers: &headers, app }
-        .pin(&mut config, Some(&previous))
-        .await?;
+    ImageRequest { state, caller: target.caller, headers, app }.pin(&mut config, Some(&previous)).await?;
     let update = Update {
         skip_launch: body.skip_launch || (!config.standbys().is_empty() && before != MachineState::Started),
         config,
         author: target.caller.author(),
         user: body.user,
+        drain: target.caller.if_release(body.skein_drain).map(|time| time.0),
         cordon: body.skip_service_registration,
         current_version: body.current_version.filter(|version| !version.is_empty()),
     };
-    Ok(ok(&state.node().machines.update(target.id, update).await?))
+    Ok(state.node().machines.update(target.id, update).await?)
 }
 
 pub(super) async fn destroy(
@@ -97,11 +106,16 @@ pub(super) async fn destroy(
     check_lease(&state, target.id, &headers)?;
     // Clients use either name.
     let force = params.flag("force") || params.flag("kill");
-    state.node().machines.destroy(target.id, force).await.map_err(precondition_as_conflict)?;
-    state.leases(|leases| leases.forget(target.id));
-    // The caller's next list must not show the Machine.
-    state.node().machines.wait_while_destroying(target.id).await;
+    destroy_here(&state, target.id, force).await?;
     Ok(ok_true())
+}
+
+pub(crate) async fn destroy_here(state: &ApiState, id: MachineId, force: bool) -> Result<(), ApiError> {
+    state.node().machines.destroy(id, force).await.map_err(precondition_as_conflict)?;
+    state.leases(|leases| leases.forget(id));
+    // The caller's next list must not show the Machine.
+    state.node().machines.wait_while_destroying(id).await;
+    Ok(())
 }
 
 /// Converts an error of `start` or `destroy`. For these two calls, the Machines API reports a failed precondition (such
@@ -153,7 +167,10 @@ pub(super) async fn stop(
 ) -> Result<Response, ApiError> {
     check_lease(&state, target.id, &headers)?;
     control.check_signal(body.signal().as_deref())?;
-    state.node().machines.stop(target.id, body.signal(), body.timeout()).await?;
+    match target.caller.if_release(body.skein_drain) {
+        Some(drain) => state.node().machines.drain_and_stop(target.id, Some(drain.0)).await?,
+        None => _ = state.node().machines.stop(target.id, body.signal(), body.timeout()).await?,
+    }
     Ok(ok_true())
 }
 
@@ -172,7 +189,10 @@ pub(super) async fn restart(
     let timeout = timeout.or_else(|| body.timeout());
     // `force_stop` is passed on as a timeout of zero, which makes `restart` kill the process at once.
     let timeout = if params.flag("force_stop") { Some(Duration::ZERO) } else { timeout };
-    state.node().machines.restart(target.id, signal, timeout).await?;
+    match target.caller.if_release(body.skein_drain) {
+        Some(drain) => state.node().machines.drain_and_restart(target.id, Some(drain.0)).await?,
+        None => _ = state.node().machines.restart(target.id, signal, timeout).await?,
+    }
     Ok(ok_true())
 }
 

@@ -234,6 +234,7 @@ mod tests {
             token: TokenId(ulid::Ulid(9)),
             machine_app: None,
             only_app: None,
+            release: None,
         };
         for scope in [one, two, Scope::Cluster] {
             assert!(can_manage(&caller(Scope::Cluster), &token(scope)));

@@ -194,7 +194,7 @@ pub(super) async fn check(
     target: TargetMachine,
     JsonBody(CheckEgress { to }): JsonBody<CheckEgress>,
 ) -> Result<Response, ApiError> {
-    let (host, port) = host_and_port(&to).map_err(ApiError::bad_request)?;
+    let (host, port) = host_and_port(&to).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let addresses = resolve(&state, &target, host).await?;
     let facts = state.facts();
     if addresses.iter().any(|ip| is_inside(&facts, *ip)) {
@@ -205,23 +205,48 @@ pub(super) async fn check(
     for ip in [first(IpAddr::is_ipv6), first(IpAddr::is_ipv4)].into_iter().flatten() {
         let to = SocketAddr::new(ip, port);
         let result = connect(&state, target.id, to).await;
-        results.push(EgressCheckJson { to, source: result.as_ref().ok().copied(), error: result.err() });
+        results.push(EgressCheckJson {
+            to,
+            source: result.as_ref().ok().copied(),
+            error: result.err().map(|error| error.to_string()),
+        });
     }
     Ok(ok(&results))
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum InvalidDestination {
+    #[error("{to} has no port; write for example {example}")]
+    NoPort { to: String, example: String },
+    #[error("{0:?} is not HOST:PORT, such as db.example.com:5432")]
+    Malformed(String),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("{}", .0.join("; "))]
+    Denied(Vec<String>),
+    #[error(transparent)]
+    Failed(#[from] std::io::Error),
+    #[error("no answer within {} s", CHECK_TIMEOUT.as_secs())]
+    Late,
+}
+
 /// Splits `host:port`. An IPv6 address is in brackets.
-fn host_and_port(to: &str) -> Result<(&str, u16), String> {
+fn host_and_port(to: &str) -> Result<(&str, u16), InvalidDestination> {
     if let Ok(ip) = to.parse::<IpAddr>() {
-        return Err(format!("{to} has no port; write for example {}", SocketAddr::new(ip, 443)));
+        return Err(InvalidDestination::NoPort {
+            to: to.to_owned(),
+            example: SocketAddr::new(ip, 443).to_string(),
+        });
     }
     let Some((host, port)) = to.rsplit_once(':') else {
-        return Err(format!("{to:?} has no port; write for example {to}:443"));
+        return Err(InvalidDestination::NoPort { to: format!("{to:?}"), example: format!("{to}:443") });
     };
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     match port.parse::<u16>() {
         Ok(port) if port > 0 && !host.is_empty() => Ok((host, port)),
-        Ok(_) | Err(_) => Err(format!("{to:?} is not HOST:PORT, such as db.example.com:5432")),
+        Ok(_) | Err(_) => Err(InvalidDestination::Malformed(to.to_owned())),
     }
 }
 
@@ -267,15 +292,15 @@ fn describe_inside(facts: &Facts, machine: MachineId, to: &str) -> String {
     }
 }
 
-async fn connect(state: &ApiState, machine: MachineId, to: SocketAddr) -> Result<IpAddr, String> {
+async fn connect(state: &ApiState, machine: MachineId, to: SocketAddr) -> Result<IpAddr, ConnectError> {
     let explanation = explain(&state.node().reader.load(), machine, Transport::Tcp, to);
     if let Some(denied) = explanation.filter(|explanation| !explanation.allowed) {
-        return Err(denied.steps.join("; "));
+        return Err(ConnectError::Denied(denied.steps));
     }
     let connecting = state.node().egress.source_address(machine, to);
     match tokio::time::timeout(CHECK_TIMEOUT, connecting).await {
-        Ok(source) => source.map(|source| source.ip()).map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", CHECK_TIMEOUT.as_secs())),
+        Ok(source) => Ok(source?.ip()),
+        Err(_) => Err(ConnectError::Late),
     }
 }
 
@@ -295,7 +320,7 @@ mod tests {
             ("db.example.com:0", "HOST:PORT"),
             (":80", "HOST:PORT"),
         ] {
-            let error = host_and_port(to).unwrap_err();
+            let error = host_and_port(to).unwrap_err().to_string();
             assert!(error.contains(named), "{error}");
         }
     }

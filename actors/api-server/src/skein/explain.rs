@@ -214,22 +214,29 @@ impl Edges {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum EdgeError {
+    #[error(transparent)]
+    Silent(#[from] skein_cluster::backhaul::AskError),
+    #[error("its answer can't be read: {0}")]
+    Unreadable(#[from] serde_json::Error),
+}
+
 async fn ask_edge(
     state: &ApiState,
     number: NodeNumber,
     request: RequestRef,
-) -> Result<Option<RequestRecord>, String> {
+) -> Result<Option<RequestRecord>, EdgeError> {
     let node = state.node();
     if number == node.number {
         return Ok(node.edge.explain(request));
     }
     let query = Query::Explain(request.to_string());
-    let answer =
-        node.backhaul.ask(number, query, forward::READ_TIMEOUT).await.map_err(|error| error.to_string())?;
+    let answer = node.backhaul.ask(number, query, forward::READ_TIMEOUT).await?;
     if answer.is_empty() {
         return Ok(None);
     }
-    serde_json::from_slice(&answer).map(Some).map_err(|error| format!("its answer can't be read: {error}"))
+    Ok(Some(serde_json::from_slice(&answer)?))
 }
 
 fn join_limited(texts: &[String]) -> String {
@@ -336,6 +343,7 @@ mod tests {
             token: TokenId(Ulid(9)),
             machine_app: None,
             only_app: None,
+            release: None,
         };
         let [one, two] = [OrgId(Ulid(1)), OrgId(Ulid(2))];
         for org in [Some(one), Some(two), None] {

@@ -140,7 +140,7 @@ pub(super) async fn remove(
         // The other nodes may close their connections to this removed node before the registry's response arrives.
         () = this_node.until_removed(), if number == this_node.number => return Ok(ok_true()),
     }
-    if let Err(error) = this_node.barrier(BARRIER_TIMEOUT).await {
+    if let Err(error) = this_node.convergence().barrier(BARRIER_TIMEOUT).await {
         tracing::warn!(
             name,
             error = format!("{error:#}"),

@@ -81,8 +81,9 @@ pub(super) async fn rotate_keys(State(state): State<ApiState>, caller: Caller) -
     // The client may lose its connection, which must not leave the work half done.
     run_to_completion(&state.clone(), async move {
         let node = state.node();
-        let authority =
-            keys::replace(node).await.map_err(|error| ApiError::conflict(format!("{error:#}")))?;
+        let authority = keys::replace(&node.key_keeper())
+            .await
+            .map_err(|error| ApiError::conflict(format!("{error:#}")))?;
         let mut rotated =
             RotatedJson { authority: certificate_pem(&authority), ..exposed(&state.facts(), caller) };
         // From here on the answer has to reach the client, which needs the new authority.
@@ -97,7 +98,7 @@ pub(super) async fn rotate_keys(State(state): State<ApiState>, caller: Caller) -
                 }
             }
         }
-        if let Err(error) = keys::complete(node, &authority).await {
+        if let Err(error) = keys::complete(&node.key_keeper(), &authority).await {
             rotated
                 .notes
                 .push(format!("secrets get the new key within a minute after all nodes answer: {error:#}"));

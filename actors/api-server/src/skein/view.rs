@@ -58,6 +58,7 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         expiring: expiring.collect(),
         image_architecture: (facts.level() >= IMAGES_LEVEL).then(|| own_architecture().to_owned()),
         has_releases: facts.level() >= RELEASES_LEVEL,
+        has_rollouts: facts.level() >= skein_model::facts::ROLLOUTS_LEVEL,
         computer: computer::id().filter(|_| facts.nodes().all(is_here)),
         backup_trouble: facts
             .backup_plan()
@@ -177,7 +178,7 @@ pub(super) async fn machines(
 pub(super) async fn barrier(State(state): State<ApiState>, params: Params) -> Result<Response, ApiError> {
     let passed = match params.flag("gossip_only") {
         true => state.node().gossip_barrier(BARRIER_TIMEOUT).await,
-        false => state.node().barrier(BARRIER_TIMEOUT).await,
+        false => state.node().convergence().barrier(BARRIER_TIMEOUT).await,
     };
     passed.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
     Ok(ok_true())

@@ -75,7 +75,7 @@ impl LiveMachine {
     }
 
     fn update(&mut self, myself: &ActorRef<Message>, update: Update) -> Result<(), MachineError> {
-        let Update { config, author, user, skip_launch, cordon, current_version } = update;
+        let Update { config, author, user, skip_launch, cordon, drain, current_version } = update;
         self.check_version(current_version)?;
         let privileged = self.stored.privileged.updated_by(author, &config, user)?;
         let (plan, settings) = plan::validate(&config, &privileged)?;
@@ -90,7 +90,7 @@ impl LiveMachine {
         if cordon {
             self.set_cordoned(true);
         }
-        if let Err(refusal) = self.feed(myself, Input::Update { settings, launch: !skip_launch }) {
+        if let Err(refusal) = self.feed(myself, Input::Update { settings, launch: !skip_launch, drain }) {
             (self.stored, self.plan) = (old, old_plan);
             return Err(precondition_error(refusal));
         }

@@ -1,13 +1,17 @@
 //! The requests to create and to update a Machine.
 
+use std::time::Duration;
+
 use skein_model::machine::MachineConfig;
-use skein_model::{AppId, AppName, NetworkId};
+use skein_model::{AppId, AppName, MachineId, NetworkId};
 
 use super::privileged::Author;
 
 /// A Machine to create.
 #[derive(Debug, Clone)]
 pub struct Create {
+    /// A random one when `None`.
+    pub id: Option<MachineId>,
     pub app: AppId,
     /// The name of the app, which the process gets as `FLY_APP_NAME`.
     pub app_name: AppName,
@@ -38,6 +42,8 @@ pub struct Update {
     pub skip_launch: bool,
     /// Whether the Machine is cordoned together with the update. `false` does not change it.
     pub cordon: bool,
+    /// The time for requests in flight, if that is longer than the Machine's `kill_timeout`.
+    pub drain: Option<Duration>,
     /// The version that the caller has read. The update is refused if there is a newer one.
     pub current_version: Option<String>,
 }

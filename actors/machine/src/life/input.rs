@@ -25,7 +25,7 @@ pub struct StopOptions {
     pub signal: Option<i32>,
     /// If the process still runs this long after the stop signal, it gets SIGTERM and then SIGKILL.
     pub timeout: Option<Duration>,
-    /// How long to wait for requests in flight to finish before the stop signal is sent. Defaults to `timeout`.
+    /// How long to wait for requests in flight to finish before the stop signal is sent, if longer than `timeout`.
     pub drain: Option<Duration>,
     /// Sends SIGKILL at once.
     pub force: bool,
@@ -53,6 +53,8 @@ pub enum Input {
         settings: Settings,
         /// Whether to start the Machine after the update.
         launch: bool,
+        /// As [`StopOptions::drain`].
+        drain: Option<Duration>,
     },
     Destroy {
         /// Whether to kill a running process. If false, the command is refused for a running Machine.

@@ -128,7 +128,7 @@ impl Lifecycle {
             Input::Suspend(source) => self.suspend(now, source, out)?,
             Input::Reclaim => self.reclaim(out),
             Input::FinishStop => self.finish_stop(now, out),
-            Input::Update { settings, launch } => self.update(now, settings, launch, out)?,
+            Input::Update { settings, launch, drain } => self.update(now, settings, launch, drain, out)?,
             Input::Destroy { force } => self.destroy(now, force, out)?,
             Input::Signal(signal) => {
                 // A suspended process would get the signal only after its resumption, which may be much
@@ -298,6 +298,7 @@ impl Lifecycle {
         now: Instant,
         settings: Settings,
         launch: bool,
+        drain: Option<Duration>,
         out: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         if self.is_closing {
@@ -319,7 +320,8 @@ impl Lifecycle {
                 self.desired = desired;
                 self.history = History::default();
                 // The running process is stopped with the settings of its own configuration.
-                self.end_run(now, S::Updating, "update", Source::User, after, StopOptions::default(), out);
+                let options = StopOptions { drain, ..StopOptions::default() };
+                self.end_run(now, S::Updating, "update", Source::User, after, options, out);
                 self.settings = settings;
             }
             _ => return Err(self.refusal("update")),

@@ -104,7 +104,7 @@ impl Lifecycle {
     ) {
         self.after_run = after_run;
         if self.state != state {
-            let request = (options != StopOptions::default()).then(|| {
+            let request = (StopOptions { drain: None, ..options } != StopOptions::default()).then(|| {
                 let timeout_ms = options.timeout.map(|timeout| timeout.as_millis() as u64);
                 json!({"signal": options.signal, "timeout_ms": timeout_ms, "force": options.force})
             });
@@ -126,7 +126,7 @@ impl Lifecycle {
             // A suspended process would not get the signal.
             out.push(Effect::Resume { run });
         }
-        let drain = options.drain.unwrap_or(timeout);
+        let drain = options.drain.unwrap_or_default().max(timeout);
         self.phase = Phase::Draining { until: now + drain, signal, timeout };
         if drain.is_zero() {
             self.signal(now, signal, timeout, out);

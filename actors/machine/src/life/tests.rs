@@ -293,7 +293,7 @@ fn stop_update_and_destroy_end_a_suspended_machine() {
     assert_eq!((sim.lifecycle.state(), sim.lifecycle.desired()), (S::Stopped, Desired::Stopped));
 
     let mut sim = suspended("{}");
-    sim.feed(Input::Update { settings: settings("{}"), launch: true }).unwrap();
+    sim.feed(Input::Update { settings: settings("{}"), launch: true, drain: None }).unwrap();
     sim.feed(Input::Idle(1)).unwrap();
     sim.feed(Input::Ended(1, Exit::Signal(2), String::new())).unwrap();
     assert_eq!((sim.lifecycle.state(), sim.run), (S::Starting, Some((2, false))));
@@ -386,7 +386,11 @@ fn steps() -> impl Strategy<Value = Step> {
         Just(Step::Call(Input::Start(Source::User))),
         how.clone().prop_map(|how| Step::Call(Input::Stop(Source::User, how))),
         how.prop_map(|how| Step::Call(Input::Restart(how))),
-        any::<bool>().prop_map(|launch| Step::Call(Input::Update { settings: settings("{}"), launch })),
+        any::<bool>().prop_map(|launch| Step::Call(Input::Update {
+            settings: settings("{}"),
+            launch,
+            drain: None
+        })),
         any::<bool>().prop_map(|force| Step::Call(Input::Destroy { force })),
         Just(Step::Call(Input::Signal(1))),
         Just(Step::Call(Input::Suspend(Source::User))),

@@ -90,6 +90,22 @@ impl Machines {
         self.call(id, Call::Restart(StopOptions { force, ..stop_options(signal, timeout)? })).await
     }
 
+    /// As [`Self::stop`], and requests in flight have at least `drain` to end.
+    pub async fn drain_and_stop(&self, id: MachineId, drain: Option<Duration>) -> Result<(), MachineError> {
+        self.call(id, Call::Stop(Source::User, StopOptions { drain, ..StopOptions::default() }))
+            .await
+            .map(drop)
+    }
+
+    /// As [`Self::restart`], and requests in flight have at least `drain` to end.
+    pub async fn drain_and_restart(
+        &self,
+        id: MachineId,
+        drain: Option<Duration>,
+    ) -> Result<(), MachineError> {
+        self.call(id, Call::Restart(StopOptions { drain, ..StopOptions::default() })).await.map(drop)
+    }
+
     /// Begins to suspend a Machine, and returns the state before. Its processes keep their memory, and go on
     /// with the next start. Requests in flight get time to end first, as for a stop.
     pub async fn suspend(&self, id: MachineId) -> Result<MachineState, MachineError> {

@@ -28,7 +28,10 @@ impl Machines {
             calls::check_capacity()?;
         }
         let _volume_locks = volumes::reserve(&self.shared, create.app, &create.config, None).await?;
-        let id = self.shared.new_id();
+        let id = create.id.unwrap_or_else(|| self.shared.new_id());
+        if self.app_of(id).is_some() {
+            return Err(MachineError::Precondition(format!("there is a machine {id} already")));
+        }
         if let Some(egress) = &self.shared.config.egress {
             // Before the process starts, so that none of its connections leaves from another address.
             egress.assign(id, create.app).await.map_err(MachineError::NoEgressAddress)?;

@@ -137,6 +137,7 @@ mod tests {
         let config = MachinesConfig::new(NodeNumber(1), name, region, dir.path().to_owned(), store);
         let machines = Machines::start(config, local::channel().0).await.unwrap();
         let create = Create {
+            id: None,
             app: AppId(ulid::Ulid(7)),
             app_name: "an-app".parse().unwrap(),
             network: NetworkId(1),

@@ -137,6 +137,7 @@ pub(crate) fn settings(dir: &Path) -> MachinesConfig {
 pub(crate) fn create_request(config: Value) -> Create {
     let config: MachineConfig = serde_json::from_value(config).unwrap();
     Create {
+        id: None,
         app: AppId(ulid::Ulid(7)),
         app_name: "an-app".parse().unwrap(),
         network: NetworkId(1),
@@ -152,6 +153,7 @@ pub(crate) fn create_request(config: Value) -> Create {
 /// An update by the operator that starts the Machine.
 pub(crate) fn update_request(config: MachineConfig) -> Update {
     Update {
+        drain: None,
         config,
         author: Author::Operator,
         user: None,

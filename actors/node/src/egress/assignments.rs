@@ -15,6 +15,7 @@ use skein_model::record::MachineRecord;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_storage::registry::Registry as _;
+use skein_supervise::progress;
 use skein_wireguard::PacketRouter;
 use tokio_util::sync::CancellationToken;
 
@@ -48,8 +49,14 @@ pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter
         let commands = take_over(&facts, &egress).chain(assign(&facts, &known, own)).chain(ended);
         let commands: Vec<Command> = commands.collect();
         let has_work = !commands.is_empty() || !previous.missing.is_empty();
+        progress::pending(has_work.then_some("assign addresses"));
+        if !has_work {
+            progress::succeeded();
+        }
         for command in commands {
-            if let Err(error) = egress.registry.propose(command).await {
+            if let Err(error) =
+                progress::attempt("store an assignment", egress.registry.propose(command)).await
+            {
                 tracing::debug!(%error, "a change of static egress addresses was not stored; it is retried");
             }
         }

@@ -12,6 +12,7 @@ use skein_model::facts::{EgressPair, Facts};
 use skein_model::wire::{EgressOffer, Query};
 use skein_model::{MachineId, NodeNumber, codec};
 use skein_storage::registry::Registry as _;
+use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 use super::Egress;
@@ -27,7 +28,17 @@ pub(crate) async fn run(egress: Egress, machines: Machines, cancel: Cancellation
         let (_, facts) = states.borrow_and_update().clone();
         let has_pair = |machine: &MachineId| facts.egress_assignment(*machine).is_some();
         let assigned: Vec<MachineId> = machines.records().borrow().keys().copied().filter(has_pair).collect();
-        report(&assigned, &mut unreachable, &facts, &egress, &machines).await;
+        progress::step(
+            "ask the nodes of addresses",
+            report(&assigned, &mut unreachable, &facts, &egress, &machines),
+        )
+        .await;
+        match unreachable.first() {
+            Some(machine) => {
+                progress::failed(format_args!("the address of Machine {machine} can't be reached"))
+            }
+            None => progress::succeeded(),
+        }
         tokio::select! {
             () = cancel.cancelled() => return,
             () = tokio::time::sleep(CHECK_INTERVAL), if !assigned.is_empty() => {}

@@ -11,10 +11,7 @@ use tokio::sync::watch;
 
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
-use crate::{
-    authority, deferred, edges, egress, expiry, format_level, keys, orphans, propagate, supervised_task,
-    volume_cleanup,
-};
+use crate::{authority, edges, egress, expiry, format_level, keys, propagate, supervised_task};
 
 /// Starts the tasks that react to changes of the registry, gossip and the Machines.
 pub(super) async fn start(
@@ -23,70 +20,63 @@ pub(super) async fn start(
     record: watch::Receiver<NodeRecord>,
     outputs: configs::Outputs,
 ) -> anyhow::Result<()> {
-    let this = node.clone();
+    let number = node.number;
+    let NodeHandle { registry, backhaul, links, gossip, .. } = node.clone();
     supervised_task::add(root, "nodes", move |cancel| {
-        let this = this.clone();
-        propagate::nodes(this.registry, this.number, this.backhaul, this.links, this.gossip, cancel)
+        propagate::nodes(registry.clone(), number, backhaul.clone(), links.clone(), gossip.clone(), cancel)
     })
     .await?;
-    let this = node.clone();
+    let registry = node.registry.clone();
+    let keys = (node.config.app_authority.clone(), node.identity.data_key().clone());
     supervised_task::add(root, "app authority", move |cancel| {
-        let keys = (this.config.app_authority.clone(), this.identity.data_key().clone());
-        authority::run(this.registry.clone(), this.number, keys, cancel)
+        authority::run(registry.clone(), number, keys.clone(), cancel)
     })
     .await?;
-    let this = node.clone();
+    let NodeHandle { registry, backhaul, .. } = node.clone();
     supervised_task::add(root, "format level", move |cancel| {
-        format_level::run(this.registry.clone(), this.number, this.backhaul.clone(), cancel)
+        format_level::run(registry.clone(), number, backhaul.clone(), cancel)
     })
     .await?;
-    let this = node.clone();
+    let NodeHandle { registry, identity, .. } = node.clone();
     supervised_task::add(root, "certificate expiry", move |cancel| {
-        expiry::run(this.registry.clone(), Arc::clone(&this.identity), cancel)
+        expiry::run(registry.clone(), Arc::clone(&identity), cancel)
     })
     .await?;
-    let this = node.clone();
-    supervised_task::add(root, "keys", move |cancel| keys::run(this.clone(), cancel)).await?;
-    let this = node.clone();
-    supervised_task::add(root, "edges", move |cancel| edges::run(this.clone(), cancel)).await?;
+    let keeper = node.key_keeper();
+    supervised_task::add(root, "keys", move |cancel| keys::run(keeper.clone(), cancel)).await?;
+    let NodeHandle { config, registry, gossip, edges, dns, thread_delays, .. } = node.clone();
+    let parts = edges::EdgeParts {
+        number,
+        config,
+        readiness: node.readiness(),
+        registry,
+        gossip,
+        edges,
+        dns,
+        thread_delays,
+    };
+    supervised_task::add(root, "edges", move |cancel| edges::run(parts.clone(), cancel)).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
-    let this = node.clone();
+    let NodeHandle { machines, gossip, .. } = node.clone();
     supervised_task::add(root, "records of Machines", move |cancel| {
-        propagate::machines(this.machines.clone(), this.gossip.clone(), cancel)
+        propagate::machines(machines.clone(), gossip.clone(), cancel)
     })
     .await?;
-    let this = node.clone();
-    supervised_task::add(root, "deferred work", move |cancel| {
-        deferred::run(this.machines.clone(), this.registry.clone(), this.number, cancel)
-    })
-    .await?;
-    let this = node.clone();
-    supervised_task::add(root, "destroyed volumes", move |cancel| {
-        let (machines, registry) = (this.machines.clone(), this.registry.clone());
-        volume_cleanup::run(machines, registry, this.number, cancel)
-    })
-    .await?;
-    let this = node.clone();
+    let NodeHandle { machines, images, .. } = node.clone();
     supervised_task::add(root, "images", move |cancel| {
-        let machines = this.machines.clone();
-        skein_images::run_upkeep(this.images.clone(), Arc::new(move || machines.used_images()), cancel)
+        let machines = machines.clone();
+        skein_images::run_upkeep(images.clone(), Arc::new(move || machines.used_images()), cancel)
     })
     .await?;
-    let this = node.clone();
-    supervised_task::add(root, "orphaned Machines", move |cancel| {
-        orphans::destroy(this.machines.clone(), this.registry.clone(), cancel)
-    })
-    .await?;
-    let this = node.clone();
+    let NodeHandle { egress, machines, packet_router, .. } = node.clone();
     supervised_task::add(root, "egress addresses", move |cancel| {
-        let (egress, machines) = (this.egress.clone(), this.machines.clone());
-        egress::assignments::run(egress, machines, this.packet_router.clone(), cancel)
+        egress::assignments::run(egress.clone(), machines.clone(), packet_router.clone(), cancel)
     })
     .await?;
-    let this = node.clone();
+    let NodeHandle { egress, machines, .. } = node.clone();
     supervised_task::add(root, "egress reachability", move |cancel| {
-        egress::reachability::run(this.egress.clone(), this.machines.clone(), cancel)
+        egress::reachability::run(egress.clone(), machines.clone(), cancel)
     })
     .await?;
     let gossip = node.gossip.clone();

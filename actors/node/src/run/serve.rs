@@ -25,8 +25,7 @@ use crate::{
 };
 
 /// Work of the API that runs under the node's supervisor.
-pub type ApiTask =
-    Arc<dyn Fn(tokio_util::sync::CancellationToken) -> skein_cluster::BoxFuture<'static, ()> + Send + Sync>;
+pub type ApiTask = Arc<dyn Fn() -> skein_cluster::BoxFuture<'static, ()> + Send + Sync>;
 
 /// The API that a node serves.
 pub struct Api {
@@ -81,16 +80,24 @@ pub(super) async fn serve(
     backhaul.serve(Arc::new(inbound), Arc::new(admission));
 
     background_tasks::start(root, &node, record_changes, outputs).await?;
-    let (this, dir) = (node.clone(), data_dir.clone());
-    supervised_task::add(root, "health", move |cancel| health::run(this.clone(), dir.clone(), cancel))
+    let sources = health::HealthSources {
+        registry: node.registry.clone(),
+        publish_status: node.publish_status.clone(),
+        edge: node.edge.clone(),
+        gossip: node.gossip.clone(),
+    };
+    let dir = data_dir.clone();
+    supervised_task::add(root, "health", move |cancel| health::run(sources.clone(), dir.clone(), cancel))
         .await?;
     let peers = Arc::clone(transport) as Arc<_>;
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(public::accept_clients_after_startup(number, reader.clone(), peers, edge.clone(), shutdown));
-    let this = node.clone();
+    let convergence = node.convergence();
+    let resolver = node.resolver.clone();
+    let data_key = identity.data_key().clone();
     let acme = prepared.acme.clone();
     supervised_task::add(root, "certificates", move |cancel| {
-        certificates::run(acme.clone(), this.clone(), cancel)
+        certificates::run(acme.clone(), convergence.clone(), resolver.clone(), data_key.clone(), cancel)
     })
     .await?;
     let snapshots = reader.clone();
@@ -98,8 +105,12 @@ pub(super) async fn serve(
         autostop::run(autostop.clone(), snapshots.clone(), cancel)
     })
     .await?;
-    let this = node.clone();
-    supervised_task::add(root, "activity", move |cancel| activity::run(this.clone(), cancel)).await?;
+    let feed = node.activity.clone();
+    let sources = node.activity_sources();
+    supervised_task::add(root, "activity", move |cancel| {
+        activity::run(feed.clone(), sources.clone(), cancel)
+    })
+    .await?;
     listeners.dns.serve(dns_server, registry.clone(), tasks)?;
     private.serve(root, &reader).await?;
     if let Some(bind) = config.public_bind {
@@ -126,7 +137,11 @@ pub(super) async fn serve(
     })
     .await?;
     for (name, task) in api_tasks {
-        supervised_task::add(root, name, move |cancel| task(cancel)).await?;
+        supervised_task::add(root, name, move |cancel| {
+            let task = task();
+            async move { cancel.run_until_cancelled(task).await.unwrap_or_default() }
+        })
+        .await?;
     }
     let entrance = config.entrance(
         number,
@@ -163,7 +178,8 @@ pub(super) async fn serve(
 
 /// Waits until the node is in its own snapshot. Before that, the API would find no place for a Machine.
 async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
-    let (own, deadline) = (node.own_versions().await?, Instant::now() + barrier::ANSWER_TIMEOUT);
+    let (own, deadline) =
+        (node.convergence().own_versions().await?, Instant::now() + barrier::ANSWER_TIMEOUT);
     if let Err(error) = barrier::wait_until_seen(&node.reader, &[own], deadline).await {
         tracing::warn!(%error, "the API begins with an incomplete snapshot");
     }

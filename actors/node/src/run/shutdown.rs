@@ -11,7 +11,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
-use crate::{orphans, own_address};
+use crate::{chores, own_address};
 
 /// How long each component may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -165,7 +165,7 @@ pub(super) async fn stop(
     }
     if cause == ShutdownCause::Removed {
         node.machines.stop_all(Machines::LONGEST_STOP).await;
-        orphans::destroy_everything(&node.machines, STOP_TIMEOUT).await;
+        chores::destroy_everything(&node.machines, STOP_TIMEOUT).await;
     }
     node.edge.shutdown(STOP_TIMEOUT).await;
     // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.

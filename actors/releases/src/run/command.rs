@@ -2,120 +2,154 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
-use skein_api_client::CallError;
-use skein_api_types::machines::{CreateMachine, StopMachine};
-use skein_model::MachineId;
-use skein_model::machine::{MachineConfig, MachineJson, MachineState};
-use tokio::time::sleep;
+use skein_api_types::releases::Assignment;
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::{MachineId, NodeName};
+use tokio::time::{sleep, timeout};
 
-use super::context::Run;
+use super::context::{LAST_LINES, Run};
+use crate::error::{RolloutError, TargetError};
+use crate::fleet::{Fleet, Launch};
 use crate::health::{self, DEFAULT_WAIT};
-use crate::machine::{Role, is_deployed};
+use crate::inventory::emptiest;
+use crate::machine::Role;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Longer than a stop with the longest `kill_timeout`, which is 300 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(330);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The lines that are reported as they appear. The registry stores them, so of further ones only the last are.
+const FIRST_LINES: usize = 1_000;
 
-impl Run {
+struct Job<'a> {
+    what: String,
+    config: MachineConfig,
+    by_operator: bool,
+    region: &'a str,
+    limit: Duration,
+    /// The key of `[deploy]` that sets the limit.
+    key: &'static str,
+}
+
+/// How much of a command's output is reported.
+#[derive(Default)]
+struct Shown {
+    last_number: u64,
+    count: usize,
+}
+
+impl<F: Fleet> Run<F> {
     /// Runs the target's release command, if it has one. One that an earlier deploy has left is ended first, because two
     /// must not run at the same time.
-    pub async fn release_command(&self) -> anyhow::Result<()> {
-        let machines = self.machines().await?;
-        for MachineJson { id, .. } in machines
-            .iter()
-            .filter(|machine| is_deployed(machine) && Role::of(&machine.config) == Role::Command)
-        {
-            self.destroy(*id).await.context("end the last release command")?;
+    pub async fn release_command(&self, by_operator: bool) -> Result<(), RolloutError> {
+        for seen in self.survey().await?.inventory.machines.iter().filter(|seen| seen.role == Role::Command) {
+            let Assignment { id, node, .. } = &seen.actual;
+            self.destroy(*id, node)
+                .await
+                .map_err(RolloutError::of_step("end the last release command".to_owned()))?;
             self.note(format!("the release command of an interrupted deploy is ended (Machine {id})"));
         }
         let Some(command) = &self.target.options.release_command else { return Ok(()) };
         self.note(format!("release command: {}", command.line));
-        let timeout = command.timeout.map_or(DEFAULT_WAIT, |timeout| timeout.0);
-        match self.run_once(&command.config, command.region.clone(), timeout).await {
-            Ok(true) => Ok(()),
-            Ok(false) => bail!(
-                "the release command was ended after {} s; nothing else was changed. `release_command_timeout` in [deploy] \
-                     gives it more time",
-                timeout.as_secs()
-            ),
-            Err(error) => bail!("the release command failed; {error:#}; nothing else was changed"),
-        }
+        let region = command.region.as_deref().unwrap_or_default().trim().to_ascii_lowercase();
+        self.run_once(Job {
+            what: "the release command".to_owned(),
+            config: command.config.clone(),
+            by_operator,
+            region: &region,
+            limit: command.timeout.map_or(DEFAULT_WAIT, |timeout| timeout.0),
+            key: "release_command_timeout",
+        })
+        .await
     }
 
-    pub(super) async fn machine_check(
+    pub(super) async fn machine_checks(
         &self,
-        check: &MachineConfig,
-        machine: &MachineJson,
-    ) -> anyhow::Result<()> {
-        let (mut config, id) = (check.clone(), machine.id);
-        config.env.insert("FLY_TEST_MACHINE_IP".to_owned(), machine.private_ip.clone());
-        self.note(format!(
-            "machine check of {id}: {}",
-            [config.init.exec.as_slice(), &config.init.cmd].concat().join(" ")
-        ));
-        let timeout = self.target.options.wait_timeout.map_or(DEFAULT_WAIT, |timeout| timeout.0);
-        match self.run_once(&config, Some(machine.region.to_string()), timeout).await {
-            Ok(true) => Ok(()),
-            Ok(false) => bail!("the machine check of {id} was ended after {} s", timeout.as_secs()),
-            Err(error) => bail!("the machine check of {id} failed; {error:#}"),
-        }
-    }
-
-    /// Reports the command's output. Returns whether it has ended in time.
-    async fn run_once(
-        &self,
-        config: &MachineConfig,
-        region: Option<String>,
-        timeout: Duration,
-    ) -> anyhow::Result<bool> {
-        let request = CreateMachine {
-            region,
-            config: Some(self.stamped(config, Role::Command)),
-            ..CreateMachine::default()
-        };
-        let MachineJson { id, node, .. } = self.client.create_machine(&self.app, &request).await?;
-        let exit = async {
-            loop {
-                let machine = self.retry(|| self.client.machine(&self.app, &id)).await?;
-                match health::judge(&machine) {
-                    health::Health::Ended(_) if health::exit_code(&machine) == Some(0) => return Ok(true),
-                    health::Health::Ended(reason) => bail!(reason),
-                    health::Health::Resting => bail!("it was stopped"),
-                    health::Health::Running | health::Health::Waiting { .. } | health::Health::Deaf(_) => {
-                        sleep(POLL_INTERVAL).await
-                    }
-                }
-            }
-        };
-        let exit_or_stop = async {
-            if let Ok(result) = tokio::time::timeout(timeout, self.showing_pull(id, exit)).await {
-                return result;
-            }
-            if let Err(error) = self.stop_command(id).await {
-                self.note(format!(
-                    "warning: Machine {id} can't be stopped, so it is killed: {}",
-                    error.message()
-                ));
-            }
-            Ok(false)
-        };
-        let result = tokio::select! {
-            result = exit_or_stop => result,
-            () = sleep(timeout.saturating_add(STOP_TIMEOUT)) => Ok(false),
-            () = self.until_dead(node.as_ref()) => Err(anyhow::anyhow!("its node has died")),
-        };
-        self.report_log(id).await;
-        self.destroy(id).await.context("remove its Machine")?;
-        result
-    }
-
-    /// Ends a command with its `kill_signal`. Its node kills it if that takes too long.
-    async fn stop_command(&self, id: MachineId) -> Result<(), CallError> {
-        self.client.stop_machine(&self.app, &id, &StopMachine::default()).await?;
-        while self.client.machine(&self.app, &id).await?.state == MachineState::Stopping {
-            sleep(POLL_INTERVAL).await;
+        machine: &Assignment,
+        address: &str,
+    ) -> Result<(), RolloutError> {
+        let Some(source) = self.sources.of(machine) else { return Ok(()) };
+        for mut config in source.group.checks.clone() {
+            config.env.insert("FLY_TEST_MACHINE_IP".to_owned(), address.to_owned());
+            let line = [config.init.exec.as_slice(), &config.init.cmd].concat().join(" ");
+            self.note(format!("machine check of {}: {line}", machine.id));
+            self.run_once(Job {
+                what: format!("the machine check of {}", machine.id),
+                config,
+                by_operator: source.by_operator,
+                region: &machine.region,
+                limit: self.wait_timeout(),
+                key: "wait_timeout",
+            })
+            .await?;
         }
         Ok(())
+    }
+
+    async fn run_once(&self, job: Job<'_>) -> Result<(), RolloutError> {
+        let Job { what, config, by_operator, region, limit, key } = job;
+        let failed = |reason: String| RolloutError::CommandFailed { what: what.clone(), reason };
+        let nodes = self.fleet.nodes().await?;
+        let node = emptiest(&nodes, region).or(nodes.iter().find(|node| node.accepts_machines()));
+        let node = &node.ok_or(TargetError::NoNode)?.name;
+        let config = self.stamped(&config, self.target.version, Role::Command);
+        let launch = Launch { config, by_operator, starts: true, is_cordoned: false, drain: None };
+        let creation =
+            async { Ok(self.fleet.create(MachineId::from_bits(self.fleet.random()), node, launch).await?) };
+        let machine = self.unless_away(node, creation).await.map_err(|error| failed(error.to_string()))?;
+        let id = machine.id;
+        let node = machine.node.as_ref().unwrap_or(node);
+        let mut shown = Shown::default();
+        let running = self.showing_pull(id, node, self.until_exit(id, node, &mut shown));
+        let result = match timeout(limit, self.unless_away(node, running)).await {
+            Ok(Ok(failure)) => failure.map_or(Ok(()), |reason| Err(failed(reason))),
+            Ok(Err(error)) => Err(failed(error.to_string())),
+            Err(_) => {
+                if let Err(error) = self.unless_away(node, self.stop(id, node, None)).await {
+                    self.note(format!("warning: Machine {id} can't be stopped, so it is killed: {error}"));
+                }
+                Err(RolloutError::CommandLate { what: what.clone(), seconds: limit.as_secs(), key })
+            }
+        };
+        self.report_log(id, node, shown.last_number, LAST_LINES.max(FIRST_LINES - shown.count)).await;
+        result.and(
+            self.destroy(id, node)
+                .await
+                .map_err(RolloutError::of_step(format!("remove the Machine of {what}"))),
+        )
+    }
+
+    /// Reports the command's output until it ends. Returns the reason if it has failed.
+    async fn until_exit(
+        &self,
+        id: MachineId,
+        node: &NodeName,
+        shown: &mut Shown,
+    ) -> Result<Option<String>, RolloutError> {
+        loop {
+            let machine = self.machine(id, node).await?;
+            if let Some(exit) = health::exits(&machine).pop() {
+                return Ok((exit.code != 0).then_some(exit.reason));
+            }
+            let has_ended = matches!(
+                machine.state,
+                MachineState::Stopped | MachineState::Failed | MachineState::LaunchFailed
+            );
+            if has_ended || machine.state.is_final() {
+                return Ok(Some(machine.error.unwrap_or_else(|| "it was stopped".to_owned())));
+            }
+            // Lines that can't be read now are read with the next ones.
+            if shown.count < FIRST_LINES
+                && let Ok(lines) = self.fleet.logs(id, node, shown.last_number).await
+            {
+                for (number, line) in lines.into_iter().take(FIRST_LINES - shown.count) {
+                    self.note(format!("  {line}"));
+                    *shown = Shown { last_number: number, count: shown.count + 1 };
+                }
+                if shown.count == FIRST_LINES {
+                    self.note(format!(
+                        "`skein logs` has the further output; its last {LAST_LINES} lines follow at the end"
+                    ));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }

@@ -1,276 +1,211 @@
-//! The steps of a plan, as calls of the API.
+//! The steps of a plan, as calls of the nodes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
-use skein_api_client::{MachineVerb, Wait};
-use skein_api_types::machines::{CreateMachine, UNREACHABLE, UpdateMachine};
-use skein_api_types::releases::Group;
-use skein_model::machine::{FOLDER_KEY, MachineJson, MachineState};
-use skein_model::{MachineId, ProcessGroup};
-use tokio::task::JoinSet;
+use skein_api_types::machines::UNREACHABLE;
+use skein_api_types::releases::{Assignment, Condition, find};
+use skein_model::machine::{MachineConfig, MachineMount, MachineState};
+use skein_model::{MachineId, NodeName};
+use tokio::time::{Instant, sleep};
 
-use super::context::Run;
-use crate::health;
-use crate::machine::Role;
-use crate::plan::{Stage, Step};
+use super::context::{Run, retry};
+use crate::error::RolloutError;
+use crate::fleet::{Fleet, FleetError, Launch, Order};
+use crate::health::condition;
+use crate::history::History;
+use crate::inventory::emptiest;
+use crate::machine::{self, Role, Seen};
+use crate::target::Lineup;
 
-/// The steps of a stage that are under way at once.
-const MAX_STEPS: usize = 16;
-/// A Machine that takes longer to stop is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for requests in flight, unless `drain_timeout` is set.
+const DEFAULT_DRAIN: Duration = Duration::from_secs(30);
+/// Longer than a stop with the longest `kill_timeout`, which applies to requests and then to the process.
+const STOP_TIMEOUT: Duration = Duration::from_secs(630);
+const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Run {
-    /// Stops at the first stage that fails. `machines` are those of which the plan was made.
-    pub async fn perform(&self, stages: Vec<Stage>, machines: &[MachineJson]) -> anyhow::Result<()> {
-        let listening = machines
-            .iter()
-            .filter(|machine| machine.state == MachineState::Started && machine.error.is_none());
-        self.memory(|memory| {
-            memory.listening.extend(listening.map(|machine| machine.config.process_group()))
-        });
-        for stage in stages {
-            if stage
-                .iter()
-                .any(|step| matches!(step, Step::Remove { .. } | Step::RemoveAll { role: Role::Deputy }))
-            {
-                self.check_for_crashes().await?;
+impl<F: Fleet> Run<F> {
+    pub(super) fn stamped(&self, config: &MachineConfig, version: u32, role: Role) -> MachineConfig {
+        machine::stamped(config, if self.is_unrecorded { 0 } else { version }, role)
+    }
+
+    pub(super) fn drain(&self) -> Duration {
+        self.target.options.drain_timeout.map_or(DEFAULT_DRAIN, |time| time.0)
+    }
+
+    /// Makes the configuration of a Machine, and creates the volumes that it lacks.
+    async fn launch(&self, wanted: &Assignment, role: Role) -> Result<Launch, RolloutError> {
+        let source = self.sources.of(wanted).ok_or(RolloutError::NoConfig(wanted.id))?;
+        let mut config = self.stamped(&source.group.config, source.version, role);
+        for mount in &source.group.mounts {
+            let name = mount.source.clone();
+            let mut volume =
+                wanted.volumes.get(&name).ok_or_else(|| RolloutError::NodeAway(wanted.node.clone()))?.clone();
+            if retry(|| self.fleet.volumes()).await?.iter().all(|known| known.id != volume) {
+                let created = self.fleet.create_volume(&volume, &wanted.node, mount).await;
+                volume = created.map_err(RolloutError::of_step(format!(
+                    "create a volume {name} for {}",
+                    mount.destination
+                )))?;
+                self.note(format!("volume {volume} ({name}) was created in {}", wanted.region));
             }
-            self.perform_stage(stage, machines).await?;
+            config.mounts.push(MachineMount {
+                volume: volume.to_string(),
+                path: mount.destination.clone(),
+                name,
+                ..MachineMount::default()
+            });
         }
-        // What has been destroyed can't be restored, so the check before that was the last.
-        if self.memory(|memory| memory.started.is_empty()) { Ok(()) } else { self.check_for_crashes().await }
+        Ok(Launch { config, by_operator: source.by_operator, starts: true, is_cordoned: false, drain: None })
     }
 
-    /// Goes on after a failure, because each Machine that is restored helps. Returns the first error.
-    pub async fn restore(&self, stages: Vec<Stage>, machines: &[MachineJson]) -> anyhow::Result<()> {
-        self.memory(|memory| memory.proven.extend(self.target.groups.keys().cloned()));
-        let mut result = Ok(());
-        for stage in stages {
-            // A version that no longer starts must not replace the Machines that still serve.
-            if result.is_ok() || stage.iter().all(|step| matches!(step, Step::Remove { .. })) {
-                result = result.and(self.perform_stage(stage, machines).await);
-            }
-        }
-        result
-    }
-
-    /// Lets all steps that have begun end, so that none changes a Machine after a failure is reported.
-    async fn perform_stage(&self, stage: Stage, machines: &[MachineJson]) -> anyhow::Result<()> {
-        let (mut waiting, mut running, mut result) = (stage.into_iter(), JoinSet::new(), Ok(()));
-        loop {
-            while let Some(step) =
-                (result.is_ok() && running.len() < MAX_STEPS).then(|| waiting.next()).flatten()
-            {
-                let machine = match &step {
-                    Step::Update { id, .. } | Step::Verify { id, .. } | Step::Remove { id, .. } => {
-                        machines.iter().find(|machine| machine.id == *id)
-                    }
-                    Step::Create { .. } | Step::Open | Step::RemoveAll { .. } => None,
-                };
-                let (run, machine) = (self.clone(), machine.cloned());
-                running.spawn(async move { run.step(step, machine).await });
-            }
-            let Some(ended) = running.join_next().await else { break };
-            result = result.and(ended.context("a step has panicked").flatten());
-        }
-        self.spread().await;
-        result
-    }
-
-    async fn step(&self, step: Step, machine: Option<MachineJson>) -> anyhow::Result<()> {
-        let machine = || machine.context("invariant: a plan names known Machines");
-        match step {
-            Step::Create { group, region, role, is_cordoned } => {
-                self.create(&group, region, role, is_cordoned).await
-            }
-            Step::Update { group, .. } => self.update(machine()?, &group).await,
-            Step::Verify { .. } => self.verify(&machine()?).await,
-            Step::Open => self.open().await,
-            Step::Remove { .. } => {
-                self.remove(&machine()?).await;
-                Ok(())
-            }
-            Step::RemoveAll { role } => {
-                for machine in self
-                    .machines()
-                    .await?
-                    .iter()
-                    .filter(|machine| crate::is_deployed(machine) && Role::of(&machine.config) == role)
-                {
-                    self.remove(machine).await;
-                }
-                Ok(())
-            }
-        }
-    }
-
-    fn group(&self, name: &ProcessGroup) -> anyhow::Result<&Group> {
-        self.target.groups.get(name).context("invariant: a plan names known groups")
-    }
-
-    async fn create(
+    pub(super) async fn create(
         &self,
-        name: &ProcessGroup,
-        region: String,
+        mut wanted: Assignment,
         role: Role,
         is_cordoned: bool,
-    ) -> anyhow::Result<()> {
-        let (group, region) = (self.group(name)?, Some(region).filter(|region| !region.is_empty()));
-        let mut config = self.stamped(&group.config, role);
-        let placing = self
-            .memory(|memory| Arc::clone(memory.placing.entry(region.clone()).or_default()))
-            .lock_owned()
-            .await;
-        config.mounts = self.mounts(group, region.as_deref(), None).await?;
-        let request = CreateMachine {
-            region,
-            config: Some(config),
-            skip_service_registration: is_cordoned,
-            ..CreateMachine::default()
-        };
-        let created = self.client.create_machine(&self.app, &request).await;
-        drop(placing);
-        let machine = created.with_context(|| format!("make a {} of group {name}", role.name()))?;
-        self.note(format!(
-            "{} {} of group {name} was created in {}",
-            role.name(),
-            machine.id,
-            machine.region
-        ));
-        let shares_folder = is_cordoned
-            && group.config.metadata.contains_key(FOLDER_KEY)
-            && machine.config.pinned_image().is_none();
-        self.verify(&machine).await.map_err(|error| match shares_folder {
-            true => anyhow::anyhow!(
-                "{error:#}\nit ran beside the old version in the same folder; if the app can't do that, deploy with --copy or \
-                 --strategy immediate"
-            ),
-            false => error,
+    ) -> Result<(), RolloutError> {
+        if role.is_temporary() {
+            // A region whose nodes drain gets no requests that a deputy could take.
+            let nodes = self.fleet.nodes().await?;
+            let Some(node) = emptiest(&nodes, &wanted.region) else { return Ok(()) };
+            wanted = Assignment {
+                id: MachineId::from_bits(self.fleet.random()),
+                node: node.name.clone(),
+                ..wanted
+            };
+        }
+        let Assignment { id, group, node, .. } = &wanted;
+        self.unless_away(node, async {
+            let launch = Launch { is_cordoned, ..self.launch(&wanted, role).await? };
+            let created = self.fleet.create(*id, node, launch).await;
+            let machine =
+                created.map_err(RolloutError::of_step(format!("make a {} of group {group}", role.name())))?;
+            self.note(format!(
+                "{} {} of group {group} was created in {}",
+                role.name(),
+                machine.id,
+                machine.region
+            ));
+            self.verify(machine.id, machine.node.as_ref().unwrap_or(node)).await
         })
+        .await
     }
 
-    async fn update(&self, machine: MachineJson, name: &ProcessGroup) -> anyhow::Result<()> {
-        let (group, id) = (self.group(name)?, machine.id);
-        let update = async {
-            let mut config = self.stamped(&group.config, Role::Member);
-            config.mounts = self.mounts(group, None, Some(&machine)).await?;
-            let request = UpdateMachine { config: Some(config), ..UpdateMachine::default() };
-            let call = || self.client.update_machine(&self.app, &id, &request, self.is_unrecorded);
-            if self.is_unrecorded { Ok(call().await?) } else { anyhow::Ok(self.retry(call).await?) }
-        };
-        let updated = tokio::select! {
-            biased;
-            () = self.until_dead(machine.node.as_ref()), if !self.is_unrecorded => {
-                self.skip(&machine, Ok(()));
-                return Ok(());
+    /// Gives a Machine its configuration. Returns `false` if that is deferred.
+    pub(crate) async fn update(
+        &self,
+        mut wanted: Assignment,
+        starts: bool,
+        drain: Option<Duration>,
+    ) -> Result<bool, RolloutError> {
+        let mounts = self.sources.of(&wanted).map_or(&[][..], |source| &source.group.mounts);
+        let _equipping;
+        if mounts.iter().any(|mount| !wanted.volumes.contains_key(&mount.source)) {
+            _equipping = self.equipping.lock().await;
+            let inventory = self.survey().await?.inventory;
+            let history = History::default();
+            let mut lineup = Lineup::new(vec![wanted], &inventory, &history, self.fleet.random());
+            lineup.equip(&self.sources);
+            wanted = lineup.machines.remove(0);
+        }
+        let Assignment { id, node, region, .. } = &wanted;
+        let launch = Launch { starts, drain, ..self.launch(&wanted, Role::Member).await? };
+        let call = || self.fleet.update(*id, node, launch.clone());
+        let updated = self
+            .showing_pull(*id, node, async {
+                if self.is_unrecorded { call().await } else { retry(call).await }
+            })
+            .await;
+        let is_done =
+            updated.map_err(RolloutError::of_step(format!("update Machine {id} in {region}")))?.host_status
+                != UNREACHABLE;
+        if is_done {
+            self.note(format!("Machine {id} is updated"));
+        }
+        Ok(is_done)
+    }
+
+    pub(super) async fn restart(&self, seen: &Seen, drain: Option<Duration>) -> Result<(), RolloutError> {
+        let Assignment { id, node, region, group, .. } = &seen.actual;
+        let before = self.machine(*id, node).await?;
+        // The end of a job, a user or autostop may have come first. Then the next start has the secrets.
+        let has_stopped = seen.should_run() && condition(&before, self.fleet.now_ms()) == Condition::Resting;
+        let has_to_try = seen.role == Role::Member && self.memory(|memory| !memory.proven.contains(group));
+        if !machine::exists(&before) || (has_stopped && !has_to_try) {
+            return Ok(());
+        } else if before.state == MachineState::Stopping {
+            self.stop(*id, node, None).await?;
+        }
+        self.order(*id, node, Order::Restart { drain })
+            .await
+            .map_err(RolloutError::of_step(format!("restart Machine {id}")))?;
+        self.verify(*id, node).await?;
+        self.note(format!("Machine {id} in {region} was restarted"));
+        Ok(())
+    }
+
+    /// Waits until the process has ended. Its node kills it if that takes too long.
+    pub(crate) async fn stop(
+        &self,
+        id: MachineId,
+        node: &NodeName,
+        drain: Option<Duration>,
+    ) -> Result<(), RolloutError> {
+        self.order(id, node, Order::Stop { drain })
+            .await
+            .map_err(RolloutError::of_step(format!("stop Machine {id}")))?;
+        let deadline = Instant::now() + STOP_TIMEOUT + drain.unwrap_or_default();
+        while self.machine(id, node).await?.state == MachineState::Stopping {
+            if Instant::now() > deadline {
+                return Err(
+                    FleetError::Unavailable(format!("the process of Machine {id} does not end")).into()
+                );
             }
-            updated = self.showing_pull(id, update) => updated,
-        };
-        match updated {
-            Ok(updated) if updated.host_status == UNREACHABLE => self.skip(&machine, Ok(())),
-            Ok(updated) => {
-                self.note(format!("Machine {id} is updated"));
-                self.verify(&updated).await?;
-            }
-            Err(error) if self.is_unrecorded && machine.host_status == UNREACHABLE => {
-                self.skip(&machine, Err(error))
-            }
-            Err(error) => return Err(error.context(format!("update Machine {id} in {}", machine.region))),
+            sleep(STOP_INTERVAL).await;
         }
         Ok(())
     }
 
-    async fn verify(&self, machine: &MachineJson) -> anyhow::Result<()> {
-        let (id, name) = (machine.id, machine.config.process_group());
-        let is_first = self.memory(|memory| !memory.proven.contains(&name));
-        let healthy = async {
-            if let Err(error) = self.showing_pull(id, self.watch(machine, is_first)).await {
-                self.report_log(id).await;
-                bail!("Machine {id} in {} {error:#}", machine.region);
+    pub(super) async fn open(&self) -> Result<(), RolloutError> {
+        let nodes = self.fleet.nodes().await?;
+        for (id, seen) in self.memory(|memory| memory.healthy.clone()) {
+            let Assignment { node, takes_requests, .. } = &seen.actual;
+            let is_new = seen.role == Role::Deputy
+                || (seen.role == Role::Member && find(self.target.before(), id).is_none());
+            if is_new && !takes_requests && nodes.iter().any(|known| known.name == *node && known.is_alive) {
+                let failed = RolloutError::of_step(format!("uncordon Machine {id}"));
+                self.unless_away(node, async { self.order(id, node, Order::Uncordon).await.map_err(failed) })
+                    .await?;
             }
-            for check in self.group(&name)?.checks.iter().filter(|_| is_first) {
-                self.machine_check(check, machine).await?;
-            }
-            Ok(())
-        };
-        tokio::select! {
-            result = healthy => result?,
-            () = self.until_dead(machine.node.as_ref()) => {
-                self.skip(machine, Ok(()));
-                return Ok(());
-            }
-        }
-        self.memory(|memory| (memory.proven.insert(name), memory.started.insert(id)));
-        Ok(())
-    }
-
-    /// Fails if a Machine that was healthy has crashed since.
-    async fn check_for_crashes(&self) -> anyhow::Result<()> {
-        let started = self.memory(|memory| std::mem::take(&mut memory.started));
-        for machine in self.machines().await?.iter().filter(|machine| started.contains(&machine.id)) {
-            if let Some(reason) = health::crash(machine) {
-                self.report_log(machine.id).await;
-                bail!("Machine {} in {} does not run: {reason}", machine.id, machine.region);
-            }
-        }
-        Ok(())
-    }
-
-    async fn open(&self) -> anyhow::Result<()> {
-        let closed = self.seen(&self.machines().await?);
-        for machine in closed.iter().filter(|machine| {
-            machine.is_new && machine.is_cordoned && machine.is_reachable && machine.role != Role::Canary
-        }) {
-            let uncordon = || self.client.change_machine(&self.app, &machine.id, MachineVerb::Uncordon);
-            self.retry(uncordon).await.with_context(|| format!("uncordon Machine {}", machine.id))?;
         }
         Ok(())
     }
 
     /// Lets the Machine finish its requests first. The cordon keeps autostart from starting it again.
-    async fn remove(&self, machine: &MachineJson) {
-        let (client, app, id) = (&self.client, &self.app, machine.id);
-        let stop = async {
-            client.change_machine(app, &id, MachineVerb::Cordon).await?;
+    pub(crate) async fn remove(&self, machine: &Assignment, role: Role) -> Result<(), FleetError> {
+        let Assignment { id, node, region, .. } = machine;
+        let stopping = async {
+            self.fleet.order(*id, node, Order::Cordon).await?;
             self.spread().await;
-            client.change_machine(app, &id, MachineVerb::Stop).await?;
-            let states = &[MachineState::Stopped, MachineState::Failed, MachineState::LaunchFailed];
-            client.wait(app, &id, Wait { states, timeout: STOP_TIMEOUT, ..Wait::default() }).await
+            self.stop(*id, node, Some(self.drain())).await
         };
-        tokio::select! {
-            biased;
-            () = self.until_dead(machine.node.as_ref()) => {}
-            // A Machine that can't be stopped is destroyed by force.
-            _stopped = stop => {}
+        match self.unless_away(node, stopping).await {
+            Ok(()) | Err(RolloutError::NodeAway(_)) => {}
+            Err(RolloutError::Fleet(FleetError::NotFound(_))) => return Ok(()),
+            Err(error) => {
+                self.note(format!("warning: Machine {id} can't be stopped, so it is killed: {error}"))
+            }
         }
-        match self.destroy(id).await {
-            Ok(()) => self.note(format!(
-                "{} {id} in {} is destroyed",
-                Role::of(&machine.config).name(),
-                machine.region
-            )),
-            Err(error) if machine.host_status == UNREACHABLE => self.skip(machine, Err(error)),
-            Err(error) => self.note(format!("warning: Machine {id} is left over: {error:#}")),
-        }
+        self.destroy(*id, node).await?;
+        self.memory(|memory| memory.healthy.remove(id));
+        self.note(format!("{} {id} in {region} is destroyed", role.name()));
+        Ok(())
     }
 
-    pub(super) async fn destroy(&self, id: MachineId) -> anyhow::Result<()> {
-        match self.retry(|| self.client.destroy_machine(&self.app, &id, true)).await {
-            Err(error) if error.status() != Some(404) => Err(error.into()),
-            Ok(()) | Err(_) => Ok(()),
+    pub(crate) async fn destroy(&self, id: MachineId, node: &NodeName) -> Result<(), FleetError> {
+        match self.order(id, node, Order::Destroy).await {
+            Err(FleetError::NotFound(_)) => Ok(()),
+            result => result,
         }
-    }
-
-    /// `result` is `Ok` if the node carries out the step when it is back.
-    fn skip(&self, machine: &MachineJson, result: anyhow::Result<()>) {
-        let (id, node) =
-            (machine.id, machine.node.as_ref().map_or_else(|| "its node".to_owned(), ToString::to_string));
-        self.memory(|memory| memory.skipped.insert(id, result.is_ok()));
-        self.note(match result {
-            Ok(()) => format!("warning: Machine {id} is skipped: {node} is unreachable, and continues this deploy when it is back"),
-            Err(error) => format!("warning: Machine {id} is skipped: {node} is unreachable; deploy again when it is back ({error})"),
-        });
     }
 }

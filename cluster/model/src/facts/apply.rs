@@ -6,6 +6,7 @@ use super::command::{Command, Outcome, Proposal, Refusal};
 use super::fact::{Fact, FactKey};
 use super::nodes::NewNode;
 use super::tables::Facts;
+use super::types::releases::RolloutPhase;
 
 /// The number of proposals whose outcomes are stored.
 pub(super) const MAX_OUTCOMES: usize = 1_024;
@@ -155,7 +156,16 @@ impl Facts {
                 self.remove_image((*app, *digest), *if_used_ms, changed)
             }
             Command::RemoveImageTag { app, tag } => self.remove_image_tag(*app, tag, changed),
-            Command::BeginRelease { release } => self.begin_release(release, changed),
+            Command::BeginRelease { release } => self.begin_release(release, &BTreeSet::new(), changed),
+            Command::BeginRollout { release, kept, secrets } => {
+                self.begin_rollout(release, kept, secrets, changed)
+            }
+            Command::CommitRollout { app, number, driver } => {
+                self.commit_rollout((*app, *number, *driver), changed)
+            }
+            Command::CancelRollout { app, number } => {
+                self.decide_rollout(*app, *number, RolloutPhase::Cancelled, changed)
+            }
             Command::AdvanceRelease { app, number, driver, progress } => {
                 self.advance_release((*app, *number, *driver), progress, changed)
             }

@@ -20,7 +20,7 @@ use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Issuance, Lease, MAX_HOSTNAMES, Source,
 };
 use super::types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
-use super::types::releases::{DueRestart, Release, ReleaseProgress, ReleasedMachine};
+use super::types::releases::{DueRestart, Release, ReleaseProgress, ReleasedMachine, SecretsChange};
 use crate::domain::Proof;
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NetworkName, NodeName, NodeNumber, OrgId, OrgSlug,
@@ -398,6 +398,22 @@ pub enum Command {
     /// in the meantime stays.
     Reseal {
         facts: Vec<(Fact, Fact)>,
+    },
+    /// Begins a release and changes secrets at once. If the release is undone, so is that change.
+    BeginRollout {
+        release: Release,
+        /// The numbers of releases that stay, however old they are.
+        kept: BTreeSet<u32>,
+        secrets: SecretsChange,
+    },
+    CommitRollout {
+        app: AppId,
+        number: u32,
+        driver: NodeNumber,
+    },
+    CancelRollout {
+        app: AppId,
+        number: u32,
     },
 }
 

@@ -14,7 +14,7 @@ use super::types::hostnames::{
     Source,
 };
 use super::types::operations::{BackupPlan, Entrance, TokenLimits};
-use super::types::releases::{DueRestart, Release};
+use super::types::releases::{DueRestart, Release, Rollout};
 use crate::id::{
     AppId, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName, TokenId,
     VolumeId,
@@ -68,6 +68,7 @@ pub enum FactKey {
     TokenLimits(TokenId),
     BackupPlan,
     Restoring,
+    Rollout(AppId),
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -123,6 +124,7 @@ pub enum Fact {
     BackupPlan(BackupPlan),
     /// The backup whose restore has begun and not ended.
     Restoring(String),
+    Rollout(Rollout),
 }
 
 crate::formats! {
@@ -178,6 +180,7 @@ impl Fact {
             Self::TokenLimits(limits) => FactKey::TokenLimits(limits.token),
             Self::BackupPlan(_) => FactKey::BackupPlan,
             Self::Restoring(_) => FactKey::Restoring,
+            Self::Rollout(rollout) => FactKey::Rollout(rollout.app),
         }
     }
 }

@@ -15,7 +15,9 @@ use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
 
 /// The newest level that this program can read.
-pub const NEWEST_LEVEL: u32 = 3;
+pub const NEWEST_LEVEL: u32 = 4;
+/// The level from which a release records each Machine, can be cancelled, and also changes secrets and moves volumes.
+pub const ROLLOUTS_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
 pub const IMAGES_LEVEL: u32 = 3;
 /// The level from which the registry has releases, and nodes start standby and scheduled Machines.
@@ -98,6 +100,9 @@ impl Command {
             | Self::EndRestore
             | Self::ReplaceAuthorities { .. }
             | Self::Reseal { .. } => OPERATIONS_LEVEL,
+            Self::BeginRollout { .. } | Self::CommitRollout { .. } | Self::CancelRollout { .. } => {
+                ROLLOUTS_LEVEL
+            }
         }
     }
 }

@@ -31,6 +31,10 @@ impl Facts {
         self.nodes.get(&number)
     }
 
+    pub fn node_named(&self, name: &NodeName) -> Option<&Arc<Node>> {
+        self.nodes().find(|node| node.name == *name)
+    }
+
     pub fn node_label(&self, number: NodeNumber) -> NodeLabel {
         NodeLabel::new(number, self.node(number).map(|node| &node.name))
     }

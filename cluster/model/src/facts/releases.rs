@@ -50,6 +50,7 @@ impl Facts {
     pub(super) fn begin_release(
         &mut self,
         release: &Release,
+        kept: &BTreeSet<u32>,
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
         let app = release.app;
@@ -62,8 +63,11 @@ impl Facts {
             return Err(Refusal::ReleaseUnderWay(number));
         }
         let current = self.current_release(app).map(|current| current.number);
-        let old =
-            self.releases_of(app).rev().skip(KEPT_RELEASES - 1).filter(|old| Some(old.number) != current);
+        let old = self
+            .releases_of(app)
+            .rev()
+            .skip(KEPT_RELEASES - 1)
+            .filter(|old| Some(old.number) != current && !kept.contains(&old.number));
         for number in old.map(|old| old.number).collect::<Vec<_>>() {
             self.releases.remove(&(app, number));
             changed.insert(FactKey::Release(app, number));
@@ -85,6 +89,11 @@ impl Facts {
         release.status = status.unwrap_or(release.status);
         release.error = error.or(release.error);
         release.machines = machines.unwrap_or(release.machines);
+        if status == Some(ReleaseStatus::RollingBack) {
+            self.restore_secrets(release.app, changed);
+        } else if release.status.has_ended() {
+            self.end_rollout(release.app, changed);
+        }
         self.put_release(release, changed)
     }
 
@@ -138,6 +147,7 @@ impl Facts {
             self.releases.remove(&(app, number));
             changed.insert(FactKey::Release(app, number));
         }
+        self.end_rollout(app, changed);
         self.remove_due_restarts_if(|restart| restart.app == app, changed);
     }
 
@@ -153,7 +163,10 @@ impl Facts {
         }
     }
 
-    fn driven_release(&self, (app, number, driver): (AppId, u32, NodeNumber)) -> Result<Release, Refusal> {
+    pub(super) fn driven_release(
+        &self,
+        (app, number, driver): (AppId, u32, NodeNumber),
+    ) -> Result<Release, Refusal> {
         let release = self
             .app_release(app, number)
             .filter(|release| release.driver == driver && !release.status.has_ended());

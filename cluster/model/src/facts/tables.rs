@@ -16,7 +16,7 @@ use super::types::hostnames::{
     Source,
 };
 use super::types::operations::{BackupPlan, Entrance, TokenLimits};
-use super::types::releases::{DueRestart, Release};
+use super::types::releases::{DueRestart, Release, Rollout};
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName,
     TokenId, VolumeId,
@@ -74,6 +74,7 @@ pub struct Facts {
     pub(super) volumes: OrdMap<VolumeId, Arc<Volume>>,
     pub(super) images: OrdMap<(AppId, Digest), Arc<Image>>,
     pub(super) releases: OrdMap<(AppId, u32), Arc<Release>>,
+    pub(super) rollouts: OrdMap<AppId, Arc<Rollout>>,
     pub(super) due_restarts: OrdMap<(AppId, NodeNumber), DueRestart>,
     pub(super) tokens: OrdMap<TokenId, Arc<Token>>,
     pub(super) token_limits: OrdMap<TokenId, TokenLimits>,

@@ -41,7 +41,7 @@ impl Facts {
         self.secrets_of(app).map(|secret| (secret.name.clone(), secret.digest.clone())).collect()
     }
 
-    fn operator_digests_of(&self, app: AppId) -> BTreeMap<SecretName, String> {
+    pub(super) fn operator_digests_of(&self, app: AppId) -> BTreeMap<SecretName, String> {
         self.operator_secrets.get(&app).map(|secrets| secrets.digests.clone()).unwrap_or_default()
     }
 

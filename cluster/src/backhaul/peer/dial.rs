@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_model::wire::{Frame, Open};
 use skein_model::{AppId, Random};
+use skein_supervise::progress;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
@@ -222,7 +223,7 @@ impl Peer {
         let mut pause = MIN_PAUSE;
         loop {
             let began = clock::now();
-            if self.connect(shared).await.is_ok() {
+            if progress::attempt("connect", self.connect(shared)).await.is_ok() {
                 self.until_disconnected().await;
             }
             // The pause also grows for a peer that accepts connections and closes them at once.

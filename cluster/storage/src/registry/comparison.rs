@@ -12,6 +12,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{LogId, LogIdOptionExt as _, RaftLogReader as _, Vote};
 use skein_model::NodeNumber;
 use skein_model::facts::NEWEST_LEVEL;
+use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -236,7 +237,12 @@ impl Comparison {
             let is_current =
                 self.confirm_as_leader(&view, &self.applied()) || self.confirm(&view, failures).await;
             failures = if is_current { 0 } else { failures + 1 };
-            self.log.mark.sync().await;
+            if is_current {
+                progress::succeeded();
+            } else {
+                progress::failed("no node has confirmed that these facts are current");
+            }
+            progress::step("write to the disk", self.log.mark.sync()).await;
             let pause = match failures {
                 0 => self.bound / CONFIRMATIONS,
                 _ => (FIRST_PAUSE * (1 << failures.min(8))).min(LONGEST_PAUSE),

@@ -22,7 +22,14 @@ fn facts() -> Facts {
 }
 
 fn caller(scope: Scope) -> Caller {
-    Caller { scope, read_only: false, token: TokenId(Ulid(9)), machine_app: None, only_app: None }
+    Caller {
+        scope,
+        read_only: false,
+        token: TokenId(Ulid(9)),
+        machine_app: None,
+        only_app: None,
+        release: None,
+    }
 }
 
 fn slug(text: &str) -> OrgSlug {

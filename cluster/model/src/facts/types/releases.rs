@@ -1,11 +1,12 @@
 //! What an app should run, and how far the cluster is with that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use crate::id::{AppId, MachineId, NodeNumber, VersionId};
+use super::apps::Secret;
+use crate::id::{AppId, MachineId, NodeNumber, SecretName, VersionId};
 use crate::image::Digest;
 
 /// The releases of an app that are kept, besides the one that runs.
@@ -79,6 +80,44 @@ pub struct ReleaseProgress {
     pub lines: Vec<String>,
     pub error: Option<String>,
     pub machines: Option<BTreeMap<MachineId, ReleasedMachine>>,
+}
+
+/// What an app's latest release has while it is under way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    pub app: AppId,
+    pub phase: RolloutPhase,
+    pub replaced: BTreeMap<SecretName, ReplacedSecret>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RolloutPhase {
+    Open,
+    Cancelled,
+    /// The new Machines are healthy, and old ones may be gone, so the release can't be undone.
+    Committed,
+}
+
+/// What is needed to undo the change of one secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplacedSecret {
+    pub before: Option<Secret>,
+    /// That of the value which the operator had set last.
+    pub operator_digest: Option<String>,
+    pub new_digest: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SecretsChange {
+    pub set: Vec<Secret>,
+    pub unset: BTreeSet<SecretName>,
+    pub by_operator: bool,
+}
+
+impl SecretsChange {
+    pub fn is_empty(&self) -> bool {
+        self.set.is_empty() && self.unset.is_empty()
+    }
 }
 
 /// A node has to restart the Machines of an app, because it was away when their secrets changed.

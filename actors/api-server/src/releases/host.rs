@@ -1,0 +1,105 @@
+//! This node, as the driver of releases and the controller of Machines see it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use imbl::OrdMap;
+use skein_cluster::clock;
+use skein_model::facts::{Command, Facts};
+use skein_model::machine::MachineJson;
+use skein_model::record::MachineRecord;
+use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
+use skein_node::Chores;
+use skein_releases::fleet::{Chore, FleetError, Host, Outlook};
+use skein_storage::registry::Registry as _;
+use tokio::sync::watch;
+
+use super::fleet::NodeFleet;
+use crate::ApiState;
+use crate::error::ApiError;
+
+/// Nodes ask the registry's leader every 3 s, and take longer than this to call a node dead.
+const CONNECTED_WITHIN: Duration = Duration::from_millis(3_200);
+
+#[derive(Clone)]
+pub(super) struct NodeHost {
+    state: ApiState,
+    chores: Arc<Chores>,
+}
+
+impl NodeHost {
+    pub(super) fn new(state: &ApiState) -> Self {
+        let chores = Chores::new(state.node().machines.clone(), state.node().registry.clone());
+        Self { state: state.clone(), chores: Arc::new(chores) }
+    }
+}
+
+impl Host for NodeHost {
+    type Fleet = NodeFleet;
+    type MachineChange = OrdMap<MachineId, MachineRecord>;
+
+    fn number(&self) -> NodeNumber {
+        self.state.node().number
+    }
+
+    fn facts(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
+        self.state.node().registry.watch()
+    }
+
+    fn outlook(&self) -> Outlook {
+        let registry = &self.state.node().registry;
+        Outlook {
+            now_ms: clock::unix_ms(),
+            snapshot: self.state.node().reader.load(),
+            is_leader: registry.status().leader == Some(self.number()),
+            trusts_registry: registry.outdated().is_none(),
+            is_connected: registry.current_ago().is_some_and(|ago| ago < CONNECTED_WITHIN),
+        }
+    }
+
+    fn is_alive(&self, node: NodeNumber) -> bool {
+        self.state.node().reader.load().nodes.get(&node).is_some_and(|view| view.alive)
+    }
+
+    fn own_machines(&self) -> Vec<(AppId, MachineJson)> {
+        let records = self.machine_changes().borrow().clone();
+        records
+            .values()
+            .filter_map(|record| Some((record.app, self.state.node().machines.get(record.id).ok()?)))
+            .collect()
+    }
+
+    fn machine_changes(&self) -> watch::Receiver<Self::MachineChange> {
+        self.state.node().machines.records()
+    }
+
+    fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
+        clock::next_tick(period)
+    }
+
+    fn fleet(&self, app: AppId, release: u32) -> NodeFleet {
+        NodeFleet::of_release(&self.state, app, release)
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), FleetError> {
+        Ok(self.state.propose(command).await.map(drop)?)
+    }
+
+    async fn catch_up(&self) -> Result<(), FleetError> {
+        Ok(self.state.node().registry.catch_up().await.map_err(ApiError::from)?)
+    }
+
+    async fn copy_volume(
+        &self,
+        fleet: &NodeFleet,
+        from: &VolumeId,
+        to: &VolumeId,
+        node: &NodeName,
+    ) -> Result<(), FleetError> {
+        Ok(fleet.copy_volume(from, to, node).await?)
+    }
+
+    async fn perform(&self, chore: Chore) -> Result<(), FleetError> {
+        Ok(self.chores.perform(chore).await.map_err(ApiError::from)?)
+    }
+}

@@ -1,0 +1,150 @@
+//! Brings this node's Machines and volumes in line with the registry: deferred work, missed releases and secrets,
+//! Machines of destroyed apps, destroyed volumes, standbys and schedules.
+
+mod act;
+mod action;
+mod decide;
+mod missed;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skein_model::facts::Facts;
+use skein_supervise::progress;
+use tokio::task::{self, JoinSet};
+use tokio::time::{Instant, sleep};
+
+use self::action::{Action, Subject};
+use self::decide::{Decision, Situation, decide};
+use crate::error::RolloutError;
+use crate::fleet::{Chore, Host};
+
+/// How often Machines are looked at. A change of the registry is seen at once.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failure. It grows by as much with each further one.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// An action that fails less often has only met another change, or a Machine that is still ending.
+const FAILURES_TO_WARN: u32 = 3;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// An action that is under way, or waits for its next attempt.
+struct Work {
+    description: String,
+    task: Option<task::Id>,
+    failures: u32,
+    retry_at: Instant,
+}
+
+struct Controller<H> {
+    host: H,
+    tasks: JoinSet<Result<(), RolloutError>>,
+    work: BTreeMap<Subject, Work>,
+    sweep_at: Instant,
+}
+
+/// Runs until it is dropped, or the registry ends.
+pub async fn run(host: impl Host) {
+    let began = Instant::now();
+    let mut states = host.facts();
+    let mut changes = host.machine_changes();
+    let mut controller =
+        Controller { host: host.clone(), tasks: JoinSet::new(), work: BTreeMap::new(), sweep_at: began };
+    let mut catching_up = Box::pin(catch_up(&host));
+    let mut has_caught_up = false;
+    let mut decision = Decision::default();
+    let mut is_due = true;
+    loop {
+        if is_due || changes.has_changed().unwrap_or(false) || controller.sweep_at <= Instant::now() {
+            controller.collect_results();
+            changes.mark_unchanged();
+            let machines = host.own_machines();
+            let facts = &host.current_facts();
+            let outlook = &host.outlook();
+            let stepped_in = &decision.stepped_in;
+            decision = decide(
+                &Situation {
+                    node: host.number(),
+                    facts,
+                    outlook,
+                    uptime: began.elapsed(),
+                    has_caught_up,
+                    stepped_in,
+                },
+                machines,
+            );
+            controller.start(std::mem::take(&mut decision.actions), facts, has_caught_up);
+            is_due = decision.has_timers || !controller.work.is_empty() || !outlook.trusts_registry;
+        }
+        tokio::select! {
+            biased;
+            () = &mut catching_up, if !has_caught_up => has_caught_up = true,
+            changed = states.changed() => match changed {
+                Ok(()) => controller.sweep_at = Instant::now(),
+                Err(_) => return,
+            },
+            () = host.next_tick(INTERVAL) => {}
+        }
+    }
+}
+
+async fn catch_up(host: &impl Host) {
+    while let Err(error) = host.catch_up().await {
+        tracing::debug!(%error, "the controller waits for the registry");
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+impl<H: Host> Controller<H> {
+    fn collect_results(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next_with_id() {
+            let (id, result) = ended.unwrap_or_else(|error| (error.id(), Err(error.into())));
+            let Err(error) = result else {
+                self.work.retain(|_, work| work.task != Some(id));
+                continue;
+            };
+            for (subject, work) in self.work.iter_mut().filter(|(_, work)| work.task == Some(id)) {
+                work.task = None;
+                work.failures += 1;
+                work.retry_at = Instant::now() + (RETRY_PAUSE * work.failures).min(LONGEST_PAUSE);
+                if *subject == Subject::Snapshots {
+                    self.sweep_at = Instant::now();
+                }
+                progress::failed(format_args!("{}: {error}", work.description));
+                if work.failures == FAILURES_TO_WARN {
+                    tracing::warn!(%error, "this node can't {} yet, and keeps trying", work.description);
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, mut actions: BTreeMap<Subject, Action>, facts: &Facts, has_caught_up: bool) {
+        let now = Instant::now();
+        if has_caught_up && self.sweep_at <= now {
+            actions.insert(Subject::Snapshots, Action::Chore(Chore::Sweep));
+        }
+        self.work.retain(|subject, work| work.task.is_some() || actions.contains_key(subject));
+        for (subject, action) in actions {
+            let work = self.work.get(&subject);
+            if work.is_some_and(|work| work.task.is_some() || work.retry_at > now) {
+                continue;
+            }
+            let failures = work.map_or(0, |work| work.failures);
+            let mut description = action.to_string();
+            if let Subject::App(app) = subject
+                && let Some(app) = facts.app(app)
+            {
+                description += &format!(" (app {})", app.name);
+            } else if subject == Subject::Snapshots {
+                self.sweep_at = now + SWEEP_INTERVAL;
+            }
+            let task = Some(self.tasks.spawn(Box::pin(act::act(self.host.clone(), action))).id());
+            self.work.insert(subject, Work { description, task, failures, retry_at: now });
+        }
+        if has_caught_up && self.work.values().all(|work| work.failures == 0) {
+            progress::succeeded();
+        }
+        let waiting = (!has_caught_up).then_some("catch up with the registry");
+        progress::pending(self.work.values().map(|work| work.description.as_str()).chain(waiting));
+    }
+}

@@ -1,0 +1,71 @@
+//! What the controller can decide.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use skein_api_types::releases::Assignment;
+use skein_model::facts::{DueRestart, ReleasedMachine};
+use skein_model::{AppId, MachineId, VolumeId};
+
+use crate::fleet::Chore;
+use crate::history::UnreadableRelease;
+use crate::machine::Role;
+
+/// What an action is about. Each subject has one action at a time, and none waits for another.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    Machine(MachineId),
+    Volume(VolumeId),
+    App(AppId),
+    Snapshots,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Action {
+    Chore(Chore),
+    /// Gives the processes of an app the secrets that changed while the node was away.
+    Restart(DueRestart, Vec<Chore>),
+    Repair {
+        app: AppId,
+        number: u32,
+        repairs: Vec<Repair>,
+    },
+    /// Tells the latest release which Machines the node has, and that none is behind.
+    Report {
+        app: AppId,
+        number: u32,
+        machines: BTreeMap<MachineId, ReleasedMachine>,
+    },
+    /// Gives the app its first release. If several nodes try that, the registry takes one.
+    Adopt(AppId),
+    Complain(UnreadableRelease),
+}
+
+/// A step of a release that did not reach this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Repair {
+    Update { wanted: Assignment, starts: bool },
+    Uncordon(Assignment),
+    Remove(Assignment, Role),
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Chore(Chore::Deferred(deferred)) => {
+                write!(f, "do the deferred work on Machine {}", deferred.machine)
+            }
+            Self::Chore(Chore::DestroyOrphan(id)) => write!(f, "destroy Machine {id}, whose app is gone"),
+            Self::Chore(Chore::Start(id)) => write!(f, "start Machine {id}"),
+            Self::Chore(Chore::Restart(id)) => write!(f, "restart Machine {id}"),
+            Self::Chore(Chore::Stop(id)) => write!(f, "stop Machine {id}"),
+            Self::Chore(Chore::RemoveFiles(id)) => write!(f, "remove the files of volume {id}"),
+            Self::Chore(Chore::Sweep) => write!(f, "remove old snapshots and copies"),
+            Self::Restart(..) => write!(f, "give Machines their secrets"),
+            Self::Repair { number, .. } => write!(f, "bring Machines in line with release v{number}"),
+            Self::Report { number, .. } => write!(f, "report the Machines of release v{number}"),
+            Self::Adopt(_) => write!(f, "record the first release"),
+            Self::Complain(_) => write!(f, "read the releases"),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+use serde_json::{Value, json};
+use skein_model::facts::{Command, Fact, ReleaseStatus, SecretsChange, Settings};
+use ulid::Ulid;
+
+use super::*;
+use crate::controller::action::Repair;
+use crate::testing::{APP, App, IAD, add_event, deploy};
+
+fn actions(app: &App, has_caught_up: bool) -> Vec<Action> {
+    let outlook = &Outlook { trusts_registry: true, ..Outlook::default() };
+    let situation = Situation {
+        node: IAD,
+        facts: &app.facts,
+        outlook,
+        uptime: Duration::ZERO,
+        has_caught_up,
+        stepped_in: &BTreeSet::new(),
+    };
+    decide(&situation, app.machines.iter().map(|machine| (APP, machine.clone())).collect())
+        .actions
+        .into_values()
+        .collect()
+}
+
+fn repairs(app: &App) -> Vec<Repair> {
+    actions(app, true)
+        .into_iter()
+        .flat_map(|action| if let Action::Repair { repairs, .. } = action { repairs } else { Vec::new() })
+        .collect()
+}
+
+fn deployed(mut app: App) -> App {
+    app.release(deploy("app", "", json!({"regions": ["iad", "iad"]}))).unwrap();
+    app
+}
+
+#[test]
+fn missed_release_starts_no_stopped_machine_and_leaves_those_of_the_api() {
+    for mut app in [App::new(), App::at_level(3)].map(deployed) {
+        assert_eq!(actions(&app, true), []);
+        add_event(&mut app.machines[1], "stop", "proxy", MachineState::Stopped, Value::Null);
+        app.machines.push(skein_testing::machine(MachineId::from_bits(9), "iad", Default::default()));
+        app.begin(deploy("app", "", Value::Null), SecretsChange::default()).unwrap();
+        assert_eq!(actions(&app, true), [], "the driver decides");
+
+        app.advance(ReleaseStatus::Complete, true);
+
+        let repairs = repairs(&app);
+        let is_right = |repair: &Repair| matches!(repair, Repair::Update { wanted, starts } if wanted.version == 2 && *starts == (wanted.id == app.machines[0].id));
+        assert!(repairs.len() == 2 && repairs.iter().all(is_right), "{repairs:?}");
+    }
+}
+
+#[test]
+fn cordon_of_a_release_is_lifted_and_that_of_a_user_is_not() {
+    let mut app = deployed(App::new());
+    app.begin(json!({"kind": "restart"}), SecretsChange::default()).unwrap();
+    app.advance(ReleaseStatus::Complete, true);
+    app.machines.iter_mut().for_each(|machine| machine.cordoned = true);
+    add_event(&mut app.machines[1], "cordon", "user", MachineState::Started, Value::Null);
+    assert!(matches!(&repairs(&app)[..], [Repair::Uncordon(machine)] if machine.id == app.machines[0].id));
+}
+
+#[test]
+fn partial_release_and_its_clones_are_left_as_they_are() {
+    let mut app = deployed(App::new());
+    app.release(deploy("app", "", json!({"scope": {"only_machines": [app.machines[0].id]}}))).unwrap();
+    app.machines.push(MachineJson { id: MachineId::from_bits(9), ..app.machines[1].clone() });
+    assert!(matches!(actions(&app, true)[..], [Action::Report { .. }]));
+}
+
+#[test]
+fn machine_is_an_orphan_only_if_current_facts_can_have_had_its_app() {
+    let mut app = deployed(App::new());
+    app.machines[1].state = MachineState::Destroying;
+    app.apply(Command::DestroyApp { id: APP }).unwrap();
+    assert_eq!(actions(&app, true), [Action::Chore(Chore::DestroyOrphan(app.machines[0].id))]);
+    assert_eq!(actions(&app, false), []);
+    let younger = Fact::Settings(Settings { cluster: Ulid::from_parts(1, 1), ..skein_testing::settings() });
+    for facts in [Facts::default(), Facts::from_facts([younger])] {
+        app.facts = facts;
+        assert_eq!(actions(&app, true), []);
+    }
+}

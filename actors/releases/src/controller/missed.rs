@@ -1,0 +1,151 @@
+//! What a node has to do because a release, or a change of secrets, has not reached its Machines.
+
+use std::collections::BTreeMap;
+
+use skein_api_types::releases::{Assignment, Condition, find};
+use skein_model::facts::{DueRestart, Facts, ReleaseStatus};
+use skein_model::machine::MachineJson;
+use skein_model::{AppId, NodeNumber};
+
+use super::action::{Action, Repair};
+use crate::fleet::Chore;
+use crate::history::{Entry, History, Sources, UnreadableRelease};
+use crate::inventory::{Inventory, KnownVolume};
+use crate::machine::{Role, Seen, is_deployed, is_privileged};
+use crate::record::members;
+
+/// The Machines of an app on one node, while no release is under way.
+pub(super) struct OwnMachines<'a> {
+    pub(super) facts: &'a Facts,
+    pub(super) node: NodeNumber,
+    pub(super) app: AppId,
+    pub(super) machines: &'a [MachineJson],
+    pub(super) now_ms: u64,
+}
+
+impl OwnMachines<'_> {
+    fn seen(&self) -> Vec<Seen> {
+        Inventory::new(self.machines, KnownVolume::all(self.facts, self.app), Vec::new(), self.now_ms)
+            .machines
+    }
+
+    pub(super) fn restart(&self, due: DueRestart) -> Result<Action, UnreadableRelease> {
+        let history = History::of(self.facts, self.app)?;
+        let chore = |seen: Seen| {
+            let mut moves = history.0.iter().filter_map(|entry| entry.target.moved.as_ref()?.machine);
+            let is_stopped_for_move = moves.any(|moved| {
+                moved.id == seen.actual.id
+                    && moved.process.run == seen.process.run
+                    && !moved.process.condition.is_asleep()
+            });
+            match seen.process.condition {
+                _ if seen.role.is_temporary() => None,
+                Condition::Running | Condition::Failing => Some(Chore::Restart(seen.actual.id)),
+                // Its process would continue with the old secrets.
+                Condition::Suspended => Some(Chore::Stop(seen.actual.id)),
+                Condition::Resting => is_stopped_for_move.then_some(Chore::Start(seen.actual.id)),
+            }
+        };
+        Ok(Action::Restart(due, self.seen().into_iter().filter_map(chore).collect()))
+    }
+
+    pub(super) fn follow_release(&self) -> Result<Option<Action>, UnreadableRelease> {
+        let Self { facts, app, .. } = *self;
+        let deployed = self.machines.iter().filter(|machine| is_deployed(machine)).count();
+        let machines = members(facts, self.machines, |_| false);
+        let Some(latest) = facts.latest_release(app) else {
+            return Ok((!machines.is_empty()).then_some(Action::Adopt(app)));
+        };
+        let remembered: BTreeMap<_, _> =
+            latest.machines.iter().filter(|(_, machine)| machine.node == self.node).collect();
+        let is_reported = remembered.into_iter().eq(&machines);
+        if is_reported && deployed == machines.len() {
+            return Ok(None);
+        }
+        let history = History::of(facts, app)?;
+        let records =
+            Records { latest: &Entry::of(latest)?, sources: history.sources(false), history: &history };
+        let repairs: Vec<_> = self.seen().iter().filter_map(|seen| records.repair(seen)).collect();
+        let number = latest.number;
+        if repairs.is_empty() {
+            return Ok((!is_reported).then_some(Action::Report { app, number, machines }));
+        }
+        Ok(Some(Action::Repair { app, number, repairs }))
+    }
+}
+
+struct Records<'a> {
+    latest: &'a Entry,
+    history: &'a History,
+    sources: Sources,
+}
+
+impl Records<'_> {
+    fn repair(&self, seen: &Seen) -> Option<Repair> {
+        let Self { latest, sources, .. } = self;
+        let Seen { actual, role, .. } = seen;
+        // A release that has failed without a rollback leaves its Machines to be looked at.
+        let is_evidence = self
+            .history
+            .entry(actual.version)
+            .is_some_and(|entry| entry.release.status == ReleaseStatus::Failed)
+            && self
+                .history
+                .in_effect()
+                .is_some_and(|entry| !entry.is_complete() && entry.target.version == actual.version);
+        if *role == Role::Unmanaged || is_evidence || actual.version > latest.release.number {
+            return None;
+        }
+        if self.is_surplus(seen) {
+            return Some(Repair::Remove(actual.clone(), *role));
+        }
+        let is_behind = latest.is_behind(actual.id);
+        let wanted = self.wanted(seen)?;
+        // An organization can write any version into a Machine of its own, but none of the operator's settings.
+        let gains_rights = sources.of(&wanted).is_some_and(|source| is_privileged(&source.group.config))
+            && !seen.is_privileged;
+        if sources.is_outdated(actual, &wanted) && (is_behind || !gains_rights) {
+            return Some(Repair::Update { wanted, starts: seen.should_run() });
+        }
+        let is_closed = wanted.takes_requests && !actual.takes_requests && !seen.was_cordoned_by_call;
+        (is_behind && is_closed).then_some(Repair::Uncordon(wanted))
+    }
+
+    fn is_surplus(&self, Seen { actual, role, .. }: &Seen) -> bool {
+        // A command without a version may be another client's.
+        if role.is_temporary() {
+            return actual.version > 0 || *role != Role::Command;
+        }
+        let has_no_group = self.latest.is_behind(actual.id)
+            && self
+                .history
+                .current()
+                .is_some_and(|current| !current.target.groups.contains_key(&actual.group));
+        find(self.latest.outcome(), actual.id).is_none()
+            && (has_no_group || self.history.has_dropped(actual.id))
+    }
+
+    /// `None` if whatever the Machine is now is its user's will.
+    fn wanted(&self, Seen { actual, role, .. }: &Seen) -> Option<Assignment> {
+        let is_behind = self.latest.is_behind(actual.id);
+        if let Some(recorded) = find(self.latest.outcome(), actual.id) {
+            // An update can arrive after its release was undone.
+            let is_undone = self
+                .history
+                .entry(actual.version)
+                .is_some_and(|entry| entry.release.status == ReleaseStatus::RolledBack);
+            return (is_behind || is_undone)
+                .then(|| Assignment { node: actual.node.clone(), ..recorded.clone() });
+        }
+        // The release is from below format level 4, or did not know of this clone. A Machine without a version may be
+        // another client's.
+        let current = &self.history.current()?.target;
+        let mounts = &current.groups.get(&actual.group)?.mounts;
+        let keeps_volumes =
+            actual.volumes.keys().all(|name| mounts.iter().any(|mount| mount.source == *name));
+        let follows = *role == Role::Member
+            && !current.is_partial()
+            && (is_behind || (actual.version > 0 && keeps_volumes));
+        follows.then(|| Assignment { version: current.version, takes_requests: true, ..actual.clone() })
+    }
+}

@@ -1,0 +1,69 @@
+//! What a release tells the registry. Lines are written beside its steps; a status is written before the next step.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skein_model::facts::{Command, Release, ReleaseProgress};
+use skein_supervise::progress;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::fleet::Host;
+use crate::run::Report;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const MAX_LINE_CHARS: usize = 500;
+
+enum Entry {
+    Line(String),
+    Status(ReleaseProgress, oneshot::Sender<()>),
+}
+
+pub(super) struct Journal(mpsc::UnboundedSender<Entry>);
+
+impl Journal {
+    /// Also returns the future that writes the entries.
+    pub(super) fn new(host: &impl Host, release: &Release) -> (Self, impl Future<Output = ()>) {
+        let Release { app, number, driver, .. } = *release;
+        let (sender, mut entries) = mpsc::unbounded_channel();
+        let writing = async move {
+            while let Some(first) = entries.recv().await {
+                let mut progress = ReleaseProgress::default();
+                let mut waiting = Vec::new();
+                for entry in std::iter::once(first).chain(std::iter::from_fn(|| entries.try_recv().ok())) {
+                    match entry {
+                        Entry::Line(line) => progress.lines.push(line.chars().take(MAX_LINE_CHARS).collect()),
+                        Entry::Status(status, sender) => {
+                            progress = ReleaseProgress { lines: progress.lines, ..status };
+                            waiting.push(sender);
+                        }
+                    }
+                }
+                insist(host, Command::AdvanceRelease { app, number, driver, progress }).await;
+            }
+        };
+        (Self(sender), writing)
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let entries = self.0.clone();
+        // The receiver is gone only when the release has ended.
+        Arc::new(move |line| drop(entries.send(Entry::Line(line))))
+    }
+
+    /// Returns when the registry has this, and all lines before it.
+    pub(super) async fn record(&self, progress: ReleaseProgress) {
+        let (sender, written) = oneshot::channel();
+        drop(self.0.send(Entry::Status(progress, sender)));
+        // The sender is dropped after the write.
+        written.await.unwrap_or_default();
+    }
+}
+
+/// Repeats a command until the registry takes it. The driver drops this when the release is no longer its own.
+pub(super) async fn insist(host: &impl Host, command: Command) {
+    while let Err(error) = host.propose(command.clone()).await {
+        tracing::warn!(%error, "the progress of a release is not in the registry yet");
+        progress::failed(error);
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,102 @@
+//! An app's Machines and volumes, and the nodes, at one moment.
+
+use std::collections::BTreeMap;
+
+use skein_cluster::clock;
+use skein_model::facts::Facts;
+use skein_model::machine::MachineJson;
+use skein_model::{AppId, MachineId, NodeName, VolumeId};
+
+use crate::machine::{Role, Seen};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownNode {
+    pub name: NodeName,
+    pub region: String,
+    pub is_alive: bool,
+    pub is_draining: bool,
+    /// Of all apps.
+    pub machines: usize,
+}
+
+impl KnownNode {
+    pub(crate) fn accepts_machines(&self) -> bool {
+        self.is_alive && !self.is_draining
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownVolume {
+    pub id: VolumeId,
+    pub name: String,
+    pub node: NodeName,
+}
+
+impl KnownVolume {
+    /// The oldest first.
+    pub fn all(facts: &Facts, app: AppId) -> Vec<Self> {
+        let known = facts.volumes_of(app).filter_map(|volume| {
+            Some(Self {
+                id: volume.id.clone(),
+                name: volume.name.to_string(),
+                node: facts.node(volume.node)?.name.clone(),
+            })
+        });
+        known.collect()
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Inventory {
+    /// The oldest first.
+    pub machines: Vec<Seen>,
+    pub volumes: Vec<KnownVolume>,
+    pub nodes: Vec<KnownNode>,
+    pub now_ms: u64,
+}
+
+impl Inventory {
+    pub fn new(
+        listed: &[MachineJson],
+        volumes: Vec<KnownVolume>,
+        nodes: Vec<KnownNode>,
+        now_ms: u64,
+    ) -> Self {
+        let mut listed: Vec<_> = listed.iter().collect();
+        listed.sort_by_key(|machine| (clock::sort_key(&machine.created_at), machine.id));
+        let mut machines: Vec<_> =
+            listed.into_iter().filter_map(|machine| Seen::of(machine, now_ms)).collect();
+        let names: BTreeMap<_, _> = volumes.iter().map(|volume| (&volume.id, &volume.name)).collect();
+        for Seen { actual, .. } in &mut machines {
+            for (text, id) in std::mem::take(&mut actual.volumes) {
+                let name = names.get(&id).filter(|name| !actual.volumes.contains_key(name.as_str()));
+                actual.volumes.insert(name.map_or(text, ToString::to_string), id);
+            }
+        }
+        Self { machines, volumes, nodes, now_ms }
+    }
+
+    pub fn members(&self) -> impl Iterator<Item = &Seen> {
+        self.machines.iter().filter(|machine| machine.role == Role::Member)
+    }
+
+    pub(crate) fn machine(&self, id: MachineId) -> Option<&Seen> {
+        self.machines.iter().find(|machine| machine.actual.id == id)
+    }
+
+    pub(crate) fn volume(&self, id: &VolumeId) -> Option<&KnownVolume> {
+        self.volumes.iter().find(|volume| volume.id == *id)
+    }
+
+    pub(crate) fn node(&self, name: &NodeName) -> Option<&KnownNode> {
+        self.nodes.iter().find(|node| node.name == *name)
+    }
+}
+
+/// The node of a region that gets its next Machine.
+pub(crate) fn emptiest<'a>(nodes: &'a [KnownNode], region: &str) -> Option<&'a KnownNode> {
+    nodes
+        .iter()
+        .filter(|node| node.accepts_machines() && node.region == region)
+        .min_by_key(|node| node.machines)
+}

@@ -1,0 +1,175 @@
+//! The commands that write releases into the registry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skein_api_types::releases::{Change, Target};
+use skein_model::facts::{
+    Command, Facts, MAX_RELEASE_BYTES, ROLLOUTS_LEVEL, Release, ReleaseStatus, ReleasedMachine, SecretsChange,
+};
+use skein_model::machine::MachineJson;
+use skein_model::{AppId, MachineId, NodeNumber};
+
+use crate::error::TargetError;
+use crate::fleet::{Fleet, FleetError};
+use crate::history::History;
+use crate::inventory::Inventory;
+use crate::machine::{Role, exists};
+use crate::target;
+
+/// What a caller asks for.
+pub struct Request {
+    pub change: Change,
+    /// The secrets of [`Change::Restart`], encrypted.
+    pub secrets: SecretsChange,
+    pub who: String,
+    pub by_operator: bool,
+    pub call_id: Option<u64>,
+}
+
+/// An app as the nodes have just described it.
+pub struct Survey {
+    pub listed: Vec<MachineJson>,
+    pub inventory: Inventory,
+    pub(crate) seed: u64,
+}
+
+impl Survey {
+    pub async fn of(fleet: &impl Fleet) -> Result<Self, FleetError> {
+        let listed = fleet.machines().await?;
+        let inventory = Inventory::new(&listed, fleet.volumes().await?, fleet.nodes().await?, fleet.now_ms());
+        Ok(Self { listed, inventory, seed: fleet.random() })
+    }
+
+    /// The command that begins the app's next release, and its target.
+    pub fn begin(
+        &self,
+        facts: &Facts,
+        app: AppId,
+        driver: NodeNumber,
+        request: Request,
+    ) -> Result<(Command, Target), TargetError> {
+        let Request { change, secrets, who, by_operator, call_id } = request;
+        let history = History::of(facts, app)?;
+        let base = target::base(&change, &history)?;
+        let description = match &change {
+            Change::Deploy(_) => "deploy".to_owned(),
+            Change::Count { .. } => "scale count".to_owned(),
+            Change::Size { .. } => "scale size".to_owned(),
+            Change::Rollback { .. } => format!("rollback to v{}", base.map_or(0, |base| base.release.number)),
+            Change::Restart { .. } if secrets.is_empty() => "restart".to_owned(),
+            Change::Restart { .. } => "secrets".to_owned(),
+            Change::Move { to, .. } => format!("move to {to}"),
+        };
+        let target = Target {
+            call_id,
+            ..target::target(change, next_number(facts, app), &history, &self.inventory, self.seed)?
+        };
+        let release = Release {
+            status: if target.options.release_command.is_some() {
+                ReleaseStatus::Preparing
+            } else {
+                ReleaseStatus::Running
+            },
+            who,
+            by_operator: by_operator && base.is_none_or(|base| history.is_of_operator(&base.target)),
+            description,
+            ..self.release(facts, app, driver, target.clone())?
+        };
+        if facts.level() < ROLLOUTS_LEVEL {
+            return Ok((Command::BeginRelease { release }, target));
+        }
+        Ok((Command::BeginRollout { release, kept: history.needed(&target), secrets }, target))
+    }
+
+    /// The command that records Machines which no release describes, such as those of an earlier program.
+    pub fn adopt(
+        &self,
+        facts: &Facts,
+        app: AppId,
+        driver: NodeNumber,
+    ) -> Result<Option<Command>, TargetError> {
+        let target = target::adopt(&self.listed, &self.inventory);
+        if target.groups.is_empty() || self.inventory.members().any(|seen| seen.actual.version > 0) {
+            return Ok(None);
+        }
+        let history = History::of(facts, app)?;
+        let is_described = history
+            .current()
+            .is_some_and(|current| current.target.version == 0 && current.target.groups == target.groups);
+        // Machines that have missed a release show no version while their node is away.
+        if is_described
+            || history
+                .0
+                .last()
+                .is_some_and(|latest| self.inventory.members().any(|seen| latest.is_behind(seen.actual.id)))
+        {
+            return Ok(None);
+        }
+        Ok(Some(Command::BeginRelease { release: self.release(facts, app, driver, target)? }))
+    }
+
+    fn release(
+        &self,
+        facts: &Facts,
+        app: AppId,
+        driver: NodeNumber,
+        mut target: Target,
+    ) -> Result<Release, TargetError> {
+        // Nodes of earlier versions go by the numbers, and would make other Machines than the recorded ones.
+        if facts.level() < ROLLOUTS_LEVEL {
+            target.machines = None;
+        }
+        let bytes = serde_json::to_vec(&target).expect("invariant: the maps of a target have texts as keys");
+        if bytes.len() > MAX_RELEASE_BYTES {
+            return Err(TargetError::TooLarge(MAX_RELEASE_BYTES >> 20));
+        }
+        let digests = target.groups.values().filter_map(|group| group.config.image_ref().digest.parse().ok());
+        let latest = facts.latest_release(app);
+        let is_behind =
+            |id| latest.and_then(|latest| latest.machines.get(&id)).is_some_and(|machine| machine.is_behind);
+        Ok(Release {
+            app,
+            number: next_number(facts, app),
+            status: ReleaseStatus::Complete,
+            driver,
+            created_ms: self.inventory.now_ms,
+            who: String::new(),
+            // An organization's token may have changed the configurations.
+            by_operator: facts.app(app).is_some_and(|app| !facts.is_tenant(app.org)),
+            description: "existing Machines".to_owned(),
+            target: bytes,
+            images: digests.collect::<BTreeSet<_>>().into_iter().collect(),
+            machines: members(facts, &self.listed, is_behind),
+            log: Vec::new(),
+            error: None,
+        })
+    }
+}
+
+pub fn next_number(facts: &Facts, app: AppId) -> u32 {
+    facts.latest_release(app).map_or(0, |latest| latest.number) + 1
+}
+
+/// The deployed Machines that stay, as a release remembers them.
+pub(crate) fn members(
+    facts: &Facts,
+    machines: &[MachineJson],
+    is_behind: impl Fn(MachineId) -> bool,
+) -> BTreeMap<MachineId, ReleasedMachine> {
+    let member = |machine: &MachineJson| {
+        let released = ReleasedMachine {
+            node: facts.node_named(machine.node.as_ref()?)?.number,
+            group: machine.config.process_group().to_string(),
+            name: machine.name.clone(),
+            private_ip: machine.private_ip.clone(),
+            version: machine.instance_id,
+            is_behind: is_behind(machine.id),
+        };
+        Some((machine.id, released))
+    };
+    machines
+        .iter()
+        .filter(|machine| exists(machine) && Role::of(&machine.config) == Role::Member)
+        .filter_map(member)
+        .collect()
+}

@@ -1,0 +1,260 @@
+//! Decides which Machines an app has after a release, on which nodes, and with which volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skein_api_types::releases::{Assignment, Group, Scope, Strategy, Target};
+use skein_cluster::entropy::Entropy;
+use skein_model::{MachineId, ProcessGroup, Random as _, VolumeId};
+
+use super::counts::Counts;
+use crate::error::TargetError;
+use crate::history::{History, Sources};
+use crate::inventory::{Inventory, KnownNode, KnownVolume, emptiest};
+use crate::machine::can_double;
+
+/// The Machines that releases give one app.
+const MAX_MACHINES: u64 = 500;
+
+pub(super) fn check_count(count: u64) -> Result<(), TargetError> {
+    if count > MAX_MACHINES {
+        Err(TargetError::TooManyMachines { count, most: MAX_MACHINES })
+    } else {
+        Ok(())
+    }
+}
+
+/// Empty if the app names none.
+pub(super) fn primary_region(group: &Group) -> String {
+    group.config.env.get("PRIMARY_REGION").map(|region| region.to_ascii_lowercase()).unwrap_or_default()
+}
+
+pub(crate) struct Lineup<'a> {
+    /// The oldest first.
+    pub(crate) machines: Vec<Assignment>,
+    pub(super) inventory: &'a Inventory,
+    pub(super) entropy: Entropy,
+    /// With the new Machines counted in.
+    nodes: Vec<KnownNode>,
+    /// A volume that a release takes from one Machine is not free for another, so that it can return.
+    holders: BTreeMap<VolumeId, MachineId>,
+    /// Who had each volume last, with a number that grows with the time since then.
+    last_holders: BTreeMap<&'a VolumeId, (MachineId, usize)>,
+}
+
+impl<'a> Lineup<'a> {
+    pub(crate) fn new(
+        machines: Vec<Assignment>,
+        inventory: &'a Inventory,
+        history: &'a History,
+        seed: u64,
+    ) -> Self {
+        let all = machines.iter().chain(inventory.machines.iter().map(|seen| &seen.actual));
+        let holders =
+            all.flat_map(|machine| machine.volumes.values().map(|id| (id.clone(), machine.id))).collect();
+        let mut last_holders = BTreeMap::new();
+        let recorded =
+            history.0.iter().rev().flat_map(|entry| entry.outcome().iter().chain(entry.target.before()));
+        for (age, machine) in recorded.enumerate() {
+            for volume in machine.volumes.values() {
+                last_holders.entry(volume).or_insert((machine.id, age));
+            }
+        }
+        let nodes = inventory.nodes.clone();
+        Self { machines, inventory, entropy: Entropy::seeded(seed), nodes, holders, last_holders }
+    }
+
+    pub(super) fn new_id(&mut self) -> MachineId {
+        MachineId::from_bits(self.entropy.next_u64())
+    }
+
+    /// Gives the Machines in `scope` the target's version, and drops those whose group is gone. If a new group mounts
+    /// their volumes, their group was renamed, and they join the new one.
+    pub(super) fn renew(&mut self, target: &Target, scope: &Scope) {
+        let staffed: BTreeSet<_> = self.machines.iter().map(|machine| machine.group.clone()).collect();
+        self.machines.retain_mut(|machine| {
+            if !scope.has_machine(machine) {
+                return true;
+            }
+            machine.version = target.version;
+            let is_heir = |(name, group): &(&ProcessGroup, &Group)| {
+                !staffed.contains(*name)
+                    && group.mounts.iter().any(|mount| machine.volumes.contains_key(&mount.source))
+            };
+            let group =
+                target.groups.get_key_value(&machine.group).or_else(|| target.groups.iter().find(is_heir));
+            group.map(|(name, _)| machine.group = name.clone()).is_some()
+        });
+    }
+
+    /// Drops and adds Machines until the target's numbers hold.
+    pub(super) fn fit(&mut self, target: &Target, sources: &Sources) -> Result<(), TargetError> {
+        check_count(target.counts.values().flat_map(Counts::values).map(|count| u64::from(*count)).sum())?;
+        let mut missing = target.counts.clone();
+        // With volumes the oldest Machines stay, and otherwise those that serve.
+        let mut ranked = self.machines.clone();
+        ranked.sort_by_cached_key(|machine| {
+            let seen = self.inventory.machine(machine.id)?;
+            let rank = (seen.actual.version != machine.version, !seen.is_reachable, !seen.serves());
+            machine.volumes.is_empty().then_some(rank)
+        });
+        for machine in ranked {
+            let counts = missing.entry(machine.group).or_default();
+            // In reverse, a named region comes before any region.
+            let mut places = counts.iter_mut().rev().filter(|(_, count)| **count > 0);
+            match places.find(|(region, _)| region.is_empty() || **region == machine.region) {
+                Some((_, count)) => *count -= 1,
+                None => self.machines.retain(|other| other.id != machine.id),
+            }
+        }
+        self.equip(sources);
+        for (group, counts) in missing {
+            for region in counts.iter().flat_map(|(region, count)| (0..*count).map(move |_| region)) {
+                // After a partial release, a further Machine is like its neighbours.
+                let siblings = self.machines.iter().filter(|machine| machine.group == group);
+                let version = match siblings.min_by_key(|machine| machine.region != *region) {
+                    Some(sibling) if !target.has_new_version => sibling.version,
+                    Some(_) | None => target.version,
+                };
+                let Some(source) = sources.get(version, group.as_str()) else { continue };
+                let mut machine =
+                    self.place((&group, source.group), region, source.version, BTreeMap::new())?;
+                self.give_volumes(&mut machine, source.group);
+                self.machines.push(machine);
+            }
+        }
+        Ok(())
+    }
+
+    /// With `bluegreen`, new Machines take the places of those that would be updated.
+    pub(super) fn double(&mut self, target: &Target, sources: &Sources) -> Result<(), TargetError> {
+        if target.options.strategy != Strategy::Bluegreen {
+            return Ok(());
+        }
+        for (index, machine) in self.machines.clone().into_iter().enumerate() {
+            if let Some(seen) = self.inventory.machine(machine.id)
+                && let Some(source) = sources.of(&machine)
+                && seen.is_reachable
+                && sources.is_outdated(&seen.actual, &machine)
+                && can_double(source.group)
+            {
+                self.machines[index] = self.place(
+                    (&machine.group, source.group),
+                    &machine.region,
+                    source.version,
+                    BTreeMap::new(),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a Machine, on the node of its `volumes` or of a free one.
+    pub(super) fn place(
+        &mut self,
+        (name, group): (&ProcessGroup, &Group),
+        region: &str,
+        version: u32,
+        volumes: BTreeMap<String, VolumeId>,
+    ) -> Result<Assignment, TargetError> {
+        let id = self.new_id();
+        let is_in_region = |node: &KnownNode| region.is_empty() || node.region == region;
+        let named = volumes.values().find_map(|volume| self.inventory.volume(volume));
+        let volume = named.or_else(|| self.free_volume(&group.mounts.first()?.source, id, is_in_region));
+        let node = match volume {
+            Some(volume) => {
+                let node = self.inventory.node(&volume.node).filter(|node| node.is_alive);
+                node.ok_or_else(|| TargetError::VolumeAway(volume.id.clone(), volume.node.clone()))?
+            }
+            None => self.choose_node(region, group)?,
+        };
+        let KnownNode { name: node, region, .. } = node.clone();
+        self.nodes.iter_mut().filter(|known| known.name == node).for_each(|known| known.machines += 1);
+        Ok(Assignment {
+            id,
+            group: name.clone(),
+            region,
+            node,
+            volumes,
+            version,
+            secrets: 0,
+            takes_requests: true,
+        })
+    }
+
+    fn choose_node(&self, region: &str, group: &Group) -> Result<&KnownNode, TargetError> {
+        let open =
+            || self.nodes.iter().filter(|node| node.accepts_machines()).map(|node| node.region.as_str());
+        let nearest = open().next().ok_or(TargetError::NoNode)?;
+        let node = match region {
+            "" => emptiest(&self.nodes, &primary_region(group)).or_else(|| emptiest(&self.nodes, nearest)),
+            region => emptiest(&self.nodes, region),
+        };
+        let others = || Vec::from_iter(open().collect::<BTreeSet<_>>()).join(", ");
+        node.ok_or_else(|| TargetError::EmptyRegion { region: region.to_owned(), others: others() })
+    }
+
+    /// Whether the volume exists, and no other Machine has it.
+    pub(super) fn is_free(&self, volume: &VolumeId, machine: Option<MachineId>) -> bool {
+        self.inventory.volume(volume).is_some()
+            && self.holders.get(volume).is_none_or(|holder| Some(*holder) == machine)
+    }
+
+    /// The one that the Machine had before, or else the one that was last in use, or else the oldest.
+    fn free_volume(
+        &self,
+        name: &str,
+        machine: MachineId,
+        fits: impl Fn(&KnownNode) -> bool,
+    ) -> Option<&'a KnownVolume> {
+        let free = self.inventory.volumes.iter().filter(|volume| {
+            volume.name == name
+                && self.holders.get(&volume.id).is_none_or(|holder| *holder == machine)
+                && self.inventory.node(&volume.node).is_some_and(&fits)
+        });
+        free.min_by_key(|volume| {
+            self.last_holders
+                .get(&volume.id)
+                .map_or((true, usize::MAX), |(last, age)| (*last != machine, *age))
+        })
+    }
+
+    /// Gives the Machines that are created or updated the volumes that their groups mount.
+    pub(crate) fn equip(&mut self, sources: &Sources) {
+        let mut machines = std::mem::take(&mut self.machines);
+        for machine in &machines {
+            self.holders.extend(machine.volumes.values().map(|volume| (volume.clone(), machine.id)));
+        }
+        for machine in &mut machines {
+            let seen = self.inventory.machine(machine.id);
+            // If no release has recorded the volumes of an absent node's Machine, only that node knows them.
+            let is_unknown = seen.is_some_and(|seen| !seen.is_reachable)
+                && self.last_holders.is_empty()
+                && machine.volumes.is_empty();
+            if let Some(source) = sources.of(machine)
+                && seen.is_none_or(|seen| sources.is_outdated(&seen.actual, machine))
+                && !is_unknown
+            {
+                self.give_volumes(machine, source.group);
+            }
+        }
+        self.machines = machines;
+    }
+
+    fn give_volumes(&mut self, machine: &mut Assignment, group: &Group) {
+        let mut own =
+            self.inventory.machine(machine.id).map(|seen| seen.actual.volumes.clone()).unwrap_or_default();
+        own.append(&mut machine.volumes);
+        for mount in &group.mounts {
+            let free = || {
+                Some(
+                    self.free_volume(&mount.source, machine.id, |node| node.name == machine.node)?.id.clone(),
+                )
+            };
+            let known = own.remove(&mount.source).or_else(free);
+            let volume =
+                known.unwrap_or_else(|| VolumeId::generate(self.inventory.now_ms, &mut self.entropy));
+            self.holders.insert(volume.clone(), machine.id);
+            machine.volumes.insert(mount.source.clone(), volume);
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! What a release does with volumes.
+
+use std::fmt;
+
+use serde::Serialize;
+use skein_api_types::releases::{Move, MovedMachine, Target, find};
+use skein_model::{MachineId, NodeName, ProcessGroup, VolumeId};
+
+use super::lineup::Lineup;
+use crate::error::TargetError;
+use crate::inventory::Inventory;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "change", rename_all = "snake_case")]
+pub enum VolumeChange {
+    Keep {
+        volume: VolumeId,
+        name: String,
+        machine: MachineId,
+    },
+    Attach {
+        volume: VolumeId,
+        name: String,
+        group: ProcessGroup,
+        region: String,
+    },
+    Create {
+        name: String,
+        group: ProcessGroup,
+        region: String,
+    },
+    /// The volume stays, with its files.
+    Detach {
+        volume: VolumeId,
+        name: String,
+        machine: MachineId,
+    },
+}
+
+impl VolumeChange {
+    pub fn all(target: &Target, inventory: &Inventory) -> Vec<Self> {
+        let mut changes = Vec::new();
+        for machine in target.wanted() {
+            for (name, volume) in machine.volumes.clone() {
+                let group = machine.group.clone();
+                let region = machine.region.clone();
+                changes.push(
+                    if find(target.before(), machine.id).is_some_and(|before| before.has_volume(&volume)) {
+                        Self::Keep { volume, name, machine: machine.id }
+                    } else if inventory.volume(&volume).is_some() {
+                        Self::Attach { volume, name, group, region }
+                    } else {
+                        Self::Create { name, group, region }
+                    },
+                );
+            }
+        }
+        changes.extend(Self::detached(target));
+        changes
+    }
+
+    pub fn detached(target: &Target) -> Vec<Self> {
+        let mut changes = Vec::new();
+        for before in target.before() {
+            for (name, volume) in before.volumes.clone() {
+                if !find(target.wanted(), before.id).is_some_and(|machine| machine.has_volume(&volume)) {
+                    changes.push(Self::Detach { volume, name, machine: before.id });
+                }
+            }
+        }
+        changes
+    }
+
+    pub fn list(changes: &[Self]) -> String {
+        changes.iter().map(Self::to_string).collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl fmt::Display for VolumeChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Keep { volume, name, machine } => {
+                write!(f, "volume {volume} ({name}) stays with Machine {machine}")
+            }
+            Self::Attach { volume, name, group, region } => {
+                write!(f, "volume {volume} ({name}) goes to group {group} in {region}")
+            }
+            Self::Create { name, group, region } => {
+                write!(f, "an empty volume {name} goes to group {group} in {region}")
+            }
+            Self::Detach { volume, name, machine } => {
+                write!(f, "volume {volume} ({name}) is taken from Machine {machine}, and keeps its files")
+            }
+        }
+    }
+}
+
+impl Lineup<'_> {
+    /// Moves the volumes of one Machine on `from`, or else those without a Machine.
+    pub(super) fn move_volumes(&mut self, from: NodeName, to: NodeName) -> Result<Move, TargetError> {
+        let inventory = self.inventory;
+        let holder = inventory
+            .machines
+            .iter()
+            .find(|seen| seen.actual.node == from && !seen.actual.volumes.is_empty());
+        // Otherwise a request could start a Machine that was stopped for the move.
+        if !inventory.node(&from).is_some_and(|node| node.is_alive && node.is_draining)
+            || holder.is_some_and(|holder| !holder.is_reachable)
+        {
+            return Err(TargetError::NotDrained(from));
+        }
+        let Some(node) = inventory.node(&to).filter(|node| node.accepts_machines()) else {
+            return Err(TargetError::NotAccepting(to));
+        };
+        let machine = holder.map(|holder| MovedMachine {
+            id: holder.actual.id,
+            successor: self.new_id(),
+            process: holder.process,
+            takes_requests: holder.actual.takes_requests,
+        });
+        let volumes = inventory.volumes.iter().filter(|volume| {
+            volume.node == from && holder.is_none_or(|holder| holder.actual.has_volume(&volume.id))
+        });
+        let copies = volumes
+            .map(|volume| (volume.id.clone(), VolumeId::generate(inventory.now_ms, &mut self.entropy)))
+            .collect();
+        let moved = Move { from, to, copies, machine };
+        if moved.copies.is_empty() {
+            return Err(TargetError::NothingToMove(moved.from));
+        }
+        if let Some(machine) = machine
+            && let Some(member) = self.machines.iter_mut().find(|member| member.id == machine.id)
+        {
+            member.id = machine.successor;
+            member.node = node.name.clone();
+            member.region = node.region.clone();
+            for volume in member.volumes.values_mut() {
+                *volume = moved.copies.get(volume).unwrap_or(volume).clone();
+            }
+        }
+        Ok(moved)
+    }
+}

@@ -1,0 +1,378 @@
+//! A simulated node, for the real driver and the real controller. A call takes time, so either end can fail before it
+//! arrives, or before its answer does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skein_api_types::machines::UNREACHABLE;
+use skein_api_types::releases::GroupMount;
+use skein_model::facts::{Command, Deferred, Facts, Volume, Work};
+use skein_model::machine::{MachineJson, MachineState};
+use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VersionId, VolumeId};
+use skein_releases::fleet::{Chore, Fleet, FleetError, Host, Launch, Order, Outlook};
+use skein_releases::inventory::{KnownNode, KnownVolume};
+use skein_releases::remembered_machines;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use ulid::Ulid;
+
+use super::process::Machine;
+use super::world::{APP, REGIONS, SharedWorld, World};
+
+#[derive(Clone)]
+pub(super) struct SimHost {
+    pub(super) world: SharedWorld,
+    pub(super) index: usize,
+    /// The release for which it calls.
+    pub(super) release: u32,
+}
+
+fn no_answer() -> FleetError {
+    FleetError::Unavailable("no answer".to_owned())
+}
+
+fn own(world: &mut World, node: usize, id: MachineId) -> Result<&mut Machine, FleetError> {
+    world.nodes[node]
+        .machines
+        .get_mut(&id)
+        .ok_or_else(|| FleetError::NotFound("machine not found".to_owned()))
+}
+
+fn obey(world: &mut World, node: usize, id: MachineId, order: Order) -> Result<(), FleetError> {
+    let now_ms = world.now_ms();
+    let machine = own(world, node, id)?;
+    match order {
+        Order::Start | Order::Restart { .. } if machine.json.state == MachineState::Stopping => {
+            return Err(FleetError::Refused("it is stopping".to_owned()));
+        }
+        Order::Start if machine.runs() => {}
+        Order::Stop { .. } if !machine.runs() => {}
+        Order::Start | Order::Restart { .. } => machine.order("restart", MachineState::Restarting, now_ms),
+        Order::Stop { .. } => machine.order("stop", MachineState::Stopping, now_ms),
+        Order::Cordon => {
+            machine.json.cordoned = true;
+            machine.add_event("cordon", "user", None, now_ms);
+        }
+        Order::Uncordon => machine.json.cordoned = false,
+        Order::Destroy => _ = world.nodes[node].machines.remove(&id),
+    }
+    world.nodes[node].changes.send_replace(());
+    Ok(())
+}
+
+fn configure(
+    world: &mut World,
+    node: usize,
+    mut machine: Machine,
+    launch: Launch,
+) -> Result<MachineJson, FleetError> {
+    for mount in &launch.config.mounts {
+        let is_here = world
+            .facts
+            .volumes_of(APP)
+            .any(|volume| volume.id.as_str() == mount.volume && volume.node == world.nodes[node].number);
+        let mut others = world.machines().filter(|other| other.json.id != machine.json.id);
+        if !is_here
+            || others.any(|other| other.json.config.mounts.iter().any(|other| other.volume == mount.volume))
+        {
+            return Err(FleetError::Refused(format!("volume {} is not free on this node", mount.volume)));
+        }
+    }
+    machine.json.config = launch.config;
+    machine.json.cordoned |= launch.is_cordoned;
+    machine.json.instance_id = VersionId(Ulid(world.entropy.next_u64().into()));
+    machine.order(
+        "update",
+        if launch.starts { MachineState::Updating } else { MachineState::Stopping },
+        world.now_ms(),
+    );
+    world.nodes[node].machines.insert(machine.json.id, machine.clone());
+    world.nodes[node].changes.send_replace(());
+    Ok(machine.json)
+}
+
+impl SimHost {
+    async fn travel(&self) {
+        sleep(Duration::from_millis(10 + self.world.below(100) as u64)).await;
+    }
+
+    fn index_of(&self, name: &NodeName) -> usize {
+        self.world
+            .get()
+            .nodes
+            .iter()
+            .position(|node| node.name == *name)
+            .expect("invariant: no node is removed")
+    }
+
+    async fn call<T>(
+        &self,
+        node: &NodeName,
+        work: impl FnOnce(&mut World, usize) -> Result<T, FleetError>,
+    ) -> Result<T, FleetError> {
+        let to = self.index_of(node);
+        let caller = self.number();
+        self.travel().await;
+        let result = {
+            let mut world = self.world.get();
+            let latest = world.nodes[to].facts.borrow().1.latest_release(APP).cloned();
+            if !world.reaches(self.index, to) {
+                return Err(no_answer());
+            } else if !latest.is_some_and(|latest| {
+                latest.number == self.release && (latest.status.has_ended() || latest.driver == caller)
+            }) {
+                return Err(FleetError::Refused("the token is not valid".to_owned()));
+            }
+            work(&mut world, to)
+        };
+        self.travel().await;
+        if self.world.get().reaches(self.index, to) { result } else { Err(no_answer()) }
+    }
+
+    fn new_volume(&self, id: &VolumeId, node: &NodeName, name: &str) -> Command {
+        let index = self.index_of(node);
+        let volume = Volume {
+            id: id.clone(),
+            app: APP,
+            node: self.world.get().nodes[index].number,
+            name: name.parse().expect("invariant: the name of a volume"),
+            size_gb: 1,
+            snapshot_retention: 1,
+            auto_backup: false,
+            created_ms: 0,
+            is_destroyed: false,
+        };
+        Command::PutVolume { volume }
+    }
+}
+
+impl Fleet for SimHost {
+    async fn machines(&self) -> Result<Vec<MachineJson>, FleetError> {
+        self.travel().await;
+        let facts = self.current_facts();
+        let world = self.world.get();
+        let mut all = Vec::new();
+        for (index, node) in world.nodes.iter().enumerate() {
+            if world.reaches(self.index, index) {
+                all.extend(node.machines.values().map(|machine| machine.json.clone()));
+                continue;
+            }
+            all.extend(node.gossiped.iter().map(|json| MachineJson {
+                host_status: UNREACHABLE.to_owned(),
+                events: Vec::new(),
+                ..json.clone()
+            }));
+            let remembered =
+                remembered_machines(&facts, APP).into_iter().filter(|(number, _)| *number == node.number);
+            all.extend(
+                remembered
+                    .map(|(_, json)| json)
+                    .filter(|json| node.gossiped.iter().all(|known| known.id != json.id)),
+            );
+        }
+        all.retain(|machine| !facts.is_destroyed(machine.id));
+        Ok(all)
+    }
+
+    async fn volumes(&self) -> Result<Vec<KnownVolume>, FleetError> {
+        Ok(KnownVolume::all(&self.current_facts(), APP))
+    }
+
+    async fn nodes(&self) -> Result<Vec<KnownNode>, FleetError> {
+        let world = self.world.get();
+        let known = world.nodes.iter().enumerate().map(|(index, node)| KnownNode {
+            name: node.name.clone(),
+            region: REGIONS[index].to_owned(),
+            is_alive: world.seems_alive(self.index, index),
+            is_draining: node.is_draining,
+            machines: node.machines.len(),
+        });
+        Ok(known.collect())
+    }
+
+    async fn machine(&self, id: MachineId, node: &NodeName) -> Result<MachineJson, FleetError> {
+        self.call(node, |world, node| Ok(own(world, node, id)?.json.clone())).await
+    }
+
+    async fn is_routed(&self, id: MachineId) -> Result<bool, FleetError> {
+        // A worker counts as healthy as soon as it runs.
+        let is_routed = |machine: &Machine| machine.is_healthy() || machine.json.config.services.is_empty();
+        Ok(self.world.get().machines().any(|machine| machine.json.id == id && is_routed(machine)))
+    }
+
+    async fn is_portable(&self) -> Result<bool, FleetError> {
+        Ok(false)
+    }
+
+    async fn logs(&self, _: MachineId, _: &NodeName, _: u64) -> Result<Vec<(u64, String)>, FleetError> {
+        Ok(Vec::new())
+    }
+
+    async fn create(
+        &self,
+        id: MachineId,
+        name: &NodeName,
+        launch: Launch,
+    ) -> Result<MachineJson, FleetError> {
+        self.call(name, |world, node| {
+            if let Ok(existing) = own(world, node, id) {
+                return Ok(existing.json.clone());
+            }
+            let created_at = format!("{:012}", world.now_ms());
+            let json = MachineJson {
+                node: Some(name.clone()),
+                created_at,
+                ..skein_testing::machine(id, REGIONS[node], Default::default())
+            };
+            configure(world, node, Machine::new(json), launch)
+        })
+        .await
+    }
+
+    async fn update(
+        &self,
+        id: MachineId,
+        node: &NodeName,
+        launch: Launch,
+    ) -> Result<MachineJson, FleetError> {
+        self.call(node, |world, node| {
+            let machine = own(world, node, id)?.clone();
+            configure(world, node, machine, launch)
+        })
+        .await
+    }
+
+    async fn order(&self, id: MachineId, node: &NodeName, order: Order) -> Result<(), FleetError> {
+        match self.call(node, |world, node| obey(world, node, id, order)).await {
+            Err(FleetError::Unavailable(_)) if order == Order::Destroy => {
+                let node = Self { index: self.index_of(node), ..self.clone() }.number();
+                let deferred = Deferred {
+                    id: Ulid(self.random().into()),
+                    machine: id,
+                    app: APP,
+                    node,
+                    work: Work::Destroy,
+                };
+                self.propose(Command::Defer { deferred }).await
+            }
+            result => result,
+        }
+    }
+
+    async fn create_volume(
+        &self,
+        id: &VolumeId,
+        node: &NodeName,
+        mount: &GroupMount,
+    ) -> Result<VolumeId, FleetError> {
+        self.propose(self.new_volume(id, node, &mount.source)).await.map(|()| id.clone())
+    }
+
+    async fn spread(&self) -> Result<(), FleetError> {
+        self.travel().await;
+        self.world.get().gossip();
+        Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.world.get().now_ms()
+    }
+
+    fn random(&self) -> u64 {
+        self.world.get().entropy.next_u64()
+    }
+}
+
+impl Host for SimHost {
+    type Fleet = Self;
+    type MachineChange = ();
+
+    fn number(&self) -> NodeNumber {
+        self.world.get().nodes[self.index].number
+    }
+
+    fn facts(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
+        self.world.get().nodes[self.index].facts.subscribe()
+    }
+
+    fn outlook(&self) -> Outlook {
+        let world = self.world.get();
+        let is_leader = world.nodes.iter().position(|node| node.away_ms.is_none()) == Some(self.index);
+        Outlook { now_ms: world.now_ms(), is_leader, trusts_registry: true, ..Outlook::default() }
+    }
+
+    fn is_alive(&self, number: NodeNumber) -> bool {
+        let world = self.world.get();
+        world
+            .nodes
+            .iter()
+            .position(|node| node.number == number)
+            .is_some_and(|node| world.seems_alive(self.index, node))
+    }
+
+    fn own_machines(&self) -> Vec<(AppId, MachineJson)> {
+        self.world.get().nodes[self.index]
+            .machines
+            .values()
+            .map(|machine| (APP, machine.json.clone()))
+            .collect()
+    }
+
+    fn machine_changes(&self) -> watch::Receiver<()> {
+        self.world.get().nodes[self.index].changes.subscribe()
+    }
+
+    fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
+        sleep(period)
+    }
+
+    fn fleet(&self, _: AppId, release: u32) -> Self {
+        Self { release, ..self.clone() }
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), FleetError> {
+        self.catch_up().await?;
+        let result = self.world.get().apply(command);
+        self.catch_up().await?;
+        result.map_err(|refusal| FleetError::NotFound(refusal.to_string()))
+    }
+
+    async fn catch_up(&self) -> Result<(), FleetError> {
+        self.travel().await;
+        if self.world.get().nodes[self.index].away_ms.is_some() { Err(no_answer()) } else { Ok(()) }
+    }
+
+    async fn copy_volume(
+        &self,
+        fleet: &Self,
+        from: &VolumeId,
+        to: &VolumeId,
+        node: &NodeName,
+    ) -> Result<(), FleetError> {
+        let original = self.current_facts().volume(from).cloned().ok_or_else(no_answer)?;
+        let command = self.new_volume(to, node, original.name.as_str());
+        let copy = |world: &mut World, node: usize| {
+            if world.nodes[node].away_ms.is_some() {
+                return Err(no_answer());
+            }
+            let original = world.originals.get(from).unwrap_or(from).clone();
+            world.originals.insert(to.clone(), original);
+            world.apply(command).map_err(|refusal| FleetError::Refused(refusal.to_string()))
+        };
+        fleet.call(node, copy).await
+    }
+
+    async fn perform(&self, chore: Chore) -> Result<(), FleetError> {
+        let world = &mut *self.world.get();
+        match chore {
+            Chore::Deferred(deferred) if own(world, self.index, deferred.machine).is_err() => Ok(()),
+            Chore::Deferred(deferred) => obey(world, self.index, deferred.machine, Order::Destroy),
+            Chore::DestroyOrphan(id) => obey(world, self.index, id, Order::Destroy),
+            Chore::Start(id) => obey(world, self.index, id, Order::Start),
+            Chore::Restart(id) => obey(world, self.index, id, Order::Restart { drain: None }),
+            Chore::Stop(id) => obey(world, self.index, id, Order::Stop { drain: None }),
+            // The model has no files.
+            Chore::RemoveFiles(_) | Chore::Sweep => Ok(()),
+        }
+    }
+}
