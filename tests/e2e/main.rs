@@ -45,6 +45,7 @@ mod released;
 mod releases;
 mod restored_registry;
 mod revocation;
+mod rollouts;
 mod routing;
 mod run;
 mod scenarios;
