@@ -1,25 +1,32 @@
-//! `skein backup`: plans, makes, lists and restores backups.
+//! `skein backup`: plans, makes, lists, verifies and restores backups.
 
-use std::path::PathBuf;
+pub(crate) mod key_file;
+mod restore;
+mod stores;
+mod verify;
 
 use anyhow::{Context as _, ensure};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use skein_api_client::Client;
-use skein_api_types::backups::{BackupJson, BackupPlanJson, BackupStore, RestoreBackup, SetBackupPlan};
+use skein_api_types::backups::{BackupJson, BackupPlanJson, SetBackupPlan};
 use skein_backups::BackupKey;
-use skein_model::NodeName;
+use skein_model::{NodeName, VolumeId};
 
+use self::restore::RestoreArgs;
+use self::stores::Source;
+pub(crate) use self::stores::{describe, store};
+use self::verify::VerifyArgs;
 use crate::contexts::{create_folder, write_private};
 use crate::ctx::Ctx;
 use crate::out::{self, Confirmed, Table};
+use crate::period;
 use crate::progress::megabytes;
-use crate::{period, text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
     /// Shows or changes where backups go, and when. The first time, it creates their key
     Setup {
-        /// s3://BUCKET/PREFIX, with the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL; or a folder on a server
+        /// s3://BUCKET/PREFIX, with the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL; or a folder on a server
         #[arg(long, value_name = "STORE")]
         to: Option<String>,
         /// The node that has the folder [default: the one that answers]
@@ -40,74 +47,21 @@ pub(crate) enum BackupCommand {
     /// Lists backups
     #[command(visible_alias = "ls")]
     List(Source),
-    /// Restores a backup into a new cluster
-    Restore {
-        /// The backup [default: the newest one that the key opens]
-        id: Option<String>,
-        #[command(flatten)]
-        source: Source,
-        /// The file with the key of the backups
-        #[arg(long, value_name = "FILE")]
-        key: PathBuf,
-        /// Puts Machines and volumes into another region if theirs has no node
-        #[arg(long)]
-        any_region: bool,
-        /// Goes on without volumes and images that are damaged
-        #[arg(long)]
-        skip_damaged: bool,
+    /// Reads a backup through, and fails if a part of it is damaged
+    Verify(VerifyArgs),
+    /// Restores a backup into a new cluster, or volumes into this one
+    Restore(RestoreArgs),
+    /// Gives up a volume of a removed node, whose last copy is otherwise kept until it is restored
+    Forget {
+        /// The id of the volume
+        volume: VolumeId,
         #[command(flatten)]
         confirmed: Confirmed,
     },
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Source {
-    /// The store, as for `skein backup setup --to` [default: that of this cluster's backups]
-    #[arg(long, value_name = "STORE")]
-    from: Option<String>,
-    /// The node that has the folder [default: the one that answers]
-    #[arg(long, requires = "from")]
-    node: Option<NodeName>,
-}
-
 fn interval(text: &str) -> Result<u64, String> {
     if text.eq_ignore_ascii_case("never") { Ok(0) } else { period::seconds(text) }
-}
-
-/// The store at a location. That of S3 gets its settings from the variables that the programs of AWS read.
-pub(crate) fn store(location: &str, node: Option<NodeName>) -> anyhow::Result<BackupStore> {
-    let location = location.trim();
-    if location.starts_with('/') {
-        return Ok(BackupStore { location: location.to_owned(), node, ..BackupStore::default() });
-    }
-    let path = location.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3"));
-    let (_, path) = path.with_context(|| {
-        format!("{location:?} is neither s3://BUCKET/PREFIX nor the absolute path of a folder")
-    })?;
-    let variable = |names: &[&str]| {
-        let mut values =
-            names.iter().filter_map(|name| Some(std::env::var_os(name)?.to_string_lossy().trim().to_owned()));
-        values.find(|value| !value.is_empty())
-    };
-    ensure!(
-        variable(&["AWS_SESSION_TOKEN"]).is_none(),
-        "the credentials of AWS_SESSION_TOKEN expire; use a lasting access key"
-    );
-    let required = |name| variable(&[name]).with_context(|| format!("set {name} for {location}")).map(Some);
-    Ok(BackupStore {
-        location: format!("s3://{}", path.trim_end_matches('/')),
-        node,
-        endpoint: variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]),
-        region: variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]),
-        access_key_id: required("AWS_ACCESS_KEY_ID")?,
-        secret_access_key: required("AWS_SECRET_ACCESS_KEY")?,
-    })
-}
-
-impl Source {
-    fn store(self) -> anyhow::Result<Option<BackupStore>> {
-        self.from.map(|location| store(&location, self.node)).transpose()
-    }
 }
 
 pub(crate) async fn run(command: BackupCommand, ctx: &Ctx) -> anyhow::Result<()> {
@@ -115,10 +69,13 @@ pub(crate) async fn run(command: BackupCommand, ctx: &Ctx) -> anyhow::Result<()>
     match command {
         BackupCommand::Setup { to, node, every, keep, new_key } => {
             let store = to.map(|location| store(&location, node)).transpose()?;
-            let (change, current) = (
-                SetBackupPlan { store, every_seconds: every, keep, public_key: None },
-                client.backup_plan().optional().await?,
-            );
+            if store.as_ref().is_some_and(|store| store.session_token.is_some()) {
+                out::note(
+                    "warning: backups fail once AWS_SESSION_TOKEN expires; repeat this command with each new one",
+                );
+            }
+            let change = SetBackupPlan { store, every_seconds: every, keep, public_key: None };
+            let current = client.backup_plan().optional().await?;
             ensure!(
                 current.is_some() || change.store.is_some(),
                 "the cluster has no backups; name a store for them with --to"
@@ -133,6 +90,7 @@ pub(crate) async fn run(command: BackupCommand, ctx: &Ctx) -> anyhow::Result<()>
         BackupCommand::Create => {
             let backup = client.create_backup().await?;
             if ctx.json { out::json(&backup) } else { table(std::slice::from_ref(&backup)).print() }?;
+            backup.warning.iter().for_each(|warning| out::note(&format!("warning: {warning}")));
             ensure!(backup.gaps.is_empty(), "the backup was made, but has gaps: {}", backup.gaps.join("; "));
             Ok(())
         }
@@ -144,40 +102,19 @@ pub(crate) async fn run(command: BackupCommand, ctx: &Ctx) -> anyhow::Result<()>
             }
             if ctx.json { out::json(&backups) } else { table(&backups).print() }
         }
-        BackupCommand::Restore { id, source, key, any_region, skip_damaged, confirmed } => {
-            let read = || anyhow::Ok(text::decode(&std::fs::read(&key)?)?.parse::<BackupKey>()?.expose());
-            let key = read().with_context(|| format!("read {}", key.display()))?;
-            let request = RestoreBackup { store: source.store()?, backup: id, key, any_region, skip_damaged };
-            if !confirmed
-                .confirm("The backup replaces the organizations of this cluster, and their tokens.")?
-            {
-                return Ok(());
+        BackupCommand::Verify(args) => verify::run(args, &client, ctx).await,
+        BackupCommand::Restore(args) => restore::run(args, &client, ctx).await,
+        BackupCommand::Forget { volume, confirmed } => {
+            if confirmed.confirm_irreversible(&format!(
+                "The last copy of {volume} will be removed with the old backups."
+            ))? {
+                client.forget_lost_volume(&volume).await?;
+                client.barrier().await?;
+                out::note(&format!("{volume} is given up"));
             }
-            restore(&client, &request, ctx).await
+            Ok(())
         }
     }
-}
-
-async fn restore(client: &Client, request: &RestoreBackup, ctx: &Ctx) -> anyhow::Result<()> {
-    let restored = client.restore_backup(request).await?;
-    client.barrier().await?;
-    if ctx.json {
-        return out::json(&restored);
-    }
-    let (id, apps, machines, volumes) =
-        (&restored.backup, restored.apps, restored.machines, restored.volumes);
-    out::data(&format!("backup {id} is restored: apps {apps}, Machines {machines}, volumes {volumes}"))?;
-    restored.notes.iter().for_each(|note| out::note(note));
-    out::note(
-        "point DNS to the new servers. Tokens of organizations are valid as they were at the time of the backup",
-    );
-    let plan = client.backup_plan().optional().await?;
-    out::note(
-        &plan
-            .as_ref()
-            .map_or_else(|| "this cluster has no backups; see `skein backup setup`".to_owned(), describe),
-    );
-    Ok(())
 }
 
 /// Changes the plan to a new key. Its file is written first, so that no backup exists without it.
@@ -187,7 +124,7 @@ pub(crate) async fn set_up_with_new_key(
     ctx: &Ctx,
 ) -> anyhow::Result<BackupPlanJson> {
     let key = BackupKey::generate();
-    let file = create_folder(ctx.config_root().as_deref())?.join(format!("backup-{}.key", key.public().id()));
+    let file = create_folder(ctx.config_root().as_deref())?.join(key_file::name(&key.public().id()));
     let domain = client.status().await?.base_domain;
     write_private(
         &file,
@@ -208,21 +145,6 @@ pub(crate) async fn set_up_with_new_key(
         file.display()
     ));
     Ok(plan)
-}
-
-pub(crate) fn describe(plan: &BackupPlanJson) -> String {
-    let BackupPlanJson { location, keep, key_id, .. } = plan;
-    let when = if plan.every_seconds == 0 {
-        "on request".to_owned()
-    } else {
-        format!("every {}", period::text(plan.every_seconds))
-    };
-    let place = plan.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-    let mut text = format!("backups go to {location}{place}, {when}, for the key {key_id}; {keep} are kept");
-    if plan.node.is_some() {
-        text += "\nthey are lost with that server: copy the folder elsewhere, or use `skein backup setup --to s3://BUCKET`";
-    }
-    plan.trouble.iter().fold(text, |text, trouble| format!("{text}\nwarning: {trouble}"))
 }
 
 fn table(backups: &[BackupJson]) -> Table {

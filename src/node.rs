@@ -174,7 +174,7 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
         }
         NodeCommand::Check => check::run(&client, ctx).await,
         NodeCommand::Remove { name, move_volumes, to, confirmed } => {
-            remove::run(&client, &name, (move_volumes, to), confirmed).await
+            remove::run(&client, &name, (move_volumes, to), confirmed, ctx).await
         }
         NodeCommand::Limits { name } => {
             let limits = client.node_limits(&name).await?;

@@ -57,6 +57,8 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
     let has_clients = nodes.iter().any(|node| !clients(node).is_empty());
     let mut columns =
         vec!["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API", "VERSION", "FORMAT", "COMMIT"];
+    let has_disks = nodes.iter().any(|node| node.disk.is_some());
+    columns.extend(has_disks.then_some("DISK"));
     columns.extend(has_clients.then_some("CLIENTS"));
     let mut table = Table::new(&columns);
     for node in nodes {
@@ -74,10 +76,19 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
         let Build { version, format_level, commit } = node.build.clone();
         let build = [version, format_level.map(|level| level.to_string()), commit];
         cells.extend(build.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        cells.extend(has_disks.then(|| disk(node)));
         cells.extend(has_clients.then(|| clients(node)));
         table.row(cells);
     }
     table
+}
+
+fn disk(node: &NodeJson) -> String {
+    match node.disk {
+        Some(disk) if disk.is_nearly_full() => format!("{disk}, nearly full"),
+        Some(disk) => disk.to_string(),
+        None => "-".to_owned(),
+    }
 }
 
 fn state(node: &NodeJson) -> &'static str {
@@ -127,6 +138,7 @@ mod tests {
             suspect,
             registry: "leader".into(),
             trouble: None,
+            disk: None,
             edge: None,
             build: Build::from_record("0.4.0 3", 3),
             machines: 2,

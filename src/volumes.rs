@@ -1,5 +1,6 @@
 //! `skein volumes`: manages volumes, which are persistent directories for the files of Machines.
 
+mod attach;
 mod snapshots;
 
 use anyhow::Context as _;
@@ -12,6 +13,7 @@ use skein_model::{MachineId, NodeName, SnapshotId, VolumeId, VolumeName};
 use super::app_arg::AppArg;
 use super::ctx::Ctx;
 use super::out::{self, Confirmed, Table};
+use super::progress::megabytes;
 
 /// The subcommands of `skein volumes`.
 #[derive(Debug, Subcommand)]
@@ -28,7 +30,7 @@ pub(crate) enum VolumesCommand {
         /// The node, instead of a region
         #[arg(long, conflicts_with = "region")]
         node: Option<NodeName>,
-        /// The size in GB, which is reported but not enforced
+        /// The size in GB, beyond which the volume is reported. It is not enforced
         #[arg(short, long, default_value_t = 1)]
         size: u32,
         /// Restores the files of this snapshot, by default on the snapshot's node
@@ -51,6 +53,8 @@ pub(crate) enum VolumesCommand {
         #[command(flatten)]
         app: AppArg,
     },
+    /// Gives volumes that no Machine has to a new Machine, or to one that exists
+    Attach(attach::AttachArgs),
     /// Copies of volumes: create, list
     #[command(subcommand)]
     Snapshots(snapshots::SnapshotsCommand),
@@ -95,15 +99,37 @@ struct VolumeRow {
     #[serde(skip)]
     host_status: String,
     created_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes_used: Option<u64>,
 }
 
 impl From<VolumeJson> for VolumeRow {
     fn from(volume: VolumeJson) -> Self {
         let region = volume.region.map(|region| region.to_string()).unwrap_or_default();
         let zone = volume.zone.map(|node| node.to_string()).unwrap_or_default();
-        let VolumeJson { id, name, state, size_gb, attached_machine_id, host_status, created_at, .. } =
-            volume;
-        Self { id, name, state, region, zone, size_gb, attached_machine_id, host_status, created_at }
+        let VolumeJson {
+            id,
+            name,
+            state,
+            size_gb,
+            attached_machine_id,
+            host_status,
+            created_at,
+            bytes_used,
+            ..
+        } = volume;
+        Self {
+            id,
+            name,
+            state,
+            region,
+            zone,
+            size_gb,
+            attached_machine_id,
+            host_status,
+            created_at,
+            bytes_used,
+        }
     }
 }
 
@@ -139,6 +165,7 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
             client.barrier().await?;
             if ctx.json { out::json(&fork) } else { table(&[fork]).print() }
         }
+        VolumesCommand::Attach(args) => attach::run(args, &client).await,
         VolumesCommand::Snapshots(command) => snapshots::run(command, &client, ctx.json).await,
         VolumesCommand::List { app } => {
             let volumes = client.volumes(&app.name()?).await?;
@@ -166,8 +193,14 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
     }
 }
 
+fn usage(bytes: u64, size_gb: u32) -> String {
+    let size = u64::from(size_gb.max(1)) << 30;
+    let remark = if bytes > size { ", beyond its size" } else { "" };
+    format!("{} ({} %{remark})", megabytes(bytes), bytes * 100 / size)
+}
+
 fn table(volumes: &[VolumeRow]) -> Table {
-    let mut table = Table::new(&["ID", "NAME", "SIZE", "REGION", "NODE", "MACHINE", "CREATED"]);
+    let mut table = Table::new(&["ID", "NAME", "SIZE", "REGION", "NODE", "MACHINE", "CREATED", "USED"]);
     for volume in volumes {
         table.row([
             volume.id.to_string(),
@@ -181,6 +214,7 @@ fn table(volumes: &[VolumeRow]) -> Table {
                 None => String::new(),
             },
             volume.created_at.clone(),
+            volume.bytes_used.map(|bytes| usage(bytes, volume.size_gb)).unwrap_or_default(),
         ]);
     }
     table

@@ -5,6 +5,8 @@
 //! is needed: the kernel assigns the lowest free number, so a high number means that all lower
 //! numbers are in use.
 
+mod shares;
+
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::CommandExt;
@@ -16,6 +18,7 @@ use std::{fmt, io};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::{TcpSocket, TcpStream};
 
+pub use self::shares::{Holder, Share};
 use crate::clock;
 
 /// The use of a descriptor. When descriptors run short, the uses are refused in this order.
@@ -90,13 +93,18 @@ impl DescriptorShortage {
 
     /// Logs that an operation was refused, at most once in ten seconds.
     pub fn log(refused: &str) {
-        static LAST: AtomicU64 = AtomicU64::new(0);
-        let (now, last) = (clock::monotonic_ms(), LAST.load(Ordering::Relaxed));
-        let due = last == 0 || now.saturating_sub(last) >= 10_000;
-        if due && LAST.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+        if is_warning_due() {
             tracing::warn!("{refused}: {}", Self::now());
         }
     }
+}
+
+fn is_warning_due() -> bool {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    let now = clock::monotonic_ms();
+    let last = LAST.load(Ordering::Relaxed);
+    let is_due = last == 0 || now.saturating_sub(last) >= 10_000;
+    is_due && LAST.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok()
 }
 
 impl fmt::Display for DescriptorShortage {

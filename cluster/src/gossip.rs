@@ -34,6 +34,7 @@ pub use entry::{MAX_VALUE, ValueTooLong};
 use imbl::OrdMap;
 pub use node::Members;
 use node::{GossipNode, OwnState};
+use skein_model::disk::DiskReport;
 use skein_model::edges::EdgeReport;
 use skein_model::key::NodeRecord;
 use skein_model::record::MachineRecord;
@@ -212,6 +213,14 @@ impl Gossip {
     pub fn set_edge(&self, report: EdgeReport) -> Result<(), ValueTooLong> {
         let text = entry::to_text(&report)?;
         self.write(|own| own.edge.replace(text.clone()) != Some(text));
+        Ok(())
+    }
+
+    /// # Errors
+    /// As [`Self::set_trouble`].
+    pub fn set_disk(&self, report: DiskReport) -> Result<(), ValueTooLong> {
+        let text = entry::to_text(&report)?;
+        self.write(|own| own.disk.replace(text.clone()) != Some(text));
         Ok(())
     }
 

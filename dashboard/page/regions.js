@@ -8,6 +8,8 @@ import { recentTraffic, store, watch } from "./store.js";
 /** Of larger regions, only so many nodes and Machines are listed; those with a problem or with load come first. */
 const MAX_NODES = 6;
 const MAX_MACHINES = 8;
+const SHOWN_DISK_PERCENT = 70;
+const WARNING_DISK_PERCENT = 85;
 
 /** Keeps the list of regions current while it is visible. */
 export function startRegions(parent) {
@@ -60,9 +62,13 @@ function updateRegion(card, { nodes, machines }) {
 }
 
 const createNode = () =>
-  h("div", null, h("p", { class: "node" }, h("span", { class: "state" }), h("span", { class: "figure" })), h("p", { class: "hint clients" }));
+  h("div", null, h("p", { class: "node" }, h("span", { class: "state" }), h("span", { class: "figure" })), h("p", { class: "hint clients" }), h("p", { class: "clients" }, h("span")));
 
-function updateNode({ children: [row, clients] }, node) {
+function updateNode({ children: [row, clients, disk] }, node) {
+  const used = node.disk?.used_percent ?? 0;
+  disk.hidden = used < SHOWN_DISK_PERCENT;
+  set(disk.firstChild, "class", used < WARNING_DISK_PERCENT ? "hint" : "state warn");
+  text(disk.firstChild, disk.hidden ? "" : `disk ${used} % full`);
   text(clients, node.clients ?? "");
   clients.hidden = !node.clients;
   const state = stateOf(node);

@@ -119,6 +119,27 @@ groups:
             From 75 % on, it closes new connections of clients. `skein doctor` on the server shows the limit. Raise
             `LimitNOFILE=` of the service, or add nodes.
 
+      - alert: SkeinDiskFilling
+        expr: 1 - skein_disk_free_bytes / skein_disk_size_bytes >= 0.85
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of node {{ $labels.host }} is {{ $value | humanizePercentage }} full.
+          description: >-
+            When only its reserve is free, deploys, snapshots and backups to a folder fail there. `skein volumes list`
+            and `skein images list` show what an app takes.
+
+      - alert: SkeinVolumeBeyondSize
+        expr: fly_volume_used_pct > 100
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Volume {{ $labels.id }} of {{ $labels.app }} has grown beyond its size.
+          description: >-
+            Nothing keeps it from filling the disk of node {{ $labels.host }}. See `skein volumes list -a {{ $labels.app }}`.
+
       - alert: SkeinLinkDown
         expr: sum by (host, region) (rate(skein_edge_relayed_count[2m])) > 0
         for: 5m

@@ -5,9 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::bail;
 use skein_api_client::Client;
 use skein_api_types::SeenMachineJson;
+use skein_api_types::backups::BackupPlanJson;
+use skein_api_types::volumes::VolumeJson;
 use skein_model::NodeName;
 
 use super::move_volumes;
+use crate::backup::key_file;
+use crate::ctx::Ctx;
 use crate::out::{self, Confirmed};
 
 /// Removes the node with exactly this name, after showing which Machines are lost with it.
@@ -16,6 +20,7 @@ pub(super) async fn run(
     name: &NodeName,
     (move_volumes, to): (bool, Option<NodeName>),
     confirmed: Confirmed,
+    ctx: &Ctx,
 ) -> anyhow::Result<()> {
     let nodes = client.nodes().await?;
     let Some(node) = nodes.iter().find(|node| node.name == *name) else {
@@ -42,9 +47,41 @@ pub(super) async fn run(
     ))? {
         return Ok(());
     }
+    let plan = client.backup_plan().optional().await?;
     client.remove_node(name).await?;
     out::note(&format!("{name} is removed{lost}"));
+    if let Some(plan) = plan {
+        let has_neighbour =
+            nodes.iter().any(|other| other.region == node.region && other.alive && other.name != *name);
+        advise_restore(name, &plan, &volumes, has_neighbour, ctx);
+    }
     Ok(())
+}
+
+fn advise_restore(
+    node: &NodeName,
+    plan: &BackupPlanJson,
+    volumes: &[VolumeJson],
+    has_neighbour: bool,
+    ctx: &Ctx,
+) {
+    let key = key_file::find(&plan.key_id, ctx).unwrap_or_else(|| key_file::name(&plan.key_id).into());
+    let mut options = format!("--key '{}'", key.display().to_string().replace('\'', r"'\''"));
+    if !has_neighbour {
+        options += " --any-region";
+    }
+    if plan.node.as_ref() == Some(node) {
+        out::note(&format!(
+            "warning: {node} had the backups; choose a new store with `skein backup setup --to STORE`"
+        ));
+        options += " --from COPY_OF_ITS_BACKUPS";
+    }
+    for volume in volumes.iter().filter(|volume| volume.auto_backup_enabled) {
+        let VolumeJson { id, name, app_name, .. } = volume;
+        out::note(&format!(
+            "to get the volume {name} of {app_name} back: skein backup restore --volume {id} {options}"
+        ));
+    }
 }
 
 /// Lists the Machines that are lost with their node, by app.

@@ -366,6 +366,9 @@ pub(super) async fn add(args: ServerArgs, ctx: &Ctx) -> anyhow::Result<()> {
         name
     };
     helper.close().await?;
+    if let Some(plan) = client.backup_plan().optional().await?.filter(|plan| plan.node.is_some()) {
+        out::note(&backup::describe(&plan));
+    }
     setup.finish(ctx, &client, &name).await
 }
 

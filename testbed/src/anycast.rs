@@ -338,6 +338,7 @@ mod tests {
             suspect: suspects.contains(&name),
             registry: "voter".into(),
             trouble: None,
+            disk: None,
             edge: None,
             build: Default::default(),
             machines: 1,

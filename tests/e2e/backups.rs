@@ -1,11 +1,15 @@
-//! Backups in a folder, their restore into another cluster, and volumes that move between nodes.
+//! Backups in a folder, their restore into another cluster or the same, and volumes that move between nodes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::images::App;
 use crate::support::cluster::{User, json_string};
+use crate::support::images::{Layer, fly_toml};
+use crate::support::process::run;
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 fn up(regions: &str) -> Cluster {
@@ -44,6 +48,12 @@ fn expect_greeting(cluster: &Cluster) -> Result<(), String> {
 fn files_below(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+fn packs(store: &Path) -> Vec<PathBuf> {
+    let mut files = files_below(store);
+    files.retain(|file| file.ancestors().nth(2).is_some_and(|folder| folder.ends_with("data")));
+    files
 }
 
 /// Sets backups up, and returns the file with their key.
@@ -88,8 +98,7 @@ fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster()
 
     let other_key = set_up(&new, new.environment.path().join("store").to_str().unwrap(), &[]);
     assert!(restore(&new, &other_key).refused().contains("needs the key"));
-    let part =
-        files_below(&folder).into_iter().find(|file| file.to_string_lossy().contains(&volume)).unwrap();
+    let part = packs(&folder).remove(0);
     let whole = fs::read(&part).unwrap();
     let altered = [&whole[..50], &[!whole[50]], &whole[51..]].concat();
     for damaged in [&whole[..whole.len() - 1], &altered] {
@@ -207,4 +216,157 @@ fn snapshot_is_restored_on_another_node_and_a_removed_node_hands_its_volumes_ove
     let file = orders(&cluster, "iad-1", &json_string(&moved["config"]["mounts"][0]["volume"]));
     assert_eq!(fs::read_to_string(file).unwrap(), "42 orders");
     assert_eq!(fs::read_dir(cluster.data_dir("iad-1").join("archives")).unwrap().count(), 0);
+}
+
+#[test]
+fn last_copy_of_a_lost_volume_stays_and_comes_back_only_with_the_key() {
+    require!(root);
+    let cluster = up("iad,lhr");
+    let (volume, machine) = open_shop(&cluster);
+    let spare = cluster.skein_json(&["volumes", "create", "spare", "-a", "shop", "-r", "lhr", "--json"]);
+    let key = set_up(&cluster, cluster.environment.path().join("store").to_str().unwrap(), &["--keep", "1"]);
+    let backups_after_two_more = || {
+        cluster.skein(&["backup", "create"]).expect_success();
+        cluster.skein(&["backup", "create"]).expect_success();
+        cluster.skein_json(&["backup", "list", "--json"]).as_array().unwrap().len()
+    };
+    assert_eq!(backups_after_two_more(), 1);
+    cluster.kill("lhr-1");
+    let advice = eventually("the node is removed", TIMEOUT, || {
+        let result = cluster.skein(&["node", "remove", "lhr-1", "--yes"]);
+        if result.status.success() { Ok(result.stderr) } else { Err(result) }
+    });
+    assert!(
+        advice.contains(&format!("skein backup restore --volume {volume} --key '{key}' --any-region")),
+        "{advice}"
+    );
+    assert_eq!(backups_after_two_more(), 2);
+
+    let restore =
+        |options: &[&str]| cluster.skein(&[&["backup", "restore", "--volume", &volume], options].concat());
+    assert!(restore(&["--any-region"]).refused().contains("--key"));
+    assert!(restore(&["--key", &key]).refused().contains("--any-region"));
+    restore(&["--key", &key, "--any-region"]).expect_success();
+
+    let revived = cluster.machines("shop").remove(0);
+    assert!(revived["id"] == machine["id"] && revived["state"] == "started", "{revived}");
+    let copy = json_string(&revived["config"]["mounts"][0]["volume"]);
+    assert_eq!(fs::read_to_string(orders(&cluster, "iad-1", &copy)).unwrap(), "42 orders");
+    assert!(cluster.skein(&["backup", "list"]).stderr.contains("the only copy lies on the same server"));
+    assert_eq!(backups_after_two_more(), 2, "the other volume is still lost");
+    cluster.skein(&["backup", "forget", &copy, "--yes"]).refused();
+    cluster.skein(&["backup", "forget", &json_string(&spare["id"]), "--yes"]).expect_success();
+    assert_eq!(backups_after_two_more(), 1);
+}
+
+#[test]
+fn damage_that_was_found_and_a_new_key_each_begin_a_new_repository() {
+    require!(root);
+    let cluster = up("iad,lhr");
+    let (volume, _) = open_shop(&cluster);
+    let store = cluster.environment.path().join("store");
+    let old_key = set_up(&cluster, store.to_str().unwrap(), &[]);
+    let back_up = || json_string(&cluster.skein_json(&["backup", "create", "--json"])["id"]);
+    back_up();
+    let pack = packs(&store).into_iter().min_by_key(|pack| pack.metadata().unwrap().len()).unwrap();
+    fs::write(&pack, Vec::from_iter(fs::read(&pack).unwrap().into_iter().rev())).unwrap();
+
+    let error = cluster.skein(&["backup", "verify"]).refused();
+    assert!(error.contains(pack.file_name().unwrap().to_str().unwrap()), "{error}");
+    let mended = back_up();
+    cluster.skein(&["backup", "verify"]).expect_success();
+
+    cluster.skein(&["backup", "setup", "--new-key"]).expect_success();
+    back_up();
+    assert_eq!(files_below(&store).iter().filter(|file| file.ends_with("seal.pem")).count(), 3);
+    assert!(cluster.skein(&["backup", "restore", &mended, "--volume", &volume]).refused().contains("key"));
+    cluster.skein(&["backup", "restore", &mended, "--volume", &volume, "--key", &old_key]).expect_success();
+}
+
+#[test]
+fn restored_volume_overwrites_nothing_and_serves_once_it_is_attached() {
+    require!(root);
+    require!("busybox");
+    let mut app = App::of(up("iad").into(), "shop");
+    let command = ["sh", "-c", "[ ! -e /www/poison ] && exec httpd -f -p 8080 -h /www"];
+    app.layout.add("1", json!({"Cmd": command}), &[&Layer::busybox().bytes()]);
+    app.write(
+        "fly.toml",
+        fly_toml("shop", "[[restart]]\npolicy = 'never'\n[mounts]\nsource = 'data'\ndestination = '/www'"),
+    );
+    app.deploy("1").expect_success();
+    set_up(&app.cluster, app.folder.with_extension("store").to_str().unwrap(), &[]);
+    let machine = app.machine();
+    let backups = ["echo -n monday > /www/index.html", "echo -n today > /www/index.html; touch /www/poison"]
+        .map(|script| {
+            app.exec(script).expect_success();
+            json_string(&app.cluster.skein_json(&["backup", "create", "--json"])["id"])
+        });
+
+    let [good, poisoned] =
+        backups.map(|id| app.cluster.skein_json(&["backup", "restore", &id, "-a", "shop", "--json"]));
+
+    assert_eq!(app.page(), "today");
+    app.skein(&["volumes", "attach", &json_string(&poisoned["copies"][0]["id"])]).refused();
+    let in_use = app.skein(&["volumes", "attach", &json_string(&good["copies"][0]["original"])]).refused();
+    assert!(in_use.contains("a Machine has it"), "{in_use}");
+    let advice = json_string(&good["notes"][0]);
+    app.skein(&Vec::from_iter(advice.split('`').nth(1).unwrap().split(' ').skip(1))).expect_success();
+    assert_eq!(app.page(), "monday");
+    assert_eq!(app.cluster.machines_in("shop", "iad"), [machine]);
+    assert_eq!(
+        app.cluster.skein_json(&["volumes", "list", "-a", "shop", "--json"]).as_array().unwrap().len(),
+        3
+    );
+}
+
+#[test]
+fn owners_look_the_same_on_a_node_where_the_organization_has_other_ids() {
+    require!(root);
+    require!("busybox");
+    let mut app = App::of(up("iad,lhr").into(), "shop");
+    app.add_site("1");
+    app.write("fly.toml", fly_toml("shop", "[mounts]\nsource = 'data'\ndestination = '/data'"));
+    app.skein(&["orgs", "create", "acme"]).expect_success();
+    let image = app.layout.name("1");
+    app.skein(&["deploy", "-a", "first", "-o", "acme", "--regions", "iad", "--image", &image])
+        .expect_success();
+    app.skein(&["deploy", "--regions", "lhr", "--image", &image]).expect_success();
+    let inside = |script: &str| {
+        let machine = json_string(&app.cluster.machines("shop")[0]["id"]);
+        app.skein(&["machines", "exec", &machine, "--", "sh", "-ec", script]).expect_success()
+    };
+    let ids = inside("mkdir /data/db; chown web:staff /data/db; cat /proc/self/uid_map");
+    let key = set_up(&app.cluster, app.folder.with_extension("store").to_str().unwrap(), &[]);
+    app.skein(&["backup", "create"]).expect_success();
+
+    app.skein(&["node", "drain", "lhr-1"]).expect_success();
+    app.skein(&["node", "remove", "lhr-1", "--move-volumes", "--to", "iad-1", "--yes"]).expect_success();
+
+    assert_ne!(inside("cat /proc/self/uid_map"), ids);
+    assert_eq!(inside("stat -c %U:%G /data/db; rmdir /data/db"), "web:staff\n");
+    let restored = app.cluster.skein_json(&["backup", "restore", "-a", "shop", "--key", &key, "--json"]);
+    let copy = json_string(&restored["copies"][0]["id"]);
+    app.skein(&["volumes", "attach", &copy, "--machine", &app.machine()]).expect_success();
+    assert_eq!(inside("stat -c %U:%G /data/db"), "web:staff\n");
+}
+
+#[test]
+fn backup_of_the_third_release_is_restored_whole_and_by_app() {
+    require!(root);
+    let cluster = up("iad");
+    let folder = cluster.environment.path();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/backups/level-3.tar.gz");
+    run(Command::new("tar").args(["xzf", archive, "-C"]).arg(folder), TIMEOUT).expect_success();
+    let [store, key] = ["store", "backup.key"].map(|name| folder.join(name).display().to_string());
+
+    for words in [&["verify"][..], &["restore"], &["restore", "--app", "shop"]] {
+        cluster.skein(&[&["backup"], words, &["--from", &store, "--key", &key]].concat()).expect_success();
+    }
+
+    eventually("the Machine has its secret", TIMEOUT, || expect_greeting(&cluster));
+    let volumes = cluster.skein_json(&["volumes", "list", "-a", "shop", "--json"]);
+    let read =
+        |volume: &Value| fs::read_to_string(orders(&cluster, "iad-1", &json_string(&volume["id"]))).unwrap();
+    assert_eq!(Vec::from_iter(volumes.as_array().unwrap().iter().map(read)), ["42 orders"; 2]);
 }

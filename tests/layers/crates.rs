@@ -112,6 +112,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
         &["skein-dns", "skein-edge", "skein-machine", "skein-node", "skein-supervise", "skein-wireguard"],
         "only the crates with actors own state",
     ),
+    ("rustic_core", &["skein-backups"], "only one crate knows the format of restic"),
     ("saphyr-parser", &["fly-toml"], "only the reader of fly.yaml uses the events of a YAML parser"),
     (
         "smoltcp",

@@ -55,6 +55,8 @@ pub(super) struct Rule {
     pub(super) reads: bool,
     /// Whether the operator can call the route also on a node that can't trust its registry.
     pub(super) repairs: bool,
+    /// Whether the route is needed to mend a full disk.
+    pub(super) frees_space: bool,
     /// Whether a token that is limited to one app can call the route. Its handler must reveal no other app.
     pub(super) serves_one_app: bool,
 }
@@ -150,7 +152,8 @@ impl Call {
         let is_operator = caller.is_operator();
         match doubt {
             _ if is_operator && self.rule.repairs => true,
-            Doubt::Disk(_) => false,
+            // Another node has checked the token of a call that it forwards.
+            Doubt::Disk(_) => self.from_peer && (self.is_safe || self.rule.frees_space),
             // A program in a Machine has no token that could be revoked. Another node has checked the operator's token
             // against a registry that it trusts.
             Doubt::Outdated(_) => {
@@ -280,7 +283,13 @@ mod tests {
 
     #[test]
     fn node_in_doubt_admits_no_organization_and_the_operator_only_to_look_and_repair() {
-        let rule = Rule { serves_one_app: false, access: Access::Machine, reads: false, repairs: false };
+        let rule = Rule {
+            serves_one_app: false,
+            access: Access::Machine,
+            reads: false,
+            repairs: false,
+            frees_space: false,
+        };
         let change = Call { rule, is_safe: false, from_peer: false };
         let (read, forwarded) = (Call { is_safe: true, ..change }, Call { from_peer: true, ..change });
         let repair = Call { rule: Rule { repairs: true, ..rule }, ..change };

@@ -42,9 +42,9 @@ pub(super) fn routes() -> Vec<Route> {
     let of_one = [
         get("/v1/apps/{app}/machines/{machine}", Machine, verbs::show),
         post("/v1/apps/{app}/machines/{machine}", Token, verbs::update),
-        delete("/v1/apps/{app}/machines/{machine}", Token, verbs::destroy),
+        delete("/v1/apps/{app}/machines/{machine}", Token, verbs::destroy).frees_space(),
         post("/v1/apps/{app}/machines/{machine}/start", Machine, verbs::start).repairs(),
-        post("/v1/apps/{app}/machines/{machine}/stop", Machine, verbs::stop).repairs(),
+        post("/v1/apps/{app}/machines/{machine}/stop", Machine, verbs::stop).repairs().frees_space(),
         post("/v1/apps/{app}/machines/{machine}/suspend", Machine, verbs::suspend).repairs(),
         post("/v1/apps/{app}/machines/{machine}/restart", Machine, verbs::restart).repairs(),
         post("/v1/apps/{app}/machines/{machine}/signal", Machine, verbs::signal),

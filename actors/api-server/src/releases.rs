@@ -204,7 +204,7 @@ async fn begin(
 fn check_allowed(facts: &Facts, caller: Caller, change: &Change) -> Result<(), ApiError> {
     let level = match change {
         Change::Move { .. } => caller.require_operator().map(|()| ROLLOUTS_LEVEL)?,
-        Change::Restart { .. } => ROLLOUTS_LEVEL,
+        Change::Restart { .. } | Change::Attach { .. } => ROLLOUTS_LEVEL,
         Change::Deploy(deployment) if deployment.scope != Scope::default() => ROLLOUTS_LEVEL,
         Change::Deploy(_) | Change::Rollback { .. } | Change::Count { .. } | Change::Size { .. } => {
             RELEASES_LEVEL

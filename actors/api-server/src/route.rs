@@ -38,6 +38,12 @@ impl Route {
         self
     }
 
+    /// Permits the call on a node whose disk is full, if another node has admitted it.
+    pub(super) fn frees_space(mut self) -> Self {
+        self.rule.frees_space = true;
+        self
+    }
+
     /// Permits tokens that are limited to one app, for a route whose path names no app.
     pub(super) fn serves_one_app(mut self) -> Self {
         self.rule.serves_one_app = true;
@@ -70,7 +76,7 @@ macro_rules! method {
             H: Handler<T, ApiState>,
             T: 'static,
         {
-            let rule = Rule { access, reads: false, repairs: false, serves_one_app: path.contains("{app}") };
+            let rule = Rule { access, reads: false, repairs: false, frees_space: false, serves_one_app: path.contains("{app}") };
             Route { method: $method, path, rule, at_owner: false, handler: routing::$name(handler) }
         }
     };

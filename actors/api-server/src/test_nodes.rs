@@ -27,6 +27,7 @@ pub(super) fn node(number: u32, region: &str) -> NodeFacts {
         confirmed: Arc::default(),
         machines: OrdMap::new(),
         trouble: None,
+        disk: None,
         edge: None,
     }
 }

@@ -4,6 +4,9 @@ mod lookup;
 pub(super) mod mounts;
 mod org_list;
 mod snapshots;
+mod usage;
+
+use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, Uri};
@@ -18,6 +21,7 @@ use skein_model::facts::{Command, Facts, Volume};
 use skein_model::{AppId, NodeNumber, VolumeId};
 use snapshots::Source;
 pub(super) use snapshots::run_to_completion;
+use tokio::time::timeout;
 
 use self::lookup::{FOLDER, find, volume_json};
 use super::auth::Caller;
@@ -31,6 +35,8 @@ use super::{ApiState, forward};
 const MAX_SIZE_GB: u32 = 500;
 /// The default retention of snapshots, as on the platform.
 const DEFAULT_RETENTION_DAYS: u32 = 5;
+/// For a node that has room on its disk again.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes() -> Vec<Route> {
     use Access::{Machine, Token};
@@ -39,7 +45,7 @@ pub(super) fn routes() -> Vec<Route> {
         post("/v1/apps/{app}/volumes", Token, create),
         get("/v1/apps/{app}/volumes/{volume}", Machine, show),
         put("/v1/apps/{app}/volumes/{volume}", Token, update),
-        delete("/v1/apps/{app}/volumes/{volume}", Token, destroy),
+        delete("/v1/apps/{app}/volumes/{volume}", Token, destroy).frees_space(),
         put("/v1/apps/{app}/volumes/{volume}/extend", Token, extend),
         get("/v1/apps/{app}/volumes/{volume}/snapshots", Machine, snapshots::list),
         post("/v1/apps/{app}/volumes/{volume}/snapshots", Token, snapshots::create),
@@ -54,8 +60,9 @@ async fn list(
 ) -> Result<Response, ApiError> {
     let (facts, snapshot) = (state.facts(), state.node().reader.load());
     let app = caller.accessible_app(&facts, &app)?.id;
-    let volumes: Vec<VolumeJson> =
+    let mut volumes: Vec<VolumeJson> =
         facts.volumes_of(app).map(|volume| volume_json(&facts, &snapshot, volume)).collect();
+    usage::fill_in(&state, app, &mut volumes).await;
     Ok(ok(&volumes))
 }
 
@@ -206,7 +213,9 @@ async fn show(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let volume = find(&facts, caller, &app, &volume)?;
-    Ok(ok(&volume_json(&facts, &state.node().reader.load(), &volume)))
+    let mut json = volume_json(&facts, &state.node().reader.load(), &volume);
+    usage::fill_in(&state, volume.app, std::slice::from_mut(&mut json)).await;
+    Ok(ok(&json))
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -282,7 +291,13 @@ async fn destroy(
     let task_state = state.clone();
     // A client that disconnects must not release the lock while the registry decides.
     run_to_completion(&state, async move {
-        let _unused = unused;
+        let node = task_state.node();
+        node.machines.make_room_to_destroy(&unused).await?;
+        if node.registry.trouble().is_some()
+            && timeout(CATCH_UP_TIMEOUT, node.registry.until_caught_up()).await.is_err()
+        {
+            tracing::warn!("this node does not follow the registry, although room was made on its disk");
+        }
         put_volume(&task_state, Volume { is_destroyed: true, ..Volume::clone(&volume) }).await
     })
     .await?

@@ -1,83 +1,68 @@
 //! Volumes and Machines on their way between nodes.
 //!
 //! A node packs a volume into a compressed file, and the other node fetches that in parts. So a Machine is paused only
-//! for the local copy, however slow the link or the store is.
+//! for the local copy, however slow the link is. A volume that moves is sent ahead while its Machine runs, and only the
+//! changes follow after the Machine was stopped.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use folder_tree::{Disk, IdShift, unfinished_name};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use serde::{Deserialize, Serialize};
 use skein_api_types::backups::BACKUP_TIMEOUT;
 use skein_cluster::bulk::{PART_BYTES, Parts};
 use skein_cluster::entropy;
-use skein_machine::{ExportedMachine, VolumeCopy};
-use skein_model::facts::{Command, Volume};
+use skein_machine::VolumeCopy;
+use skein_model::facts::Volume;
 use skein_model::wire::Query;
-use skein_model::{AppId, NodeNumber, SnapshotId, VolumeId, codec};
+use skein_model::{NodeNumber, VolumeId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::spawn_blocking;
 use tokio_util::io::ReaderStream;
 
 use crate::error::BackupError;
 use crate::handle::Backups;
+use crate::requests::{Archive, Original, Outcome, Request, Transfer};
 use crate::store::Pieces;
 
 const COMPRESSION_LEVEL: i32 = 1;
-/// The timeout of requests that copy no files.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// An archive of up to this size may take from the disk's reserve, so that a node which is short of space can still
+/// list its Machines for a backup.
+const SMALL_BYTES: u64 = 1 << 20;
 
-/// The files for a new volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Original {
-    Volume(VolumeId),
-    /// A snapshot, if it belongs to one of these apps.
-    Snapshot(SnapshotId, BTreeSet<AppId>),
+/// A file that leaves the reserve of its disk free.
+struct Frugal(File);
+
+impl Write for Frugal {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Disk::of(&self.0)?.check_room(bytes.len() as u64)?;
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
-/// A file in the folder for archives of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Archive {
-    node: NodeNumber,
-    name: u64,
-    pub(crate) size: u64,
+fn compress<T>(path: &Path, pack: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+    let mut compressed = BufWriter::new(zstd::Encoder::new(Frugal(File::create(path)?), COMPRESSION_LEVEL)?);
+    let packed = pack(&mut compressed)?;
+    compressed.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
+    Ok(packed)
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
-    Pack(Original),
-    /// Packs the node's [`NodeMachines`].
-    PackMachines,
-    Discard(Archive),
-    /// Adds a volume of a backup to the node and to the registry.
-    AddVolume(Volume, Archive),
-    AddMachine(ExportedMachine),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Answer(Result<Option<Archive>, BackupError>);
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct NodeMachines(pub(crate) Vec<ExportedMachine>);
-
-skein_model::formats! {
-    Request: "request about an archive",
-    Answer: "answer about an archive",
-    NodeMachines: "list of a node's Machines",
+/// Removes a file or a folder, and an unfinished copy for it.
+async fn remove(path: PathBuf) -> io::Result<()> {
+    spawn_blocking(move || {
+        folder_tree::remove(&unfinished_name(&path)).and_then(|()| folder_tree::remove(&path))
+    })
+    .await?
 }
 
 impl Backups {
-    /// Answers [`Query::Backups`].
-    pub async fn answer(&self, request: &[u8]) -> Bytes {
-        let result = async { self.carry_out(codec::decode(request)?).await };
-        codec::encode(&Answer(result.await)).into()
-    }
-
     /// Answers [`Query::Archive`].
     pub async fn answer_part(&self, name: u64, offset: u64, length: u32) -> Result<Bytes, String> {
         let (path, mut bytes) = (self.path(name), vec![0; u64::from(length).min(PART_BYTES) as usize]);
@@ -91,51 +76,75 @@ impl Backups {
         &self,
         node: NodeNumber,
         original: Original,
-        to: &VolumeId,
+        to: &Volume,
     ) -> Result<VolumeCopy, BackupError> {
-        let archive = self.pack_at(node, Request::Pack(original)).await?;
-        let copy = self.unpack(archive, to).await;
-        self.discard(archive).await;
+        let ahead = self.ahead_of(&to.id);
+        let request = match original {
+            Original::Volume(original) if tokio::fs::try_exists(&ahead).await? => {
+                Request::PackRest(Transfer { original, copy: to.id.clone() })
+            }
+            Original::Volume(_) | Original::Snapshot(..) => Request::Pack(original),
+        };
+        let copying = async {
+            let archive = self.pack_at(node, request).await?;
+            let copy = self.unpack(archive, to).await;
+            self.discard(archive).await;
+            copy
+        };
+        let copy = copying.await;
+        remove(ahead).await?;
         copy
     }
 
-    fn path(&self, name: u64) -> PathBuf {
+    /// Sends the files of a volume to `node` while they are in use, so that [`Self::copy_from`] needs only the changes.
+    pub async fn send_ahead(
+        &self,
+        original: &VolumeId,
+        copy: &VolumeId,
+        node: NodeNumber,
+    ) -> Result<(), BackupError> {
+        let transfer = Transfer { original: original.clone(), copy: copy.clone() };
+        self.ask(node, Request::FetchAhead(transfer)).await.map(drop)
+    }
+
+    pub(crate) async fn fetch_ahead(&self, transfer: Transfer) -> Result<(), BackupError> {
+        let node = self
+            .facts()
+            .volume(&transfer.original)
+            .ok_or_else(|| BackupError::NotFound("volume".into()))?
+            .node;
+        let ahead = self.ahead_of(&transfer.copy);
+        let archive = self.pack_at(node, Request::PackAhead(transfer)).await?;
+        let files = self.decompress(archive).await;
+        self.discard(archive).await;
+        let mut files = files?;
+        let folder = ahead.clone();
+        let unpack = move || folder_tree::unpack(&mut files, &folder, &IdShift::default(), None)?.finish();
+        let unpacked = spawn_blocking(unpack).await?;
+        if unpacked.is_err() {
+            remove(ahead).await?;
+        }
+        Ok(unpacked?)
+    }
+
+    fn ahead_of(&self, copy: &VolumeId) -> PathBuf {
+        self.config.folder.join(copy.as_str())
+    }
+
+    pub(crate) fn path(&self, name: u64) -> PathBuf {
         self.config.folder.join(format!("{name:016x}"))
     }
 
-    fn new_archive(&self) -> io::Result<Archive> {
+    pub(crate) fn new_archive(&self) -> io::Result<Archive> {
         self.create_folder()?;
         Ok(Archive { node: self.config.node, name: u64::from_le_bytes(entropy::secret()), size: 0 })
     }
 
-    /// Has a node carry out a request. That can be this node.
-    pub(crate) async fn ask(
-        &self,
-        node: NodeNumber,
-        request: Request,
-    ) -> Result<Option<Archive>, BackupError> {
-        if node == self.config.node {
-            // Boxed, because `carry_out` discards its own archives through this function.
-            return Box::pin(self.carry_out(request)).await;
-        }
-        let name = self.facts().node_label(node).to_string();
-        let silent = |reason: String| {
-            BackupError::Unavailable(format!("{name} does not answer: {reason}; see `skein status`"))
-        };
-        if !self.is_alive(node) {
-            return Err(silent("it is dead".into()));
-        }
-        let timeout = if matches!(request, Request::Pack(_) | Request::AddVolume(..)) {
-            BACKUP_TIMEOUT
-        } else {
-            SHORT_TIMEOUT
-        };
-        let answer = self.config.backhaul.ask(node, Query::Backups(codec::encode(&request)), timeout).await;
-        codec::decode::<Answer>(&answer.map_err(|error| silent(error.to_string()))?)?.0
-    }
-
     pub(crate) async fn pack_at(&self, node: NodeNumber, request: Request) -> Result<Archive, BackupError> {
-        self.ask(node, request).await?.ok_or_else(|| BackupError::NotFound("archive".into()))
+        let Outcome::Packed(archive) = self.ask(node, request).await? else {
+            return Err(BackupError::NotFound("archive".into()));
+        };
+        Ok(archive)
     }
 
     /// Removes an archive. If that fails, its node does it later.
@@ -145,63 +154,65 @@ impl Backups {
         }
     }
 
-    async fn carry_out(&self, request: Request) -> Result<Option<Archive>, BackupError> {
-        let (machines, registry) = (&self.config.machines, &self.config.registry);
-        match request {
-            Request::Pack(original) => return self.pack(original).await.map(Some),
-            Request::PackMachines => {
-                let bytes = codec::encode(&NodeMachines(machines.export()?));
-                return self.spool(crate::store::one_piece(bytes)).await.map(Some);
-            }
-            Request::Discard(archive) => tokio::fs::remove_file(self.path(archive.name)).await?,
-            Request::AddVolume(volume, archive) => {
-                let copy = self.unpack(archive, &volume.id).await?;
-                registry.propose(Command::PutVolume { volume }).await?;
-                copy.keep().await?;
-            }
-            Request::AddMachine(machine) => {
-                // The Machine needs its app's secrets, volumes and images.
-                registry.catch_up().await?;
-                machines.import(&machine).await?;
-            }
-        }
-        Ok(None)
-    }
-
-    async fn pack(&self, original: Original) -> Result<Archive, BackupError> {
-        let (machines, archive) = (&self.config.machines, self.new_archive()?);
-        let (path, copy) = (self.path(archive.name), self.path(self.new_archive()?.name));
-        let packing = async {
+    pub(crate) async fn pack(&self, original: Original) -> Result<Archive, BackupError> {
+        let machines = &self.config.machines;
+        let copy = self.path(self.new_archive()?.name);
+        let packing = self.make_archive(async |path| {
             let (folder, _lock) = match original {
-                Original::Volume(id) => {
-                    machines.copy_volume(&id, &copy).await.map(|()| (copy.clone(), None))?
-                }
+                Original::Volume(id) => machines
+                    .copy_volume(&id, &copy, IdShift::default())
+                    .await
+                    .map(|()| (copy.clone(), None))?,
                 Original::Snapshot(id, apps) => {
                     let found = machines.snapshot(&id).await?.filter(|snapshot| apps.contains(&snapshot.app));
                     found.ok_or_else(|| BackupError::NotFound("snapshot".into()))?;
                     machines.lock_snapshot(&id).await.map(|(folder, lock)| (folder, Some(lock)))?
                 }
             };
-            let file = File::create(&path)?;
-            let pack = move || {
-                let mut compressed = BufWriter::new(zstd::Encoder::new(file, COMPRESSION_LEVEL)?);
-                folder_tree::pack(&folder, &mut compressed)?;
-                io::Result::Ok(
-                    compressed
-                        .into_inner()
-                        .map_err(io::IntoInnerError::into_error)?
-                        .finish()?
-                        .metadata()?
-                        .len(),
-                )
-            };
-            Ok(Archive { size: spawn_blocking(pack).await??, ..archive })
-        };
-        let result: Result<Archive, BackupError> = packing.await;
-        let mut leftovers = vec![folder_tree::unfinished_name(&copy), copy];
-        leftovers.extend(result.is_err().then_some(path));
-        spawn_blocking(move || leftovers.iter().try_for_each(|path| folder_tree::remove(path))).await??;
+            Ok(spawn_blocking(move || compress(&path, |to| folder_tree::pack(&folder, to, None))).await??)
+        });
+        let result = packing.await;
+        remove(copy).await?;
         result
+    }
+
+    pub(crate) async fn pack_ahead(
+        &self,
+        Transfer { original, copy }: Transfer,
+    ) -> Result<Archive, BackupError> {
+        let folder = self.config.machines.hold_volume(&original).await?.folder;
+        let pack = async |path: PathBuf| {
+            let sent =
+                spawn_blocking(move || compress(&path, |to| folder_tree::pack_ahead(&folder, to))).await??;
+            self.sent_ahead.lock().await.insert(original, (copy, sent));
+            Ok(())
+        };
+        self.make_archive(pack).await
+    }
+
+    /// After a restart of this node, the rest is everything.
+    pub(crate) async fn pack_rest(&self, transfer: Transfer) -> Result<Archive, BackupError> {
+        let sent = self.sent_ahead.lock().await.remove(&transfer.original);
+        let sent = sent.filter(|(copy, _)| *copy == transfer.copy).map(|(_, sent)| sent);
+        let held = self.config.machines.hold_volume(&transfer.original).await?;
+        let folder = held.folder.clone();
+        let pack = async |path: PathBuf| {
+            Ok(held.while_paused(move |_| compress(&path, |to| folder_tree::pack(&folder, to, sent))).await?)
+        };
+        self.make_archive(pack).await
+    }
+
+    async fn make_archive<F>(&self, write: impl FnOnce(PathBuf) -> F) -> Result<Archive, BackupError>
+    where
+        F: Future<Output = Result<(), BackupError>>,
+    {
+        let archive = self.new_archive()?;
+        let path = self.path(archive.name);
+        if let Err(error) = write(path.clone()).await {
+            remove(path).await?;
+            return Err(error);
+        }
+        Ok(Archive { size: tokio::fs::metadata(path).await?.len(), ..archive })
     }
 
     /// The bytes of an archive of any node.
@@ -226,8 +237,11 @@ impl Backups {
         let mut file = tokio::fs::File::create(self.path(archive.name)).await?;
         let written = async {
             while let Some(piece) = pieces.try_next().await? {
-                file.write_all(&piece).await?;
                 archive.size += piece.len() as u64;
+                if archive.size > SMALL_BYTES {
+                    Disk::of(&file)?.check_room(piece.len() as u64)?;
+                }
+                file.write_all(&piece).await?;
             }
             Ok(file.flush().await?)
         };
@@ -238,19 +252,31 @@ impl Backups {
         result.map(|()| archive)
     }
 
-    async fn unpack(&self, archive: Archive, to: &VolumeId) -> Result<VolumeCopy, BackupError> {
+    pub(crate) async fn unpack(&self, archive: Archive, to: &Volume) -> Result<VolumeCopy, BackupError> {
+        let mut files = self.decompress(archive).await?;
+        let ahead = self.ahead_of(&to.id);
+        let fill = |folder: PathBuf, shift| async move {
+            Ok(spawn_blocking(move || {
+                folder_tree::unpack(&mut files, &folder, &shift, Some(&ahead))?.finish()
+            })
+            .await??)
+        };
+        self.config.machines.fill_new_volume(&to.id, to.app, fill).await
+    }
+
+    async fn decompress(&self, archive: Archive) -> Result<impl Read + use<>, BackupError> {
         let is_remote = archive.node != self.config.node;
         let local = if is_remote { self.spool(self.read(archive).await?).await? } else { archive };
         let file = File::open(self.path(local.name));
         if is_remote {
             self.discard(local).await;
         }
-        let files = io::BufReader::new(zstd::Decoder::new(file?)?);
-        Ok(self.config.machines.unpack_volume(Box::new(files), to).await?)
+        Ok(io::BufReader::new(zstd::Decoder::new(file?)?))
     }
 
     /// Removes what a broken transfer has left. Blocks.
     pub(crate) fn sweep(&self) -> io::Result<()> {
+        self.sent_ahead.blocking_lock().retain(|volume, _| self.facts().volume(volume).is_some());
         let entries = match fs::read_dir(&self.config.folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?,

@@ -1,34 +1,94 @@
-//! Which objects make a backup, and the removal of old backups.
+//! Which objects make a backup.
 //!
 //! | path | content |
 //! |---|---|
 //! | `backups/<backup>.<key id>.json` | the [`Summary`], not encrypted. It is written last |
 //! | `objects/<key id>/manifest.<backup>` | the [`Manifest`] |
-//! | `objects/<key id>/<part>.<backup>` | a volume, or the Machines of a node |
+//! | `objects/<key id>/<part>.<backup>` | the Machines of a node; below format level 4 also a volume |
 //! | `objects/<key id>/<part>` | a blob of an image, which backups share |
+//! | `volumes/<key id>/<volume>.<start of its seal>/` | the restic repository of a volume |
 //!
 //! Clusters with different keys can use one store: each removes only what belongs to its key.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::path::Path;
+use rustic_core::Id;
 use serde::{Deserialize, Serialize};
 use skein_api_types::backups::BackupJson;
 use skein_cluster::clock;
+use skein_model::facts::Facts;
 use skein_model::image::Digest;
 use skein_model::{NodeNumber, VolumeId};
 
-use crate::cipher::PublicKey;
+use crate::cipher::{PublicKey, Seal};
 use crate::error::BackupError;
-use crate::store::{Store, folder_of};
+use crate::store::Store;
 
 const SUMMARIES: &str = "backups";
 /// An object that no backup lists may belong to one that is under way, for this long.
-const UNLISTED_MS: i64 = 48 * 3_600_000;
+pub(crate) const UNLISTED: Duration = Duration::from_secs(48 * 3_600);
+const PARALLEL_READS: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Object {
     pub(crate) name: String,
     pub(crate) size: u64,
+}
+
+impl Object {
+    /// The id of the backup that has made it. Empty for a blob.
+    pub(crate) fn backup(&self) -> &str {
+        self.name.split('.').nth(1).unwrap_or_default()
+    }
+
+    pub(crate) fn is_blob(&self) -> bool {
+        self.backup().is_empty()
+    }
+}
+
+/// A snapshot in the repository of a volume. A backup lists it like an object, by its [name](Self::name).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StoredCopy {
+    pub(crate) volume: VolumeId,
+    pub(crate) backup: String,
+    pub(crate) seal: Seal,
+    pub(crate) snapshot: Id,
+}
+
+impl StoredCopy {
+    pub(crate) fn name(&self) -> String {
+        let Self { volume, backup, seal, snapshot } = self;
+        format!("{}.{backup}.{}.{}", volume_part(volume), seal.to_hex(), snapshot.to_hex().as_str())
+    }
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        let [part, backup, seal, snapshot] = Vec::from_iter(name.split('.')).try_into().ok()?;
+        Some(Self {
+            volume: part.strip_prefix("volume-")?.parse().ok()?,
+            backup: backup.to_owned(),
+            seal: Seal::from_hex(seal)?,
+            snapshot: snapshot.parse().ok()?,
+        })
+    }
+
+    pub(crate) fn repository(&self, key: PublicKey) -> String {
+        repository_path(key, &self.volume, self.seal)
+    }
+}
+
+pub(crate) fn repositories_of(key: PublicKey) -> String {
+    format!("volumes/{}", key.id())
+}
+
+pub(crate) fn repository_path(key: PublicKey, volume: &VolumeId, seal: Seal) -> String {
+    format!("{}/{volume}.{:.8}", repositories_of(key), seal.to_hex())
+}
+
+pub(crate) fn cluster_of(facts: &Facts) -> Result<String, BackupError> {
+    Ok(facts.settings().ok_or_else(|| BackupError::NotFound("cluster".into()))?.cluster.to_string())
 }
 
 /// The objects of a backup, by the names of its parts.
@@ -55,6 +115,15 @@ pub(crate) struct Summary {
     pub(crate) backup: BackupJson,
     /// Empty if the summary is damaged.
     pub(crate) parts: Parts,
+    /// When the first attempt began whose gaps this backup tries to close; else its own time.
+    #[serde(default)]
+    pub(crate) round_ms: u64,
+}
+
+impl Summary {
+    pub(crate) fn is_retry(&self) -> bool {
+        backup_id(self.round_ms) != self.backup.id
+    }
 }
 
 /// What a restore relies on.
@@ -76,102 +145,60 @@ pub(crate) fn backup_id(now_ms: u64) -> String {
     format!("{second}{:03}", now_ms % 1_000)
 }
 
-fn summary_path(backup: &BackupJson) -> String {
+pub(crate) fn summary_path(backup: &BackupJson) -> String {
     format!("{SUMMARIES}/{}.{}.json", backup.id, backup.key_id)
 }
 
 impl Store {
     /// All backups, the oldest first.
     pub(crate) async fn summaries(&self) -> Result<Vec<Summary>, BackupError> {
-        let mut summaries = Vec::new();
-        for file in self.list(SUMMARIES).await? {
-            let name = file.location.filename().and_then(|name| name.strip_suffix(".json")?.split_once('.'));
-            let Some((id, key_id)) = name else { continue };
-            let mut summary = serde_json::from_slice(&self.get(&file.location).await?).unwrap_or_else(|_| {
-                let gaps = vec!["its summary is damaged; a restore does not need that".to_owned()];
-                Summary { backup: BackupJson { gaps, ..BackupJson::default() }, parts: Parts::new() }
-            });
-            (summary.backup.id, summary.backup.key_id) = (id.to_owned(), key_id.to_owned());
-            summaries.push(summary);
-        }
+        let reads = stream::iter(self.list(SUMMARIES).await?).map(|file| self.summary(file.location));
+        let found: Vec<_> = reads.buffer_unordered(PARALLEL_READS).try_collect().await?;
+        let mut summaries: Vec<Summary> = found.into_iter().flatten().collect();
         summaries.sort_by(|a, b| a.backup.id.cmp(&b.backup.id));
         Ok(summaries)
+    }
+
+    /// `None` for another kind of file, and for one that was removed meanwhile.
+    async fn summary(&self, path: Path) -> Result<Option<Summary>, BackupError> {
+        let name = path.filename().and_then(|name| name.strip_suffix(".json")?.split_once('.'));
+        let Some((id, key_id)) = name else { return Ok(None) };
+        let Some(json) = self.get(&path).await? else { return Ok(None) };
+        let mut summary = serde_json::from_slice(&json).unwrap_or_else(|_| {
+            let gaps = vec!["its summary is damaged; a restore does not need that".to_owned()];
+            Summary { backup: BackupJson { gaps, ..BackupJson::default() }, ..Summary::default() }
+        });
+        summary.backup.id = id.to_owned();
+        summary.backup.key_id = key_id.to_owned();
+        Ok(Some(summary))
     }
 
     pub(crate) async fn put_summary(&self, summary: &Summary) -> Result<(), BackupError> {
         self.put(&summary_path(&summary.backup), serde_json::to_vec_pretty(summary)?).await
     }
 
-    /// Removes the backups of a key beyond the newest `keep`, but never the newest one without gaps.
-    pub(crate) async fn prune(&self, key: PublicKey, keep: usize) -> Result<(), BackupError> {
-        let mut own = self.summaries().await?;
-        own.retain(|summary| summary.backup.key_id == key.id());
-        let complete = own.iter().rposition(|summary| summary.backup.gaps.is_empty());
-        let (mut needed, mut released) = (BTreeSet::new(), BTreeSet::new());
-        let mut is_known = true;
-        for (index, summary) in own.iter().enumerate() {
-            let names = summary.parts.values().map(|object| object.name.as_str());
-            if index + keep >= own.len() || Some(index) == complete {
-                is_known &= !summary.parts.is_empty();
-                needed.extend(names);
-            } else {
-                self.delete(&summary_path(&summary.backup).into()).await?;
-                released.extend(names);
-            }
+    /// The backups that a key opens, or the one with the id `wanted`. There is at least one.
+    pub(crate) async fn summaries_for(
+        &self,
+        key: PublicKey,
+        wanted: Option<&str>,
+    ) -> Result<Vec<Summary>, BackupError> {
+        let mut all = self.summaries().await?;
+        all.retain(|summary| wanted.is_none_or(|id| summary.backup.id.eq_ignore_ascii_case(id.trim())));
+        let (own, others): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|summary| summary.backup.key_id == key.id());
+        if !own.is_empty() {
+            return Ok(own);
         }
-        if !is_known {
-            return Ok(());
-        }
-        for object in self.list(&folder_of(key)).await? {
-            let name = object.location.filename().unwrap_or_default();
-            let is_old = clock::unix_ms() as i64 - object.last_modified.timestamp_millis() > UNLISTED_MS;
-            if !needed.contains(name) && (is_old || released.contains(name)) {
-                self.delete(&object.location).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use skein_api_types::backups::BackupStore;
-
-    use super::*;
-    use crate::cipher::BackupKey;
-    use crate::store::one_piece;
-
-    async fn add(store: &Store, key: PublicKey, id: &str, names: &[&str], gaps: &[&str]) {
-        let gaps = gaps.iter().map(|gap| (*gap).to_owned()).collect();
-        let backup = BackupJson { id: id.into(), key_id: key.id(), gaps, ..BackupJson::default() };
-        let mut summary = Summary { backup, parts: Parts::new() };
-        for name in names {
-            store.seal(key, name, 1, one_piece("x")).await.unwrap();
-            summary.parts.insert((*name).into(), Object { name: (*name).into(), size: 1 });
-        }
-        store.put_summary(&summary).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn pruning_keeps_the_newest_backups_the_last_complete_one_and_those_of_other_keys() {
-        let folder = tempfile::tempdir().unwrap();
-        let location = folder.path().display().to_string();
-        let store = Store::open(&BackupStore { location, ..BackupStore::default() }, true).unwrap();
-        let [key, other] = [(); 2].map(|()| BackupKey::generate().public());
-        add(&store, other, "0", &["foreign"], &[]).await;
-        add(&store, key, "1", &["old", "shared"], &[]).await;
-        add(&store, key, "2", &["complete"], &[]).await;
-        add(&store, key, "3", &["partial"], &["a gap"]).await;
-        add(&store, key, "4", &["new", "shared"], &["a gap"]).await;
-        store.seal(key, "under-way", 1, one_piece("x")).await.unwrap();
-
-        store.prune(key, 1).await.unwrap();
-
-        let ids: Vec<_> =
-            store.summaries().await.unwrap().into_iter().map(|summary| summary.backup.id).collect();
-        assert_eq!(ids, ["0", "2", "4"]);
-        let objects = store.list("objects").await.unwrap();
-        let names: BTreeSet<_> = objects.iter().filter_map(|object| object.location.filename()).collect();
-        assert_eq!(names, ["complete", "foreign", "new", "shared", "under-way"].into());
+        Err(BackupError::Invalid(match others.last() {
+            None => format!(
+                "{} has no such backup; `skein backup list` shows what a store has",
+                self.settings.location
+            ),
+            Some(Summary { backup: BackupJson { id, key_id, .. }, .. }) => format!(
+                "this is the key {}, and backup {id} needs the key {key_id}; its file has that id in its name",
+                key.id()
+            ),
+        }))
     }
 }

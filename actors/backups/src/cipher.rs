@@ -7,12 +7,12 @@
 
 use std::str::FromStr;
 
-use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::{hkdf, hmac};
 use serde::{Deserialize, Serialize};
 use skein_cluster::entropy;
-use x25519_dalek::StaticSecret;
+use x25519_dalek::{SharedSecret, StaticSecret};
 
 use crate::error::BackupError;
 
@@ -31,6 +31,33 @@ pub struct BackupKey(StaticSecret);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublicKey([u8; 32]);
 
+/// The password of a repository, sealed to the key of backups: a public key of X25519 whose private part was thrown
+/// away. The password is the SHA-256 of the two keys' agreement, in hexadecimal, which OpenSSL can compute too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Seal([u8; 32]);
+
+impl Seal {
+    pub(crate) fn to_hex(self) -> String {
+        HEXLOWER.encode(&self.0)
+    }
+
+    pub(crate) fn from_hex(text: &str) -> Option<Self> {
+        from_hex(text).map(Self)
+    }
+
+    /// RFC 8410, section 4.
+    pub(crate) fn to_pem(self) -> String {
+        format!(
+            "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VuAyEA{}\n-----END PUBLIC KEY-----\n",
+            BASE64.encode(&self.0)
+        )
+    }
+}
+
+fn password(agreed: &SharedSecret) -> String {
+    HEXLOWER.encode(&skein_cluster::identity::sha256(agreed.as_bytes()))
+}
+
 impl std::fmt::Debug for BackupKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "BackupKey({})", self.public().id())
@@ -48,6 +75,15 @@ impl BackupKey {
 
     pub fn public(&self) -> PublicKey {
         PublicKey(x25519_dalek::PublicKey::from(&self.0).to_bytes())
+    }
+
+    pub(crate) fn password(&self, seal: Seal) -> Result<String, BackupError> {
+        let agreed = self.0.diffie_hellman(&seal.0.into());
+        // With a point of low order, anybody would know the password.
+        agreed
+            .was_contributory()
+            .then(|| password(&agreed))
+            .ok_or_else(|| BackupError::Damaged(seal.to_hex()))
     }
 
     /// The text that [`FromStr`] reads.
@@ -88,6 +124,11 @@ impl FromStr for PublicKey {
 impl PublicKey {
     pub fn to_hex(self) -> String {
         HEXLOWER.encode(&self.0)
+    }
+
+    pub(crate) fn new_password(self) -> (Seal, String) {
+        let fresh = BackupKey::generate();
+        (Seal(fresh.public().0), password(&fresh.0.diffie_hellman(&self.0.into())))
     }
 
     /// A name for the key that does not reveal it.
@@ -244,6 +285,15 @@ mod tests {
             );
         }
         assert!(open(&key, "name", &[&sealed[..], &[0]].concat()).is_none());
+    }
+
+    #[test]
+    fn only_the_key_of_backups_unseals_a_password() {
+        let key = BackupKey::generate();
+        let (seal, password) = key.public().new_password();
+        assert_eq!(key.password(seal).unwrap(), password);
+        assert_ne!(BackupKey::generate().password(seal).unwrap(), password);
+        assert!(key.password(Seal([0; 32])).is_err());
     }
 
     #[test]

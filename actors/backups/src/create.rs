@@ -4,27 +4,39 @@ use std::collections::BTreeMap;
 
 use skein_api_types::backups::BackupJson;
 use skein_cluster::clock;
-use skein_model::facts::{Command, Facts};
+use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{NodeNumber, codec};
 
-use crate::archives::{Original, Request, read_file};
+use crate::archives::read_file;
 use crate::catalog::{
-    MANIFEST, Manifest, Object, Parts, Summary, backup_id, blob_part, machines_part, volume_part,
+    MANIFEST, Manifest, Object, Parts, StoredCopy, Summary, backup_id, blob_part, cluster_of, machines_part,
+    volume_part,
 };
 use crate::cipher::{PublicKey, sealed_size};
 use crate::error::BackupError;
 use crate::handle::{Backups, Destination};
+use crate::requests::{Original, Outcome, Request};
+use crate::s3::Patience;
 use crate::store::{Store, folder_of, one_piece};
 
 /// The longest reason for a failure that the registry keeps, in characters.
 const MAX_REASON: usize = 1_000;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    Request,
+    /// Until the next backup is due, the schedule only closes the gaps of the last one.
+    Schedule,
+}
+
 /// A backup that is under way.
 struct Draft<'a> {
     backups: &'a Backups,
-    store: Store,
+    store: &'a Store,
     key: PublicKey,
     id: String,
+    /// Volumes that were copied since this time are not copied again.
+    round_ms: u64,
     /// The parts of the previous backup, which stand in for those that can't be had now.
     previous: Parts,
     parts: Parts,
@@ -34,10 +46,14 @@ struct Draft<'a> {
 impl Backups {
     /// Makes a backup, removes old ones, and records the result in the registry.
     pub async fn create(&self) -> Result<BackupJson, BackupError> {
+        self.create_on(Occasion::Request).await.map(|summary| summary.backup)
+    }
+
+    pub(crate) async fn create_on(&self, occasion: Occasion) -> Result<Summary, BackupError> {
         let _busy = self.busy.lock().await;
         let (plan, destination) = self.destination()?;
-        let result = self.write(destination, plan.keep as usize).await;
-        let failure = match &result {
+        let result = self.write(&plan, destination, occasion).await;
+        let failure = match result.as_ref().map(|summary| &summary.backup) {
             Ok(backup) if backup.gaps.is_empty() => None,
             Ok(backup) => Some(format!("it has gaps: {}", backup.gaps.join("; "))),
             Err(error) => Some(error.to_string()),
@@ -55,48 +71,73 @@ impl Backups {
 
     async fn write(
         &self,
-        Destination { store, key }: Destination,
-        keep: usize,
-    ) -> Result<BackupJson, BackupError> {
+        plan: &BackupPlan,
+        destination: Destination,
+        occasion: Occasion,
+    ) -> Result<Summary, BackupError> {
         if let Some(outdated) = self.config.registry.outdated() {
             return Err(BackupError::Unavailable(self.config.registry.explain(&outdated)));
         }
-        let (store, facts, now_ms) = (Store::open(&store, true)?, self.facts(), clock::unix_ms());
+        let key = destination.key;
+        let store = &Store::create(&destination.store, Patience::Minutes)?;
+        let mut earlier = store.summaries().await?;
+        earlier.retain(|summary| summary.backup.key_id == key.id() && !summary.parts.is_empty());
+        let previous = earlier.pop().unwrap_or_default();
+        let now_ms = clock::unix_ms();
+        let round = previous.round_ms..previous.round_ms.saturating_add(plan.interval_ms.unwrap_or(0));
+        let is_retry =
+            occasion == Occasion::Schedule && !previous.backup.gaps.is_empty() && round.contains(&now_ms);
+        let id = backup_id(now_ms);
+        let draft = Draft {
+            backups: self,
+            store,
+            key,
+            id: id.clone(),
+            round_ms: if is_retry { previous.round_ms } else { now_ms },
+            previous: previous.parts,
+            parts: Parts::new(),
+            gaps: Vec::new(),
+        };
+        let facts = self.facts();
         if let Some(backup) = facts.restoring() {
             return Err(BackupError::Invalid(format!(
                 "the restore of {backup} has not ended; repeat it first"
             )));
         }
-        let previous =
-            store.summaries().await?.into_iter().rfind(|summary| summary.backup.key_id == key.id());
-        let previous = previous.map(|summary| summary.parts).unwrap_or_default();
-        let mut draft = Draft {
-            backups: self,
-            store,
-            key,
-            id: backup_id(now_ms),
-            previous,
-            parts: Parts::new(),
-            gaps: Vec::new(),
-        };
-        // The Machines come first, so that they fit the facts.
-        for node in facts.nodes() {
-            let part = machines_part(&cluster_of(&facts)?, node.number);
-            draft
-                .add(part, &format!("the Machines of {}", node.name), node.number, Request::PackMachines)
-                .await?;
+        let mut result = draft.write(&facts, now_ms).await;
+        // Also after a failure, so that a lower `--keep` makes room in a store that is full.
+        if let Err(error) = self.prune(store, &self.vault(store, key)?, plan.keep as usize, &id).await {
+            let warning = format!("old backups were not removed: {error}");
+            tracing::warn!("{warning}");
+            result.iter_mut().for_each(|summary| summary.backup.warning = Some(warning.clone()));
         }
+        result
+    }
+}
+
+impl Draft<'_> {
+    async fn write(mut self, facts: &Facts, now_ms: u64) -> Result<Summary, BackupError> {
+        // The Machines come first, so that they fit the facts, and so that no app pauses for a store that is down.
+        for node in facts.nodes() {
+            let part = machines_part(&cluster_of(facts)?, node.number);
+            match self.store_archive(&part, node.number, Request::PackMachines).await {
+                Err(error @ BackupError::Store { .. }) => return Err(error),
+                stored => self.add(part, &format!("the Machines of {}", node.name), stored),
+            }
+        }
+        self.add_images(facts).await?;
         let volumes: Vec<_> =
             facts.all_volumes().filter(|volume| !volume.is_destroyed && volume.auto_backup).collect();
         for volume in &volumes {
-            let request = Request::Pack(Original::Volume(volume.id.clone()));
-            draft
-                .add(volume_part(&volume.id), &format!("volume {}", volume.id), volume.node, request)
-                .await?;
+            let stored = self.store_volume(facts, volume).await;
+            if matches!(stored, Err(BackupError::Store { .. })) {
+                // The store may fail only for that node, or lack room only for that volume.
+                self.store.list(&folder_of(self.key)).await?;
+            }
+            self.add(volume_part(&volume.id), &format!("volume {}", volume.id), stored);
         }
-        draft.add_images(&facts).await?;
-        draft.add_manifest(&facts).await?;
-        let Draft { store, id, parts, gaps, .. } = draft;
+        self.add_manifest(facts).await?;
+        let Self { store, key, id, round_ms, parts, gaps, .. } = self;
         let backup = BackupJson {
             id,
             created_at: clock::rfc3339(now_ms / 1_000 * 1_000),
@@ -106,51 +147,67 @@ impl Backups {
             volumes: volumes.len(),
             images: facts.images().count(),
             gaps,
+            warning: None,
         };
-        store.put_summary(&Summary { backup: backup.clone(), parts }).await?;
-        store.prune(key, keep).await?;
-        Ok(backup)
+        let summary = Summary { backup, parts, round_ms };
+        store.put_summary(&summary).await?;
+        Ok(summary)
     }
-}
 
-pub(crate) fn cluster_of(facts: &Facts) -> Result<String, BackupError> {
-    Ok(facts.settings().ok_or_else(|| BackupError::NotFound("cluster".into()))?.cluster.to_string())
-}
+    /// Summaries are not authenticated, so the name has to show that the object is this part.
+    fn earlier(&self, part: &str) -> Option<&Object> {
+        self.previous.get(part).filter(|object| object.name.split('.').next() == Some(part))
+    }
 
-impl Draft<'_> {
-    /// Adds what a node packs. Only a failure of the store is an error; any other one leaves a gap.
-    async fn add(
-        &mut self,
-        part: String,
-        what: &str,
+    /// A failure leaves a gap.
+    fn add(&mut self, part: String, what: &str, stored: Result<Object, BackupError>) {
+        let earlier = self.earlier(&part).cloned();
+        if let Err(error) = &stored {
+            let state = earlier
+                .as_ref()
+                .map_or("missing".to_owned(), |object| format!("as in backup {}", object.backup()));
+            self.gaps.push(format!("{what}: {state}, because {error}"));
+        }
+        self.parts.extend(stored.ok().or(earlier).map(|object| (part, object)));
+    }
+
+    async fn store_volume(&self, facts: &Facts, volume: &Volume) -> Result<Object, BackupError> {
+        let part = volume_part(&volume.id);
+        let earlier = self.earlier(&part);
+        let round = backup_id(self.round_ms)..self.id.clone();
+        if let Some(object) = earlier.filter(|object| round.contains(&object.backup().to_owned())) {
+            return Ok(object.clone());
+        } else if facts.level() < DISKS_LEVEL {
+            return self
+                .store_archive(&part, volume.node, Request::Pack(Original::Volume(volume.id.clone())))
+                .await;
+        }
+        let request = Request::Save {
+            vault: self.backups.vault(self.store, self.key)?,
+            volume: volume.id.clone(),
+            backup: self.id.clone(),
+            parent: earlier.and_then(|object| StoredCopy::named(&object.name)),
+        };
+        let Outcome::Saved(object) = self.backups.ask(volume.node, request).await? else {
+            return Err(BackupError::NotFound("snapshot".into()));
+        };
+        Ok(object)
+    }
+
+    /// Stores what a node packs as one object.
+    async fn store_archive(
+        &self,
+        part: &str,
         node: NodeNumber,
         request: Request,
-    ) -> Result<(), BackupError> {
-        let (backups, name) = (self.backups, format!("{part}.{}", self.id));
-        let stored = async {
-            let archive = backups.pack_at(node, request).await?;
-            let sealed =
-                async { self.store.seal(self.key, &name, archive.size, backups.read(archive).await?).await };
-            let sealed = sealed.await;
-            backups.discard(archive).await;
-            sealed.map(|()| archive.size)
-        };
-        match stored.await {
-            Ok(size) => drop(self.parts.insert(part, Object { name, size })),
-            Err(error @ BackupError::Store { .. }) => return Err(error),
-            Err(error) => {
-                // Summaries are not authenticated, so the name has to show that the object is this part.
-                let earlier = self.previous.get(&part).and_then(|object| {
-                    Some((object.name.strip_prefix(&part)?.strip_prefix('.')?, object.clone()))
-                });
-                let state = earlier
-                    .as_ref()
-                    .map_or_else(|| "missing".to_owned(), |(backup, _)| format!("as in backup {backup}"));
-                self.gaps.push(format!("{what}: {state}, because {error}"));
-                self.parts.extend(earlier.map(|(_, object)| (part, object)));
-            }
-        }
-        Ok(())
+    ) -> Result<Object, BackupError> {
+        let name = format!("{part}.{}", self.id);
+        let archive = self.backups.pack_at(node, request).await?;
+        let sealing =
+            async { self.store.seal(self.key, &name, archive.size, self.backups.read(archive).await?).await };
+        let sealed = sealing.await;
+        self.backups.discard(archive).await;
+        sealed.map(|()| Object { name, size: archive.size })
     }
 
     /// Adds the blobs of all images, and uploads those that the store lacks.

@@ -18,8 +18,7 @@ pub enum BackupError {
     NotFound(String),
     /// The object with this name is missing, cut off or altered.
     #[error(
-        "the part {0} of the backup is missing, cut off or altered; restore another backup (`skein backup list`), or \
-         go on without damaged volumes and images with --skip-damaged"
+        "the part {0} of the backup is missing, cut off or altered; restore another backup (`skein backup list`)"
     )]
     Damaged(String),
     /// The store of backups has failed.
@@ -30,6 +29,21 @@ pub enum BackupError {
     /// A node, its disk or the registry has failed.
     #[error("{0}")]
     Unavailable(String),
+}
+
+impl BackupError {
+    pub(crate) fn unusable(
+        store: &skein_api_types::backups::BackupStore,
+        reason: impl std::fmt::Display,
+    ) -> Self {
+        Self::Invalid(format!("the store {} can't be used: {reason}", store.location))
+    }
+
+    pub(crate) fn needs_key(volume: &skein_model::VolumeId) -> Self {
+        Self::Invalid(format!(
+            "no live node can open this copy of {volume}; name the file with the key of the backups, with --key"
+        ))
+    }
 }
 
 /// Implements the conversion of errors that mean [`BackupError::Unavailable`].

@@ -1,25 +1,31 @@
 //! The handle of a node's backups, and the plan that the registry has for them.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
+use folder_tree::SentAhead;
 use serde::{Deserialize, Serialize};
-use skein_api_types::backups::{BackupJson, BackupPlanJson, BackupStore, SetBackupPlan};
+use skein_api_types::backups::{BackupJson, BackupPlanJson, BackupStore, NamedVolumeJson, SetBackupPlan};
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::identity::DataKey;
+use skein_cluster::locks::Locks;
 use skein_cluster::sealed::BACKUP_CONTEXT;
 use skein_cluster::{SnapshotReader, clock};
 use skein_images::Images;
 use skein_machine::Machines;
-use skein_model::NodeNumber;
-use skein_model::facts::{BackupPlan, Command, Facts};
+use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
+use skein_model::{NodeNumber, VolumeId};
 use skein_storage::registry::RaftRegistry;
 
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
-use crate::schedule::trouble;
-use crate::store::Store;
+use crate::jobs::Jobs;
+use crate::requests::Vault;
+use crate::s3::Patience;
+use crate::schedule::{maker, trouble};
+use crate::store::{Store, folder_of};
 
 const DEFAULT_INTERVAL_MS: u64 = 24 * 3_600_000;
 const DEFAULT_KEEP: u32 = 14;
@@ -29,6 +35,8 @@ pub struct BackupsConfig {
     pub node: NodeNumber,
     /// The folder for archives on their way. It is emptied at the start.
     pub folder: PathBuf,
+    /// The folder for the keys of the repositories of this node's volumes.
+    pub keys_folder: PathBuf,
     pub data_key: DataKey,
     pub registry: RaftRegistry,
     pub backhaul: Backhaul,
@@ -43,6 +51,13 @@ pub struct Backups {
     pub(crate) config: Arc<BackupsConfig>,
     /// Held during a backup and during a restore.
     pub(crate) busy: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a restore into the living cluster.
+    pub(crate) restoring: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a volume's repository is written to.
+    pub(crate) repository_locks: Arc<Locks<VolumeId>>,
+    /// What this node has sent of the volumes that are moving, by the original, with the id of its copy.
+    pub(crate) sent_ahead: Arc<tokio::sync::Mutex<BTreeMap<VolumeId, (VolumeId, SentAhead)>>>,
+    pub(crate) jobs: Jobs,
 }
 
 impl fmt::Debug for Backups {
@@ -63,7 +78,14 @@ impl Backups {
         if let Err(error) = folder_tree::remove(&config.folder) {
             tracing::warn!(%error, "the archives of the node's last run remain on the disk");
         }
-        Self { config: Arc::new(config), busy: Arc::default() }
+        Self {
+            config: Arc::new(config),
+            busy: Arc::default(),
+            restoring: Arc::default(),
+            repository_locks: Arc::default(),
+            sent_ahead: Arc::default(),
+            jobs: Jobs::default(),
+        }
     }
 
     pub(crate) fn facts(&self) -> Arc<Facts> {
@@ -92,22 +114,49 @@ impl Backups {
     }
 
     /// The store of a request, or else that of the plan.
-    pub(crate) fn store_or_own(&self, store: Option<BackupStore>) -> Result<Store, BackupError> {
-        Store::open(&store.map_or_else(|| self.destination().map(|(_, own)| own.store), Ok)?, false)
+    pub(crate) fn store_or_own(
+        &self,
+        store: Option<BackupStore>,
+        patience: Patience,
+    ) -> Result<Store, BackupError> {
+        Store::open(&store.map_or_else(|| self.destination().map(|(_, own)| own.store), Ok)?, patience)
+    }
+
+    /// For other nodes, which reach a folder through this one.
+    pub(crate) fn vault(&self, store: &Store, key: PublicKey) -> Result<Vault, BackupError> {
+        Vault::new(&store.settings, self.config.node, key)
+    }
+
+    pub(crate) fn require_level(&self, level: u32, what: &str) -> Result<(), BackupError> {
+        if self.facts().level() < level {
+            return Err(BackupError::Invalid(format!(
+                "{what} needs every node upgraded; see `skein node list`"
+            )));
+        }
+        Ok(())
     }
 
     /// # Errors
     /// [`BackupError::Invalid`] if the cluster has no plan.
     pub fn plan(&self) -> Result<BackupPlanJson, BackupError> {
-        let ((plan, destination), facts) = (self.destination()?, self.facts());
+        let (plan, destination) = self.destination()?;
+        let facts = self.facts();
+        let keeper = plan.node.and(maker(&facts, self.config.registry.status().leader));
+        let named = |volume: &Arc<Volume>| NamedVolumeJson {
+            id: volume.id.clone(),
+            app: facts.app(volume.app).map(|app| app.name.clone()),
+        };
+        let beside = facts.all_volumes().filter(|volume| Some(volume.node) == keeper && !volume.is_destroyed);
         Ok(BackupPlanJson {
             location: plan.location.clone(),
-            node: plan.node.and_then(|node| facts.node(node)).map(|node| node.name.clone()),
+            node: keeper.and_then(|node| facts.node(node)).map(|node| node.name.clone()),
             every_seconds: plan.interval_ms.unwrap_or(0) / 1_000,
             keep: plan.keep,
             key_id: destination.key.id(),
             last_complete_at: plan.complete_ms.map(clock::rfc3339),
             trouble: trouble(&plan, clock::unix_ms()),
+            volumes_beside_backups: beside.map(named).collect(),
+            lost_volumes: facts.lost_volumes().map(named).collect(),
         })
     }
 
@@ -127,14 +176,16 @@ impl Backups {
         }
         let mut node = before.as_ref().and_then(|before| before.node);
         if let Some(settings) = &change.store {
-            let (store, probe) = (Store::open(settings, true)?, format!("probe-{}", key.id()));
-            store.put(&probe, Vec::new()).await?;
-            store.summaries().await?;
-            store.delete(&probe.into()).await?;
+            self.try_store(settings, key).await?;
             node = settings.is_folder().then_some(self.config.node);
         }
-        // A new store or key has no backup yet.
-        let history = before.as_ref().filter(|_| change.store.is_none() && change.public_key.is_none());
+        // A new store or key has no backup yet. New credentials, which may come every hour, must not put off the next.
+        let is_same = known.as_ref().is_some_and(|known| {
+            let store = change.store.as_ref().unwrap_or(&known.store);
+            (known.key, &known.store.location, &known.store.endpoint)
+                == (key, &store.location, &store.endpoint)
+        });
+        let history = before.as_ref().filter(|before| is_same && before.node == node);
         let store = change.store.or(known.map(|known| known.store));
         let store = store.ok_or_else(|| invalid("name a store for the backups, with --to"))?;
         let plan = BackupPlan {
@@ -157,8 +208,28 @@ impl Backups {
         Ok(())
     }
 
+    async fn try_store(&self, settings: &BackupStore, key: PublicKey) -> Result<(), BackupError> {
+        if settings.session_token.is_some() {
+            self.require_level(DISKS_LEVEL, "a session token")?;
+        }
+        let store = Store::create(settings, Patience::Seconds)?;
+        let probe = format!("{}/probe.{}", folder_of(key), clock::unix_ms());
+        store.put(&probe, Vec::new()).await?;
+        store.summaries().await?;
+        if let Err(error) = store.delete(&probe.into()).await {
+            tracing::warn!(%error, "the store refuses deletions, so old backups will stay in it");
+        }
+        Ok(())
+    }
+
     /// The backups in a store, by default that of the plan. The oldest comes first.
     pub async fn list(&self, store: Option<BackupStore>) -> Result<Vec<BackupJson>, BackupError> {
-        Ok(self.store_or_own(store)?.summaries().await?.into_iter().map(|summary| summary.backup).collect())
+        Ok(self
+            .store_or_own(store, Patience::Seconds)?
+            .summaries()
+            .await?
+            .into_iter()
+            .map(|summary| summary.backup)
+            .collect())
     }
 }

@@ -1,16 +1,19 @@
 //! Backups of a cluster, their restore, and copies of volumes between nodes.
 //!
-//! One node makes a whole backup: it has the registry, and fetches the images, Machines and volumes of the others. It
-//! encrypts them for a key whose private part no server has. A restore fills a new cluster, which keeps its own nodes,
-//! authority and data key.
+//! One node leads a backup: it stores the registry, the images and the Machines, encrypted for a key whose private part
+//! no server has. The node of each volume adds a snapshot to that volume's restic repository.
 //!
 //! | module | job |
 //! |---|---|
-//! | `cipher` | the keys, and the encryption of one object |
-//! | `store`, `s3` | objects in a folder or a bucket |
-//! | `catalog` | which objects make a backup, and the removal of old ones |
+//! | `cipher` | the keys, the passwords of repositories, and the encryption of one object |
+//! | `store`, `s3`, `folder` | objects in a bucket or a folder |
+//! | `catalog`, `opened` | which objects make a backup |
+//! | `repository`, `volumes` | the repository of a volume, and what its node does with it |
+//! | `requests`, `peers`, `jobs` | what nodes ask of each other |
 //! | `archives` | volumes and Machines on their way between nodes |
-//! | `create`, `schedule` | makes a backup, and decides when |
+//! | `create`, `schedule`, `upkeep` | makes a backup, and decides when |
+//! | `prune`, `retention` | removes old ones, and decides which |
+//! | `verify` | reads one through |
 //! | `restore`, `placement` | restores one, and decides where its nodes' contents go |
 
 mod archives;
@@ -18,15 +21,27 @@ mod catalog;
 mod cipher;
 mod create;
 mod error;
+mod folder;
 mod handle;
+mod jobs;
+mod opened;
+mod peers;
 mod placement;
+mod prune;
+mod repository;
+mod requests;
 mod restore;
+mod retention;
 mod s3;
 mod schedule;
 mod store;
+mod upkeep;
+mod verify;
+mod volumes;
 
-pub use archives::Original;
 pub use cipher::{BackupKey, PublicKey};
 pub use error::BackupError;
+pub use folder::answer_folder_call;
 pub use handle::{Backups, BackupsConfig};
+pub use requests::Original;
 pub use schedule::{maker, trouble};

@@ -104,6 +104,7 @@ pub(crate) fn carried_facts(
         | Fact::Deferred(_)
         | Fact::DueRestart(_)
         | Fact::Rollout(_)
+        | Fact::LostVolume(_)
         | Fact::Egress(_)
         | Fact::EgressAssignment(_)
         | Fact::Volume(_)

@@ -1,9 +1,13 @@
 //! Connects `object_store` to a bucket, with the HTTP client and the cryptography that the rest of Skein uses.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use http_body_util::BodyExt as _;
+use futures_util::stream;
+use http::StatusCode;
+use http_body_util::{BodyExt as _, StreamBody};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
@@ -11,16 +15,33 @@ use object_store::client::{
 };
 use object_store::{ClientOptions, RetryConfig};
 use skein_api_types::backups::BackupStore;
-use skein_http::Body;
+use skein_http::{Body, Proxies};
+use tokio::time::timeout;
+
+use crate::error::BackupError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for sending a request, which can have a part of 16 MiB, and for the head of its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a download may stall.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// A store that has accepted none of this many connections is down, and not busy.
+const FIRST_CONNECTIONS: u32 = 4;
 
-pub(crate) fn bucket(store: &BackupStore, name: &str) -> Result<AmazonS3, String> {
+/// For how long a request is repeated.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Patience {
+    /// A person waits for a short answer.
+    Seconds,
+    /// Stores answer `503 SlowDown` for minutes by design. The signature of a request is valid for 15.
+    Minutes,
+}
+
+pub(crate) fn bucket(store: &BackupStore, name: &str, patience: Patience) -> Result<AmazonS3, BackupError> {
+    let unusable = |reason: &str| BackupError::unusable(store, reason);
     // Without credentials, the library would ask the metadata service of the server.
     let (Some(id), Some(secret)) = (&store.access_key_id, &store.secret_access_key) else {
-        return Err("it needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
+        return Err(unusable("it needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
     };
     let region = store.region.as_deref().unwrap_or("us-east-1");
     // The library panics at texts that can't be part of a header or a URL.
@@ -28,36 +49,62 @@ pub(crate) fn bucket(store: &BackupStore, name: &str) -> Result<AmazonS3, String
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
     };
     if !is_word(id, "-_.:+=@/") || !is_word(region, "-_") || !is_word(name, "-_.") {
-        return Err(
-            "the bucket, the region or the id of the access key is empty or has a wrong character".into()
-        );
+        return Err(unusable(
+            "the bucket, the region or the id of the access key is empty or has a wrong character",
+        ));
     }
-    let retry =
-        RetryConfig { max_retries: 4, retry_timeout: Duration::from_secs(60), ..RetryConfig::default() };
+    let retry_timeout = Duration::from_secs(match patience {
+        Patience::Seconds => 10,
+        Patience::Minutes => 600,
+    });
+    let retry = RetryConfig { max_retries: usize::MAX, retry_timeout, ..RetryConfig::default() };
     let mut builder = AmazonS3Builder::new().with_bucket_name(name).with_region(region).with_retry(retry);
     if let Some(endpoint) = &store.endpoint {
         let host = ["https://", "http://"].iter().find_map(|scheme| endpoint.strip_prefix(scheme));
         if !host.is_some_and(|host| is_word(host, "-_.:/[]")) || endpoint.parse::<http::Uri>().is_err() {
-            return Err(format!("its endpoint is a URL such as https://s3.example.net, unlike {endpoint:?}"));
+            return Err(unusable(&format!(
+                "its endpoint is a URL such as https://s3.example.net, unlike {endpoint:?}"
+            )));
         }
         builder = builder.with_endpoint(endpoint.trim_end_matches('/')).with_allow_http(true);
     }
+    if let Some(token) = &store.session_token {
+        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(unusable("its session token has a wrong character"));
+        }
+        builder = builder.with_token(token);
+    }
     let builder =
-        builder.with_access_key_id(id).with_secret_access_key(secret).with_http_connector(Http::new()?);
-    builder.build().map_err(|error| error.to_string())
+        builder.with_access_key_id(id).with_secret_access_key(secret).with_http_connector(Http::new(store)?);
+    builder.build().map_err(|error| BackupError::unusable(store, error))
 }
 
 #[derive(Debug, Clone)]
-struct Http(skein_http::Client);
+struct Http {
+    client: skein_http::Client,
+    /// How many more connections may fail.
+    tolerated: Arc<AtomicU32>,
+}
 
 impl Http {
     /// Trusts the public authorities, and those of the server.
-    fn new() -> Result<Self, String> {
+    fn new(store: &BackupStore) -> Result<Self, BackupError> {
         let mut roots = skein_http::public_roots();
-        skein_http::add_system_roots(&mut roots)?;
-        let options =
-            skein_http::ClientOptions { connect_timeout: Some(CONNECT_TIMEOUT), ..Default::default() };
-        Ok(Self(skein_http::Client::new(skein_http::trusting(roots), options)))
+        skein_http::add_system_roots(&mut roots).map_err(|error| BackupError::unusable(store, error))?;
+        let options = skein_http::ClientOptions {
+            connect_timeout: Some(CONNECT_TIMEOUT),
+            proxies: Proxies::from_environment(),
+            ..Default::default()
+        };
+        let client = skein_http::Client::new(skein_http::trusting(roots), options);
+        Ok(Self { client, tolerated: Arc::new(FIRST_CONNECTIONS.into()) })
+    }
+
+    /// The library repeats requests unless the kind is unknown.
+    fn failed(&self, error: skein_http::ClientError) -> HttpError {
+        let counted =
+            self.tolerated.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        HttpError::new(if counted.is_ok() { HttpErrorKind::Request } else { HttpErrorKind::Unknown }, error)
     }
 }
 
@@ -70,15 +117,23 @@ impl HttpConnector for Http {
 #[async_trait]
 impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.0.request(request.map(Body::new))).await;
-        let response =
-            response.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(|error| {
-                HttpError::new(
-                    if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request },
-                    error,
-                )
-            })?;
-        let broken = |error| HttpError::new(HttpErrorKind::Interrupted, error);
-        Ok(response.map(|body| HttpResponseBody::new(body.map_err(broken))))
+        let timed_out = |error| HttpError::new(HttpErrorKind::Timeout, error);
+        let response = timeout(REQUEST_TIMEOUT, self.client.request(request.map(Body::new))).await;
+        let response = response.map_err(timed_out)?.map_err(|error| self.failed(error))?;
+        self.tolerated.store(u32::MAX, Ordering::Relaxed);
+        if response.status() == StatusCode::INSUFFICIENT_STORAGE {
+            return Err(HttpError::new(
+                HttpErrorKind::Unknown,
+                std::io::Error::other("it is full (status 507)"),
+            ));
+        }
+        Ok(response.map(|body| {
+            let frames = stream::try_unfold(body, move |mut body| async move {
+                let frame = timeout(READ_TIMEOUT, body.frame()).await.map_err(timed_out)?.transpose();
+                let frame = frame.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
+                Ok(frame.map(|frame| (frame, body)))
+            });
+            HttpResponseBody::new(StreamBody::new(frames))
+        }))
     }
 }

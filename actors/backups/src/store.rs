@@ -4,7 +4,6 @@ use std::error::Error;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -19,12 +18,10 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::cipher::{BackupKey, Opener, PublicKey, Sealer};
 use crate::error::BackupError;
-use crate::s3;
+use crate::s3::{self, Patience};
 
 /// The size of the parts of an upload. S3 allows 10,000 of them, so those of larger objects are larger.
 const PART_BYTES: u64 = 16 << 20;
-/// How long a download may stall.
-const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The next bytes of an object; `None` after the last ones.
 pub(crate) type Pieces<'a> = BoxStream<'a, Result<Bytes, BackupError>>;
@@ -32,7 +29,7 @@ pub(crate) type Pieces<'a> = BoxStream<'a, Result<Bytes, BackupError>>;
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
     objects: Arc<dyn ObjectStore>,
-    pub(crate) location: String,
+    pub(crate) settings: BackupStore,
 }
 
 /// The encrypted objects of one key.
@@ -51,40 +48,43 @@ fn without_xml(error: &str) -> String {
 }
 
 impl Store {
-    /// Opens a store. With `create`, a missing folder is created.
-    pub(crate) fn open(store: &BackupStore, create: bool) -> Result<Self, BackupError> {
-        let location = store.location.clone();
-        let unusable =
-            |reason: String| BackupError::Invalid(format!("the store {location} can't be used: {reason}"));
+    /// Opens a store, and creates its folder if that is missing.
+    pub(crate) fn create(store: &BackupStore, patience: Patience) -> Result<Self, BackupError> {
+        if store.is_folder() {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&store.location);
+            created.map_err(|error| BackupError::unusable(store, error))?;
+        }
+        Self::open(store, patience)
+    }
+
+    pub(crate) fn open(store: &BackupStore, patience: Patience) -> Result<Self, BackupError> {
+        let location = &store.location;
         let objects: Arc<dyn ObjectStore> = match location.strip_prefix("s3://") {
             Some(path) => {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-                Arc::new(PrefixStore::new(s3::bucket(store, bucket).map_err(unusable)?, prefix))
+                Arc::new(PrefixStore::new(s3::bucket(store, bucket, patience)?, prefix))
             }
             None if store.is_folder() => {
-                if create {
-                    DirBuilder::new()
-                        .recursive(true)
-                        .mode(0o700)
-                        .create(&location)
-                        .map_err(|error| unusable(error.to_string()))?;
-                }
-                let folder = LocalFileSystem::new_with_prefix(&location)
-                    .map_err(|error| unusable(error.to_string()))?;
+                let folder = LocalFileSystem::new_with_prefix(location)
+                    .map_err(|error| BackupError::unusable(store, error))?;
                 Arc::new(folder.with_fsync(true))
             }
             None => {
-                return Err(unusable(
-                    "write s3://BUCKET/PREFIX, or the absolute path of a folder on a server".into(),
+                return Err(BackupError::unusable(
+                    store,
+                    "write s3://BUCKET/PREFIX, or the absolute path of a folder on a server",
                 ));
             }
         };
-        Ok(Self { objects, location })
+        Ok(Self { objects, settings: store.clone() })
     }
 
     fn failed(&self, error: &(dyn Error + 'static)) -> BackupError {
         let cause = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
-        BackupError::Store { location: self.location.clone(), reason: without_xml(&cause.to_string()) }
+        BackupError::Store {
+            location: self.settings.location.clone(),
+            reason: without_xml(&cause.to_string()),
+        }
     }
 
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, BackupError> {
@@ -95,12 +95,24 @@ impl Store {
         self.objects.put(&path.into(), bytes.into()).await.map(drop).map_err(|error| self.failed(&error))
     }
 
-    pub(crate) async fn get(&self, path: &Path) -> Result<Bytes, BackupError> {
-        let bytes = async { self.objects.get(path).await?.bytes().await };
-        tokio::time::timeout(READ_TIMEOUT, bytes)
-            .await
-            .map_err(|error| self.failed(&error))?
-            .map_err(|error| self.failed(&error))
+    pub(crate) async fn get(&self, path: &Path) -> Result<Option<Bytes>, BackupError> {
+        match async { self.objects.get(path).await?.bytes().await }.await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            result => result.map(Some).map_err(|error| self.failed(&error)),
+        }
+    }
+
+    /// Works on a path in the store if that is a folder. A bucket needs no such work.
+    pub(crate) async fn in_folder(
+        &self,
+        path: &str,
+        work: impl FnOnce(&std::path::Path) -> std::io::Result<()> + Send + 'static,
+    ) -> Result<(), BackupError> {
+        if !self.settings.is_folder() {
+            return Ok(());
+        }
+        let path = std::path::Path::new(&self.settings.location).join(path);
+        tokio::task::spawn_blocking(move || work(&path)).await?.map_err(|error| self.failed(&error))
     }
 
     pub(crate) async fn delete(&self, path: &Path) -> Result<(), BackupError> {
@@ -118,8 +130,9 @@ impl Store {
         size: u64,
         mut plain: Pieces<'_>,
     ) -> Result<(), BackupError> {
-        let (path, part_bytes) =
-            (format!("{}/{name}", folder_of(key)), PART_BYTES.max(size / 9_000) as usize);
+        self.in_folder("", move |folder| folder_tree::Disk::at(folder)?.check_room(size)).await?;
+        let path = format!("{}/{name}", folder_of(key));
+        let part_bytes = PART_BYTES.max(size / 9_000) as usize;
         let mut writer = BufWriter::with_capacity(Arc::clone(&self.objects), path.into(), part_bytes)
             .with_max_concurrency(2);
         let mut sealer = Sealer::new(key, name);
@@ -152,10 +165,7 @@ impl Store {
         };
         let next = move |state: Option<(BoxStream<'static, object_store::Result<Bytes>>, Opener)>| async move {
             let Some((mut sealed, mut opener)) = state else { return Ok(None) };
-            let piece = tokio::time::timeout(READ_TIMEOUT, sealed.try_next())
-                .await
-                .map_err(|error| self.failed(&error))?;
-            let piece = piece.map_err(|error| self.failed(&error))?;
+            let piece = sealed.try_next().await.map_err(|error| self.failed(&error))?;
             Ok(Some((opener.push(piece.as_deref())?.into(), piece.map(|_| (sealed, opener)))))
         };
         Ok(futures_util::stream::try_unfold(Some((sealed, Opener::new(key, name))), next).boxed())

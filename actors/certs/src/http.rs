@@ -14,7 +14,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use rustls::pki_types::CertificateDer;
 use skein_cluster::clock;
-use skein_http::{Body, Client, ClientOptions};
+use skein_http::{Body, Client, ClientOptions, Proxies};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response in bytes. A certificate chain has about 5 KB.
@@ -38,7 +38,11 @@ impl Http {
         for root in extra {
             roots.add(root.clone()).map_err(|error| error.to_string())?;
         }
-        let options = ClientOptions { https_only: true, ..ClientOptions::default() };
+        let options = ClientOptions {
+            https_only: true,
+            proxies: Proxies::from_environment(),
+            ..ClientOptions::default()
+        };
         let client = Client::new(skein_http::trusting(roots), options);
         Ok(Self { client, retry_at_ms: Arc::default() })
     }

@@ -13,7 +13,7 @@ use skein_model::image::{Blob, Digest};
 use tokio::task::spawn_blocking;
 
 use crate::error::ImageError;
-use crate::limits::{DISK_RESERVE, MAX_DOCUMENT_BYTES, MAX_IMAGE_BYTES};
+use crate::limits::{MAX_DOCUMENT_BYTES, MAX_IMAGE_BYTES};
 
 /// How many bytes of a transfer are written at once.
 const BATCH_BYTES: usize = 1 << 20;
@@ -35,10 +35,7 @@ pub(crate) fn measure(mut reader: impl Read) -> io::Result<Blob> {
 
 /// Refuses further data when the disk of `file` is nearly full.
 pub(crate) fn check_space(file: &File) -> Result<(), ImageError> {
-    let disk = rustix::fs::fstatvfs(file).map_err(io::Error::from)?;
-    let (free, size) =
-        (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize));
-    if free < DISK_RESERVE.min(size / 20) { Err(ImageError::DiskFull) } else { Ok(()) }
+    if folder_tree::Disk::of(file)?.has_room(0) { Ok(()) } else { Err(ImageError::DiskFull) }
 }
 
 /// Creates a folder that only the node can enter. Images contain set-user-id programs.

@@ -32,5 +32,6 @@ pub use prepare::{PreparedImage, Scratch};
 pub use pull::Pull;
 pub use remote::{AddressCheck, Credentials, Mirrors};
 pub use trees::Ownership;
+pub use trees::sharing::BASE;
 pub use upkeep::{UsedImages, run as run_upkeep};
 pub use users::ImageUser;

@@ -16,5 +16,3 @@ pub const MAX_EXPANSION: u64 = 200;
 pub const EXPANSION_FLOOR: u64 = 256 << 20;
 /// The folders above a file.
 pub const MAX_DEPTH: usize = 200;
-/// Images leave this much of the disk to the registry and to volumes, or a twentieth of a smaller disk.
-pub const DISK_RESERVE: u64 = 1 << 30;

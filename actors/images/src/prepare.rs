@@ -5,24 +5,26 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use folder_tree::Owner;
-use skein_model::facts::{Command, Image};
+use folder_tree::{IdShift, Owner};
+use skein_model::facts::{Command, DISKS_LEVEL, Image};
 use skein_model::image::{Blob, Digest, PinnedImage};
 use skein_model::{AppId, MachineId};
 use tokio::task::spawn_blocking;
 
 use crate::error::ImageError;
 use crate::handle::Images;
+use crate::ids::{self, ALL_IDS, IDS_PER_RANGE};
 use crate::manifest::{self, Manifest, ProcessConfig, own_architecture};
 use crate::name::ImageName;
-use crate::trees::{Ownership, ROOT, Trees};
+use crate::trees::sharing::users_root;
+use crate::trees::{Ownership, Trees};
 use crate::unpack::unpack;
 use crate::users::ImageUser;
 
 /// An unpacked image. It stays on the disk until this is dropped, and then for as long as a Machine runs it.
 #[derive(Debug)]
 pub struct PreparedImage {
-    /// The folder that machine-init locks. The files are in its `root`.
+    /// The folder that machine-init locks. The files are in its `root`, and in that of its [`BASE`](crate::BASE).
     pub tree: PathBuf,
     pub ownership: Ownership,
     pub process: ProcessConfig,
@@ -97,8 +99,9 @@ impl Images {
                 self.unpack(&image, layers, tree.clone(), ownership).await?
             }
         };
-        let (root, spec) = (tree.join(ROOT), user.or_else(|| process.user.clone()).unwrap_or_default());
-        let user = spawn_blocking(move || ImageUser::read(&root, &spec)).await??;
+        let spec = user.or_else(|| process.user.clone()).unwrap_or_default();
+        let folder = tree.clone();
+        let user = spawn_blocking(move || ImageUser::read(&users_root(&folder), &spec)).await??;
         Ok(PreparedImage { tree, ownership, process, user, _lock: lock })
     }
 
@@ -114,6 +117,28 @@ impl Images {
         // The top of an overlay has the attributes of its upper folder.
         image.ownership.on_server(0, 0).apply(&File::open(folder.join("upper"))?, 0o755)?;
         Ok(Scratch { folder, _lock: lock })
+    }
+
+    /// The writable layers of the Machines that run. Blocks.
+    pub fn writable_layers(&self) -> std::io::Result<Vec<(MachineId, PathBuf)>> {
+        Ok(self
+            .0
+            .trees
+            .runs_in_use()?
+            .into_iter()
+            .map(|(machine, run)| (machine, run.join("upper")))
+            .collect())
+    }
+
+    /// Gives files from any node and organization the ids that the app's users have on this node.
+    pub async fn id_shift(&self, app: AppId) -> Result<IdShift, ImageError> {
+        if ids::range_count() == 0 {
+            return Ok(IdShift::default());
+        }
+        let org = self.org_of(app)?;
+        let this = self.clone();
+        let first = spawn_blocking(move || this.0.trees.range_of(org)).await??.on_server(0, 0).uid;
+        Ok(IdShift { all: ALL_IDS, to: first..first + IDS_PER_RANGE })
     }
 
     fn image(&self, app: AppId, digest: Digest) -> Result<Arc<Image>, ImageError> {
@@ -139,16 +164,25 @@ impl Images {
     ) -> Result<File, ImageError> {
         let total = layers.iter().map(|layer| layer.size).sum();
         let progress = self.0.transfers.begin(image.app, image.digest.to_string(), "unpacking", total);
-        let (this, turn) = (self.clone(), self.0.unpack_locks.lock(self.org_of(image.app)?).await);
+        let org = self.org_of(image.app)?;
+        let mut family = Vec::new();
+        // Until then, the node may return to a program that would take a reduced tree for a whole one.
+        if self.facts().level() >= DISKS_LEVEL {
+            let marks = layers.iter().map(|layer| layer.digest.to_string()).chain([image.app.to_string()]);
+            family.extend(marks.map(|mark| format!("{org} {} {mark}", ownership.on_server(0, 0).uid)));
+        }
+        let turn = self.0.unpack_locks.lock(org).await;
+        let this = self.clone();
         spawn_blocking(move || {
-            let (_turn, store) = (turn, &this.0.store);
+            let _turn = turn;
+            let store = &this.0.store;
             if let Some(lock) = Trees::find(&tree)? {
                 return Ok(lock);
             }
             let paths: Vec<_> = layers.iter().map(|layer| store.path(layer.digest)).collect();
             // A blob may have changed on the disk since it arrived.
             layers.iter().try_for_each(|layer| store.verify(layer.digest))?;
-            this.0.trees.create(&tree, |root| unpack(&paths, root, ownership, &progress))
+            this.0.trees.create(&tree, &family, |root| unpack(&paths, root, ownership, &progress))
         })
         .await?
     }

@@ -3,6 +3,8 @@
 //! Each is a folder that its users lock with `flock`: the node while it starts a Machine, and machine-init for as long
 //! as the Machine runs. The locks therefore hold across a restart of the node, and a folder without one can be removed.
 
+pub(crate) mod sharing;
+
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,9 +12,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use folder_tree::Owner;
-use skein_model::OrgId;
 use skein_model::image::Digest;
+use skein_model::{MachineId, OrgId};
 
+use self::sharing::BASE;
 use crate::blobs::create_private;
 use crate::error::ImageError;
 use crate::ids::{self, IDS_PER_RANGE};
@@ -83,19 +86,24 @@ impl Trees {
         Ok(Some(lock))
     }
 
-    /// Lets `fill` make the files of a tree under another name, which the tree leaves once it is complete.
+    /// Lets `fill` make the files of a tree under another name, which the tree leaves once it is complete. It may
+    /// share files with trees that have one of the marks of its `family`.
     pub(crate) fn create(
         &self,
         tree: &Path,
+        family: &[String],
         fill: impl FnOnce(&Path) -> Result<(), ImageError>,
     ) -> Result<File, ImageError> {
         let (unfinished, lock) = self.create_run("unpacking")?;
         let root = unfinished.join(ROOT);
         fs::create_dir(&root)?;
-        if let Err(error) = fill(&root) {
-            folder_tree::remove(&unfinished)?;
-            return Err(error);
-        }
+        let _base_lock = match fill(&root).and_then(|()| Ok(self.share(&unfinished, family)?)) {
+            Ok(lock) => lock,
+            Err(error) => {
+                folder_tree::remove(&unfinished)?;
+                return Err(error);
+            }
+        };
         fs::write(unfinished.join(UNSYNCED), boot_id()?)?;
         // Organizations that share a range can unpack the same image at once.
         if let Some(other) = Self::find(tree)? {
@@ -113,23 +121,48 @@ impl Trees {
         Ok((folder, lock))
     }
 
-    /// Removes the folders of runs that have ended, and the trees that are unlocked and that `keep` does not accept by
-    /// their digest and the time since their last start. Writes new trees to the disk.
+    /// Discards the trees that are unlocked and that `keep` does not accept by their digest and the time since their
+    /// last start. Writes new trees to the disk.
     pub(crate) fn sweep(&self, keep: impl Fn(Digest, Duration) -> bool) -> io::Result<()> {
         for entry in fs::read_dir(&self.trees)? {
             let (tree, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
             let digest = name.to_str().and_then(|name| Digest::from_hex(name.split('-').next()?));
             let age = age(&tree)?;
-            if is_whole(&tree)? && digest.is_some_and(|digest| keep(digest, age)) {
-                if !tree.join(SYNCED).exists() {
-                    rustix::fs::syncfs(File::open(&tree)?)?;
-                    fs::rename(tree.join(UNSYNCED), tree.join(SYNCED))?;
-                }
-            } else if let Some(_lock) = lock_if_unused(&tree)? {
+            let is_whole = is_whole(&tree)?;
+            let is_kept = is_whole && digest.is_some_and(|digest| keep(digest, age));
+            if !is_kept
+                && let Some(_lock) = lock_if_unused(&tree)?
+                && !self.is_base(&tree)?
+            {
                 // An interrupted removal must leave no tree that looks complete.
-                fs::rename(&tree, self.create_run("removed")?.0)?;
+                let removed = self.runs.join(name);
+                folder_tree::remove(&removed)?;
+                fs::rename(&tree, removed)?;
+            } else if is_whole && !tree.join(SYNCED).exists() {
+                rustix::fs::syncfs(File::open(&tree)?)?;
+                fs::rename(tree.join(UNSYNCED), tree.join(SYNCED))?;
             }
         }
+        Ok(())
+    }
+
+    /// The folders of the Machines that run.
+    pub(crate) fn runs_in_use(&self) -> io::Result<Vec<(MachineId, PathBuf)>> {
+        let mut runs = Vec::new();
+        for entry in fs::read_dir(&self.runs)? {
+            let run = entry?.path();
+            let machine = run.file_name().and_then(|name| name.to_str()?.split_once('-')?.0.parse().ok());
+            match lock_if_unused(&run) {
+                Ok(None) => runs.extend(machine.map(|machine| (machine, run))),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(Some(_)) | Err(_) => {}
+            }
+        }
+        Ok(runs)
+    }
+
+    /// Removes the folders of runs that have ended, and discarded trees. That needs no free space.
+    pub(crate) fn sweep_runs(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.runs)? {
             let run = entry?.path();
             // A new folder is locked a moment after it was made.
@@ -142,6 +175,11 @@ impl Trees {
 }
 
 fn is_whole(tree: &Path) -> io::Result<bool> {
+    // A base that was lost may have been unpacked again as a reduced tree.
+    let base = tree.join(BASE);
+    if base.is_symlink() && (base.join(BASE).is_symlink() || !is_whole(&base)?) {
+        return Ok(false);
+    }
     let boot = boot_id()?;
     // In this order, because the first file can be renamed to the second at any time.
     Ok(fs::read(tree.join(UNSYNCED)).is_ok_and(|id| id == boot) || tree.join(SYNCED).exists())
@@ -185,11 +223,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let trees = Trees::open(dir.path()).unwrap();
         let tree = trees.path(Digest([1; 32]), Ownership::Range(7));
-        assert_eq!(trees.create(&tree, |_| Err(ImageError::DiskFull)).unwrap_err(), ImageError::DiskFull);
+        assert_eq!(
+            trees.create(&tree, &[], |_| Err(ImageError::DiskFull)).unwrap_err(),
+            ImageError::DiskFull
+        );
         assert!(Trees::find(&tree).unwrap().is_none());
         assert_eq!(fs::read_dir(&trees.runs).unwrap().count(), 0);
 
-        let lock = trees.create(&tree, |_| Ok(())).unwrap();
+        let lock = trees.create(&tree, &[], |_| Ok(())).unwrap();
         trees.sweep(|_, _| false).unwrap();
         assert!(Trees::find(&tree).unwrap().is_some());
 
@@ -198,5 +239,28 @@ mod tests {
         drop(lock);
         trees.sweep(|_, _| true).unwrap();
         assert!(!tree.exists());
+    }
+
+    #[test]
+    fn related_tree_keeps_only_its_own_files_and_its_base_stays_as_long_as_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let trees = Trees::open(dir.path()).unwrap();
+        let create = |number: u8, mark: &str| {
+            let tree = trees.path(Digest([number; 32]), Ownership::Range(7));
+            let fill = |root: &Path| {
+                fs::write(root.join("library"), vec![1; 4 << 20])?;
+                File::open(root.join("library"))?.set_modified(std::time::UNIX_EPOCH)?;
+                Ok(fs::write(root.join("version"), [number])?)
+            };
+            trees.create(&tree, &[mark.to_owned()], fill).unwrap();
+            tree
+        };
+        let all = [create(1, "shop"), create(2, "shop"), create(3, "other")];
+        assert_eq!(all.each_ref().map(|tree| tree.join("root/library").exists()), [true, false, true]);
+
+        trees.sweep(|digest, _| digest == Digest([2; 32])).unwrap();
+        assert_eq!(all.each_ref().map(|tree| tree.exists()), [true, true, false]);
+        (0..2).for_each(|_| trees.sweep(|_, _| false).unwrap());
+        assert_eq!(all.each_ref().map(|tree| tree.exists()), [false; 3]);
     }
 }

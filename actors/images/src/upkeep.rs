@@ -26,6 +26,7 @@ const COPIES: usize = 2;
 const KEEP_UNUSED: Duration = Duration::from_secs(24 * 3600);
 /// How long an unpacked image is kept without a Machine, for the next step of a deploy or its undoing.
 const KEEP_TREE: Duration = Duration::from_secs(3600);
+const KEEP_TREE_WITHOUT_ROOM: Duration = Duration::from_secs(60);
 
 /// Lists the images of this node's Machines.
 pub type UsedImages = Arc<dyn Fn() -> BTreeSet<(AppId, Digest)> + Send + Sync>;
@@ -143,7 +144,7 @@ impl Images {
         Ok(())
     }
 
-    /// The images of the Machines that gossip shows, and of updates that wait for a node.
+    /// The images of the Machines that gossip shows, of updates that wait for a node, and of the releases that are kept.
     pub fn needed(&self, facts: &Facts) -> BTreeSet<(AppId, Digest)> {
         let snapshot = self.0.config.reader.load();
         let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
@@ -154,7 +155,10 @@ impl Images {
             let Work::Update { config, .. } = &deferred.work else { return None };
             Some((deferred.app, MachineConfig::from_json(config).ok()?.pinned_image()?))
         });
-        running.chain(waiting).map(|(app, image)| (app, image.digest)).collect()
+        let releases = facts.apps().flat_map(|app| facts.releases_of(app.id));
+        let released =
+            releases.flat_map(|release| release.images.iter().map(|digest| (release.app, *digest)));
+        running.chain(waiting).map(|(app, image)| (app, image.digest)).chain(released).collect()
     }
 
     async fn sweep(&self, used: &UsedImages) -> Result<(), ImageError> {
@@ -163,6 +167,8 @@ impl Images {
     }
 
     fn sweep_files(&self, used: &UsedImages) -> io::Result<()> {
+        // First, because the other steps may fail on a full disk.
+        self.0.trees.sweep_runs()?;
         let store = &self.0.store;
         // In this order: a blob has a grant or an image before it has its file.
         let (blobs, grants) = (names(&store.blobs)?, names(&store.grants)?);
@@ -193,8 +199,10 @@ impl Images {
             }
         }
         let in_use = std::cell::LazyCell::new(|| used());
+        let disk = folder_tree::Disk::at(&store.blobs)?;
+        let keep_for = if disk.has_room(disk.reserve()) { KEEP_TREE } else { KEEP_TREE_WITHOUT_ROOM };
         self.0.trees.sweep(|digest, age| {
-            listed.contains(&(digest, None)) && age < KEEP_TREE
+            listed.contains(&(digest, None)) && age < keep_for
                 || in_use.iter().any(|(_, other)| *other == digest)
         })
     }

@@ -7,7 +7,8 @@ use folder_tree::Root;
 use crate::error::ImageError;
 use crate::ids::IDS_PER_RANGE;
 
-const MAX_FILE_BYTES: u64 = 4 << 20;
+pub(crate) const MAX_FILE_BYTES: u64 = 4 << 20;
+pub(crate) const USER_FILES: [&str; 2] = ["/etc/passwd", "/etc/group"];
 const MAX_GROUPS: usize = 256;
 
 /// A user, with the ids that the image sees.
@@ -30,7 +31,8 @@ impl ImageUser {
                 .map_err(|error| ImageError::Invalid(format!("{path} of the image can't be read: {error}")));
             bytes.map(|bytes| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
         };
-        Self::find(&text("/etc/passwd")?, &text("/etc/group")?, spec).map_err(ImageError::Invalid)
+        let [passwd, groups] = USER_FILES.map(text);
+        Self::find(&passwd?, &groups?, spec).map_err(ImageError::Invalid)
     }
 
     fn find(passwd: &str, groups: &str, spec: &str) -> Result<Self, String> {

@@ -32,6 +32,7 @@ mod actor;
 mod config;
 mod error;
 mod faults;
+mod layers;
 mod log;
 mod machines;
 mod proc_files;
@@ -49,7 +50,8 @@ pub use init::machine_init_main;
 pub use life::signal_number;
 pub use log::{KEPT_BYTES, KEPT_LINES, LogLine};
 pub use machines::{
-    ExportedMachine, MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy, VolumeSnapshot, WaitFor,
+    ExportedMachine, HeldVolume, LayerWatch, MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy,
+    VolumeSnapshot, WaitFor,
 };
 pub use processes::commands::{
     CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT, MAX_TIMEOUT as MAX_EXEC_TIMEOUT,

@@ -3,6 +3,7 @@
 mod calls;
 mod copies;
 mod create;
+mod disk;
 mod export;
 mod handle;
 mod images;
@@ -14,7 +15,8 @@ mod startup;
 mod volumes;
 mod wait;
 
-pub use self::copies::VolumeCopy;
+pub use self::copies::{HeldVolume, VolumeCopy};
+pub use self::disk::LayerWatch;
 pub use self::export::ExportedMachine;
 pub use self::handle::Machines;
 pub use self::snapshots::{MAX_SNAPSHOTS, VolumeSnapshot};

@@ -16,5 +16,6 @@ pub(crate) mod out_of_memory;
 pub(crate) mod ports;
 pub(crate) mod spawner;
 pub(crate) mod supervise;
+pub(crate) mod unnamed_files;
 
 mod namespace_error;

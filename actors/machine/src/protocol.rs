@@ -108,6 +108,11 @@ pub struct ImageMount {
     pub files: Vec<WrittenFile>,
 }
 
+/// The source of the overlay for the run with this folder. Unlike its environment, no program can change that.
+pub(crate) fn mount_source(scratch: &Path) -> String {
+    format!("image-{}", scratch.file_name().unwrap_or_default().display())
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrittenFile {
     pub path: PathBuf,

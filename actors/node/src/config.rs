@@ -343,7 +343,7 @@ fn replace_voter_after_ms() -> NonZeroU32 {
     const { NonZeroU32::new(300_000).unwrap() }
 }
 fn log() -> String {
-    "info,openraft=off,chitchat=warn".into()
+    "info,openraft=off,chitchat=warn,rustic_core=warn".into()
 }
 
 impl NodeConfig {

@@ -5,7 +5,6 @@
 //! clients to connect again, so that they can reach another node.
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +17,6 @@ use skein_storage::registry::{Outdated, RaftRegistry};
 use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use super::reserve;
 
 /// The interval between two checks of the snapshot, and of the registry's copy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,27 +48,19 @@ pub(crate) struct HealthSources {
 }
 
 /// Follows the node's problems until cancelled.
-pub(super) async fn run(node: HealthSources, data_dir: PathBuf, cancel: CancellationToken) {
+pub(super) async fn run(node: HealthSources, cancel: CancellationToken) {
     let problems = watch::Sender::new(Problems::default());
     tokio::select! {
         () = cancel.cancelled() => {}
-        never = follow_registry(&node.registry, &data_dir, &problems) => match never {},
+        never = follow_registry(&node.registry, &problems) => match never {},
         never = follow_outdated(&node.registry, &problems) => match never {},
         never = follow_snapshots(&node, &problems) => match never {},
         () = publish(&node, problems.subscribe()) => {}
     }
 }
 
-/// Also creates the disk reserve if it is missing: at the start, and when the registry works again.
-async fn follow_registry(
-    registry: &RaftRegistry,
-    data_dir: &Path,
-    problems: &watch::Sender<Problems>,
-) -> Infallible {
+async fn follow_registry(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
-        if let Err(error) = skein_cluster::disk::blocking(|| reserve::create_if_missing(data_dir)) {
-            tracing::warn!(%error, "no disk space could be reserved for a start on a full disk");
-        }
         let trouble = registry.until_trouble().await;
         tracing::warn!(%trouble, "this node can't follow the registry; until it can, it refuses tokens, unless it is the only node");
         problems.send_modify(|problems| problems.registry = Some(trouble.to_string()));

@@ -13,6 +13,7 @@ use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundData
 use skein_model::{NodeNumber, codec};
 use skein_routing::autostop::start::Demand;
 use skein_routing::explain::RequestRef;
+use skein_storage::registry::Trouble;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
@@ -54,7 +55,11 @@ impl Inbound for NodeInbound {
                         this.node.convergence().own_versions().await.map_err(|error| error.to_string())?;
                     Ok(codec::encode(&versions).into())
                 }
-                Query::Barrier(versions) => {
+                Query::Barrier(mut versions) => {
+                    // A node with a full disk can't follow the registry, and must not hold up the commands for others.
+                    if this.node.registry.trouble() == Some(Trouble::DiskFull) {
+                        versions.iter_mut().for_each(|versions| versions.applied = 0);
+                    }
                     let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;
                     wait_until_seen(&this.node.reader, &versions, deadline)
                         .await
@@ -95,6 +100,13 @@ impl Inbound for NodeInbound {
                 }
                 Query::Images(query) => this.node.images.answer(peer, &query).await,
                 Query::Backups(request) => Ok(this.node.backups.answer(&request).await),
+                Query::BackupFolder(call) => Ok(skein_backups::answer_folder_call(call).await),
+                Query::VolumeSizes(app) => {
+                    let facts = this.node.registry.state();
+                    let sizes =
+                        crate::disk::volume_sizes(&this.node.machines, &facts, this.node.number, app).await;
+                    sizes.map(|sizes| codec::encode(&sizes).into()).map_err(|error| error.to_string())
+                }
                 Query::Archive { name, offset, length } => {
                     this.node.backups.answer_part(name, offset, length).await
                 }

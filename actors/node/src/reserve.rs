@@ -1,14 +1,14 @@
 //! A file that reserves disk space. It is deleted when a node starts on a full disk, which needs space for its small
-//! files and perhaps to repair its stores.
+//! files and perhaps to repair its stores, and to record a stop or a destruction on a full disk.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::bail;
 use nix::fcntl::posix_fallocate;
-use skein_storage::database::{MIN_FREE_SPACE, free_space};
+use skein_storage::database::{MIN_FREE_SPACE, free_space, reserve_file};
 
 use super::bootstrap::{MACHINES, REGISTRY};
 
@@ -18,22 +18,6 @@ const RESERVE_BYTES: i64 = 2 * MIN_FREE_SPACE as i64;
 const NEW_NODE_BYTES: u64 = 2 << 20;
 /// The reserve is created only if at least this much space is free, in bytes.
 const MIN_FREE_BYTES: u64 = 8 << 20;
-
-fn path(data_dir: &Path) -> PathBuf {
-    data_dir.join("reserve")
-}
-
-/// Deletes the reserve if the disk is full. Returns whether space was released.
-pub(super) fn release(data_dir: &Path) -> io::Result<bool> {
-    if free_space(data_dir)? >= MIN_FREE_SPACE {
-        return Ok(false);
-    }
-    match fs::remove_file(path(data_dir)) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
-}
 
 /// Fails if a new node does not have enough disk space. A node that already has files can start on a full disk.
 pub(super) fn check_space_for_new_node(data_dir: &Path) -> anyhow::Result<()> {
@@ -52,7 +36,7 @@ pub(super) fn check_space_for_new_node(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Creates the reserve, unless it exists or space is scarce.
 pub(super) fn create_if_missing(data_dir: &Path) -> io::Result<()> {
-    let path = path(data_dir);
+    let path = reserve_file(data_dir);
     if path.exists() || free_space(data_dir)? < MIN_FREE_BYTES {
         return Ok(());
     }
@@ -69,8 +53,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         create_if_missing(dir.path()).unwrap();
         create_if_missing(dir.path()).unwrap();
-        assert_eq!(fs::metadata(path(dir.path())).unwrap().len(), RESERVE_BYTES as u64);
-        assert!(!release(dir.path()).unwrap());
-        assert!(path(dir.path()).exists());
+        assert_eq!(std::fs::metadata(reserve_file(dir.path())).unwrap().len(), RESERVE_BYTES as u64);
+        assert!(!skein_storage::database::release_reserve(dir.path()).unwrap());
+        assert!(reserve_file(dir.path()).exists());
     }
 }

@@ -13,7 +13,7 @@ use fast_socks5::util::target_addr::TargetAddr;
 use fast_socks5::{ReplyError, Socks5Command};
 use ring::hmac;
 use skein_cluster::SnapshotReader;
-use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse, Holder, Share};
 use skein_cluster::identity::DataKey;
 use skein_dns::{Dns, DnsClient, QueryType};
 use skein_model::MachineId;
@@ -112,6 +112,9 @@ impl Socks {
         }
         let Some(caller) = machine.and_then(|machine| self.private_address(machine)) else {
             return protocol.reply_error(&ReplyError::ConnectionNotAllowed).await;
+        };
+        let Some(_share) = Share::take(Holder::Local(caller.address())) else {
+            return protocol.reply_error(&ReplyError::ConnectionRefused).await;
         };
         let Some(to) = self.resolve(caller, target).await else {
             return protocol.reply_error(&ReplyError::HostUnreachable).await;

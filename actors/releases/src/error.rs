@@ -47,6 +47,12 @@ pub enum TargetError {
     VolumeGone(VolumeId),
     #[error("this deploy takes the app off its data: {0}; check [mounts], or confirm it with --yes")]
     TakesVolumes(String),
+    #[error("the app has no volume {0}, or a Machine has it; see `skein volumes list -a APP`")]
+    VolumeNotFree(VolumeId),
+    #[error(
+        "name one volume for each mount of a process group, all on one node, and with --process-group if several groups fit"
+    )]
+    VolumesFitNoGroup,
     #[error("{0} has no volume of this app")]
     NothingToMove(NodeName),
     #[error("{0} has to be alive and drained; see `skein node drain {0}`")]

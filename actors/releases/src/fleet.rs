@@ -145,6 +145,8 @@ pub trait Host: Clone + Send + Sync + 'static {
         to: &VolumeId,
         node: &NodeName,
     ) -> impl Reply<()>;
+    /// Sends most of the files for [`Self::copy_volume`] while they are still in use.
+    fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> impl Reply<()>;
     fn perform(&self, chore: Chore) -> impl Reply<()>;
 
     fn current_facts(&self) -> Arc<Facts> {

@@ -58,6 +58,7 @@ impl Survey {
             Change::Rollback { .. } => format!("rollback to v{}", base.map_or(0, |base| base.release.number)),
             Change::Restart { .. } if secrets.is_empty() => "restart".to_owned(),
             Change::Restart { .. } => "secrets".to_owned(),
+            Change::Attach { .. } => "attach volumes".to_owned(),
             Change::Move { to, .. } => format!("move to {to}"),
         };
         let target = Target {

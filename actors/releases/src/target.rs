@@ -11,8 +11,8 @@ use std::time::Duration;
 use skein_api_types::releases::{
     Assignment, Change, Deployment, Group, GroupMount, Groups, Options, Scope, Strategy, Target, find,
 };
-use skein_model::ProcessGroup;
 use skein_model::machine::{Guest, MachineJson};
+use skein_model::{ProcessGroup, VolumeId};
 
 use self::counts::{counts, fill, spread};
 pub(crate) use self::lineup::Lineup;
@@ -31,7 +31,7 @@ const MAX_DRAIN: Duration = Duration::from_secs(3_600);
 pub(crate) fn base<'a>(change: &Change, history: &'a History) -> Result<Option<&'a Entry>, TargetError> {
     match change {
         Change::Deploy(_) => Ok(None),
-        Change::Count { .. } | Change::Size { .. } => {
+        Change::Count { .. } | Change::Size { .. } | Change::Attach { .. } => {
             history.current().map(Some).ok_or(TargetError::NoRelease)
         }
         Change::Rollback { to, .. } => history.earlier(*to).map(Some).ok_or(TargetError::NoEarlierRelease),
@@ -76,6 +76,7 @@ pub fn target(
             )?;
         }
         Change::Count { counts, regions, max_per_region } => draft.scale(counts, &regions, max_per_region)?,
+        Change::Attach { volumes, group } => draft.attach(&volumes, group.as_ref())?,
         Change::Size { group, guest } => draft.resize(group, &guest)?,
         Change::Restart { .. } => {
             let known = inventory.machines.iter().filter(|seen| seen.is_reachable);
@@ -188,6 +189,26 @@ impl Draft<'_> {
             spread(self.target.counts.entry(group).or_default(), total, regions, &home, most, &with_volumes)?;
         }
         self.lineup.fit(&self.target, &self.sources())
+    }
+
+    fn attach(&mut self, volumes: &[VolumeId], group: Option<&ProcessGroup>) -> Result<(), TargetError> {
+        let machine = self.lineup.place_with(volumes, group, &self.target)?;
+        for (name, group) in &self.target.groups {
+            let is_wanted =
+                self.base.counts.get(name).is_some_and(|counts| counts.values().any(|count| *count > 0));
+            let is_staffed = self.lineup.machines.iter().any(|known| known.group == *name);
+            if group.mounts.is_empty() && is_wanted && !is_staffed {
+                let successor = self.lineup.place(
+                    (name, group),
+                    &machine.region,
+                    self.target.version,
+                    BTreeMap::new(),
+                )?;
+                self.lineup.machines.push(successor);
+            }
+        }
+        self.lineup.machines.push(machine);
+        check_count(self.lineup.machines.len() as u64)
     }
 
     fn resize(&mut self, group: Option<ProcessGroup>, guest: &Guest) -> Result<(), TargetError> {

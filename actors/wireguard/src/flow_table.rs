@@ -8,12 +8,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lru::LruCache;
+use skein_cluster::descriptors::{Holder, Share};
 use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use tokio::sync::mpsc;
 
-/// The maximum number of TCP connections and UDP flows from one client to one address. The number of TCP connections
-/// to all addresses together has no limit.
+/// The maximum number of TCP connections and UDP flows from one client to one address. Those to all addresses together
+/// are limited by its [`Share`].
 const MAX_FLOWS_TO_ADDRESS: usize = 1_024;
 /// The maximum number of UDP flows of one client. It bounds the sockets of a client that sends datagrams to many
 /// addresses.
@@ -54,6 +55,7 @@ struct Flow {
     /// Distinguishes this flow from a later flow with the same addresses.
     number: u64,
     packets: mpsc::Sender<Vec<u8>>,
+    _share: Share,
 }
 
 /// The result of queueing a packet.
@@ -105,10 +107,24 @@ impl Client {
             return self.evict_udp_flow(to);
         }
         if protocol == Protocol::Udp && self.udp_count >= MAX_UDP_FLOWS {
-            let idle_longest = self.udp_flows.peek_lru().map(|(to, _)| *to);
-            return idle_longest.is_some_and(|to| self.evict_udp_flow(to));
+            return self.evict_any_udp_flow();
         }
         true
+    }
+
+    /// Evicts UDP flows until the client has a share for one more flow.
+    fn take_share(&mut self, holder: Holder) -> Option<Share> {
+        loop {
+            let share = Share::take(holder);
+            if share.is_some() || !self.evict_any_udp_flow() {
+                return share;
+            }
+        }
+    }
+
+    fn evict_any_udp_flow(&mut self) -> bool {
+        let idle_longest = self.udp_flows.peek_lru().map(|(to, _)| *to);
+        idle_longest.is_some_and(|to| self.evict_udp_flow(to))
     }
 
     /// Evicts the UDP flow to an address that has been idle for longest; `false` if there is none.
@@ -205,8 +221,8 @@ impl FlowTable {
         self.lock().get_mut(&client).is_some_and(|client| client.get(protocol, &addresses).is_some())
     }
 
-    /// Opens a flow, whose task gets its packets; `None` when the client has too many connections to the address, or
-    /// the flow is open already.
+    /// Opens a flow, whose task gets its packets; `None` when the client has too many connections, or the flow
+    /// is open already.
     pub(crate) fn open(
         &self,
         client: PrivateAddress,
@@ -218,9 +234,11 @@ impl FlowTable {
         if entry.get(protocol, &addresses).is_some() || !entry.make_room(protocol, addresses.to.ip()) {
             return None;
         }
+        let share = entry.take_share(Holder::Local(client.address()))?;
         entry.last_flow += 1;
-        let (number, (sender, packets)) = (entry.last_flow, mpsc::channel(MAX_QUEUED_PACKETS));
-        entry.insert(protocol, addresses, Flow { number, packets: sender });
+        let number = entry.last_flow;
+        let (sender, packets) = mpsc::channel(MAX_QUEUED_PACKETS);
+        entry.insert(protocol, addresses, Flow { number, packets: sender, _share: share });
         Some((FlowEntry { table: self.clone(), client, protocol, addresses, number }, packets))
     }
 

@@ -366,6 +366,7 @@ impl Gossiper {
                 (known.evaluated_version, known.alive) = (state_version, alive);
                 let facts = NodeFacts {
                     trouble: None,
+                    disk: None,
                     edge: None,
                     record: record.clone(),
                     generation: state_version.0,

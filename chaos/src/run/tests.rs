@@ -40,6 +40,7 @@ fn healthy_cluster(at_ms: u64) -> Observation {
             suspect: false,
             registry: "voter".into(),
             trouble: None,
+            disk: None,
             edge: None,
             build: Default::default(),
             machines: 1,

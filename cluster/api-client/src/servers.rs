@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use http::Method;
 use skein_api_types::backups::{
     BACKUP_TIMEOUT, BackupJson, BackupPlanJson, BackupStore, RestoreBackup, RestoredJson, SetBackupPlan,
+    VerifiedJson, VerifyBackup,
 };
 use skein_api_types::servers::{LinkCheckJson, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
-use skein_model::NodeName;
+use skein_model::{NodeName, VolumeId};
 
 use crate::call::Call;
 use crate::client::{Client, EMPTY};
@@ -51,6 +52,14 @@ impl Client {
 
     pub fn create_backup(&self) -> Call<BackupJson> {
         self.with_extra_time(BACKUP_TIMEOUT).send(Method::POST, "/skein/v1/backups", EMPTY).json()
+    }
+
+    pub fn verify_backup(&self, request: &VerifyBackup) -> Call<VerifiedJson> {
+        self.with_extra_time(BACKUP_TIMEOUT).post("/skein/v1/backups/verify", request)
+    }
+
+    pub fn forget_lost_volume(&self, id: &VolumeId) -> Call<()> {
+        self.send(Method::DELETE, &path!("/skein/v1/backups/volumes/{}", id), b"").done()
     }
 
     pub fn restore_backup(&self, request: &RestoreBackup) -> Call<RestoredJson> {

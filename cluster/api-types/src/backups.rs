@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skein_model::NodeName;
+use skein_model::{AppName, MachineId, NodeName, ProcessGroup, VolumeId};
 
 /// How long a backup or a restore may take.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -22,6 +22,8 @@ pub struct BackupStore {
     pub region: Option<String>,
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_token: Option<String>,
 }
 
 impl BackupStore {
@@ -60,6 +62,25 @@ pub struct BackupPlanJson {
     pub last_complete_at: Option<String>,
     /// What has gone wrong since the last complete backup.
     pub trouble: Option<String>,
+    /// The volumes on the node that has the folder.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes_beside_backups: Vec<NamedVolumeJson>,
+    /// The volumes of removed nodes whose last copies are kept.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_volumes: Vec<NamedVolumeJson>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedVolumeJson {
+    pub id: VolumeId,
+    /// `None` if the app was destroyed.
+    pub app: Option<AppName>,
+}
+
+impl fmt::Display for NamedVolumeJson {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}", self.id, self.app.as_ref().map_or("a destroyed app", AppName::as_str))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -69,16 +90,40 @@ pub struct BackupJson {
     pub created_at: String,
     /// Names the key that opens the backup.
     pub key_id: String,
-    /// In bytes, with the images that it shares with other backups.
+    /// In bytes, with all that it shares with other backups.
     pub size: u64,
     pub apps: usize,
     pub volumes: usize,
     pub images: usize,
     /// What the backup lacks, or has only from an earlier one.
     pub gaps: Vec<String>,
+    /// What went wrong after the backup was made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
-/// Restores a backup into a cluster without apps. It has no `Debug` output, because it contains the key.
+/// The members are those of [`RestoreBackup`].
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VerifyBackup {
+    pub store: Option<BackupStore>,
+    pub backup: Option<String>,
+    pub key: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VerifiedJson {
+    pub backup: String,
+    pub size: u64,
+    /// A line for each part that can't be restored.
+    pub damaged: Vec<String>,
+    pub gaps: Vec<String>,
+}
+
+/// Restores a backup into a cluster without apps, or some volumes into any cluster.
+///
+/// It has no `Debug` output, because it contains the key.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreBackup {
@@ -86,12 +131,23 @@ pub struct RestoreBackup {
     pub store: Option<BackupStore>,
     /// By default, the newest one that the key opens.
     pub backup: Option<String>,
-    /// The private key. No node stores it.
+    /// The private key. No node stores it. Volumes that are on a live node need none.
     pub key: String,
     /// Whether Machines and volumes go to another region if theirs has no node.
     pub any_region: bool,
     /// Whether the restore goes on without damaged parts.
     pub skip_damaged: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeId>,
+    /// Stands for the volumes that this app has lost with a node, or else for all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<AppName>,
+}
+
+impl RestoreBackup {
+    pub fn is_partial(&self) -> bool {
+        self.app.is_some() || !self.volumes.is_empty()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -103,4 +159,33 @@ pub struct RestoredJson {
     pub volumes: usize,
     /// What the operator has to do or know.
     pub notes: Vec<String>,
+    /// This and the following members are only for a restore of some volumes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<RestoredVolumeJson>,
+    /// The releases with which the client replaces the deployed Machines that were lost.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub attachments: Vec<AttachmentJson>,
+    /// The Machines of the Machines API that are starting again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub started: Vec<(AppName, MachineId)>,
+    /// Why other volumes were not restored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredVolumeJson {
+    pub original: VolumeId,
+    pub id: VolumeId,
+    pub app: AppName,
+    pub node: String,
+    /// The backup at whose time the files were copied.
+    pub backup: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachmentJson {
+    pub app: AppName,
+    pub group: ProcessGroup,
+    pub volumes: Vec<VolumeId>,
 }

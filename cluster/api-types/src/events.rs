@@ -66,6 +66,8 @@ pub struct NodeRow {
     pub leader: bool,
     /// Why the node cannot follow the registry or update its snapshot; `null` when there is no problem.
     pub trouble: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<skein_model::disk::DiskReport>,
     /// Whether DNS and anycast send clients to the node, and why not, in words.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub clients: String,

@@ -141,6 +141,8 @@ pub struct NodeJson {
     /// problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<skein_model::disk::DiskReport>,
     pub machines: usize,
     /// The round trip from the answering node, in milliseconds.
     pub rtt_ms: f64,

@@ -139,6 +139,12 @@ pub enum Change {
         #[serde(default)]
         unset: BTreeSet<String>,
     },
+    /// Adds a Machine with these free volumes, to the named group or else to the one that mounts them. Groups without
+    /// volumes that have lost all their Machines since the last release get one too.
+    Attach {
+        volumes: Vec<VolumeId>,
+        group: Option<ProcessGroup>,
+    },
     /// Moves the volumes of one Machine of a drained node, or else those without a Machine. Only for the operator.
     Move {
         from: NodeName,

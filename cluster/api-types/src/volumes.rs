@@ -28,6 +28,9 @@ pub struct VolumeJson {
     pub host_status: String,
     #[serde(default)]
     pub app_name: String,
+    /// The disk space of its files. Absent if its node has not told it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_used: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -10,26 +10,31 @@
 //! | [`END`] | properties of the folder |
 //! | [`FILE`] | name, link number or 0, mode, content, properties |
 //! | [`LINK`] | name, link number, 1 for the file's last name |
+//! | [`SENT`] | name, link number or 0, name in the folder of [`pack_ahead`], properties |
 //!
 //! The content is the target of a symbolic link, the number of a device, or the length of a regular file and its
 //! ranges with data: length, offset and bytes, until a length of 0.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Seek as _, SeekFrom, Write};
-use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, linkat, mkdirat, mknodat, openat, readlinkat,
-    renameat, symlinkat,
+    AtFlags, CWD, FileType, RenameFlags, linkat, mknodat, readlinkat, renameat_with, symlinkat,
 };
+use rustix::io::Errno;
 
-use crate::copy::{Staging, UnfinishedCopy, next_data};
+use crate::content::{copy_content, next_data, open_content};
+use crate::disk::Disk;
+use crate::ids::IdShift;
 use crate::in_place::{LinkCounts, resolve};
-use crate::metadata::{MAX_ATTRIBUTE, Properties};
+use crate::metadata::{MAX_ATTRIBUTE, Nanoseconds, Properties, nanoseconds, timespec};
+use crate::scan::{FileId, Scanner, Stamp};
+use crate::staging::{PRIVATE, Staging, UnfinishedCopy, check_name, create_file, damaged};
 use crate::walk::{Entry, Step, open_handle, walk};
 
 const MAGIC: u64 = u64::from_be_bytes(*b"skeintr1");
@@ -38,19 +43,72 @@ const END: u64 = 2;
 const FILE: u64 = 3;
 /// A further name of a file.
 const LINK: u64 = 4;
+/// A regular file whose content the receiver has.
+const SENT: u64 = 5;
 
-/// Writes the folder `from` to `to`. Nothing may change the folder meanwhile.
+/// The files that [`pack_ahead`] has written.
+#[derive(Debug)]
+pub struct SentAhead {
+    scanner: Scanner,
+    files: BTreeMap<FileId, Stamp>,
+}
+
+/// Writes the folder `from` to `to`, without the contents that were `sent` and have not changed since. Nothing may
+/// change the folder meanwhile.
 ///
 /// # Errors
 /// When a part of the folder can't be read, or `to` fails.
-pub fn pack(from: &Path, to: &mut dyn Write) -> io::Result<()> {
-    let mut packer = Packer { to, link_counts: LinkCounts::default(), link_numbers: BTreeMap::new() };
-    packer.numbers(&[MAGIC])?;
+pub fn pack(from: &Path, to: &mut dyn Write, mut sent: Option<SentAhead>) -> io::Result<()> {
+    if let Some(sent) = &mut sent {
+        sent.scanner.begin()?;
+    }
+    let is_sent = |file: &std::fs::Metadata| {
+        sent.as_ref().is_some_and(|sent| {
+            sent.scanner.is_settled(file) && sent.files.get(&FileId::of(file)) == Some(&Stamp::of(file))
+        })
+    };
+    let mut packer = Packer::begin(to)?;
     walk(&resolve(from)?, |step| match step {
         Step::Enter(entry) => packer.numbers(&[FOLDER]).and_then(|()| packer.text(entry.name.as_bytes())),
-        Step::Leave(entry) => packer.numbers(&[END]).and_then(|()| packer.properties(entry.handle)),
-        Step::File(entry) => packer.file(&entry),
+        Step::Leave(entry) => {
+            packer.numbers(&[END]).and_then(|()| packer.properties(&Properties::read(entry.handle)?))
+        }
+        Step::File(entry) => packer.file(&entry, is_sent(&entry.metadata)),
     })
+}
+
+/// Writes the contents of the files of `from`, which may change meanwhile, as one flat folder. What can't be read now is
+/// left to [`pack`].
+///
+/// # Errors
+/// When `to` fails.
+pub fn pack_ahead(from: &Path, to: &mut dyn Write) -> io::Result<SentAhead> {
+    let private = |kind: FileType| Properties { mode: kind.as_raw_mode() | 0o700, ..Properties::default() };
+    let mut sent = SentAhead { scanner: Scanner::new(from)?, files: BTreeMap::new() };
+    let mut packer = Packer::begin(to)?;
+    packer.numbers(&[FOLDER, 0])?;
+    let mut is_within_record = false;
+    let scanned = sent.scanner.scan(|item, handle| {
+        if !item.kind().is_file() || !item.is_settled || sent.files.contains_key(&item.id) {
+            return Ok(());
+        }
+        let content = open_content(handle)?;
+        is_within_record = true;
+        packer.numbers(&[FILE])?;
+        packer.text(item.id.to_string().as_bytes())?;
+        packer.numbers(&[0, item.properties.mode.into()])?;
+        packer.content(&content, item.stamp.size)?;
+        packer.properties(&private(FileType::RegularFile))?;
+        is_within_record = false;
+        sent.files.insert(item.id, item.stamp);
+        Ok(())
+    });
+    if is_within_record {
+        scanned?;
+    }
+    packer.numbers(&[END])?;
+    packer.properties(&private(FileType::Directory))?;
+    Ok(sent)
 }
 
 struct Packer<'a> {
@@ -60,7 +118,13 @@ struct Packer<'a> {
     link_numbers: BTreeMap<(u64, u64), u64>,
 }
 
-impl Packer<'_> {
+impl<'a> Packer<'a> {
+    fn begin(to: &'a mut dyn Write) -> io::Result<Self> {
+        let mut packer = Self { to, link_counts: LinkCounts::default(), link_numbers: BTreeMap::new() };
+        packer.numbers(&[MAGIC])?;
+        Ok(packer)
+    }
+
     fn numbers(&mut self, numbers: &[u64]) -> io::Result<()> {
         numbers.iter().try_for_each(|number| self.to.write_all(&number.to_be_bytes()))
     }
@@ -70,46 +134,56 @@ impl Packer<'_> {
         self.to.write_all(text)
     }
 
-    fn properties(&mut self, file: &File) -> io::Result<()> {
-        let Properties { uid, gid, mode, times, attributes } = Properties::read(file)?;
+    fn properties(&mut self, properties: &Properties) -> io::Result<()> {
+        let Properties { uid, gid, mode, accessed, modified, ref attributes } = *properties;
         self.numbers(&[uid.into(), gid.into(), mode.into()])?;
-        for time in [times.last_access, times.last_modification] {
+        for time in [accessed, modified].map(timespec) {
             self.numbers(&[time.tv_sec as u64, time.tv_nsec as u64])?;
         }
         self.numbers(&[attributes.len() as u64])?;
         attributes.iter().try_for_each(|(name, value)| self.text(name).and_then(|()| self.text(value)))
     }
 
-    fn file(&mut self, entry: &Entry<'_>) -> io::Result<()> {
+    fn file(&mut self, entry: &Entry<'_>, is_sent: bool) -> io::Result<()> {
         let metadata = &entry.metadata;
-        let (count, next) = (self.link_counts.count(metadata), self.link_numbers.len() as u64 + 1);
+        let count = self.link_counts.count(metadata);
+        let next = self.link_numbers.len() as u64 + 1;
         let link = match metadata.nlink() {
             0 | 1 => 0,
             _ => *self.link_numbers.entry((metadata.dev(), metadata.ino())).or_insert(next),
         };
-        self.numbers(&[if count == 1 { FILE } else { LINK }])?;
+        let first_kind = if is_sent { SENT } else { FILE };
+        self.numbers(&[if count == 1 { first_kind } else { LINK }])?;
         self.text(entry.name.as_bytes())?;
         if count > 1 {
             return self.numbers(&[link, (count == metadata.nlink()).into()]);
         }
+        if is_sent {
+            self.numbers(&[link])?;
+            self.text(FileId::of(metadata).to_string().as_bytes())?;
+            return self.properties(&Properties::read(entry.handle)?);
+        }
         self.numbers(&[link, metadata.mode().into()])?;
         if metadata.is_file() {
-            self.content(&File::open(entry.proc_path())?, metadata.len())?;
+            self.content(&open_content(entry.handle)?, metadata.len())?;
         } else if metadata.is_symlink() {
             self.text(readlinkat(entry.handle, "", Vec::new())?.as_bytes())?;
         } else {
             self.numbers(&[metadata.rdev()])?;
         }
-        self.properties(entry.handle)
+        self.properties(&Properties::read(entry.handle)?)
     }
 
     fn content(&mut self, mut file: &File, length: u64) -> io::Result<()> {
         self.numbers(&[length])?;
         let mut position = 0;
-        while let Some(data) = next_data(file, position)? {
+        while position < length
+            && let Some(data) = next_data(file, position)?
+        {
             self.numbers(&[data.end - data.start, data.start])?;
             file.seek(SeekFrom::Start(data.start))?;
-            copy_exactly(&mut file, self.to, data.end - data.start)?;
+            // A file that shrinks meanwhile gets another stamp, so the filling is never used.
+            copy_exactly(&mut file.chain(io::repeat(0)), self.to, data.end - data.start)?;
             position = data.end;
         }
         self.numbers(&[0])
@@ -121,55 +195,57 @@ fn copy_exactly(from: &mut dyn Read, to: &mut dyn Write, length: u64) -> io::Res
     if copied == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the archive is damaged, or of a later release")
-}
-
-/// Creates the folder `to` from the output of [`pack`].
+/// Creates the folder `to` from the output of [`pack`]. It takes files from `ahead`, which is the unpacked output of
+/// [`pack_ahead`].
 ///
 /// # Errors
 /// When the stream is damaged or a file can't be written. The folder with the
 /// [`unfinished_name`](crate::unfinished_name) of `to` is then left for the caller to remove.
-pub fn unpack(from: &mut dyn Read, to: &Path) -> io::Result<UnfinishedCopy> {
-    let mut from = Unpacker(from);
+pub fn unpack(
+    from: &mut dyn Read,
+    to: &Path,
+    shift: &IdShift,
+    ahead: Option<&Path>,
+) -> io::Result<UnfinishedCopy> {
+    let mut from = Unpacker { stream: from, shift };
     if [from.number()?, from.number()?] != [MAGIC, FOLDER] {
         return Err(damaged());
     }
     from.text()?;
-    let (Staging { folder, mut cursor, links }, mut depth) = (Staging::create(to)?, 0_usize);
+    let mut staging = Staging::create(to)?;
+    let mut depth = 0_usize;
     loop {
         match from.number()? {
             FOLDER => {
-                let name = from.name()?;
-                mkdirat(cursor.folder(), name.as_slice(), Mode::RWXU)?;
-                cursor.descend(open_handle(cursor.folder(), OsStr::from_bytes(&name))?)?;
+                staging.enter_new_folder(&from.name()?)?;
                 depth += 1;
             }
-            END if depth == 0 => return Ok(UnfinishedCopy::new(folder, to, from.properties()?)),
+            END if depth == 0 => return Ok(staging.into_copy(from.properties()?)),
             END => {
-                from.properties()?.apply(&cursor.ascend()?)?;
+                from.properties()?.apply(&staging.cursor.ascend()?)?;
                 depth -= 1;
             }
-            FILE => from.file(cursor.folder(), &links)?,
+            FILE => from.file(&staging, None)?,
+            SENT => from.file(&staging, Some(ahead.ok_or_else(damaged)?))?,
             LINK => {
-                let (name, link) = (from.name()?, from.number()?.to_string());
-                match from.number()? {
-                    0 => linkat(&links, link, cursor.folder(), name, AtFlags::empty())?,
-                    // The file may have as many names as the file system allows.
-                    _ => renameat(&links, link, cursor.folder(), name)?,
-                }
+                let name = from.name()?;
+                let link = from.number()?.to_string();
+                staging.add_name(&link, &name, from.number()? > 0)?;
             }
             _ => return Err(damaged()),
         }
     }
 }
 
-struct Unpacker<'a>(&'a mut dyn Read);
+struct Unpacker<'a> {
+    stream: &'a mut dyn Read,
+    shift: &'a IdShift,
+}
 
 impl Unpacker<'_> {
     fn number(&mut self) -> io::Result<u64> {
         let mut bytes = [0; 8];
-        self.0.read_exact(&mut bytes)?;
+        self.stream.read_exact(&mut bytes)?;
         Ok(u64::from_be_bytes(bytes))
     }
 
@@ -180,50 +256,73 @@ impl Unpacker<'_> {
     fn text(&mut self) -> io::Result<Vec<u8>> {
         let length = Some(self.small_number()? as usize).filter(|length| *length <= MAX_ATTRIBUTE);
         let mut text = vec![0; length.ok_or_else(damaged)?];
-        self.0.read_exact(&mut text)?;
+        self.stream.read_exact(&mut text)?;
         Ok(text)
     }
 
-    fn name(&mut self) -> io::Result<Vec<u8>> {
-        Some(self.text()?)
-            .filter(|name| !name.contains(&b'/') && name != b"." && name != b"..")
-            .ok_or_else(damaged)
+    fn name(&mut self) -> io::Result<OsString> {
+        let name = OsString::from_vec(self.text()?);
+        check_name(&name)?;
+        Ok(name)
     }
 
-    fn time(&mut self) -> io::Result<Timespec> {
-        Ok(Timespec { tv_sec: self.number()? as i64, tv_nsec: self.small_number()?.into() })
+    fn time(&mut self) -> io::Result<Nanoseconds> {
+        Ok(nanoseconds(self.number()? as i64, self.small_number()?.into()))
     }
 
     fn properties(&mut self) -> io::Result<Properties> {
-        let (uid, gid, mode) = (self.small_number()?, self.small_number()?, self.small_number()?);
-        let times = Timestamps { last_access: self.time()?, last_modification: self.time()? };
-        let attributes =
-            (0..self.number()?).map(|_| Ok((self.text()?, self.text()?))).collect::<io::Result<_>>()?;
-        Ok(Properties { uid, gid, mode, times, attributes })
+        Ok(self.shift.apply(Properties {
+            uid: self.small_number()?,
+            gid: self.small_number()?,
+            mode: self.small_number()?,
+            accessed: self.time()?,
+            modified: self.time()?,
+            attributes: (0..self.number()?)
+                .map(|_| Ok((self.text()?, self.text()?)))
+                .collect::<io::Result<_>>()?,
+        }))
     }
 
-    fn file(&mut self, folder: &File, links: &File) -> io::Result<()> {
-        let (name, link, kind) =
-            (self.name()?, self.number()?, FileType::from_raw_mode(self.small_number()?));
-        let (name, private) = (OsStr::from_bytes(&name), Mode::RUSR | Mode::WUSR);
-        if kind == FileType::RegularFile {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            let mut file = File::from(openat(folder, name, flags, private)?);
-            file.set_len(self.number()?)?;
-            while let length @ 1.. = self.number()? {
-                file.seek(SeekFrom::Start(self.number()?))?;
-                copy_exactly(self.0, &mut file, length)?;
-            }
-        } else if kind == FileType::Symlink {
-            symlinkat(self.text()?, folder, name)?;
-        } else {
-            mknodat(folder, name, kind, private, self.number()?)?;
+    fn file(&mut self, staging: &Staging, ahead: Option<&Path>) -> io::Result<()> {
+        let folder = staging.cursor.folder();
+        let name = self.name()?;
+        let link = self.number()?;
+        match ahead {
+            Some(ahead) => take(&ahead.join(self.name()?), folder, &name)?,
+            None => self.content(folder, &name)?,
         }
-        self.properties()?.apply(&open_handle(folder, name)?)?;
+        self.properties()?.apply(&open_handle(folder, &name)?)?;
         if link > 0 {
-            linkat(folder, name, links, link.to_string(), AtFlags::empty())?;
+            linkat(folder, name, &staging.contents, link.to_string(), AtFlags::empty())?;
         }
         Ok(())
+    }
+
+    fn content(&mut self, folder: &File, name: &OsStr) -> io::Result<()> {
+        let kind = FileType::from_raw_mode(self.small_number()?);
+        if kind.is_symlink() {
+            return Ok(symlinkat(self.text()?, folder, name)?);
+        } else if !kind.is_file() {
+            return Ok(mknodat(folder, name, kind, PRIVATE, self.number()?)?);
+        }
+        let mut file = create_file(folder, name)?;
+        file.set_len(self.number()?)?;
+        while let length @ 1.. = self.number()? {
+            Disk::of(&file)?.check_room(length)?;
+            file.seek(SeekFrom::Start(self.number()?))?;
+            copy_exactly(self.stream, &mut file, length)?;
+        }
+        Ok(())
+    }
+}
+
+/// Moves a file, or copies it if it is on another disk.
+fn take(file: &Path, folder: &File, name: &OsStr) -> io::Result<()> {
+    match renameat_with(CWD, file, folder, name, RenameFlags::NOREPLACE) {
+        Err(Errno::XDEV | Errno::INVAL) => {
+            copy_content(&File::open(file)?, &create_file(folder, name)?, &|| false)
+        }
+        result => Ok(result?),
     }
 }
 
@@ -236,7 +335,7 @@ mod tests {
 
     fn packed(folder: &Path) -> Vec<u8> {
         let mut bytes = Vec::new();
-        pack(folder, &mut bytes).unwrap();
+        pack(folder, &mut bytes, None).unwrap();
         bytes
     }
 
@@ -251,11 +350,11 @@ mod tests {
         fs::hard_link(from.join("inner/sparse"), from.join("second")).unwrap();
         fs::hard_link(from.join("inner/sparse"), from.join("third")).unwrap();
         symlink("/etc/passwd", from.join("link")).unwrap();
-        mknodat(rustix::fs::CWD, from.join("fifo"), FileType::Fifo, Mode::RUSR, 0).unwrap();
+        mknodat(rustix::fs::CWD, from.join("fifo"), FileType::Fifo, PRIVATE, 0).unwrap();
         fs::set_permissions(from.join("inner"), fs::Permissions::from_mode(0o2750)).unwrap();
 
         let bytes = packed(&from);
-        unpack(&mut bytes.as_slice(), &to).unwrap().finish().unwrap();
+        unpack(&mut bytes.as_slice(), &to, &IdShift::default(), None).unwrap().finish().unwrap();
 
         assert!(bytes.len() < 1 << 20, "holes are left out");
         for name in ["", "inner", "inner/empty", "inner/sparse", "second", "third", "link", "fifo"] {
@@ -271,6 +370,30 @@ mod tests {
     }
 
     #[test]
+    fn contents_that_were_sent_ahead_are_sent_again_only_if_they_have_changed() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, ahead, to] = ["from", "ahead", "to"].map(|name| folder.path().join(name));
+        fs::create_dir(&from).unwrap();
+        fs::write(from.join("large"), [7; 100_000]).unwrap();
+        fs::hard_link(from.join("large"), from.join("second")).unwrap();
+        fs::write(from.join("small"), "old").unwrap();
+        crate::tests::wait_until_settled();
+        let mut bytes = Vec::new();
+        let sent = pack_ahead(&from, &mut bytes).unwrap();
+        unpack(&mut bytes.as_slice(), &ahead, &IdShift::default(), None).unwrap().finish().unwrap();
+
+        fs::write(from.join("small"), "new").unwrap();
+        crate::tests::wait_until_settled();
+        bytes.clear();
+        pack(&from, &mut bytes, Some(sent)).unwrap();
+        unpack(&mut bytes.as_slice(), &to, &IdShift::default(), Some(&ahead)).unwrap().finish().unwrap();
+
+        assert!(bytes.len() < 1_000, "{}", bytes.len());
+        assert_eq!(fs::read(to.join("small")).unwrap(), b"new");
+        assert_eq!(fs::read(to.join("second")).unwrap(), [7; 100_000]);
+    }
+
+    #[test]
     fn stream_that_is_cut_off_or_names_another_folder_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
@@ -282,7 +405,7 @@ mod tests {
         escaping[name..name + 8].copy_from_slice(b"../../xy");
 
         for mut stream in (0..bytes.len()).map(|length| &bytes[..length]).chain([escaping.as_slice()]) {
-            assert!(unpack(&mut stream, &to).is_err());
+            assert!(unpack(&mut stream, &to, &IdShift::default(), None).is_err());
             crate::remove(&crate::unfinished_name(&to)).unwrap();
         }
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);

@@ -17,18 +17,24 @@ use crate::walk::{Step, at, walk};
 /// # Errors
 /// When the folder is missing, or a part of it can't be read.
 pub fn size(folder: &Path) -> io::Result<u64> {
-    let (mut size, mut links) = (0, LinkCounts::default());
+    let mut size = 0;
+    add_size(folder, &mut size)?;
+    Ok(size)
+}
+
+/// Adds the [`size`] of a folder to `sum`. After an error, that has what was counted until then.
+pub fn add_size(folder: &Path, sum: &mut u64) -> io::Result<()> {
+    let mut links = LinkCounts::default();
     walk(&resolve(folder)?, |step| {
         match step {
-            Step::Enter(entry) => size += entry.metadata.blocks() * 512,
+            Step::Enter(entry) => *sum += entry.metadata.blocks() * 512,
             Step::File(entry) if links.is_first_name(&entry.metadata) => {
-                size += entry.metadata.blocks() * 512
+                *sum += entry.metadata.blocks() * 512
             }
             Step::File(_) | Step::Leave(_) => {}
         }
         Ok(())
-    })?;
-    Ok(size)
+    })
 }
 
 /// Removes a folder with its content, including folders that their owner may not read or write. A folder that

@@ -9,16 +9,31 @@
 //! All functions block, and need `/proc`. An error names the entry at which it occurred.
 
 mod archive;
-mod copy;
+mod capture;
+mod content;
+mod difference;
+mod disk;
+mod ids;
 mod in_place;
+mod mapped;
 mod metadata;
 mod root;
+mod scan;
+mod staging;
 mod walk;
 
-pub use archive::{pack, unpack};
-pub use copy::{UnfinishedCopy, copy, unfinished_name};
-pub use in_place::{change_owner, remove, size, sync_names};
+pub use archive::{SentAhead, pack, pack_ahead, unpack};
+pub use capture::{Advance, Capture, Moment, copy};
+pub use content::open_content;
+pub use difference::Difference;
+pub use disk::Disk;
+pub use ids::IdShift;
+pub use in_place::{add_size, change_owner, remove, size, sync_names};
+pub use metadata::{Nanoseconds, Properties};
 pub use root::{Owner, Root};
+pub use rustix::fs::FileType;
+pub use scan::{FileId, Item, Paths, Scanner, Stamp};
+pub use staging::{Staging, UnfinishedCopy, unfinished_name};
 
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::walk::proc_path;
 
 /// The set-user-id and set-group-id bits.
-const SET_ID_BITS: u32 = 0o6000;
+pub(crate) const SET_ID_BITS: u32 = 0o6000;
 /// Linux's limit for the list of a file's extended attributes, and for each value, in bytes.
 pub(crate) const MAX_ATTRIBUTE: usize = 64 << 10;
 
@@ -23,33 +23,55 @@ pub(crate) fn set_owner(handle: &File, uid: u32, gid: u32) -> io::Result<()> {
     Ok(chownat(handle, "", Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::EMPTY_PATH)?)
 }
 
-/// The owner, mode, times and extended attributes of a file.
-#[derive(Debug)]
-pub(crate) struct Properties {
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-    /// With the bits for the type of the file.
-    pub(crate) mode: u32,
-    pub(crate) times: Timestamps,
-    /// Names and values. They include access control lists.
-    pub(crate) attributes: Vec<(Vec<u8>, Vec<u8>)>,
+/// A time since 1970, or the difference between two.
+pub type Nanoseconds = i128;
+pub(crate) const SECOND: Nanoseconds = 1_000_000_000;
+
+pub(crate) fn nanoseconds(seconds: i64, rest: i64) -> Nanoseconds {
+    Nanoseconds::from(seconds) * SECOND + Nanoseconds::from(rest)
 }
 
-/// Copies the metadata of a file whose content is copied already. A write clears the set-user-id bit and the
-/// capabilities of the original, so in this order they never apply to content that was written meanwhile.
-pub(crate) fn copy(from: &File, to: &File) -> io::Result<()> {
-    Properties::read(from)?.apply(to)
+pub(crate) fn timespec(time: Nanoseconds) -> Timespec {
+    Timespec { tv_sec: time.div_euclid(SECOND) as _, tv_nsec: time.rem_euclid(SECOND) as _ }
+}
+
+/// The owner, mode, times and extended attributes of a file.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Properties {
+    pub uid: u32,
+    pub gid: u32,
+    /// With the bits for the type of the file.
+    pub mode: u32,
+    pub accessed: Nanoseconds,
+    pub modified: Nanoseconds,
+    /// Names and values. They include access control lists.
+    pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Properties {
+    pub(crate) fn without_attributes(file: &fs::Metadata) -> Self {
+        Self {
+            uid: file.uid(),
+            gid: file.gid(),
+            mode: file.mode(),
+            accessed: nanoseconds(file.atime(), file.atime_nsec()),
+            modified: nanoseconds(file.mtime(), file.mtime_nsec()),
+            attributes: Vec::new(),
+        }
+    }
+
     pub(crate) fn read(file: &File) -> io::Result<Self> {
         let metadata = file.metadata()?;
-        let times = Timestamps {
-            last_access: Timespec { tv_sec: metadata.atime(), tv_nsec: metadata.atime_nsec() as _ },
-            last_modification: Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() as _ },
-        };
-        let attributes = if metadata.is_symlink() { Vec::new() } else { read_attributes(&proc_path(file))? };
-        Ok(Self { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode(), times, attributes })
+        let mut properties = Self::without_attributes(&metadata);
+        if !metadata.is_symlink() {
+            properties.read_attributes(file)?;
+        }
+        Ok(properties)
+    }
+
+    pub(crate) fn read_attributes(&mut self, file: &File) -> io::Result<()> {
+        self.attributes = read_attributes(&proc_path(file))?;
+        Ok(())
     }
 
     pub(crate) fn apply(&self, to: &File) -> io::Result<()> {
@@ -72,8 +94,14 @@ impl Properties {
             }
             fs::set_permissions(proc_path(to), Permissions::from_mode(mode & 0o7777))?;
         }
+        self.apply_times(to)
+    }
+
+    pub(crate) fn apply_times(&self, to: &File) -> io::Result<()> {
+        let times =
+            Timestamps { last_access: timespec(self.accessed), last_modification: timespec(self.modified) };
         // The path in `/proc` leads to the open file and no further, even if that is a symbolic link.
-        Ok(utimensat(rustix::fs::CWD, proc_path(to), &self.times, AtFlags::empty())?)
+        Ok(utimensat(rustix::fs::CWD, proc_path(to), &times, AtFlags::empty())?)
     }
 }
 

@@ -31,7 +31,12 @@ fn folders() -> Folders {
 }
 
 fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
-    copy(from, to, || false)?.finish()
+    copy(from, to, &IdShift::default(), &|| false)?.finish()
+}
+
+/// Waits until the files that were changed before this call count as settled.
+pub(crate) fn wait_until_settled() {
+    std::thread::sleep(std::time::Duration::from_nanos(2 * scan::TICK as u64));
 }
 
 fn set_mode(path: &Path, mode: u32) {
@@ -109,7 +114,7 @@ fn missing_folder_is_an_error_that_names_it() {
 #[test]
 fn cancelled_copy_does_not_get_its_name() {
     let Folders { volume, copy: to, _dir, .. } = folders();
-    assert!(copy(&volume, &to, || true).is_err());
+    assert!(copy(&volume, &to, &IdShift::default(), &|| true).is_err());
     assert!(!to.exists());
 }
 
@@ -242,7 +247,7 @@ fn folder_that_becomes_a_link_during_the_copy_is_not_followed() {
             }
             false
         };
-        copy(&volume, &to, swap).unwrap().finish().unwrap();
+        copy(&volume, &to, &IdShift::default(), &swap).unwrap().finish().unwrap();
         let copied = if to.join("sub").is_symlink() { "moved/secret" } else { "sub/secret" };
         assert_eq!(fs::read_to_string(to.join(copied)).unwrap(), "own", "step {swap_at}");
     }

@@ -38,6 +38,7 @@ pub(crate) enum Step<'a> {
 }
 
 /// A position in a tree. It holds one descriptor at any depth.
+#[derive(Debug)]
 pub(crate) struct Cursor {
     folder: File,
     /// The device and inode of each folder above.
@@ -93,8 +94,8 @@ pub(crate) fn open_parent(path: &Path) -> io::Result<(File, &OsStr)> {
     Ok((rustix::fs::open(parent, flags, Mode::empty())?.into(), name))
 }
 
-/// Visits `root` and everything below it, until the first error. Entries that are removed in the meantime are
-/// left out.
+/// Visits `root` and everything below it in the order of the names, until the first error. Entries that are removed
+/// in the meantime are left out.
 pub(crate) fn walk(root: &Path, mut visit: impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
     let (parent, name) = open_parent(root).map_err(|error| at(root, &error))?;
     let mut walk = Walk { cursor: Cursor::new(parent), folders: Vec::new() };
@@ -137,7 +138,8 @@ impl Walk {
         }
         visit(Step::Enter(entry))?;
         let names = fs::read_dir(proc_path(&handle))?.map(|entry| Ok(entry?.file_name()));
-        let remaining = names.collect::<io::Result<_>>()?;
+        let mut remaining = names.collect::<io::Result<Vec<OsString>>>()?;
+        remaining.sort_unstable_by(|one, other| other.cmp(one));
         self.cursor.descend(handle)?;
         self.folders.push(OpenFolder { name: name.to_owned(), remaining });
         Ok(())

@@ -10,13 +10,14 @@ use futures_util::future::BoxFuture;
 use http::{Request, Uri};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 pub use hyper_util::client::legacy::Error as ClientError;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tower::Service;
+
+use crate::proxy::{Proxies, TcpConnector};
 
 /// How a [`Client`] connects.
 #[derive(Debug, Default)]
@@ -30,6 +31,7 @@ pub struct ClientOptions {
     pub https_only: bool,
     /// Fails a request if its idle connection turns out to be closed, instead of taking another one.
     pub single_attempt: bool,
+    pub proxies: Proxies,
 }
 
 /// Clones share their connections.
@@ -39,10 +41,7 @@ pub struct Client(Arc<legacy::Client<Connector, Body>>);
 impl Client {
     /// Creates a client without connections.
     pub fn new(tls: ClientConfig, options: ClientOptions) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(options.connect_timeout);
+        let tcp = TcpConnector::new(options.proxies, options.connect_timeout);
         let https = HttpsConnectorBuilder::new().with_tls_config(tls);
         let mut https = if options.https_only { https.https_only() } else { https.https_or_http() };
         if let Some(name) = options.server_name {
@@ -63,7 +62,7 @@ impl Client {
 
 #[derive(Clone)]
 struct Connector {
-    https: HttpsConnector<HttpConnector>,
+    https: HttpsConnector<TcpConnector>,
     timeout: Duration,
 }
 

@@ -2,6 +2,7 @@
 
 mod client;
 mod exchange;
+mod proxy;
 mod server;
 mod stream;
 mod tls;
@@ -9,6 +10,7 @@ mod tls;
 pub use axum::body::Body;
 pub use client::{Client, ClientError, ClientOptions};
 pub use exchange::{Exchange, send_http1, send_http2};
+pub use proxy::{Proxies, Proxy, TcpConnector};
 pub use server::{ServerOptions, serve, serve_connection};
 pub use stream::Stream;
 pub use tls::{add_system_roots, public_roots, trusting};

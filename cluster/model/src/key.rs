@@ -22,6 +22,8 @@ pub enum GossipKey {
     Trouble,
     /// `edge`: a [`crate::edges::EdgeReport`], from format level 3.
     Edge,
+    /// `disk`: a [`crate::disk::DiskReport`], from format level 4.
+    Disk,
     /// `m/<Machine id>`: a [`crate::record::MachineRecord`].
     Machine(MachineId),
 }
@@ -36,6 +38,7 @@ impl fmt::Display for GossipKey {
         match self {
             Self::Node => f.write_str("node"),
             Self::Trouble => f.write_str("trouble"),
+            Self::Disk => f.write_str("disk"),
             Self::Edge => f.write_str("edge"),
             Self::Machine(id) => write!(f, "m/{id}"),
         }
@@ -49,6 +52,7 @@ impl FromStr for GossipKey {
         match text.split_once('/') {
             None if text == "node" => Ok(Self::Node),
             None if text == "trouble" => Ok(Self::Trouble),
+            None if text == "disk" => Ok(Self::Disk),
             None if text == "edge" => Ok(Self::Edge),
             Some(("m", id)) => id.parse().map(Self::Machine).map_err(|_| unknown()),
             _ => Err(unknown()),

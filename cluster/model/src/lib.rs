@@ -11,6 +11,7 @@ pub mod attr;
 pub mod build;
 pub mod code;
 pub mod codec;
+pub mod disk;
 pub mod domain;
 pub mod edge_tracker;
 pub mod edges;

@@ -77,6 +77,7 @@ mod tests {
         let regions = ["iad", "nrt", "lhr", "fra"];
         let nodes = (1..).zip(regions).map(|(number, region)| crate::snapshot::NodeFacts {
             trouble: None,
+            disk: None,
             edge: None,
             record: testing::node(number, region),
             generation: 1,

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use crate::age::Confirmed;
+use crate::disk::DiskReport;
 use crate::edges::EdgeReport;
 use crate::facts::{App, Facts};
 use crate::id::{AppId, ConfigHash, MachineId, NodeNumber};
@@ -40,6 +41,7 @@ pub struct NodeFacts {
     pub machines: OrdMap<MachineId, Arc<MachineRecord>>,
     /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
     pub trouble: Option<String>,
+    pub disk: Option<DiskReport>,
     /// The state of its edge; `None` until it has reported one.
     pub edge: Option<EdgeReport>,
 }
@@ -74,6 +76,7 @@ pub struct NodeView {
     pub draining_ms: Option<u64>,
     /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
     pub trouble: Option<String>,
+    pub disk: Option<DiskReport>,
 }
 
 /// A Machine, as this node sees it.
@@ -245,10 +248,12 @@ fn fold_node(
         };
         machines.insert(*id, Arc::new(view));
     }
-    let NodeFacts { record, generation, version, alive, confirmed, machines: _, trouble, edge: _ } = facts;
+    let NodeFacts { record, generation, version, alive, confirmed, machines: _, trouble, disk, edge: _ } =
+        facts;
     let since = prev.and_then(|prev| prev.draining_ms).unwrap_or(now_ms);
     let draining_ms = record.draining.then_some(since);
-    let view = NodeView { record, generation, version, alive, confirmed, machines, draining_ms, trouble };
+    let view =
+        NodeView { record, generation, version, alive, confirmed, machines, draining_ms, trouble, disk };
     next.nodes.insert(number, Arc::new(view));
 }
 

@@ -258,7 +258,7 @@ async fn reply(mut stream: FrameStream, priority: Priority, answer: Result<Bytes
 fn priority(query: &Query) -> Priority {
     match query {
         Query::Registry(message) if message.len() > SMALL_BYTES => Priority::Bulk,
-        Query::Blob { .. } | Query::Archive { .. } => Priority::Bulk,
+        Query::Blob { .. } | Query::Archive { .. } | Query::BackupFolder(_) => Priority::Bulk,
         Query::Registry(_)
         | Query::Ping
         | Query::Version
@@ -278,6 +278,7 @@ fn priority(query: &Query) -> Priority {
         | Query::EgressOffer
         | Query::Images(_)
         | Query::Backups(_)
+        | Query::VolumeSizes(_)
         | Query::OfferKeys(_)
         | Query::Keys
         | Query::Activity => Priority::Small,

@@ -19,6 +19,7 @@ fn versions_of(node: u32, version: u64, applied: u64) -> NodeVersions {
 fn snapshot(applied: u64, nodes: &[(u32, u64, bool)]) -> Snapshot {
     let facts = |(number, version, alive): &(u32, u64, bool)| NodeFacts {
         trouble: None,
+        disk: None,
         edge: None,
         record: node(*number),
         generation: 1,

@@ -287,6 +287,7 @@ impl OwnState {
         }
         let is_current = |key: &str| match key.parse() {
             Ok(GossipKey::Node) => true,
+            Ok(GossipKey::Disk) => self.disk.is_some(),
             Ok(GossipKey::Edge) => self.edge.is_some(),
             Ok(GossipKey::Trouble) => self.trouble.is_some(),
             Ok(GossipKey::Machine(id)) => {
@@ -304,6 +305,9 @@ impl OwnState {
         }
         if self.unreadable {
             state.set(machine_key(UNREADABLE.0), UNREADABLE.1);
+        }
+        if let Some(disk) = &self.disk {
+            state.set(GossipKey::Disk.to_string(), disk);
         }
         if let Some(edge) = &self.edge {
             state.set(GossipKey::Edge.to_string(), edge);

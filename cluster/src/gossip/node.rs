@@ -34,6 +34,7 @@ pub(super) struct OwnState {
     /// The reason why this node cannot follow the registry or update its snapshot.
     pub(super) trouble: Option<String>,
     pub(super) edge: Option<String>,
+    pub(super) disk: Option<String>,
     pub(super) machines: BTreeMap<MachineId, String>,
     /// Whether an unreadable entry is published, because `skein chaos` injects that fault.
     pub(super) unreadable: bool,

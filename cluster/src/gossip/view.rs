@@ -11,6 +11,7 @@ use std::time::Duration;
 use chitchat::{Chitchat, ChitchatId, NodeState};
 use imbl::OrdMap;
 use skein_model::age::Confirmed;
+use skein_model::disk::DiskReport;
 use skein_model::edges::EdgeReport;
 use skein_model::key::{GossipKey, NodeRecord};
 use skein_model::record::MachineRecord;
@@ -66,6 +67,7 @@ struct KnownNode {
     machines: OrdMap<MachineId, Arc<MachineRecord>>,
     trouble: Option<String>,
     edge: Option<EdgeReport>,
+    disk: Option<DiskReport>,
     alive: bool,
     heartbeat: (u64, u64),
     /// When the heartbeat last increased.
@@ -160,7 +162,7 @@ impl GossipView {
             match key.parse::<GossipKey>() {
                 Ok(GossipKey::Machine(id)) => drop(changes.present.insert(id)),
                 Ok(GossipKey::Trouble) => changes.in_trouble = true,
-                Ok(GossipKey::Node | GossipKey::Edge) => {}
+                Ok(GossipKey::Node | GossipKey::Edge | GossipKey::Disk) => {}
                 Err(_) if new => {
                     count(&counters.unknown_keys);
                     continue;
@@ -249,7 +251,17 @@ impl KnownNode {
         let record = self.record.clone()?;
         let confirmed = Arc::clone(&self.confirmed);
         let (machines, trouble) = (self.machines.clone(), self.trouble.clone());
-        Some(NodeFacts { record, generation, version, alive, confirmed, machines, trouble, edge: self.edge })
+        Some(NodeFacts {
+            record,
+            generation,
+            version,
+            alive,
+            confirmed,
+            machines,
+            trouble,
+            edge: self.edge,
+            disk: self.disk,
+        })
     }
 
     fn apply(&mut self, number: NodeNumber, generation: u64, changes: NodeChanges, counters: &Counters) {
@@ -259,6 +271,7 @@ impl KnownNode {
             // their `Arc`.
             machines.clear();
             self.edge = None;
+            self.disk = None;
         }
         for (key, text) in changes.entries {
             let Ok(key) = key.parse::<GossipKey>() else { continue };
@@ -270,6 +283,10 @@ impl KnownNode {
                 },
                 GossipKey::Trouble => match entry::from_text::<String>(&text) {
                     Ok(trouble) => self.trouble = Some(trouble),
+                    Err(reason) => record_skipped(number, key, reason, counters),
+                },
+                GossipKey::Disk => match entry::from_text::<DiskReport>(&text) {
+                    Ok(disk) => self.disk = Some(disk),
                     Err(reason) => record_skipped(number, key, reason, counters),
                 },
                 GossipKey::Edge => match entry::from_text::<EdgeReport>(&text) {

@@ -35,6 +35,23 @@ pub fn free_space(path: &Path) -> io::Result<u64> {
     Ok(blocks.saturating_mul(stats.fragment_size()))
 }
 
+/// The file with which a node holds back space for its databases.
+pub fn reserve_file(data_dir: &Path) -> PathBuf {
+    data_dir.join("reserve")
+}
+
+/// Deletes the [`reserve_file`] if the disk is full. Returns whether space was released.
+pub fn release_reserve(data_dir: &Path) -> io::Result<bool> {
+    if free_space(data_dir)? >= MIN_FREE_SPACE {
+        return Ok(false);
+    }
+    match std::fs::remove_file(reserve_file(data_dir)) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 /// Whether a write failed because the disk or a quota is full.
 pub fn is_full(error: &io::Error) -> bool {
     [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())

@@ -14,7 +14,7 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper_rustls::HttpsConnectorBuilder;
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{Compression, Protocol, WithExportConfig, WithHttpConfig, WithTonicConfig};
-use skein_http::{Body, Client, ClientOptions};
+use skein_http::{Body, Client, ClientOptions, Proxies, TcpConnector};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 
@@ -38,13 +38,16 @@ impl Connection {
 
     /// Configures an exporter for gRPC. It connects with its first batch.
     pub(super) fn grpc<B: WithExportConfig + WithTonicConfig>(&self, builder: B) -> B {
-        let connector =
-            HttpsConnectorBuilder::new().with_tls_config(self.collector.tls()).https_or_http().enable_http2();
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(self.collector.tls())
+            .https_or_http()
+            .enable_http2()
+            .wrap_connector(TcpConnector::new(Proxies::from_environment(), None));
         // The channel keeps an attempt to connect beyond its batch, so a handshake that hangs would hold up all later ones.
         let endpoint = Endpoint::from(self.collector.url.clone()).connect_timeout(self.collector.timeout);
         let this = self.clone();
         let builder = builder
-            .with_channel(endpoint.connect_with_connector_lazy(connector.build()))
+            .with_channel(endpoint.connect_with_connector_lazy(connector))
             .with_timeout(self.collector.timeout)
             .with_interceptor(move |mut request: tonic::Request<()>| {
                 *request.metadata_mut() =
@@ -56,7 +59,8 @@ impl Connection {
 
     /// Configures an exporter for HTTP.
     pub(super) fn http<B: WithExportConfig + WithHttpConfig>(&self, builder: B) -> B {
-        let client = Client::new(self.collector.tls(), ClientOptions::default());
+        let options = ClientOptions { proxies: Proxies::from_environment(), ..ClientOptions::default() };
+        let client = Client::new(self.collector.tls(), options);
         let is_json = self.collector.transport == Transport::HttpJson;
         let builder = builder
             .with_http_client(CollectorClient { client, connection: self.clone() })

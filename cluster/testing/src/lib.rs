@@ -119,6 +119,7 @@ pub fn facts(
     });
     NodeFacts {
         trouble: None,
+        disk: None,
         edge: None,
         record,
         generation: 1,

@@ -8,7 +8,7 @@ use serde_json::json;
 use skein_images::limits::MAX_DOCUMENT_BYTES;
 use skein_images::manifest::Manifest;
 use skein_images::{ImageError, digest_of, is_tag};
-use skein_model::facts::{Command, Refusal};
+use skein_model::facts::Command;
 
 use super::blobs::{DIGEST_HEADER, parse_digest};
 use crate::ApiState;
@@ -80,7 +80,9 @@ pub(super) async fn remove(
             let digest = parse_digest(&reference)?;
             // A node reports a new Machine to the registry later than to gossip.
             if state.node().images.needed(&facts).contains(&(app, digest)) {
-                return Err(Refusal::ImageInUse.into());
+                let reason =
+                    "a Machine runs this image, or a release that is kept needs it; see `skein releases`";
+                return Err(ImageError::InUse(reason.into()).into());
             }
             Command::RemoveImage { app, digest, if_used_ms: None }
         }

@@ -99,6 +99,11 @@ impl Host for NodeHost {
         Ok(fleet.copy_volume(from, to, node).await?)
     }
 
+    async fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> Result<(), FleetError> {
+        let node = self.state.facts().node_named(node).ok_or_else(|| ApiError::not_found("node"))?.number;
+        Ok(self.state.node().backups.send_ahead(from, to, node).await.map_err(ApiError::from)?)
+    }
+
     async fn perform(&self, chore: Chore) -> Result<(), FleetError> {
         Ok(self.chores.perform(chore).await.map_err(ApiError::from)?)
     }

@@ -1,14 +1,15 @@
 //! The routes for backups. A call about a folder is answered by the node that has it.
 
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::request::Parts;
 use axum::response::Response;
-use skein_api_types::backups::{BACKUP_TIMEOUT, BackupStore, RestoreBackup, SetBackupPlan};
+use skein_api_types::backups::{BACKUP_TIMEOUT, BackupStore, RestoreBackup, SetBackupPlan, VerifyBackup};
 use skein_model::NodeNumber;
+use skein_model::facts::Command;
 
 use super::nodes::number_of;
-use crate::body::JsonBody;
 use crate::body::complete::ok;
+use crate::body::{JsonBody, ok_true};
 use crate::error::ApiError;
 use crate::forward::{WRITE_TIMEOUT, unless_here};
 use crate::{ApiState, volumes::run_to_completion};
@@ -82,4 +83,26 @@ pub(super) async fn restore(
     }
     let backups = state.node().backups.clone();
     Ok(ok(&run_to_completion(&state, async move { backups.restore(request).await }).await??))
+}
+
+pub(super) async fn verify(
+    State(state): State<ApiState>,
+    parts: Parts,
+    JsonBody(request): JsonBody<VerifyBackup>,
+) -> Result<Response, ApiError> {
+    let node = node_for(&state, request.store.as_ref())?;
+    match unless_here(&state, node, &parts, (&request, BACKUP_TIMEOUT)).await? {
+        Some(response) => Ok(response),
+        None => Ok(ok(&state.node().backups.verify(request).await?)),
+    }
+}
+
+/// Gives up the volume of a removed node.
+pub(super) async fn forget(
+    State(state): State<ApiState>,
+    Path(volume): Path<String>,
+) -> Result<Response, ApiError> {
+    let id = volume.parse().map_err(|_| ApiError::not_found("volume"))?;
+    state.propose(Command::ForgetLostVolume { id }).await?;
+    Ok(ok_true())
 }

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use folder_tree::Disk;
 use skein_cluster::backhaul::{LinkTraffic, PeerReport};
 use skein_cluster::identity::expires_at_ms;
 use skein_cluster::metrics::Families;
@@ -19,6 +20,7 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     let restarts = node.actors.metrics().await;
     let mut families = Families::default();
     add_process(&mut families, node);
+    add_disk(&mut families, node);
     add_versions(&mut families, node);
     add_cluster_state(&mut families, node);
     add_backhaul(&mut families, node);
@@ -36,6 +38,32 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, text);
     response
+}
+
+fn add_disk(families: &mut Families, node: &NodeHandle) {
+    let disk = Disk::at(&node.config.data_dir);
+    let bytes = |of: fn(Disk) -> u64| [(vec![], disk.as_ref().map_or(f64::NAN, |disk| of(*disk) as f64))];
+    families.gauges("skein_disk_size_bytes", "Size of the disk of data_dir.", bytes(|disk| disk.size));
+    families.gauges("skein_disk_free_bytes", "Free space on that disk.", bytes(|disk| disk.free));
+    let help = "Free space that only the node's own files and volumes may take.";
+    families.gauges("skein_disk_reserve_bytes", help, bytes(Disk::reserve));
+    let facts = node.registry.state();
+    let mut sizes = Vec::new();
+    let mut shares = Vec::new();
+    for (id, used) in node.machines.volume_sizes() {
+        let Some(volume) = facts.volume(&id) else { continue };
+        let app = facts.app(volume.app).map(|app| app.name.to_string()).unwrap_or_default();
+        let labels = vec![("app", app), ("id", id.to_string())];
+        let size = (u64::from(volume.size_gb) << 30) as f64;
+        sizes.push((labels.clone(), size));
+        shares.push((labels, 100.0 * used as f64 / size));
+    }
+    families.gauges("fly_volume_size_bytes", "The size that a volume was given.", sizes);
+    families.gauges(
+        "fly_volume_used_pct",
+        "Per cent of its size that a volume takes. It can exceed 100.",
+        shares,
+    );
 }
 
 /// The metrics of file descriptors have the names that Prometheus' own client libraries use.

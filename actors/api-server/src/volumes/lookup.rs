@@ -57,5 +57,6 @@ pub(super) fn volume_json(facts: &Facts, snapshot: &Snapshot, volume: &Volume) -
         created_at: clock::rfc3339(volume.created_ms),
         host_status: if is_alive { "ok" } else { UNREACHABLE }.to_owned(),
         app_name: facts.app(volume.app).map(|app| app.name.to_string()).unwrap_or_default(),
+        bytes_used: None,
     }
 }

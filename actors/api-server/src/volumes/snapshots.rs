@@ -160,19 +160,19 @@ impl Source {
         match self {
             Self::Snapshot(id) if is_remote => {
                 let apps = facts.apps().filter(|app| caller.can_access_app(app)).map(|app| app.id).collect();
-                Ok(backups.copy_from(node, Original::Snapshot(id, apps), &to.id).await?)
+                Ok(backups.copy_from(node, Original::Snapshot(id, apps), to).await?)
             }
             Self::Snapshot(id) => {
                 let found = machines.snapshot(&id).await?.filter(|snapshot| can_access(snapshot.app));
                 found.ok_or_else(|| ApiError::not_found("snapshot"))?;
-                Ok(machines.restore_snapshot(&id, &to.id).await?)
+                Ok(machines.restore_snapshot(&id, &to.id, to.app).await?)
             }
             Self::Volume(id) => {
                 let found = facts.volume(&id).filter(|volume| can_access(volume.app));
                 found.ok_or_else(|| ApiError::not_found("source volume"))?;
                 match is_remote {
-                    true => Ok(backups.copy_from(node, Original::Volume(id), &to.id).await?),
-                    false => Ok(machines.fork_volume(&id, &to.id).await?),
+                    true => Ok(backups.copy_from(node, Original::Volume(id), to).await?),
+                    false => Ok(machines.fork_volume(&id, &to.id, to.app).await?),
                 }
             }
         }

@@ -342,6 +342,7 @@ impl TestCluster {
         self.version += 1;
         let facts = |node: &Node| NodeFacts {
             trouble: None,
+            disk: None,
             edge: None,
             record: NodeRecord {
                 backhaul: node.address,

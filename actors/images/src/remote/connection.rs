@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, USER_AGENT};
-use http::{HeaderMap, Request, StatusCode};
+use http::{HeaderMap, Request, StatusCode, Uri};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use rustls::pki_types::ServerName;
-use skein_http::{Exchange, Stream};
+use skein_http::{Exchange, Proxies, Proxy, Stream};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -29,6 +29,7 @@ pub type AddressCheck = fn(SocketAddr) -> io::Result<SocketAddr>;
 
 pub(super) struct Connector {
     tls: TlsConnector,
+    proxies: Proxies,
     check: Option<AddressCheck>,
     /// The operator has chosen it, so it needs no check.
     mirror: Option<Origin>,
@@ -51,7 +52,12 @@ impl Connector {
         if let Err(error) = skein_http::add_system_roots(&mut roots) {
             tracing::warn!(%error, "only the public authorities are trusted");
         }
-        Self { tls: Arc::new(skein_http::trusting(roots)).into(), check, mirror }
+        Self {
+            tls: Arc::new(skein_http::trusting(roots)).into(),
+            proxies: Proxies::from_environment(),
+            check,
+            mirror,
+        }
     }
 
     /// Sends a GET request, or a POST request with a form.
@@ -87,35 +93,50 @@ impl Connector {
 
     async fn connect(&self, url: &Url) -> Result<Box<dyn Stream>, ImageError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let stream = self.connect_tcp(url, host).await?;
+        if url.scheme() == "http" {
+            return Ok(Box::new(stream));
+        }
+        let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(url, &error))?;
+        let stream =
+            timeout(CONNECT_TIMEOUT, self.tls.connect(name, stream)).await.map_err(|_| silent(url))?;
+        Ok(Box::new(stream.map_err(|error| failed(url, &format!("TLS: {error}")))?))
+    }
+
+    async fn connect_tcp(&self, url: &Url, host: &str) -> Result<TcpStream, ImageError> {
+        let origin = url.origin().ascii_serialization();
+        let proxy = self.proxies.for_url(&origin.parse().map_err(|error| failed(url, &error))?);
+        let check = self.check.filter(|_| self.mirror != Some(url.origin()));
+        if let (Some(proxy), None) = (&proxy, check) {
+            return tunnel(proxy, &origin, url).await;
+        }
         let addresses = lookup_host((host, url.port_or_known_default().unwrap_or_default()));
         let addresses = timeout(IDLE_TIMEOUT, addresses).await.map_err(|_| silent(url))?;
-        let check = self.check.filter(|_| self.mirror != Some(url.origin()));
-        let mut failure = failed(url, &"it has no address");
+        let mut result = Err(failed(url, &"it has no address"));
         for address in addresses.map_err(|error| failed(url, &error))? {
-            let address = match check.map_or(Ok(address), |check| check(address)) {
-                Ok(address) => address,
-                Err(error) => {
-                    failure = ImageError::Denied(format!(
-                        "an organization can't pull from {host}, as its Machines can't reach it: {error}"
-                    ));
-                    continue;
-                }
+            result = match (check.map_or(Ok(address), |check| check(address)), &proxy) {
+                (Err(error), _) => Err(ImageError::Denied(format!(
+                    "an organization can't pull from {host}, as its Machines can't reach it: {error}"
+                ))),
+                // For the name, the proxy could get another address than the one that was checked.
+                (Ok(address), Some(proxy)) => tunnel(proxy, &format!("https://{address}"), url).await,
+                (Ok(address), None) => match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+                    Ok(stream) => stream.map_err(|error| failed(url, &error)),
+                    Err(_) => Err(failed(url, &"it accepts no connection")),
+                },
             };
-            match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-                Ok(Ok(stream)) if url.scheme() == "http" => return Ok(Box::new(stream)),
-                Ok(Ok(stream)) => {
-                    let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(url, &error))?;
-                    let stream = timeout(CONNECT_TIMEOUT, self.tls.connect(name, stream))
-                        .await
-                        .map_err(|_| silent(url))?;
-                    return Ok(Box::new(stream.map_err(|error| failed(url, &format!("TLS: {error}")))?));
-                }
-                Ok(Err(error)) => failure = failed(url, &error),
-                Err(_) => failure = failed(url, &"it accepts no connection"),
+            if result.is_ok() {
+                break;
             }
         }
-        Err(failure)
+        result
     }
+}
+
+async fn tunnel(proxy: &Proxy, origin: &str, url: &Url) -> Result<TcpStream, ImageError> {
+    let origin: Uri = origin.parse().map_err(|error| failed(url, &error))?;
+    let stream = timeout(IDLE_TIMEOUT, proxy.connect(origin)).await.map_err(|_| silent(url))?;
+    stream.map_err(|error| failed(url, &error))
 }
 
 impl Reply {

@@ -38,6 +38,7 @@ impl LiveMachine {
             Call::Destroy { force } => Input::Destroy { force },
             Call::Suspend(source) => Input::Suspend(source),
             Call::Signal(signal) => Input::Signal(signal),
+            Call::Save => return Ok(()),
             Call::Cordon(cordoned) => {
                 if self.set_cordoned(cordoned) {
                     self.publish();

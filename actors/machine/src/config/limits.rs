@@ -1,4 +1,4 @@
-//! How much memory, processor time and how many processes a Machine may use.
+//! How much memory, processor time and disk space, and how many processes a Machine may use.
 
 use std::num::NonZeroU32;
 
@@ -9,6 +9,7 @@ use crate::error::MachineError;
 
 /// The processes and threads of a Machine with an image, unless the operator has set a number.
 const PROCESSES_OF_IMAGES: u32 = 8_192;
+const DEFAULT_ROOTFS_GB: u32 = 8;
 
 /// Table `machines` of `node.toml`. Each key applies to all Machines, also to those without an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -24,6 +25,10 @@ pub struct SizeSettings {
     pub max_cpus: Option<NonZeroU32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_processes: Option<NonZeroU32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_rootfs_gb: Option<NonZeroU32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_rootfs_gb: Option<NonZeroU32>,
 }
 
 /// `None` is no limit.
@@ -60,14 +65,24 @@ impl SizeSettings {
         }
     }
 
+    /// The limit of the writable layer.
+    pub(crate) fn rootfs_gb(&self, config: &MachineConfig) -> u32 {
+        let size =
+            config.rootfs_gb().unwrap_or(self.default_rootfs_gb.map_or(DEFAULT_ROOTFS_GB, NonZeroU32::get));
+        self.max_rootfs_gb.map_or(size, |max| size.min(max.get()))
+    }
+
     /// Refuses a new configuration that asks for more than a maximum.
     pub(crate) fn check(&self, config: &MachineConfig) -> Result<(), MachineError> {
-        let sizes =
-            stated(config).into_iter().zip([(self.max_memory_mb, "memory_mb"), (self.max_cpus, "cpus")]);
-        for (size, (max, key)) in sizes {
+        let [memory_mb, cpus] = stated(config);
+        for (size, max, key) in [
+            (memory_mb, self.max_memory_mb, "guest.memory_mb"),
+            (cpus, self.max_cpus, "guest.cpus"),
+            (config.rootfs_gb(), self.max_rootfs_gb, "rootfs.size_gb"),
+        ] {
             if let Some((size, max)) = size.zip(max).filter(|(size, max)| *size > max.get()) {
                 return Err(MachineError::Invalid(format!(
-                    "guest.{key} is {size}; this node allows at most {max}"
+                    "{key} is {size}; this node allows at most {max}"
                 )));
             }
         }

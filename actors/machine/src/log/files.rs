@@ -19,8 +19,6 @@ use super::{LogLine, MachineLog};
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A file that would exceed this size starts again with the lines in memory.
 const MAX_FILE_BYTES: u64 = 2 << 20;
-/// Logs leave this much of the disk to the registry and to Machines.
-const DISK_RESERVE: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub(crate) struct LogFiles {
@@ -86,10 +84,7 @@ impl LogFiles {
         if log.with(|lines| lines.all.back().is_none_or(|line| line.number == saved)) {
             return Ok(());
         }
-        let disk = nix::sys::statvfs::statvfs(&self.folder)?;
-        if disk.blocks_available().saturating_mul(disk.fragment_size()) < DISK_RESERVE {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        folder_tree::Disk::at(&self.folder)?.check_room(0)?;
         // After a failure, and after a start, the end of the file is unknown.
         log.saved.store(0, Ordering::Relaxed);
         let mut lines = log.lines_after(saved);

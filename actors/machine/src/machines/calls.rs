@@ -76,7 +76,7 @@ impl Machines {
         signal: Option<String>,
         timeout: Option<Duration>,
     ) -> Result<MachineState, MachineError> {
-        self.call(id, Call::Stop(Source::User, stop_options(signal, timeout)?)).await
+        self.call_to_end(id, Call::Stop(Source::User, stop_options(signal, timeout)?)).await
     }
 
     /// Begins to stop a Machine, which then starts again. A timeout of zero kills its process at once.
@@ -129,7 +129,7 @@ impl Machines {
 
     /// Destroys a Machine. One that runs is only destroyed, and its process killed, with `force`.
     pub async fn destroy(&self, id: MachineId, force: bool) -> Result<(), MachineError> {
-        self.call(id, Call::Destroy { force }).await.map(drop)
+        self.call_to_end(id, Call::Destroy { force }).await.map(drop)
     }
 
     /// Waits while a Machine is `destroying`, but not for a process that the kernel can't end.

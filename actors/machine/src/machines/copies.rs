@@ -1,21 +1,28 @@
 //! Copies the files of volumes and snapshots, and removes what interrupted copies leave.
 //!
-//! The processes of the Machine that has a volume are paused while its files are read, so that a copy shows
-//! one point in time. They run again while the copy is written to the disk.
+//! Most files of a volume are copied while its Machine runs. Its processes are paused only for those that have changed
+//! meanwhile, so that a copy shows one point in time.
 
-use std::io::Read;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use skein_model::{SnapshotId, VolumeId};
+use folder_tree::{Capture, IdShift, Moment};
+use skein_cluster::clock;
+use skein_model::{AppId, SnapshotId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 use super::handle::Machines;
 use super::volumes::{self, machine_with_volume};
+use super::wait::WaitFor;
 use crate::error::MachineError;
 use crate::state::message::Message;
 use crate::volumes::files;
 use crate::volumes::records::{self, FolderRecord, store_error};
+
+/// How long a copy waits for a Machine that is starting or stopping.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The files of a new volume that may not be in the registry yet. If this is dropped, or the node ends,
 /// [`Machines::abandoned_copies`] returns them.
@@ -54,7 +61,48 @@ impl VolumeCopy {
     }
 }
 
-pub(super) fn copy_error(error: std::io::Error) -> MachineError {
+/// Until this is dropped, no other Machine gets the volume, and it is neither destroyed nor copied by anyone else.
+#[derive(Debug)]
+pub struct HeldVolume {
+    machines: Machines,
+    id: VolumeId,
+    pub folder: PathBuf,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl HeldVolume {
+    pub async fn complete(self, capture: Capture) -> Result<Moment, MachineError> {
+        self.while_paused(|is_cancelled| capture.complete(is_cancelled)).await
+    }
+
+    /// Runs `work` on a thread that may block, while no process changes the volume.
+    pub async fn while_paused<T: Send + 'static>(
+        self,
+        work: impl FnOnce(&dyn Fn() -> bool) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, MachineError> {
+        let Self { machines, id, .. } = &self;
+        let Some(machine) = machine_with_volume(&machines.shared, id.as_str(), None) else {
+            return files::cancellable(&CancellationToken::new(), work).await.map_err(copy_error);
+        };
+        let settled = WaitFor { settled: true, ..WaitFor::default() };
+        if let Err(error) = machines.wait(machine, settled, SETTLE_TIMEOUT).await {
+            tracing::debug!(%machine, %error, "the Machine is asked to pause although it has not settled");
+        }
+        let _no_commands = machines.shared.command_locks.lock(machine).await;
+        let began = clock::now();
+        let pause = machines.ask(machine, Message::Pause).await?;
+        let result = files::cancellable(&pause.resumed, work).await;
+        if pause.resumed.is_cancelled() {
+            return Err(MachineError::Precondition(format!(
+                "machine {machine} was started or stopped while its volume was copied; try again"
+            )));
+        }
+        tracing::info!(%machine, volume = %id, ms = (clock::now() - began).as_millis(), "a Machine was paused for a copy");
+        result.map_err(copy_error)
+    }
+}
+
+pub(super) fn copy_error(error: io::Error) -> MachineError {
     MachineError::Unavailable(format!("the files of the volume were not copied: {error}"))
 }
 
@@ -63,14 +111,20 @@ impl Machines {
     ///
     /// # Errors
     /// [`MachineError`], also if the files of the snapshot are missing.
-    pub async fn restore_snapshot(&self, id: &SnapshotId, to: &VolumeId) -> Result<VolumeCopy, MachineError> {
-        let restore = async {
+    pub async fn restore_snapshot(
+        &self,
+        id: &SnapshotId,
+        to: &VolumeId,
+        app: AppId,
+    ) -> Result<VolumeCopy, MachineError> {
+        let restore = |folder: PathBuf, shift| async move {
             let (from, _lock) = self.lock_snapshot(id).await?;
-            files::copy(&from, &self.volume_folder(to), &CancellationToken::new(), ())
-                .await
-                .map_err(copy_error)
+            let copy = move |is_cancelled: &dyn Fn() -> bool| {
+                folder_tree::copy(&from, &folder, &shift, is_cancelled)?.finish()
+            };
+            files::cancellable(&CancellationToken::new(), copy).await.map_err(copy_error)
         };
-        self.fill_new_volume(to, restore).await
+        self.fill_new_volume(to, app, restore).await
     }
 
     /// The folder of a snapshot, which stays until the guard is dropped.
@@ -93,70 +147,90 @@ impl Machines {
         Ok((folder, lock))
     }
 
-    /// Creates the folder of a new volume from the output of [`folder_tree::pack`]. It is on the disk when this returns.
-    pub async fn unpack_volume(
-        &self,
-        archive: Box<dyn Read + Send>,
-        to: &VolumeId,
-    ) -> Result<VolumeCopy, MachineError> {
-        let folder = self.volume_folder(to);
-        self.fill_new_volume(to, async { files::unpack(archive, &folder).await.map_err(copy_error) }).await
-    }
-
-    fn volume_folder(&self, id: &VolumeId) -> PathBuf {
-        self.shared.volumes.join(id.as_str())
-    }
-
     /// Copies the files of a volume of this node to the folder of a new volume. They are on the disk when this
     /// returns.
     ///
     /// # Errors
     /// [`MachineError`], also if the files of the volume are missing.
-    pub async fn fork_volume(&self, from: &VolumeId, to: &VolumeId) -> Result<VolumeCopy, MachineError> {
-        self.fill_new_volume(to, self.copy_volume(from, &self.volume_folder(to))).await
+    pub async fn fork_volume(
+        &self,
+        from: &VolumeId,
+        to: &VolumeId,
+        app: AppId,
+    ) -> Result<VolumeCopy, MachineError> {
+        self.fill_new_volume(
+            to,
+            app,
+            |folder, shift| async move { self.copy_volume(from, &folder, shift).await },
+        )
+        .await
     }
 
-    async fn fill_new_volume(
+    /// Lets `fill` create the folder of a new volume, with the ids that the users of `app` have on this node.
+    pub async fn fill_new_volume<E: From<MachineError>, F: Future<Output = Result<(), E>>>(
         &self,
         id: &VolumeId,
-        fill: impl Future<Output = Result<(), MachineError>>,
-    ) -> Result<VolumeCopy, MachineError> {
+        app: AppId,
+        fill: impl FnOnce(PathBuf, IdShift) -> F,
+    ) -> Result<VolumeCopy, E> {
+        let shift = match &self.shared.config.images {
+            Some(images) => images.id_shift(app).await.map_err(MachineError::from)?,
+            None => IdShift::default(),
+        };
         let lock = self.shared.volume_locks.lock(id.to_string()).await;
+        if self.is_registered(id) == Some(true) {
+            return Err(MachineError::Precondition(format!("volume {id} exists already")).into());
+        }
         let copy = VolumeCopy { machines: self.clone(), id: id.clone(), _lock: lock };
         copy.record(FolderRecord::Unregistered).await?;
-        let Err(error) = fill.await else { return Ok(copy) };
+        let folder = self.shared.volumes.join(id.as_str());
+        files::prepare(&folder).await.map_err(copy_error)?;
+        let Err(error) = fill(folder, shift).await else { return Ok(copy) };
         if let Err(error) = copy.discard().await {
             tracing::warn!(volume = %id, %error, "a failed copy could not be removed; the removal is retried");
         }
         Err(error)
     }
 
-    /// Copies the files of a volume while no process changes them.
+    fn is_registered(&self, volume: &VolumeId) -> Option<bool> {
+        self.shared.config.volume_apps.as_ref().map(|apps| (apps.0)(volume.clone()).is_some())
+    }
+
+    /// Copies the files that a volume has at one moment. They are on the disk when this returns.
     ///
     /// # Errors
     /// [`MachineError`]. The caller has to remove `to` then.
-    pub async fn copy_volume(&self, volume: &VolumeId, to: &Path) -> Result<(), MachineError> {
-        let (shared, from) = (&self.shared, self.shared.volumes.join(volume.as_str()));
-        let lock = shared.volume_locks.lock(volume.to_string()).await;
-        // The volume may have been destroyed while this waited for the lock.
-        if shared.config.volume_apps.as_ref().is_some_and(|apps| (apps.0)(volume.clone()).is_none()) {
-            return Err(MachineError::Precondition(format!("volume {volume} was destroyed")));
-        }
-        records::create_or_check(&shared.config.store, &from, volume.as_str()).await?;
-        let Some(machine) = machine_with_volume(shared, volume.as_str(), None) else {
-            return files::copy(&from, to, &CancellationToken::new(), lock).await.map_err(copy_error);
+    pub async fn copy_volume(
+        &self,
+        volume: &VolumeId,
+        to: &Path,
+        shift: IdShift,
+    ) -> Result<(), MachineError> {
+        let held = self.hold_volume(volume).await?;
+        files::prepare(to).await.map_err(copy_error)?;
+        let from = held.folder.clone();
+        let to = to.to_owned();
+        let advance = move |is_cancelled: &dyn Fn() -> bool| {
+            let mut capture = Capture::new(&from, &to)?;
+            capture.advance(u64::MAX, is_cancelled)?;
+            Ok(capture)
         };
-        let no_commands = shared.command_locks.lock(machine).await;
-        let pause = self.ask(machine, Message::Pause).await?;
-        let resumed = pause.resumed.clone();
-        files::copy(&from, to, &resumed, (pause, no_commands, lock)).await.map_err(|error| {
-            if !resumed.is_cancelled() {
-                return copy_error(error);
-            }
-            MachineError::Precondition(format!(
-                "machine {machine} was started or stopped while its volume was copied; try again"
-            ))
-        })
+        let capture = files::cancellable(&CancellationToken::new(), advance).await.map_err(copy_error)?;
+        let moment = held.complete(capture).await?;
+        files::blocking(move || moment.build(&shift)?.finish()).await.map_err(copy_error)
+    }
+
+    /// # Errors
+    /// [`MachineError`], also if the files of the volume are missing.
+    pub async fn hold_volume(&self, id: &VolumeId) -> Result<HeldVolume, MachineError> {
+        let lock = self.shared.volume_locks.lock(id.to_string()).await;
+        // The volume may have been destroyed while this waited for the lock.
+        if self.is_registered(id) == Some(false) {
+            return Err(MachineError::Precondition(format!("volume {id} was destroyed")));
+        }
+        let folder = self.shared.volumes.join(id.as_str());
+        records::create_or_check(&self.shared.config.store, &folder, id.as_str()).await?;
+        Ok(HeldVolume { machines: self.clone(), id: id.clone(), folder, _lock: lock })
     }
 
     /// The copies for new volumes that were neither kept nor discarded, and that no call works on. The caller

@@ -1,15 +1,17 @@
 //! Machines in backups: everything that makes a Machine, without its process and its place on a node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skein_model::machine::MachineState;
-use skein_model::{AppId, MachineId, codec};
+use skein_model::machine::{MachineConfig, MachineState};
+use skein_model::{AppId, MachineId, VolumeId, codec};
 
 use super::handle::Machines;
 use super::volumes;
 use crate::error::MachineError;
-use crate::state::stored::StoredMachine;
+use crate::life::Desired;
+use crate::state::stored::{StoredMachine, canonical};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportedMachine {
@@ -21,6 +23,47 @@ pub struct ExportedMachine {
 
 fn unreadable(error: impl std::fmt::Display) -> MachineError {
     MachineError::Unavailable(format!("the stored form of a Machine can't be used: {error}"))
+}
+
+impl ExportedMachine {
+    fn stored(&self) -> Result<StoredMachine, MachineError> {
+        StoredMachine::from_row(codec::decode(&self.row).map_err(unreadable)?).map_err(unreadable)
+    }
+
+    fn store(&mut self, stored: &StoredMachine) -> Result<(), MachineError> {
+        self.row = codec::encode(&stored.row().map_err(unreadable)?).into();
+        Ok(())
+    }
+
+    pub fn config(&self) -> Result<Arc<MachineConfig>, MachineError> {
+        Ok(self.stored()?.config)
+    }
+
+    pub fn should_run(&self) -> Result<bool, MachineError> {
+        Ok(self.stored()?.desired == Desired::Started)
+    }
+
+    /// With `cordon`, no request starts it either.
+    pub fn keep_stopped(&mut self, cordon: bool) -> Result<(), MachineError> {
+        let stored = self.stored()?;
+        self.store(&StoredMachine {
+            desired: Desired::Stopped,
+            cordoned: stored.cordoned || cordon,
+            ..stored
+        })
+    }
+
+    /// Lets the Machine mount copies in place of their originals.
+    pub fn replace_volumes(&mut self, copies: &BTreeMap<VolumeId, VolumeId>) -> Result<(), MachineError> {
+        let mut stored = self.stored()?;
+        for mount in &mut Arc::make_mut(&mut stored.config).mounts {
+            if let Some(copy) = copies.get(mount.volume.as_str()) {
+                mount.volume = copy.to_string();
+            }
+        }
+        (stored.config_json, stored.hash) = canonical(&stored.config).map_err(unreadable)?;
+        self.store(&stored)
+    }
 }
 
 impl Machines {
@@ -51,8 +94,7 @@ impl Machines {
         if self.shared.table.entry(exported.id).is_some() {
             return Ok(());
         }
-        let stored =
-            StoredMachine::from_row(codec::decode(&exported.row).map_err(unreadable)?).map_err(unreadable)?;
+        let stored = exported.stored()?;
         let _volume_locks = volumes::reserve(&self.shared, stored.app, &stored.config, None).await?;
         let number = self.shared.next_number().await?;
         self.store_and_add(StoredMachine { number, state: MachineState::Stopped, ..stored }).await

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folder_tree::IdShift;
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
 use skein_cluster::entropy::Entropy;
@@ -89,7 +90,7 @@ impl Machines {
         store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
         let complete = async {
             let folder = self.shared.snapshots.join(id.as_str());
-            self.copy_volume(&volume.id, &folder).await?;
+            self.copy_volume(&volume.id, &folder, IdShift::default()).await?;
             let size = files::size(&folder).await.map_err(copy_error)?;
             let snapshot = VolumeSnapshot { size: Some(size), ..snapshot };
             store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;

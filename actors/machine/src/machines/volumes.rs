@@ -51,6 +51,13 @@ impl Machines {
         Ok(UnusedVolume { id: id.clone(), _lock: lock })
     }
 
+    /// On a full disk, makes the room that the registry needs to record the end of a volume: by the node's last
+    /// reserve, or else by deleting the volume's files first.
+    pub async fn make_room_to_destroy(&self, volume: &UnusedVolume) -> Result<(), MachineError> {
+        self.release_reserve().await?;
+        if self.is_disk_full() { remove_files(&self.shared, &volume.id).await } else { Ok(()) }
+    }
+
     /// Deletes the files of a volume.
     ///
     /// # Errors
@@ -62,10 +69,14 @@ impl Machines {
 
 /// Deletes the files of a volume and their record. The caller holds the volume's lock.
 pub(super) async fn remove(shared: &MachineHost, id: &VolumeId) -> Result<(), MachineError> {
+    remove_files(shared, id).await?;
+    shared.config.store.delete(records::TABLE, id.as_str()).await.map_err(store_error).map(drop)
+}
+
+async fn remove_files(shared: &MachineHost, id: &VolumeId) -> Result<(), MachineError> {
     files::remove(&shared.volumes.join(id.as_str())).await.map_err(|error| {
         MachineError::Unavailable(format!("the files of volume {id} can't be removed: {error}"))
-    })?;
-    shared.config.store.delete(records::TABLE, id.as_str()).await.map_err(store_error).map(drop)
+    })
 }
 
 /// Checks that a Machine of `app` may have the volumes of `config`, and creates the folders of those that were

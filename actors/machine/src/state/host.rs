@@ -1,5 +1,6 @@
 //! The state that the actors of all Machines of a node share.
 
+use std::collections::BTreeMap;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 
 use skein_cluster::entropy::Entropy;
 use skein_cluster::{LocalPublisher, clock};
-use skein_model::{MachineId, Random, VersionId};
+use skein_model::{MachineId, Random, VersionId, VolumeId};
 use tokio::sync::Mutex;
 
 use super::table::MachineTable;
@@ -16,6 +17,7 @@ use crate::error::MachineError;
 use crate::faults::FaultTable;
 use crate::log::files::LogFiles;
 use crate::processes::spawner::Spawner;
+use crate::volumes::files::Measurement;
 use crate::volumes::mounted::MountedVolumes;
 use crate::volumes::{SNAPSHOTS, VOLUMES};
 use skein_cluster::locks::Locks;
@@ -45,6 +47,7 @@ pub(crate) struct MachineHost {
     /// A Machine is locked here while a command is started in it, and while it is paused for a copy. A command
     /// that starts during a pause would not be paused.
     pub(crate) command_locks: Locks<MachineId>,
+    pub(crate) volume_sizes: std::sync::Mutex<BTreeMap<VolumeId, Measurement>>,
     pub(crate) log_files: LogFiles,
     pub(crate) mounted: MountedVolumes,
     pub(crate) faults: FaultTable,
@@ -70,6 +73,7 @@ impl MachineHost {
             snapshot_locks: Locks::default(),
             update_locks: Locks::default(),
             command_locks: Locks::default(),
+            volume_sizes: Default::default(),
             log_files: LogFiles::new(config.data_dir.join("logs")),
             mounted: MountedVolumes::default(),
             faults: FaultTable::default(),

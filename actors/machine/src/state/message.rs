@@ -26,7 +26,7 @@ pub(crate) enum Message {
     EndPause(u64),
     /// The node shuts down. It is answered once no process is left.
     Close(RpcReplyPort<()>),
-    /// The time for the shutdown is over: all processes are killed.
+    /// All processes are killed: the time for the shutdown is over, or they fill the disk.
     Kill,
     /// Asks for the state of the Machine in a few words.
     Report(RpcReplyPort<String>),
@@ -61,11 +61,18 @@ pub(crate) enum Call {
     Stop(Source, StopOptions),
     Restart(StopOptions),
     Update(Box<Update>),
-    Destroy { force: bool },
+    Destroy {
+        force: bool,
+    },
     Suspend(Source),
     Signal(i32),
     Cordon(bool),
-    Metadata { changes: MetadataChanges, current_version: Option<String> },
+    /// Changes nothing, and is answered once the Machine is stored.
+    Save,
+    Metadata {
+        changes: MetadataChanges,
+        current_version: Option<String>,
+    },
 }
 
 /// Keys of the metadata with their new values. A key without a value, or with an empty one, is removed.

@@ -1,51 +1,35 @@
 //! Copies and removes the folders of volumes and snapshots, on threads that may block.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use folder_tree::unfinished_name;
+use skein_cluster::clock;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     spawn_blocking(work).await?
 }
 
-/// Copies a folder, unless `cancel` comes first. The copy is on the disk when this returns. `pause` is dropped
-/// as soon as the original may change again. After an error, the caller has to [`remove`] the copy.
-pub(crate) async fn copy(
-    from: &Path,
-    to: &Path,
+/// Gives `work` a function that tells whether `cancel` has come, or this future was dropped. A node that shuts down
+/// drops it, and then waits for the thread.
+pub(crate) async fn cancellable<T: Send + 'static>(
     cancel: &CancellationToken,
-    pause: impl Send + 'static,
-) -> io::Result<()> {
-    let (from, to, cancel) = (from.to_owned(), to.to_owned(), cancel.child_token());
-    // A node that shuts down drops this future, and then waits for the thread.
+    work: impl FnOnce(&dyn Fn() -> bool) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let cancel = cancel.child_token();
     let _cancel_on_drop = cancel.clone().drop_guard();
-    blocking(move || {
-        if let Some(parent) = to.parent() {
-            fs::create_dir_all(parent)?;
-        }
-        let copy = folder_tree::copy(&from, &to, || cancel.is_cancelled())?;
-        if cancel.is_cancelled() {
-            return Err(io::ErrorKind::Interrupted.into());
-        }
-        drop(pause);
-        copy.finish()
-    })
-    .await
+    blocking(move || work(&|| cancel.is_cancelled())).await
 }
 
-/// Unpacks an archive as a folder, in place of one that an earlier attempt has left. It is on the disk when this returns.
-/// After an error, the caller has to [`remove`] it.
-pub(crate) async fn unpack(mut archive: Box<dyn io::Read + Send>, to: &Path) -> io::Result<()> {
-    remove(to).await?;
-    let to = to.to_owned();
-    blocking(move || {
-        to.parent().map_or(Ok(()), fs::create_dir_all)?;
-        folder_tree::unpack(&mut archive, &to)?.finish()
-    })
-    .await
+/// Makes way for a copy: creates the folder above, and removes what an earlier attempt has left.
+pub(crate) async fn prepare(to: &Path) -> io::Result<()> {
+    tokio::fs::create_dir_all(to.parent().unwrap_or(to)).await?;
+    remove(to).await
 }
 
 /// Creates an empty folder, which is on the disk when this returns. One that exists is left as it is.
@@ -65,6 +49,24 @@ pub(crate) async fn size(folder: &Path) -> io::Result<u64> {
     blocking(move || folder_tree::size(&folder)).await
 }
 
+/// A number of bytes, and what it has cost to learn it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Measurement {
+    pub(crate) bytes: u64,
+    pub(crate) at: Instant,
+    pub(crate) took: Duration,
+}
+
+/// Measures a folder that may change meanwhile. Blocks.
+pub(crate) fn measure(folder: &Path) -> Measurement {
+    let at = clock::now();
+    let mut bytes = 0;
+    if let Err(error) = folder_tree::add_size(folder, &mut bytes) {
+        tracing::debug!(%error, "only a part of a folder was measured");
+    }
+    Measurement { bytes, at, took: clock::now() - at }
+}
+
 /// Removes a folder, and an unfinished copy for it. The folder loses its name first, so that a failure leaves
 /// no partial folder under that name.
 pub(crate) async fn remove(folder: &Path) -> io::Result<()> {
@@ -74,6 +76,8 @@ pub(crate) async fn remove(folder: &Path) -> io::Result<()> {
         folder_tree::remove(&unfinished)?;
         match fs::rename(&folder, &unfinished) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            // A new name can need space.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => return folder_tree::remove(&folder),
             renamed => renamed?,
         }
         folder.parent().map_or(Ok(()), folder_tree::sync_names)?;

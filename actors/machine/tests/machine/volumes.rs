@@ -73,8 +73,11 @@ async fn missing_files_are_an_error_and_never_an_empty_folder() {
         assert!(error.to_string().contains(&format!("{name} are missing")), "{error}");
     };
     assert_missing(node.machines.create_snapshot(&volume(1)).await.unwrap_err(), id(1).as_str());
-    assert_missing(node.machines.fork_volume(&id(1), &id(2)).await.unwrap_err(), id(1).as_str());
-    assert_missing(node.machines.restore_snapshot(&snapshot, &id(2)).await.unwrap_err(), snapshot.as_str());
+    assert_missing(node.machines.fork_volume(&id(1), &id(2), APP).await.unwrap_err(), id(1).as_str());
+    assert_missing(
+        node.machines.restore_snapshot(&snapshot, &id(2), APP).await.unwrap_err(),
+        snapshot.as_str(),
+    );
     node.machines.start_machine(machine).await.unwrap();
     assert_missing(
         node.machines.wait(machine, MachineState::Started, TEST_TIMEOUT).await.unwrap_err(),
@@ -177,7 +180,7 @@ async fn command_does_not_run_while_the_volume_is_copied() {
             assert!(error.to_string().contains("is paused"), "{error}");
         }
     };
-    let (copy, ()) = tokio::join!(node.machines.fork_volume(&original, &copy), command);
+    let (copy, ()) = tokio::join!(node.machines.fork_volume(&original, &copy, APP), command);
     copy.unwrap().keep().await.unwrap();
     let count = |number| fs::read_dir(folder(&node, number)).unwrap().count();
     assert_eq!((count(1), count(2)), (0, files.len()));
@@ -187,8 +190,8 @@ async fn command_does_not_run_while_the_volume_is_copied() {
 #[tokio::test]
 async fn leftovers_of_interrupted_copies_are_found_after_a_restart() {
     let node = node().await;
-    node.machines.fork_volume(&id(1), &id(2)).await.unwrap().keep().await.unwrap();
-    let undecided = node.machines.fork_volume(&id(1), &id(3)).await.unwrap();
+    node.machines.fork_volume(&id(1), &id(2), APP).await.unwrap().keep().await.unwrap();
+    let undecided = node.machines.fork_volume(&id(1), &id(3), APP).await.unwrap();
     assert!(node.machines.abandoned_copies().await.unwrap().is_empty(), "its call still works on it");
     drop(undecided);
     fs::create_dir_all(folder(&node, 4).with_extension("part").join("half")).unwrap();

@@ -108,6 +108,7 @@ pub(super) async fn assemble(
     let backups = Backups::new(BackupsConfig {
         node: number,
         folder: data_dir.join("archives"),
+        keys_folder: data_dir.join("repositories"),
         data_key: identity.data_key().clone(),
         registry: registry.clone(),
         backhaul: backhaul.clone(),

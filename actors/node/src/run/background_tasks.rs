@@ -9,6 +9,7 @@ use skein_model::key::NodeRecord;
 use skein_supervise::SupervisorMessage;
 use tokio::sync::watch;
 
+use crate::disk::DiskWatch;
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
 use crate::{authority, edges, egress, expiry, format_level, keys, propagate, supervised_task};
@@ -56,6 +57,9 @@ pub(super) async fn start(
         thread_delays,
     };
     supervised_task::add(root, "edges", move |cancel| edges::run(parts.clone(), cancel)).await?;
+    let NodeHandle { machines, registry, gossip, .. } = node.clone();
+    let disk = DiskWatch { data_dir: node.config.data_dir.clone(), machines, registry, gossip };
+    supervised_task::add(root, "disk", move |cancel| disk.clone().run(cancel)).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
     let NodeHandle { machines, gossip, .. } = node.clone();

@@ -38,7 +38,8 @@ impl Prepared {
     pub(super) fn new(config: NodeConfig) -> anyhow::Result<Self> {
         let data_dir = std::path::absolute(&config.data_dir).context("find `data_dir`")?;
         std::fs::create_dir_all(&data_dir).with_context(|| format!("make {}", data_dir.display()))?;
-        let released = reserve::release(&data_dir).context("check the free disk space")?;
+        let released =
+            skein_storage::database::release_reserve(&data_dir).context("check the free disk space")?;
         reserve::check_space_for_new_node(&data_dir)?;
         let mut file_warnings = Vec::new();
         let consequence = "ports that the configuration does not set can change";

@@ -86,9 +86,7 @@ pub(super) async fn serve(
         edge: node.edge.clone(),
         gossip: node.gossip.clone(),
     };
-    let dir = data_dir.clone();
-    supervised_task::add(root, "health", move |cancel| health::run(sources.clone(), dir.clone(), cancel))
-        .await?;
+    supervised_task::add(root, "health", move |cancel| health::run(sources.clone(), cancel)).await?;
     let peers = Arc::clone(transport) as Arc<_>;
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(public::accept_clients_after_startup(number, reader.clone(), peers, edge.clone(), shutdown));

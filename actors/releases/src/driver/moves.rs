@@ -23,6 +23,10 @@ impl<H: Host> Mover<'_, H> {
         let copying = async {
             let Some(machine) = machine else { return self.copy_volumes().await };
             check_movable(&run.machine(machine.id, from).await?)?;
+            for (original, copy) in &self.moved.copies {
+                let sent = self.host.send_ahead(original, copy, to).await;
+                sent.map_err(RolloutError::of_step(format!("copy volume {original}")))?;
+            }
             run.stop(machine.id, from, None).await?;
             let stopped = run.machine(machine.id, from).await?;
             self.copy_volumes().await?;

@@ -1,9 +1,10 @@
 //! What a release does with volumes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::Serialize;
-use skein_api_types::releases::{Move, MovedMachine, Target, find};
+use skein_api_types::releases::{Assignment, Move, MovedMachine, Target, find};
 use skein_model::{MachineId, NodeName, ProcessGroup, VolumeId};
 
 use super::lineup::Lineup;
@@ -96,6 +97,36 @@ impl fmt::Display for VolumeChange {
 }
 
 impl Lineup<'_> {
+    /// Makes a Machine for free volumes, in a group that mounts just these. `preferred` decides between such groups.
+    pub(super) fn place_with(
+        &mut self,
+        ids: &[VolumeId],
+        preferred: Option<&ProcessGroup>,
+        target: &Target,
+    ) -> Result<Assignment, TargetError> {
+        let mut volumes = BTreeMap::new();
+        let mut nodes = BTreeSet::new();
+        for id in ids {
+            let volume = self.inventory.volume(id).filter(|volume| self.is_free(&volume.id, None));
+            let volume = volume.ok_or_else(|| TargetError::VolumeNotFree(id.clone()))?;
+            volumes.insert(volume.name.clone(), id.clone());
+            nodes.insert(&volume.node);
+        }
+        let mut groups = Vec::from_iter(&target.groups);
+        groups.retain(|(_, group)| {
+            group.mounts.len() == ids.len()
+                && group.mounts.iter().all(|mount| volumes.contains_key(&mount.source))
+        });
+        // A group that the app does not have may have been renamed since the backup.
+        if let Some(preferred) = preferred.filter(|name| target.groups.contains_key(*name)) {
+            groups.retain(|(name, _)| *name == preferred);
+        }
+        match groups[..] {
+            [group] if nodes.len() == 1 => self.place(group, "", target.version, volumes),
+            _ => Err(TargetError::VolumesFitNoGroup),
+        }
+    }
+
     /// Moves the volumes of one Machine on `from`, or else those without a Machine.
     pub(super) fn move_volumes(&mut self, from: NodeName, to: NodeName) -> Result<Move, TargetError> {
         let inventory = self.inventory;

@@ -342,6 +342,12 @@ impl Host for SimHost {
         if self.world.get().nodes[self.index].away_ms.is_some() { Err(no_answer()) } else { Ok(()) }
     }
 
+    /// It changes no state, and only gives nodes time to fail.
+    async fn send_ahead(&self, _: &VolumeId, _: &VolumeId, _: &NodeName) -> Result<(), FleetError> {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        Ok(())
+    }
+
     async fn copy_volume(
         &self,
         fleet: &Self,

@@ -69,6 +69,7 @@ impl Tables {
                 silent: node.alive && is_silent(*number),
                 leader: leader == Some(*number),
                 trouble: node.trouble.clone(),
+                disk: node.disk,
                 clients: edges.standing(*number).unwrap_or_default().to_string(),
             };
             nodes.insert(*number, row);

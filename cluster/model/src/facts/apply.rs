@@ -163,6 +163,7 @@ impl Facts {
             Command::CommitRollout { app, number, driver } => {
                 self.commit_rollout((*app, *number, *driver), changed)
             }
+            Command::ForgetLostVolume { id } => self.forget_lost_volume(id, changed),
             Command::CancelRollout { app, number } => {
                 self.decide_rollout(*app, *number, RolloutPhase::Cancelled, changed)
             }

@@ -415,6 +415,10 @@ pub enum Command {
         app: AppId,
         number: u32,
     },
+    /// Lets the last backup of a removed node's volume expire like any other.
+    ForgetLostVolume {
+        id: VolumeId,
+    },
 }
 
 crate::formats! { Command: "command", }

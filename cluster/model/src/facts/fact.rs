@@ -69,6 +69,7 @@ pub enum FactKey {
     BackupPlan,
     Restoring,
     Rollout(AppId),
+    LostVolume(VolumeId),
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -125,6 +126,8 @@ pub enum Fact {
     /// The backup whose restore has begun and not ended.
     Restoring(String),
     Rollout(Rollout),
+    /// A volume of a removed node that was neither restored nor given up.
+    LostVolume(Volume),
 }
 
 crate::formats! {
@@ -180,6 +183,7 @@ impl Fact {
             Self::TokenLimits(limits) => FactKey::TokenLimits(limits.token),
             Self::BackupPlan(_) => FactKey::BackupPlan,
             Self::Restoring(_) => FactKey::Restoring,
+            Self::LostVolume(volume) => FactKey::LostVolume(volume.id.clone()),
             Self::Rollout(rollout) => FactKey::Rollout(rollout.app),
         }
     }

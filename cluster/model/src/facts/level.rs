@@ -18,6 +18,8 @@ use super::fact::FactKey;
 pub const NEWEST_LEVEL: u32 = 4;
 /// The level from which a release records each Machine, can be cancelled, and also changes secrets and moves volumes.
 pub const ROLLOUTS_LEVEL: u32 = 4;
+/// The level from which backups of volumes are restic repositories, images share files, and nodes report their disks.
+pub const DISKS_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
 pub const IMAGES_LEVEL: u32 = 3;
 /// The level from which the registry has releases, and nodes start standby and scheduled Machines.
@@ -100,6 +102,7 @@ impl Command {
             | Self::EndRestore
             | Self::ReplaceAuthorities { .. }
             | Self::Reseal { .. } => OPERATIONS_LEVEL,
+            Self::ForgetLostVolume { .. } => DISKS_LEVEL,
             Self::BeginRollout { .. } | Self::CommitRollout { .. } | Self::CancelRollout { .. } => {
                 ROLLOUTS_LEVEL
             }

@@ -55,6 +55,7 @@ impl Facts {
                 Fact::Secret(self.secrets.get(&(*app, name.clone()))?.as_ref().clone())
             }
             FactKey::Release(app, number) => Fact::Release(self.app_release(*app, *number)?.as_ref().clone()),
+            FactKey::LostVolume(id) => Fact::LostVolume(self.lost_volume(id)?.as_ref().clone()),
             FactKey::Rollout(app) => Fact::Rollout(self.rollout(*app)?.as_ref().clone()),
             FactKey::DueRestart(app, node) => Fact::DueRestart(*self.due_restarts.get(&(*app, *node))?),
             FactKey::Entrance(node) => Fact::Entrance(self.entrances.get(node)?.as_ref().clone()),
@@ -101,6 +102,7 @@ impl Facts {
         keys.extend(self.volumes.keys().map(|id| FactKey::Volume(id.clone())));
         keys.extend(self.images.keys().map(|(app, digest)| FactKey::Image(*app, *digest)));
         keys.extend(self.releases.keys().map(|(app, number)| FactKey::Release(*app, *number)));
+        keys.extend(self.lost_volumes.keys().cloned().map(FactKey::LostVolume));
         keys.extend(self.rollouts.keys().map(|app| FactKey::Rollout(*app)));
         keys.extend(self.due_restarts.keys().map(|(app, node)| FactKey::DueRestart(*app, *node)));
         keys.extend(self.flycast.keys().map(|(network, number)| FactKey::Flycast(*network, *number)));
@@ -187,6 +189,7 @@ impl Facts {
             Fact::Release(release) => {
                 drop(self.releases.insert((release.app, release.number), Arc::new(release)))
             }
+            Fact::LostVolume(volume) => drop(self.lost_volumes.insert(volume.id.clone(), Arc::new(volume))),
             Fact::Rollout(rollout) => drop(self.rollouts.insert(rollout.app, Arc::new(rollout))),
             Fact::DueRestart(restart) => {
                 self.due_restarts.insert((restart.app, restart.node), restart);

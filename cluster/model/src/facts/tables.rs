@@ -74,6 +74,7 @@ pub struct Facts {
     pub(super) volumes: OrdMap<VolumeId, Arc<Volume>>,
     pub(super) images: OrdMap<(AppId, Digest), Arc<Image>>,
     pub(super) releases: OrdMap<(AppId, u32), Arc<Release>>,
+    pub(super) lost_volumes: OrdMap<VolumeId, Arc<Volume>>,
     pub(super) rollouts: OrdMap<AppId, Arc<Rollout>>,
     pub(super) due_restarts: OrdMap<(AppId, NodeNumber), DueRestart>,
     pub(super) tokens: OrdMap<TokenId, Arc<Token>>,

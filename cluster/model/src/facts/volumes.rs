@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
+use super::level::DISKS_LEVEL;
 use super::types::apps::{MAX_VOLUMES, Volume};
 use crate::id::{AppId, NodeNumber, VolumeId};
 
@@ -77,14 +78,37 @@ impl Facts {
         }
     }
 
-    /// Removes the volumes of a removed node. Their files are lost.
+    /// Removes the volumes of a removed node. Only backups have their files now.
     pub(super) fn remove_volumes_on(&mut self, node: NodeNumber, changed: &mut BTreeSet<FactKey>) {
-        let on_node = self.volumes.values().filter(|volume| volume.node == node);
-        let ids: Vec<VolumeId> = on_node.map(|volume| volume.id.clone()).collect();
-        for id in ids {
-            self.volumes.remove(&id);
-            changed.insert(FactKey::Volume(id));
+        let has_backups = self.level() >= DISKS_LEVEL && self.backup_plan.is_some();
+        let on_node: Vec<_> = self.volumes.values().filter(|volume| volume.node == node).cloned().collect();
+        for volume in on_node {
+            self.volumes.remove(&volume.id);
+            changed.insert(FactKey::Volume(volume.id.clone()));
+            if has_backups && volume.auto_backup && !volume.is_destroyed {
+                changed.insert(FactKey::LostVolume(volume.id.clone()));
+                self.lost_volumes.insert(volume.id.clone(), volume);
+            }
         }
+    }
+
+    /// The volumes of removed nodes, whose last backups have to stay.
+    pub fn lost_volumes(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.lost_volumes.values()
+    }
+
+    pub fn lost_volume(&self, id: &VolumeId) -> Option<&Arc<Volume>> {
+        self.lost_volumes.get(id)
+    }
+
+    pub(super) fn forget_lost_volume(
+        &mut self,
+        id: &VolumeId,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        self.lost_volumes.remove(id).ok_or_else(|| Refusal::NotFound("volume of a removed node".into()))?;
+        changed.insert(FactKey::LostVolume(id.clone()));
+        Ok(Outcome::Done)
     }
 }
 

@@ -87,6 +87,12 @@ impl MachineConfig {
             .map(|(_, hours)| Duration::from_secs(hours * 3600))
     }
 
+    /// The limit of the writable layer. Go clients send 0 for a size that is not set.
+    pub fn rootfs_gb(&self) -> Option<u32> {
+        let size = self.rest.get("rootfs")?.get("size_gb")?.as_u64()?;
+        (size > 0).then(|| size.try_into().unwrap_or(u32::MAX))
+    }
+
     /// # Errors
     /// When the member is no list of files.
     pub fn files(&self) -> serde_json::Result<Vec<GuestFile>> {

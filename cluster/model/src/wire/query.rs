@@ -94,6 +94,10 @@ pub enum Query {
     Keys,
     /// The node's wall clock. The answer has the microseconds since 1970 in eight bytes, most significant first.
     Clock,
+    /// From format level 4 on, a call on a folder of backups, in the encoding of `skein-backups`.
+    BackupFolder(#[serde(with = "codec::byte_string")] Vec<u8>),
+    /// From format level 4 on. The answer has the [`VolumeSizes`](crate::disk::VolumeSizes) of the app on the node.
+    VolumeSizes(AppId),
 }
 
 /// A data key, and the authority for nodes whose key it encrypts.
@@ -125,6 +129,8 @@ impl Query {
             | Self::Activity
             | Self::Registry(_)
             | Self::Backups(_)
+            | Self::BackupFolder(_)
+            | Self::VolumeSizes(_)
             | Self::Images(_) => RelayPolicy::Instead,
             Self::Api(call) if call.method != "GET" => RelayPolicy::Instead,
             Self::Api(_)

@@ -324,6 +324,7 @@ fn snapshot(machines: &[TestMachine]) -> Snapshot {
         let node_view = NodeView {
             draining_ms: machine.draining_ms,
             trouble: None,
+            disk: None,
             record: NodeRecord { draining: machine.draining_ms.is_some(), ..facts.record },
             generation: 1,
             version: 1,

@@ -20,7 +20,7 @@ use super::mounts::{HOST, attach, attach_at, clone_tree, create_dir, open_path, 
 use super::root::{self, FLY};
 use super::volumes::Volumes;
 use super::{SetUpError, StepContext as _, own_folders};
-use crate::protocol::{ImageMount, Launch, NamespaceStep};
+use crate::protocol::{ImageMount, Launch, NamespaceStep, mount_source};
 
 /// The folders at the top that machine-init fills, in place of those of the image.
 const OWN_FOLDERS: [&str; 5] = ["/dev", "/proc", "/sys", FLY, HOST];
@@ -33,18 +33,23 @@ const OVERLAY_OPTIONS: [&str; 4] =
 pub(super) fn mount_overlay(image: &ImageMount) -> Result<PathBuf, SetUpError> {
     let merged = image.scratch.join("merged");
     let mount_overlay = || {
-        let lock = |folder| {
+        let lock = |folder: &Path| {
             let file = File::open(folder)?;
             file.lock_shared()?;
             // The lock ends with this process.
             io::Result::Ok(format!("/proc/self/fd/{}", file.into_raw_fd()))
         };
         // The paths of descriptors contain none of the separators of the options.
-        let (tree, scratch) = (lock(&image.tree)?, lock(&image.scratch)?);
-        let folders = format!("lowerdir={tree}/root,upperdir={scratch}/upper,workdir={scratch}/work");
+        let scratch = lock(&image.scratch)?;
+        let mut lower = format!("{}/root", lock(&image.tree)?);
+        let base = image.tree.join(skein_images::BASE);
+        if base.is_symlink() {
+            lower += &format!(":{}/root", lock(&base)?);
+        }
+        let folders = format!("lowerdir={lower},upperdir={scratch}/upper,workdir={scratch}/work");
         let mut results = OVERLAY_OPTIONS.iter().map(|options| {
             mount(
-                Some("image"),
+                Some(mount_source(&image.scratch).as_str()),
                 &merged,
                 Some("overlay"),
                 MsFlags::MS_NODEV,

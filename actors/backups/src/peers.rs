@@ -1,0 +1,115 @@
+//! Sends requests to nodes, and carries out theirs.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use skein_api_types::backups::BACKUP_TIMEOUT;
+use skein_cluster::{BoxFuture, entropy};
+use skein_machine::VolumeCopy;
+use skein_model::facts::{Command, DISKS_LEVEL, Volume};
+use skein_model::wire::Query;
+use skein_model::{NodeNumber, codec};
+
+use crate::error::BackupError;
+use crate::handle::Backups;
+use crate::requests::{Answer, NodeMachines, Outcome, Request, ask_patiently};
+use crate::store::one_piece;
+
+/// The timeout of queries that wait for no files.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Backups {
+    /// Answers [`Query::Backups`].
+    pub async fn answer(&self, request: &[u8]) -> Bytes {
+        let result = async { self.carry_out(codec::decode(request)?).await };
+        codec::encode(&Answer(result.await)).into()
+    }
+
+    /// Has a node carry out a request. That can be this node.
+    pub(crate) async fn ask(&self, node: NodeNumber, request: Request) -> Result<Outcome, BackupError> {
+        if node == self.config.node {
+            return self.carry_out(request).await;
+        }
+        let is_short =
+            matches!(request, Request::PackMachines | Request::Discard(_) | Request::AddMachine(_));
+        if is_short || self.facts().level() < DISKS_LEVEL {
+            return self.send(node, request).await;
+        }
+        let number = u64::from_le_bytes(entropy::secret());
+        let mut outcome = self.send(node, Request::Begin(number, Box::new(request))).await?;
+        while matches!(outcome, Outcome::UnderWay) {
+            outcome = self.send(node, Request::Await(number)).await?;
+        }
+        Ok(outcome)
+    }
+
+    async fn send(&self, node: NodeNumber, request: Request) -> Result<Outcome, BackupError> {
+        let name = self.facts().node_label(node).to_string();
+        let silent = |reason: String| {
+            BackupError::Unavailable(format!("{name} does not answer: {reason}; see `skein status`"))
+        };
+        if !self.is_alive(node) {
+            return Err(silent("it is dead".into()));
+        }
+        let backhaul = &self.config.backhaul;
+        let query = Query::Backups(codec::encode(&request));
+        let answer = if matches!(request, Request::Begin(..) | Request::Await(_)) {
+            ask_patiently(backhaul, node, query, SHORT_TIMEOUT).await
+        } else if matches!(request, Request::Pack(_) | Request::AddVolume(..)) {
+            backhaul.ask(node, query, BACKUP_TIMEOUT).await
+        } else {
+            backhaul.ask(node, query, SHORT_TIMEOUT).await
+        };
+        codec::decode::<Answer>(&answer.map_err(|error| silent(error.to_string()))?)?.0
+    }
+
+    /// Boxed, because some requests make others.
+    fn carry_out(&self, request: Request) -> BoxFuture<'static, Result<Outcome, BackupError>> {
+        let this = self.clone();
+        Box::pin(async move { this.dispatch(request).await })
+    }
+
+    async fn dispatch(&self, request: Request) -> Result<Outcome, BackupError> {
+        let machines = &self.config.machines;
+        if matches!(request, Request::AddVolume(..) | Request::Load { .. } | Request::AddMachine(_)) {
+            // These need their app, which may have been restored a moment ago.
+            self.config.registry.catch_up().await?;
+        }
+        match request {
+            Request::Begin(number, request) => {
+                self.jobs.begin(number, self.carry_out(*request));
+                return self.jobs.wait(number).await;
+            }
+            Request::Await(number) => return self.jobs.wait(number).await,
+            Request::Pack(original) => return self.pack(original).await.map(Outcome::Packed),
+            Request::PackAhead(transfer) => return self.pack_ahead(transfer).await.map(Outcome::Packed),
+            Request::PackRest(transfer) => return self.pack_rest(transfer).await.map(Outcome::Packed),
+            Request::PackMachines => {
+                let bytes = codec::encode(&NodeMachines(machines.export()?));
+                return self.spool(one_piece(bytes)).await.map(Outcome::Packed);
+            }
+            Request::Save { vault, volume, backup, parent } => {
+                return self.save(&vault, volume, backup, parent).await.map(Outcome::Saved);
+            }
+            Request::Discard(archive) => tokio::fs::remove_file(self.path(archive.name)).await?,
+            Request::FetchAhead(transfer) => self.fetch_ahead(transfer).await?,
+            Request::AddVolume(volume, archive) => {
+                self.register(self.unpack(archive, &volume).await?, volume).await?
+            }
+            Request::Load { vault, copy, password, volume } => {
+                self.register(self.load(&vault, copy, password, &volume).await?, volume).await?;
+            }
+            Request::AddMachine(machine) => machines.import(&machine).await?,
+            Request::Prune { vault, volume, needed, released } => {
+                self.prune_repository(&vault, volume, &needed, &released).await?;
+            }
+            Request::Retire(copy) => self.retire(copy).await?,
+        }
+        Ok(Outcome::Done)
+    }
+
+    async fn register(&self, copy: VolumeCopy, volume: Volume) -> Result<(), BackupError> {
+        self.config.registry.propose(Command::PutVolume { volume }).await?;
+        Ok(copy.keep().await?)
+    }
+}

@@ -1,0 +1,17 @@
+//! The [restic repository](https://restic.readthedocs.io/en/stable/100_references.html) of one volume. Each snapshot has
+//! one folder, which is named after the volume. All functions block.
+
+mod backend;
+mod files;
+mod load;
+mod nodes;
+mod open;
+mod save;
+mod source;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use backend::Backend;
+pub(crate) use files::{Files, Folder};
+pub(crate) use open::{Repository, forget, prune};
+pub(crate) use save::Saving;

@@ -1,0 +1,212 @@
+//! Brings volumes back into a living cluster. They get new ids, so nothing is overwritten.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skein_api_types::backups::{AttachmentJson, RestoreBackup, RestoredJson, RestoredVolumeJson};
+use skein_cluster::clock;
+use skein_cluster::entropy::Entropy;
+use skein_model::facts::{Command, DISKS_LEVEL, Facts, Volume};
+use skein_model::snapshot::{MachineView, Snapshot};
+use skein_model::{MachineId, NodeNumber, VolumeId};
+use skein_releases::Role;
+
+use super::search::{Found, Search};
+use crate::cipher::BackupKey;
+use crate::error::BackupError;
+use crate::handle::Backups;
+use crate::requests::{Request, Vault};
+use crate::s3::Patience;
+
+#[derive(Clone, Copy)]
+struct Place {
+    node: NodeNumber,
+    /// The Machine that has the original, or something in its place.
+    holder: Option<MachineId>,
+}
+
+/// Whether `volume` is the original, an earlier restore of it, or was made for lack of it.
+fn stands_for(volume: &Volume, original: &Volume, now: &Facts, then: &Facts) -> bool {
+    let is_twin = |other: &Volume| (&other.name, other.created_ms) == (&volume.name, volume.created_ms);
+    let is_newcomer =
+        volume.name == original.name && !then.volumes_of(original.app).any(|other| is_twin(other));
+    match now.volume(&original.id) {
+        Some(original) => is_twin(original) && volume.node == original.node,
+        None => is_newcomer || (is_twin(original) && now.lost_volume(&original.id).is_none()),
+    }
+}
+
+fn place(found: &Found, now: &Facts, snapshot: &Snapshot, any_region: bool) -> Result<Place, BackupError> {
+    let (original, _) = &found.volumes[0];
+    let then = found.backup.as_ref().map_or(now, |backup| &backup.facts);
+    let live = || snapshot.nodes.iter().filter(|(number, node)| node.alive && now.node(**number).is_some());
+    let substitute = |machine: &MachineView| {
+        let mounts = machine.last_config()?.mounts.iter();
+        let mut volumes = mounts.filter_map(|mount| now.volume(&mount.volume.parse().ok()?));
+        let volume =
+            volumes.find(|volume| volume.app == found.app.id && stands_for(volume, original, now, then))?;
+        Some((volume.id != original.id, machine.node, machine.record.id))
+    };
+    let machines = live()
+        .flat_map(|(_, node)| node.machines.values())
+        .filter(|machine| !machine.record.state.is_final());
+    if let Some((_, node, holder)) = machines.filter_map(|machine| substitute(machine)).min() {
+        return Ok(Place { node, holder: Some(holder) });
+    }
+    if let Some(volume) =
+        now.volume(&original.id).filter(|volume| live().any(|(number, _)| *number == volume.node))
+    {
+        return Ok(Place { node: volume.node, holder: None });
+    } else if found.backup.is_none() {
+        return Err(BackupError::needs_key(&original.id));
+    }
+    let region = then.node(original.node).ok_or_else(|| BackupError::NotFound("node".into()))?.region;
+    let open =
+        live().filter(|(_, node)| !node.record.draining && (any_region || node.record.region == region));
+    let best = open.max_by_key(|(_, node)| {
+        let free = node.disk.map(|disk| disk.size_mb * u64::from(100_u8.saturating_sub(disk.used_percent)));
+        (node.record.region == region, free)
+    });
+    best.map(|(node, _)| Place { node: *node, holder: None }).ok_or_else(|| {
+        BackupError::Invalid(format!(
+            "volume {} was in {region}, where no node can take it; add one with `skein server add SERVER --region \
+             {region}`, or restore it elsewhere with --any-region",
+            original.id
+        ))
+    })
+}
+
+impl Backups {
+    pub(super) async fn restore_volumes(&self, request: RestoreBackup) -> Result<RestoredJson, BackupError> {
+        let Ok(_turn) = self.restoring.try_lock() else {
+            return Err(BackupError::Invalid(
+                "another restore is under way; `skein volumes list` shows its volumes when it has ended"
+                    .into(),
+            ));
+        };
+        let _busy = self.busy.lock().await;
+        self.require_level(DISKS_LEVEL, "a restore of single volumes")?;
+        let key = (!request.key.is_empty()).then(|| request.key.parse::<BackupKey>()).transpose()?;
+        let public = key
+            .as_ref()
+            .map_or_else(|| self.destination().map(|(_, own)| own.key), |key| Ok(key.public()))?;
+        let store = self.store_or_own(request.store, Patience::Minutes)?;
+        let vault = self.vault(&store, public)?;
+        let summaries = store.summaries_for(public, request.backup.as_deref()).await?;
+        let search = Search { facts: self.facts(), store, key, summaries };
+        let mut wanted = BTreeSet::from_iter(request.volumes);
+        if let Some(app) = &request.app {
+            wanted.extend(search.volumes_of(app).await?);
+        }
+        let mut planned = Vec::new();
+        while let Some(id) = wanted.pop_first() {
+            let found = search.find(&id).await?;
+            wanted.retain(|id| found.volumes.iter().all(|(volume, _)| volume.id != *id));
+            planned
+                .push((place(&found, &search.facts, &self.config.reader.load(), request.any_region)?, found));
+        }
+        let apps = BTreeSet::from_iter(planned.iter().map(|(_, found)| found.app.id)).len();
+        let mut restored = RestoredJson { apps, ..RestoredJson::default() };
+        let mut errors = Vec::new();
+        for (place, found) in planned {
+            errors.extend(self.bring_back(&vault, &found, place, &mut restored).await.err());
+            restored.backup = restored.backup.max(found.backup_id);
+        }
+        restored.volumes = restored.copies.len();
+        restored.failures = errors.iter().map(BackupError::to_string).collect();
+        match errors.pop() {
+            Some(error) if restored.copies.is_empty() => Err(error),
+            Some(_) | None => Ok(restored),
+        }
+    }
+
+    async fn bring_back(
+        &self,
+        vault: &Vault,
+        found: &Found,
+        place: Place,
+        restored: &mut RestoredJson,
+    ) -> Result<(), BackupError> {
+        let mut copies = BTreeMap::new();
+        for (original, object) in &found.volumes {
+            let id = VolumeId::generate(clock::unix_ms(), &mut Entropy::default());
+            // It keeps its age, by which scaling down chooses, and a later restore knows it.
+            let volume = Volume { id: id.clone(), app: found.app.id, node: place.node, ..original.clone() };
+            self.add_volume(vault, found.backup.as_ref(), (&original.id, object), volume).await?;
+            restored.copies.push(RestoredVolumeJson {
+                original: original.id.clone(),
+                id: id.clone(),
+                app: found.app.name.clone(),
+                node: self.facts().node_label(place.node).to_string(),
+                backup: object.backup().to_owned(),
+            });
+            copies.insert(original.id.clone(), id);
+        }
+        if place.holder.is_some() || !self.revive(found, place.node, &copies, restored).await? {
+            restored.notes.push(self.next_step(found, place, &copies));
+        }
+        for id in copies.into_keys() {
+            if self.facts().lost_volume(&id).is_some() {
+                self.config.registry.propose(Command::ForgetLostVolume { id }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the copies get a Machine in place of one that was lost.
+    async fn revive(
+        &self,
+        found: &Found,
+        node: NodeNumber,
+        copies: &BTreeMap<VolumeId, VolumeId>,
+        restored: &mut RestoredJson,
+    ) -> Result<bool, BackupError> {
+        let (Some(mut machine), Some(backup)) = (found.lost_machine.clone(), &found.backup) else {
+            return Ok(false);
+        };
+        let config = machine.config()?;
+        self.restore_images(backup, &found.app, config.pinned_image().map(|image| image.digest)).await?;
+        if Role::of(&config) == Role::Member {
+            // A release makes the Machine, so that it has today's version and is judged by the app's checks.
+            let serves = machine.should_run()?
+                || config.services.iter().any(|service| service.autostart != Some(false));
+            restored.attachments.extend(serves.then(|| AttachmentJson {
+                app: found.app.name.clone(),
+                group: config.process_group(),
+                volumes: copies.values().cloned().collect(),
+            }));
+            return Ok(serves);
+        } else if self.config.reader.load().machine(machine.id).is_some() {
+            return Ok(false);
+        }
+        machine.replace_volumes(copies)?;
+        restored.started.extend(machine.should_run()?.then(|| (found.app.name.clone(), machine.id)));
+        self.ask(node, Request::AddMachine(machine)).await?;
+        restored.machines += 1;
+        Ok(true)
+    }
+
+    fn next_step(&self, found: &Found, place: Place, copies: &BTreeMap<VolumeId, VolumeId>) -> String {
+        let facts = self.facts();
+        let app = &found.app.name;
+        let ids = Vec::from_iter(copies.values().map(VolumeId::as_str)).join(" ");
+        let attach = format!("skein volumes attach {ids} -a {app}");
+        let original_node = copies.keys().find_map(|id| Some(facts.volume(id)?.node));
+        if let Some(machine) = place.holder {
+            format!(
+                "Machine {machine} keeps its present files; it gets the restored ones with `{attach} --machine {machine}`"
+            )
+        } else if let Some(node) = original_node.filter(|node| !self.is_alive(*node)) {
+            format!(
+                "if {0} will not return, run `skein node remove {0}`, and then `{attach}`",
+                facts.node_label(node)
+            )
+        } else if facts.latest_release(found.app.id).is_some() {
+            format!("no Machine has {ids}; `{attach}` makes one")
+        } else {
+            let region = facts.node(place.node).map(|node| node.region.to_string()).unwrap_or_default();
+            format!(
+                "no Machine has {ids}; set the app's secrets, and run `skein deploy -a {app} --regions {region}`"
+            )
+        }
+    }
+}
