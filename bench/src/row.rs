@@ -1,5 +1,6 @@
 //! The rows of the benchmark. Each is a short function that combines programs, load and rounds.
 
+mod backups;
 mod connections;
 mod datagrams;
 mod dns;
@@ -180,6 +181,11 @@ pub(crate) const ROWS: &[Row] = &[
         name: "image-pull",
         summary: "memory of a node that pulls 2 GB",
         measure: |args| one(images::pull(args)),
+    },
+    Row {
+        name: "backup",
+        summary: "size, time and pause of a volume's next backup, beside restic",
+        measure: |args| Box::pin(backups::run(args)),
     },
 ];
 
