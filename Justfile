@@ -3,7 +3,7 @@
 set positional-arguments := true
 
 static := "-Ctarget-feature=+crt-static"
-servers := "images:: limits:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: laptop:: network:: package:: refusals::"
+servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: laptop:: network:: package:: refusals::"
 
 [private]
 default:

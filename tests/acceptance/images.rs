@@ -229,43 +229,44 @@ fn lost_copy_of_an_image_is_made_again() {
     });
 }
 
-#[test]
-fn postgresql_switches_its_user_and_keeps_its_data_over_a_deploy() {
-    require!(root);
-    require!("busybox", "psql");
-    let rig = Rig::new();
-    let (laptop, _servers) = rig.cluster(["iad"], "");
+/// Makes the image `oci:/root/postgres:VERSION`, which keeps its data below `/data`.
+pub(crate) fn add_postgres(laptop: &Computer, version: &str) {
     let home = fs::read_dir("/usr/lib/postgresql").unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
-    let parts = ["bin/postgres", "bin/initdb", "bin/psql", "lib/plpgsql.so", "lib/dict_snowball.so"]
-        .map(|part| home.join(part));
+    let parts =
+        ["bin/postgres", "bin/initdb", "bin/psql", "bin/pgbench", "lib/plpgsql.so", "lib/dict_snowball.so"]
+            .map(|part| home.join(part));
     let data = [
         Path::new("/usr/share/postgresql").join(home.file_name().unwrap()),
         "/usr/share/zoneinfo/UTC".into(),
     ];
     let layer =
         Layer::new().installed(&[&parts[..], &data].concat()).program("entry", POSTGRES_ENTRY).bytes();
-    let mut layout = Layout::new(laptop.path("/root/postgres"));
+    let env = [
+        &format!("{PATH}:{}/bin", home.display()),
+        "PGDATA=/data/pg",
+        &format!("PGBIN={}/bin", home.display()),
+        &format!("VERSION={version}"),
+    ];
+    let process = json!({"Entrypoint": ["/entry"], "Cmd": ["postgres"], "Env": env, "StopSignal": "SIGINT"});
+    Layout::new(laptop.path("/root/postgres")).add(version, process, &[&Layer::busybox().bytes(), &layer]);
+}
+
+#[test]
+fn postgresql_switches_its_user_and_keeps_its_data_over_a_deploy() {
+    require!(root);
+    require!("busybox", "psql");
+    let rig = Rig::new();
+    let (laptop, _servers) = rig.cluster(["iad"], "");
     laptop.write("/home/db/fly.toml", "app = \"db\"\n[mounts]\nsource = \"data\"\ndestination = \"/data\"");
     let query = |sql: &str| {
         let id = &laptop.json("skein machines list -a db --json")[0]["id"];
         eventually("PostgreSQL answers", TIMEOUT, || {
-            let result = laptop.sh(&format!(
-                "skein machines exec {id} -- {}/bin/psql -U postgres -qAtc '{sql}'",
-                home.display()
-            ));
+            let result = laptop.sh(&format!("skein machines exec {id} -- psql -U postgres -qAtc '{sql}'"));
             if result.status.success() { Ok(result.stdout) } else { Err(result) }
         })
     };
     for (version, rows) in [("1", "1\n"), ("2", "1\n2\n")] {
-        let env = [
-            PATH,
-            "PGDATA=/data/pg",
-            &format!("PGBIN={}/bin", home.display()),
-            &format!("VERSION={version}"),
-        ];
-        let process =
-            json!({"Entrypoint": ["/entry"], "Cmd": ["postgres"], "Env": env, "StopSignal": "SIGINT"});
-        layout.add(version, process, &[&Layer::busybox().bytes(), &layer]);
+        add_postgres(&laptop, version);
         laptop
             .sh(&format!("cd /home/db; skein deploy --image oci:/root/postgres:{version}"))
             .expect_success();

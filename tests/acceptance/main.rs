@@ -23,6 +23,7 @@ mod images;
 mod install;
 mod limits;
 mod litefs;
+mod lost_server;
 mod pebble;
 mod postgres;
 mod prometheus;

@@ -27,9 +27,23 @@ pub(crate) fn first_node(environment: &TestEnvironment, extra_config: &str) -> N
 /// Lets a node in `region` join, and waits until the two see each other.
 #[track_caller]
 pub(crate) fn joined_node(environment: &TestEnvironment, first: &Node, region: &str) -> Node {
+    joined_node_with(environment, first, region, "")
+}
+
+#[track_caller]
+pub(crate) fn joined_node_with(
+    environment: &TestEnvironment,
+    first: &Node,
+    region: &str,
+    extra_config: &str,
+) -> Node {
     let token = json_string(&first.call_as_operator("POST", "/skein/v1/join_tokens", json!({}))["token"]);
-    let mut node =
-        Node::start_in(environment, &folder_of(environment, region), region, &format!("join = {token:?}"));
+    let mut node = Node::start_in(
+        environment,
+        &folder_of(environment, region),
+        region,
+        &format!("join = {token:?}\n{extra_config}"),
+    );
     node.operator.clone_from(&first.operator);
     for viewer in [first, &node] {
         eventually("all nodes are alive", TIMEOUT, || {
