@@ -125,7 +125,7 @@ enum Verb {
     /// Clusters that you have logged in to: list, use, ca, dashboard
     #[command(subcommand, visible_alias = "contexts")]
     Context(login::ContextCommand),
-    /// Backups of the cluster: setup, create, list, restore
+    /// Backups of the cluster: setup, create, list, verify, restore, forget
     #[command(subcommand, visible_alias = "backups")]
     Backup(backup::BackupCommand),
     /// The cluster's own keys: rotate
@@ -155,7 +155,7 @@ enum Verb {
     /// Secret environment variables of an app's Machines: set, unset, list, import, deploy
     #[command(subcommand, visible_alias = "secret")]
     Secrets(secrets::SecretsCommand),
-    /// Persistent storage of Machines: create, fork, snapshots, list, show, destroy
+    /// Persistent storage of Machines: create, fork, attach, snapshots, list, show, destroy
     #[command(subcommand, visible_aliases = ["volume", "vol"])]
     Volumes(volumes::VolumesCommand),
     /// Images that the cluster stores for an app: list, remove

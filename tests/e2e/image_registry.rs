@@ -53,6 +53,7 @@ fn skopeo_pushes_and_pulls_and_another_organization_gets_nothing() {
     let mut app = App::new("pushed");
     let [own, other] = ["pushed", "curious"].map(|name| tenant(|args| app.skein(args), name));
     let manifest = app.add_site("v1");
+    app.add_site("unused");
     let host = json_string(&app.cluster.up_output["api"]["url"]).replace("http://", "");
     let name = format!("docker://{host}/pushed:v1");
     let copy = |side: &str, token: &str, from: &str, to: &str| {
@@ -100,13 +101,17 @@ fn skopeo_pushes_and_pulls_and_another_organization_gets_nothing() {
     let digest = json_string(&images[0]["digest"]);
     let error = app.skein(&["images", "remove", &digest[7..19]]).refused();
     assert!(error.contains("Machine"), "{error}");
-    app.skein(&["machines", "destroy", "--force", &app.machine()]).expect_success();
+    let run_unused =
+        ["machines", "run", "-a", "pushed", "--skip-start", "--json", "--image", &app.layout.name("unused")];
+    let machine = app.cluster.skein_json(&run_unused);
+    let digest = json_string(&machine["image_ref"]["digest"]);
+    app.skein(&["machines", "destroy", "--force", &json_string(&machine["id"])]).expect_success();
     eventually("the image is removed", TIMEOUT, || {
         Some(app.skein(&["images", "remove", &digest]))
             .filter(|result| !result.status.success())
             .map_or(Ok(()), Err)
     });
-    assert_eq!(call(&own, "GET", "/v2/pushed/manifests/v1".into()).reply().status, 404);
+    assert_eq!(call(&own, "GET", format!("/v2/pushed/manifests/{digest}")).reply().status, 404);
 }
 
 #[test]

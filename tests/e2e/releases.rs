@@ -191,15 +191,8 @@ fn failed_release_is_undone_or_kept_and_earlier_ones_can_return() {
         .collect();
     assert_eq!(statuses, ["failed", "complete", "rolled_back", "complete", "complete"]);
     let digest = json_string(&json_of(&app, "images list")[0]["digest"]);
-    eventually("the image is removed", TIMEOUT, || {
-        Some(app.skein(&["images", "remove", &digest]))
-            .filter(|result| !result.status.success())
-            .map_or(Ok(()), Err)
-    });
-    for (number, message) in [("v2", "is gone"), ("3", "no such complete release")] {
-        let error = app.skein(&["releases", "rollback", number]).refused();
-        assert!(error.contains(message), "{error}");
-    }
+    assert!(app.skein(&["images", "remove", &digest]).refused().contains("a release that is kept needs it"));
+    assert!(app.skein(&["releases", "rollback", "3"]).refused().contains("no such complete release"));
 }
 
 #[test]

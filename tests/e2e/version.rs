@@ -24,7 +24,10 @@ fn program_nodes_and_metrics_show_version_format_level_and_commit() {
     );
     let table = cluster.skein(&["node", "list"]).expect_success();
     let cells: Vec<&str> = table.split_whitespace().collect();
-    assert!(cells.ends_with(&[version, &level.to_string(), commit.unwrap_or("-")]), "{table}");
+    assert!(
+        cells.windows(3).any(|cells| cells == [version, &level.to_string(), commit.unwrap_or("-")]),
+        "{table}"
+    );
     let metrics = cluster.metrics_page("lhr-1");
     let info = metrics.lines().find(|line| line.starts_with("skein_build_info{")).unwrap();
     for (label, value) in

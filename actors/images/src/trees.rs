@@ -234,6 +234,7 @@ mod tests {
         trees.sweep(|_, _| false).unwrap();
         assert!(Trees::find(&tree).unwrap().is_some());
 
+        fs::remove_file(tree.join(SYNCED)).unwrap();
         fs::write(tree.join(UNSYNCED), "an earlier boot").unwrap();
         assert!(Trees::find(&tree).unwrap().is_none());
         drop(lock);
