@@ -17,7 +17,7 @@ use skein_testing as testing;
 use ulid::Ulid;
 
 use crate::common::{
-    Node, TEST_TIMEOUT, create_request, eventually, make_readable_by_all_users, settings, update_request,
+    Node, TEST_TIMEOUT, create_request, make_readable_by_all_users, settings, update_request,
 };
 
 /// The app of [`create_request`].
@@ -160,30 +160,24 @@ async fn volume_is_in_use_until_the_process_that_has_it_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn command_does_not_run_while_the_volume_is_copied() {
+async fn command_does_not_run_while_the_machine_is_paused_for_a_copy() {
     let node = node().await;
     let machine = node.create(config("exec sleep 1000", 1)).await.id;
     node.wait_for_state(machine, MachineState::Started).await;
-    // The copy takes a while, and the command is sent once it has begun.
-    let files: Vec<String> = (0..3_000).map(|number| format!("file{number}")).collect();
-    for file in &files {
-        fs::write(folder(&node, 1).join(file), "").unwrap();
-    }
-    let (original, copy) = (id(1), id(2));
-    let command = async {
-        let begun = || folder(&node, 2).with_extension("part").exists() || folder(&node, 2).exists();
-        eventually(|| if begun() { Ok(()) } else { Err("the copy has not begun".into()) }).await;
-        let command = ["/bin/sh", "-c", "rm $SKEIN_MOUNT_DATA/file*"].map(str::to_owned).into();
-        let exec = Exec { command, stdin: Vec::new(), timeout: TEST_TIMEOUT, author: Author::Operator };
-        // On a busy computer the copy takes longer than a command waits.
-        while let Err(error) = node.machines.exec(machine, exec.clone()).await {
-            assert!(error.to_string().contains("is paused"), "{error}");
-        }
-    };
-    let (copy, ()) = tokio::join!(node.machines.fork_volume(&original, &copy, APP), command);
-    copy.unwrap().keep().await.unwrap();
-    let count = |number| fs::read_dir(folder(&node, number)).unwrap().count();
-    assert_eq!((count(1), count(2)), (0, files.len()));
+    let command = ["/bin/sh", "-c", "touch $SKEIN_MOUNT_DATA/file"].map(str::to_owned).into();
+    let exec = Exec { command, stdin: Vec::new(), timeout: TEST_TIMEOUT, author: Author::Operator };
+    let machines = node.machines.clone();
+    let in_pause = exec.clone();
+    let copying = node.machines.hold_volume(&id(1)).await.unwrap().while_paused(move |_| {
+        Ok(tokio::runtime::Handle::current().block_on(machines.exec(machine, in_pause)))
+    });
+
+    let error = copying.await.unwrap().unwrap_err();
+
+    assert!(error.to_string().contains("is paused"), "{error}");
+    assert!(!folder(&node, 1).join("file").exists());
+    node.machines.exec(machine, exec).await.unwrap();
+    assert!(folder(&node, 1).join("file").exists());
     node.end().await;
 }
 
