@@ -22,7 +22,7 @@ const MANY_FILES: &str = "1 GB in 50,000 files, of which 1 % were written anew";
 
 /// Keeps changing the file `busy`, and notes in `pauses` for how many milliseconds it did not run.
 const APP: &str = "import os, time
-os.chdir(os.environ['SKEIN_MOUNT_DATA'])
+os.chdir(os.environ.get('SKEIN_MOUNT_DATA', '/data'))
 busy, pauses, last = os.open('busy', os.O_RDWR | os.O_CREAT), open('pauses', 'a', 1), time.monotonic()
 while True:
     os.pwrite(busy, os.urandom(8), 0)
@@ -49,7 +49,11 @@ fn write_random(path: &Path, bytes: u64) -> io::Result<()> {
 
 impl Bench {
     fn new(args: &Args) -> anyhow::Result<Self> {
-        let cluster = Cluster::up(&args.skein, Cores::All, &["--regions", "iad", "--no-demo"])?;
+        let cluster = Cluster::up(
+            &args.skein,
+            Cores::All,
+            &["--regions", "iad", "--no-demo", "--acme-resolver", "127.0.0.1:9"],
+        )?;
         let app = cluster.home().join("app");
         fs::create_dir(&app)?;
         fs::write(app.join("fly.toml"), "app = 'bench'\n[mounts]\nsource = 'data'\ndestination = '/data'")?;
