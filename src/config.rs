@@ -120,7 +120,8 @@ pub(crate) fn load_valid_with_notes(path: &Path) -> anyhow::Result<(AppConfig, O
     let mut loaded = read(path)?;
     let (notes, others) = loaded.0.diagnostics.drain(..).partition(|found| found.severity == Severity::Note);
     loaded.0.diagnostics = others;
-    let notes: Vec<Diagnostic> = notes;
+    let mut notes: Vec<Diagnostic> = notes;
+    notes.retain(|note| !note.message.contains(skein_app_config::SIZE_NOTE));
     print_diagnostics(path, &loaded);
     let keys: Vec<&str> =
         notes.iter().map(|note| note.key_path.as_str()).filter(|key| !key.is_empty()).collect();

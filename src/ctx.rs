@@ -2,7 +2,8 @@
 //!
 //! The cluster is the first of these that is set: `--context NAME`; `--cluster NAME`; `SKEIN_API_URL` with
 //! `SKEIN_API_TOKEN`; `FLY_FLAPS_BASE_URL` with `FLY_API_TOKEN`. If none is set, it is the only running testbed. Only
-//! while no testbed runs is it the current context, so that a command for a testbed does not reach servers.
+//! while no testbed runs is it the current context, so that a command for a testbed does not reach servers. Without a
+//! context, it is the node of the server on which the command runs.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use skein_api_types::ClusterJson;
 use skein_testbed::{ClusterName, Home};
 
 use crate::contexts::{Context, Contexts, is_this_computer};
-use crate::out;
+use crate::{local_node, out};
 
 /// The beginning of the names of the testbeds of `skein run`.
 pub(crate) const RUN_PREFIX: &str = "run-";
@@ -190,6 +191,13 @@ impl Ctx {
                 out::set_target(url.trim().to_owned());
             }
             return Ok(Target::new(url, token));
+        }
+        if self.cluster.is_none()
+            && running(&self.state_root()?)?.is_empty()
+            && let Some(target) = local_node::target()?
+        {
+            out::set_target("the cluster of this server".to_owned());
+            return Ok(target);
         }
         let testbed = self.testbed()?;
         Ok(Target::new(&testbed.api.url, &testbed.api.token))

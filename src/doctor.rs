@@ -11,7 +11,7 @@ use skein_machine::{OWN_PROGRAM, cgroups, user_namespace};
 use skein_model::isolation::Isolation;
 
 use super::ctx::Ctx;
-use super::out;
+use super::{apparmor, out};
 
 #[derive(Debug, Serialize)]
 struct Report {
@@ -19,6 +19,9 @@ struct Report {
     isolation: Isolation,
     /// The reason why Machines can't have namespaces.
     missing: Option<IsolationProblem>,
+    /// Lifts the restriction of user namespaces for this program.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    apparmor_profile: Option<String>,
     /// Whether callers with an organization's token can run Machines here. The node must be able to start their
     /// processes as a separate, unprivileged user.
     serves_organizations: bool,
@@ -64,13 +67,26 @@ pub(crate) async fn run(ctx: &Ctx) -> anyhow::Result<()> {
     let (_, open_files_limit) = getrlimit(Resource::RLIMIT_NOFILE).context("read the limit of open files")?;
     let serves_organizations = user_namespace::can_run_as_nobody();
     let nodes = running_nodes();
-    let (id_ranges, cgroups) = (ids::range_count(), cgroups::exist());
-    let report =
-        Report { isolation, missing, serves_organizations, id_ranges, cgroups, open_files_limit, nodes };
+    let id_ranges = ids::range_count();
+    let cgroups = cgroups::exist();
+    let needs_profile = missing.is_some() && apparmor::restricts_user_namespaces();
+    let program = needs_profile.then(std::env::current_exe).transpose().context("find this program")?;
+    let apparmor_profile = program.as_deref().map(apparmor::profile);
+    let report = Report {
+        isolation,
+        missing,
+        apparmor_profile,
+        serves_organizations,
+        id_ranges,
+        cgroups,
+        open_files_limit,
+        nodes,
+    };
     if ctx.json {
         return out::json(&report);
     }
     show_isolation(&report)?;
+    report.apparmor_profile.iter().try_for_each(|profile| out::data(&apparmor::instructions(profile)))?;
     if report.serves_organizations {
         out::data("organizations: processes started with their tokens run as a separate user")?;
     } else {

@@ -13,6 +13,7 @@
 
 mod allocator;
 mod app_arg;
+mod apparmor;
 mod apps;
 mod backup;
 mod certs;
@@ -37,6 +38,7 @@ mod images;
 mod ips;
 mod keys;
 mod local_authority;
+mod local_node;
 mod login;
 mod logs;
 mod machines;
@@ -77,7 +79,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ctx::{Ctx, Environment};
-use skein_machine::user_namespace;
+use skein_machine::{unit_stop, user_namespace};
 use skein_model::isolation::IsolationChoice;
 use skein_node::{Node, NodeConfig};
 
@@ -112,7 +114,7 @@ enum Verb {
     Curl(curl::CurlArgs),
     /// Opens the dashboard in the browser
     Dashboard,
-    /// Sets up and upgrades servers through SSH: init, add, upgrade
+    /// Sets up and upgrades servers through SSH: init, add, upgrade, remove
     #[command(subcommand, visible_alias = "servers")]
     Server(Box<server::ServerCommand>),
     /// Adds a cluster on servers as the current context
@@ -235,6 +237,8 @@ fn main() -> ExitCode {
     match std::env::args_os().nth(1).as_deref().and_then(|verb| verb.to_str()) {
         Some("machine-init") => return skein_machine::machine_init_main(),
         Some(server::HELPER_SUBCOMMAND) => return server::helper_main(),
+        Some(socket_keeper::SUBCOMMAND) => return socket_keeper::main(),
+        Some(unit_stop::SUBCOMMAND) => return exit_code(stop_machines()),
         Some("hello") => return skein_hello::main(),
         Some(skein_machine::terminal::SUBCOMMAND) => return skein_machine::terminal::main(),
         Some(skein_testbed::REMOVE_SUBCOMMAND) => return down::remove_nodes(),
@@ -251,13 +255,23 @@ fn main() -> ExitCode {
         Err(error) => error.exit(),
     };
     let ctx = Ctx { json, cluster, context, environment: Environment::read(|name| std::env::var_os(name)) };
-    match run(verb, &ctx) {
-        Ok(code) => code,
-        Err(error) => {
-            out::error(&error);
-            ExitCode::FAILURE
-        }
-    }
+    exit_code(run(verb, &ctx))
+}
+
+fn exit_code(result: anyhow::Result<ExitCode>) -> ExitCode {
+    /// `RestartPreventExitStatus` of the node's unit.
+    const NO_RESTART: u8 = 78;
+    result.unwrap_or_else(|error| {
+        out::error(&error);
+        let is_final = error.is::<skein_node::Removed>() && std::env::var_os("NOTIFY_SOCKET").is_some();
+        if is_final { NO_RESTART.into() } else { ExitCode::FAILURE }
+    })
+}
+
+fn stop_machines() -> anyhow::Result<ExitCode> {
+    let Some(unit) = std::env::args().nth(2) else { anyhow::bail!("name the unit of the Machines") };
+    unit_stop::stop_machines(&unit)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn parse() -> Result<Cli, clap::Error> {
@@ -353,11 +367,15 @@ fn run_node(config: NodeConfig) -> anyhow::Result<()> {
         // A user namespace can only be entered while the process has a single thread.
         user_namespace::enter();
     }
-    skein_node::runtime(&config)?.block_on(async {
+    let runtime = skein_node::runtime(&config)?;
+    let result = runtime.block_on(async {
         let node = Node::start(config, &version::build()).await?;
         let api = skein_api_server::api(node.handle());
         node.serve(api).await
-    })
+    });
+    // Clients wait for the next process, which can't start while this one still unpacks an image or copies a volume.
+    runtime.shutdown_timeout(std::time::Duration::from_millis(500));
+    result
 }
 
 fn run_with_terminal(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {

@@ -3,9 +3,9 @@
 mod actors;
 mod bird_config;
 mod check;
-mod move_volumes;
+pub(crate) mod move_volumes;
 mod recover;
-mod remove;
+pub(crate) mod remove;
 mod token;
 
 use std::net::{IpAddr, SocketAddr};

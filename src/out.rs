@@ -8,6 +8,7 @@ use std::sync::{Mutex, Once, OnceLock, PoisonError};
 
 use anyhow::Context as _;
 use serde::Serialize;
+use skein_telemetry::journal;
 
 use super::printable::{Colours, escape_json, printable, single_line};
 
@@ -118,7 +119,12 @@ pub(crate) fn announce_target() {
 
 /// Writes an error with its causes, one line each.
 pub(crate) fn error(error: &anyhow::Error) {
-    announce(&format!("error: {}", error_with_causes(error)));
+    let text = format!("error: {}", error_with_causes(error));
+    announce(&if journal::is_connected() {
+        journal::with_priority(tracing::Level::ERROR, &text)
+    } else {
+        text
+    });
 }
 
 /// The option `--yes` of commands that can interrupt running apps or delete data.
@@ -130,6 +136,8 @@ pub(crate) struct Confirmed {
 }
 
 impl Confirmed {
+    pub(crate) const YES: Self = Self { yes: true };
+
     pub(crate) fn is_given(self) -> bool {
         self.yes
     }

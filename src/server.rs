@@ -1,16 +1,21 @@
-//! `skein server`: sets servers up and upgrades them, through the user's `ssh`.
+//! `skein server`: sets servers up, upgrades and removes them, through the user's `ssh`.
 //!
 //! A first connection only looks at the server (`ssh`). A second one copies the program to a temporary name and runs it
-//! as a helper, which answers requests (`protocol`, `helper`). Only its last request changes the server (`service`), and
+//! as a helper, which answers requests (`protocol`, `helper`). Only its last request changes the server (`changes`), and
 //! the helper completes or undoes that by itself. So a connection can break at any time.
 
+mod changes;
 mod config;
+mod drain;
+mod files;
 mod helper;
 mod program;
 mod protocol;
+mod remove;
 mod service;
 mod setup;
 mod ssh;
+mod units;
 mod upgrade;
 
 use clap::Subcommand;
@@ -28,12 +33,15 @@ pub(crate) enum ServerCommand {
     Add(config::ServerArgs),
     /// Replaces the program on one server after the other, and stops at the first trouble
     Upgrade(upgrade::UpgradeArgs),
+    /// Takes a server out of the cluster, and uninstalls Skein from it
+    Remove(remove::RemoveArgs),
 }
 
 pub(crate) async fn run(command: ServerCommand, ctx: &Ctx) -> anyhow::Result<()> {
     match command {
         ServerCommand::Init(args) => setup::init(*args, ctx).await,
         ServerCommand::Add(args) => setup::add(args, ctx).await,
+        ServerCommand::Remove(args) => remove::run(args, ctx).await,
         ServerCommand::Upgrade(args) => upgrade::run(args, ctx).await,
     }
 }

@@ -18,6 +18,7 @@ mod outgoing;
 mod parts;
 mod peer;
 mod peers;
+mod restart;
 mod serve;
 mod share;
 mod stream;

@@ -279,6 +279,11 @@ impl Identity {
         self.key.derive("skein wireguard")
     }
 
+    /// Proves to the node that a caller can read its key.
+    pub fn local_secret(&self) -> [u8; 32] {
+        self.key.derive("skein local callers")
+    }
+
     pub(crate) fn key(&self) -> &NodeKey {
         &self.key
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quinn::AsyncUdpSocket;
 use quinn::udp::RecvMeta;
 
-use crate::backhaul::enlarge_buffers;
+use crate::backhaul::{Backhaul, enlarge_buffers};
 use crate::entropy::Entropy;
 use crate::{LinkTable, link, packet_batch};
 
@@ -19,7 +19,10 @@ const RECEIVE_BUFFER: usize = 64 << 10;
 
 /// A UDP socket for WireGuard packets between nodes.
 #[derive(Debug)]
-pub struct MeshSocket(Arc<dyn AsyncUdpSocket>);
+pub struct MeshSocket {
+    socket: Arc<dyn AsyncUdpSocket>,
+    backhaul: Option<Backhaul>,
+}
 
 impl MeshSocket {
     /// Wraps a bound socket. The returned future sends delayed datagrams and must be spawned.
@@ -40,7 +43,13 @@ impl MeshSocket {
         // others.
         enlarge_buffers(&cloned);
         let (socket, deliver) = link::shape(inner, links, Entropy::default());
-        Ok((Self(socket), deliver))
+        Ok((Self { socket, backhaul: None }, deliver))
+    }
+
+    /// Passes the [notices of peers that have ended](Backhaul::end_notices) on.
+    #[must_use]
+    pub fn with_notices_for(self, backhaul: Backhaul) -> Self {
+        Self { backhaul: Some(backhaul), ..self }
     }
 
     /// Sends a datagram without waiting. The datagram may be lost, which the protocols above it
@@ -49,7 +58,7 @@ impl MeshSocket {
     /// # Errors
     /// An error from the kernel, for example if its queue is full.
     pub fn send(&self, destination: SocketAddr, contents: &[u8]) -> io::Result<()> {
-        packet_batch::send(&self.0, destination, contents)
+        packet_batch::send(&self.socket, destination, contents)
     }
 
     /// Calls `handle` for each received datagram until the socket fails. Answers [probes](crate::echo) itself.
@@ -57,13 +66,17 @@ impl MeshSocket {
         let mut buffer = vec![0; RECEIVE_BUFFER];
         loop {
             let mut meta = [RecvMeta::default()];
-            poll_fn(|cx| self.0.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut meta)).await?;
+            poll_fn(|cx| self.socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut meta)).await?;
             let [RecvMeta { addr, len, stride, .. }] = meta;
             packet_batch::run(|| {
                 for datagram in buffer[..len].chunks(stride.max(1)) {
                     match crate::echo::answer(datagram) {
                         // The sender repeats a probe whose answer is lost.
                         Some(answer) => self.send(addr, &answer).unwrap_or_default(),
+                        None if self
+                            .backhaul
+                            .as_ref()
+                            .is_some_and(|backhaul| backhaul.take_end_notice(datagram)) => {}
                         None => handle(addr, datagram),
                     }
                 }

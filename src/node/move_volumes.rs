@@ -17,7 +17,7 @@ use skein_model::{AppName, MachineId, NodeName};
 use crate::{deploy, machines, out, releases};
 
 /// The volumes of all apps on a node.
-pub(super) async fn volumes_on(client: &Client, node: &NodeName) -> anyhow::Result<Vec<VolumeJson>> {
+pub(crate) async fn volumes_on(client: &Client, node: &NodeName) -> anyhow::Result<Vec<VolumeJson>> {
     let mut volumes = Vec::new();
     for org in client.orgs().await? {
         for app in client.apps(&org.slug).await?.apps {

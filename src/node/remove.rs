@@ -15,7 +15,7 @@ use crate::ctx::Ctx;
 use crate::out::{self, Confirmed};
 
 /// Removes the node with exactly this name, after showing which Machines are lost with it.
-pub(super) async fn run(
+pub(crate) async fn run(
     client: &Client,
     name: &NodeName,
     (move_volumes, to): (bool, Option<NodeName>),

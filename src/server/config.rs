@@ -11,11 +11,11 @@ use toml::{Table, Value};
 use super::program::ProgramArg;
 use super::protocol::{DATA_DIR, HEADING, LOCAL_API_PORT};
 
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// The server, as ssh names it, such as root@192.0.2.10. Another user than root needs sudo without a password
+    /// The server, as ssh names it, such as root@192.0.2.10 or admin@host:2222. Another user than root needs sudo without a password
     #[arg(value_name = "SERVER")]
     pub(super) destination: String,
     /// The server's region; `skein regions` lists them

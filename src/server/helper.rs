@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::stat::{Mode, umask};
 use serde_json::{Value, json};
 use skein_api_client::{Client, Target};
 use skein_cluster::identity::{Identity, certificate_pem};
@@ -18,8 +19,9 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::protocol::{CONFIG, DATA_DIR, GREETING, HEADING, Member, Request};
-use super::service;
-use crate::{out, runtime};
+use super::units::Units;
+use super::{changes, service};
+use crate::{local_node, out, runtime};
 
 /// Held by a helper, so that a repeated command waits for the helper of a connection that broke.
 const LOCK: &str = "/run/skein-server.lock";
@@ -35,13 +37,20 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn serve() -> anyhow::Result<()> {
-    let (runtime, mut listeners) = (runtime::multi_thread()?, JoinSet::new());
+    // The mask of the login would reach the node's folders, which Machines have to enter.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    let runtime = runtime::multi_thread()?;
+    let mut listeners = JoinSet::new();
+    let mut inspected_pid = None;
     let mut lock = None;
     writeln!(io::stdout(), "\n{GREETING}")?;
     for line in io::stdin().lock().lines() {
         let request: Request = serde_json::from_slice(line?.as_bytes()).context("read the request")?;
         // A helper that only looks must not hold the lock: it can outlive a broken connection for hours.
-        let changes = matches!(request, Request::Install { .. } | Request::Start { .. } | Request::Upgrade);
+        let changes = matches!(
+            request,
+            Request::Install { .. } | Request::Start { .. } | Request::Upgrade | Request::Uninstall { .. }
+        );
         if changes || matches!(request, Request::Inspect) {
             let file = File::create(LOCK).with_context(|| format!("create {LOCK}"))?;
             lock = Some(Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error)?);
@@ -50,7 +59,7 @@ fn serve() -> anyhow::Result<()> {
             if changes {
                 listeners.shutdown().await;
             }
-            answer(request, &mut listeners).await.map_err(|error| format!("{error:#}"))
+            answer(request, &mut listeners, &mut inspected_pid).await.map_err(|error| format!("{error:#}"))
         });
         drop(lock.take());
         writeln!(io::stdout(), "{}", serde_json::to_string(&answer)?)?;
@@ -58,11 +67,19 @@ fn serve() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn answer(request: Request, listeners: &mut JoinSet<()>) -> anyhow::Result<Value> {
+async fn answer(
+    request: Request,
+    listeners: &mut JoinSet<()>,
+    inspected_pid: &mut Option<u32>,
+) -> anyhow::Result<Value> {
     Ok(match request {
-        Request::Inspect => json!(inspect()?),
+        Request::Inspect => json!(inspect()?.inspect(|member| *inspected_pid = member.pid)),
         Request::Clock => json!(clock::unix_ms()),
-        Request::Listen { tcp, udp } => listen(&tcp, &udp, listeners).await.map(|()| Value::Null)?,
+        Request::Listen { tcp, udp, name_server, probes } => {
+            let tcp = tcp.into_iter().map(|port| (Ipv6Addr::UNSPECIFIED, port).into()).chain(name_server);
+            listen(tcp, udp.into_iter().chain(name_server), listeners).await?;
+            json!(unreached(probes).await)
+        }
         Request::LocalAddress(ip) => {
             let socket = UdpSocket::bind((super::config::any_like(ip), 0)).await?;
             // It sends nothing.
@@ -79,12 +96,19 @@ async fn answer(request: Request, listeners: &mut JoinSet<()>) -> anyhow::Result
                 inspect()?.is_none(),
                 "another command has set this server up in the meantime; repeat this one"
             );
-            service::install(&config, acme_root.as_deref()).await.map(|()| Value::Null)?
+            changes::install(&config, acme_root.as_deref()).await.map(|()| Value::Null)?
         }
         Request::Start { config } => {
-            service::ensure_started(config.as_deref()).await.map(|()| Value::Null)?
+            changes::ensure_started(config.as_deref()).await.map(|()| Value::Null)?
         }
-        Request::Upgrade => service::upgrade().await.map(|()| Value::Null)?,
+        Request::Upgrade => {
+            ensure!(
+                inspect()?.and_then(|member| member.pid) == *inspected_pid,
+                "the node was restarted in the meantime, perhaps by another upgrade; repeat this one when that has ended"
+            );
+            changes::upgrade().await.map(|()| Value::Null)?
+        }
+        Request::Uninstall { purge } => changes::uninstall(purge).await.map(|()| Value::Null)?,
     })
 }
 
@@ -103,6 +127,7 @@ fn inspect() -> anyhow::Result<Option<Member>> {
     let token = config.data_dir.join(OPERATOR_TOKEN);
     Ok(Some(Member {
         name: identity.name().clone(),
+        number: Some(identity.number()),
         region: config.region,
         config: text,
         authority: certificate_pem(&identity.authority_certificate()),
@@ -111,26 +136,36 @@ fn inspect() -> anyhow::Result<Option<Member>> {
             .then(|| fs::read_to_string(&token))
             .transpose()
             .context("read the operator's token")?,
-        runs_helper_program: service::runs_this_program(&config.data_dir)?,
+        runs_helper_program: service::runs_this_program(&config.data_dir)? && Units::are_current()?,
+        hands_over: changes::hands_over(&config),
+        pid: local_node::running(&config.data_dir)?.map(|node| node.pid),
     }))
 }
 
 /// How long the ports stay open if the connection breaks without a notice.
 const LISTEN_TIME: std::time::Duration = std::time::Duration::from_secs(60);
 
-async fn listen(tcp: &[u16], udp: &[SocketAddr], listeners: &mut JoinSet<()>) -> anyhow::Result<()> {
+async fn listen(
+    tcp: impl Iterator<Item = SocketAddr>,
+    udp: impl Iterator<Item = SocketAddr>,
+    listeners: &mut JoinSet<()>,
+) -> anyhow::Result<()> {
     if let Err(error) = skein_machine::isolation::probe(OWN_PROGRAM.as_ref()).await {
         bail!("Machines can't have namespaces here: {error}; {}", error.remedy());
     }
-    let in_use = |kind: &str, port: u16| {
+    let mut unusable = Vec::new();
+    let mut note = |kind: &str, port: u16, error: io::Error| {
         let flag = kind[..1].to_lowercase();
-        format!(
-            "{kind} port {port} can't be used; stop the program that `ss -lnp{flag} sport = {port}` shows"
-        )
+        unusable.push(format!(
+            "{kind} port {port} can't be used: {error}; stop the program that `ss -lnp{flag} sport = {port}` shows"
+        ));
     };
-    for port in tcp {
-        let listener =
-            TcpListener::bind((Ipv6Addr::UNSPECIFIED, *port)).await.with_context(|| in_use("TCP", *port))?;
+    for address in tcp {
+        let Ok(listener) =
+            TcpListener::bind(address).await.map_err(|error| note("TCP", address.port(), error))
+        else {
+            continue;
+        };
         listeners.spawn(async move {
             // The kernel completes the handshakes.
             tokio::time::sleep(LISTEN_TIME).await;
@@ -138,9 +173,13 @@ async fn listen(tcp: &[u16], udp: &[SocketAddr], listeners: &mut JoinSet<()>) ->
         });
     }
     for address in udp {
-        let socket = UdpSocket::bind(address).await.with_context(|| in_use("UDP", address.port()))?;
+        let Ok(socket) = UdpSocket::bind(address).await.map_err(|error| note("UDP", address.port(), error))
+        else {
+            continue;
+        };
         listeners.spawn(async move {
-            let (deadline, mut buffer) = (tokio::time::Instant::now() + LISTEN_TIME, [0; 2_048]);
+            let deadline = tokio::time::Instant::now() + LISTEN_TIME;
+            let mut buffer = [0; 2_048];
             while let Ok(Ok((length, from))) =
                 tokio::time::timeout_at(deadline, socket.recv_from(&mut buffer)).await
             {
@@ -151,7 +190,13 @@ async fn listen(tcp: &[u16], udp: &[SocketAddr], listeners: &mut JoinSet<()>) ->
             }
         });
     }
+    ensure!(unusable.is_empty(), "{}", unusable.join("\n"));
     Ok(())
+}
+
+async fn unreached(ports: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let probe = |port| async move { (!matches!(echo::path_mtu(port).await, Ok(Some(_)))).then_some(port) };
+    JoinSet::from_iter(ports.into_iter().map(probe)).join_all().await.into_iter().flatten().collect()
 }
 
 /// Reads `meta.termsOfService` from the directory (RFC 8555 section 7.1.1).

@@ -5,7 +5,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use skein_model::{NodeName, RegionCode};
+use skein_model::{NodeName, NodeNumber, RegionCode};
+
+pub(super) use crate::local_node::CONFIG;
 
 /// The hidden subcommand that runs the helper.
 pub(crate) const HELPER_SUBCOMMAND: &str = "server-helper";
@@ -13,9 +15,9 @@ pub(crate) const HELPER_SUBCOMMAND: &str = "server-helper";
 pub(super) const GREETING: &str = "skein server-helper 1";
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/skein";
-pub(super) const CONFIG: &str = "/etc/skein/node.toml";
 pub(super) const ACME_ROOT: &str = "/etc/skein/acme-root.pem";
 pub(super) const UNIT: &str = "/etc/systemd/system/skein.service";
+pub(super) const MACHINES_UNIT: &str = "/etc/systemd/system/skein-machines.service";
 pub(super) const DATA_DIR: &str = "/var/lib/skein";
 /// The node's log on a server without systemd.
 pub(super) const LOG: &str = "/var/log/skein.log";
@@ -31,8 +33,15 @@ pub(super) enum Request {
     Inspect,
     /// The answer is the server's clock, in milliseconds since 1970.
     Clock,
-    /// Checks that Machines can run. Opens the ports until the next change, and answers probes at those of UDP.
-    Listen { tcp: Vec<u16>, udp: Vec<SocketAddr> },
+    /// Checks that Machines can run. Opens the ports until the next change, and answers probes at those of UDP. From
+    /// version 0.4.0 on, it has the last two members, and the answer lists the `probes` that the server does not reach.
+    Listen {
+        tcp: Vec<u16>,
+        udp: Vec<SocketAddr>,
+        name_server: Option<SocketAddr>,
+        #[serde(default)]
+        probes: Vec<SocketAddr>,
+    },
     /// The answer is the address of the interface from which the server reaches this one: itself, unless it is behind NAT.
     LocalAddress(IpAddr),
     /// Connects to the backhaul of a node. The answer is the reason for a failure, if any.
@@ -43,14 +52,17 @@ pub(super) enum Request {
     Install { config: String, acme_root: Option<String> },
     /// Starts the server's node if it does not run, or if `config` replaces its `node.toml`.
     Start { config: Option<String> },
-    /// Restarts the node with the helper's program. After a failure it runs the earlier one again.
+    /// Restarts the node with the helper's program and units. After a failure it has the earlier ones again.
     Upgrade,
+    /// From version 0.4.0 on: stops the node and its Machines, and removes the program and the units.
+    Uninstall { purge: bool },
 }
 
 /// The node that a server has. It has no `Debug` output, because it contains a token.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) name: NodeName,
+    pub(super) number: Option<NodeNumber>,
     pub(super) region: RegionCode,
     /// The text of `node.toml`.
     pub(super) config: String,
@@ -58,6 +70,10 @@ pub(super) struct Member {
     pub(super) authority: String,
     /// The content of `operator.token`.
     pub(super) token: Option<String>,
-    /// Whether the node runs, and with the helper's program.
+    /// Whether the node runs, and with the helper's program and units.
     pub(super) runs_helper_program: bool,
+    /// Whether the node can restart without a drain.
+    #[serde(default)]
+    pub(super) hands_over: bool,
+    pub(super) pid: Option<u32>,
 }

@@ -1,77 +1,36 @@
-//! Changes a server: installs the node, starts and stops it, and replaces its program. Runs in the helper.
+//! Starts and stops the node of a server. Runs in the helper.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
-use skein_node::{NodeConfig, files};
-use tokio::time::{Instant, sleep};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, PROGRAM, UNIT};
+use super::files::remove;
+use super::protocol::{CONFIG, LOG, PROGRAM, UNIT};
+use super::units::{has_systemd, systemctl};
+use crate::local_node::{BOUND, running};
 
-const UNIT_TEXT: &str = include_str!("../../docs/skein.service");
-/// The program from before a change, until the node is ready with the new one.
-const PREVIOUS: &str = "/usr/local/bin/.skein.previous";
-/// The file in the data directory that names the node's process.
-const BOUND: &str = "bound.json";
 /// A join can take a minute.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// A node has to keep running for this long after it was ready.
+const TRIAL_TIME: Duration = Duration::from_secs(1);
 /// As `TimeoutStopSec` of the unit.
-const STOP_TIMEOUT: Duration = Duration::from_secs(360);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(360);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Clients wait from the end of one process to the start of the next.
+const END_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LOG_LINES: usize = 5;
-
-fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
-
-fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
-    let output =
-        Command::new("systemctl").args(arguments).stdin(Stdio::null()).output().context("run systemctl")?;
-    ensure!(
-        output.status.success(),
-        "systemctl {}: {}",
-        arguments.join(" "),
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-fn write(path: &str, text: &str, mode: u32) -> anyhow::Result<()> {
-    let (folder, temporary) = (Path::new(path).parent().unwrap_or(Path::new("/")), format!("{path}.new"));
-    let write = || {
-        fs::create_dir_all(folder)?;
-        let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(folder)?.sync_all()
-    };
-    write().with_context(|| format!("write {path}"))
-}
-
-fn remove(path: impl AsRef<Path>) -> anyhow::Result<()> {
-    folder_tree::remove(path.as_ref()).with_context(|| format!("remove {}", path.as_ref().display()))
-}
-
-/// The node's process, if it runs.
-fn running(data_dir: &Path) -> anyhow::Result<Option<RunningNodeJson>> {
-    // The id may belong to another process after a reboot.
-    let is_node = |node: &RunningNodeJson| {
-        fs::read(format!("/proc/{}/cmdline", node.pid))
-            .is_ok_and(|line| line.windows(10).any(|words| words == b"\0node\0run\0"))
-    };
-    Ok(files::read(&data_dir.join(BOUND))?.filter(is_node))
-}
 
 pub(super) fn runs_this_program(data_dir: &Path) -> anyhow::Result<bool> {
     let Some(node) = running(data_dir)? else { return Ok(false) };
@@ -83,68 +42,84 @@ fn is_same_file(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
     identity(a.as_ref()).is_some_and(|a| Some(a) == identity(b.as_ref()))
 }
 
-/// Makes the helper's program the installed one.
-fn install_program() -> anyhow::Result<()> {
-    let install = || {
-        let own = std::env::current_exe()?;
-        File::open(&own)?.sync_all()?;
-        folder_tree::remove(Path::new(PREVIOUS))?;
-        if Path::new(PROGRAM).exists() {
-            fs::hard_link(PROGRAM, PREVIOUS)?;
-        }
-        fs::rename(own, PROGRAM)?;
-        File::open("/usr/local/bin")?.sync_all()
+fn signal(data_dir: &Path, signal: Signal) -> anyhow::Result<()> {
+    let Some(node) = running(data_dir)? else { return Ok(()) };
+    match kill(Pid::from_raw(node.pid.try_into()?), signal) {
+        Ok(()) | Err(Errno::ESRCH) => Ok(()),
+        Err(error) => Err(error).context("stop the node"),
+    }
+}
+
+async fn until_ended(node: &RunningNodeJson) -> anyhow::Result<()> {
+    // The process has its files and ports until its last thread has ended.
+    let is_alive = || {
+        let stat = procfs::process::Process::new(node.pid.cast_signed()).and_then(|process| process.stat());
+        stat.is_ok_and(|stat| stat.state != 'Z' || stat.num_threads > 1)
     };
-    install().with_context(|| format!("install {PROGRAM}"))
-}
-
-fn restore_program() -> anyhow::Result<()> {
-    match fs::rename(PREVIOUS, PROGRAM) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => remove(PROGRAM),
-        // A rename between two names of one file leaves both.
-        result => result.with_context(|| format!("put {PROGRAM} back")).and_then(|()| remove(PREVIOUS)),
-    }
-}
-
-async fn stop(data_dir: &Path) -> anyhow::Result<()> {
-    if has_systemd() && Path::new(UNIT).exists() {
-        systemctl(&["stop", "skein"])?;
-    }
-    let deadline = Instant::now() + STOP_TIMEOUT;
-    if let Some(node) = running(data_dir)? {
-        kill(Pid::from_raw(node.pid.try_into()?), Signal::SIGTERM).context("stop the node")?;
-        // The process has its files and ports until its last thread has ended.
-        let threads = || fs::read_dir(format!("/proc/{}/task", node.pid)).map_or(0, Iterator::count);
-        while running(data_dir)?.is_some() || threads() > 1 {
-            ensure!(Instant::now() < deadline, "the node does not stop; its process is {}", node.pid);
-            sleep(POLL_INTERVAL).await;
-        }
+    let deadline = Instant::now() + STOP_TIMEOUT * 2;
+    while is_alive() {
+        ensure!(Instant::now() < deadline, "the node does not stop; its process is {}", node.pid);
+        sleep(END_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Starts the node, and waits until it is ready. After a failure it does not run.
-async fn start(data_dir: &Path) -> anyhow::Result<()> {
-    remove(data_dir.join(BOUND))?;
-    let mut child = if has_systemd() { start_unit().map(|()| None)? } else { Some(start_process()?) };
-    let Err(error) = until_ready(data_dir, child.as_mut()).await else { return Ok(()) };
-    let error = error.context(format!(
-        "the node's log ends with:\n{}\n",
-        log_end().unwrap_or_else(|error| format!("{error:#}"))
-    ));
-    stop(data_dir).await?;
-    child.map_or(Ok(()), |mut child| child.kill().and_then(|()| child.wait()).map(drop))?;
-    Err(error)
+/// Leaves the Machines running. The node is killed if it has not ended within `patience`.
+pub(super) async fn stop(data_dir: &Path, patience: Duration) -> anyhow::Result<()> {
+    let node = running(data_dir)?;
+    let mut stopping = std::pin::pin!(async {
+        if has_systemd() && Path::new(UNIT).exists() {
+            spawn_blocking(|| systemctl(&["stop", "skein"])).await??;
+        }
+        signal(data_dir, Signal::SIGTERM)?;
+        let Some(node) = &node else { return Ok(()) };
+        until_ended(node).await
+    });
+    if let Ok(stopped) = timeout(patience, &mut stopping).await {
+        return stopped;
+    }
+    signal(data_dir, Signal::SIGKILL)?;
+    stopping.await
 }
 
-fn start_unit() -> anyhow::Result<()> {
-    systemctl(&["daemon-reload"])?;
-    systemctl(&["enable", "skein"])?;
-    // After several failures systemd refuses further starts.
-    if systemctl(&["is-failed", "skein"]).is_ok() {
-        systemctl(&["reset-failed", "skein"])?;
+/// Stops the node and its Machines.
+pub(super) async fn stop_for_good(data_dir: &Path) -> anyhow::Result<()> {
+    signal(data_dir, Signal::SIGQUIT)?;
+    stop(data_dir, STOP_TIMEOUT).await?;
+    // The node may have ended earlier, and left them running.
+    if has_systemd() {
+        skein_machine::unit_stop::stop_machines("skein-machines.service").context("stop the Machines")?;
     }
-    systemctl(&["start", "skein"]).map(drop)
+    release_ports(data_dir)
+}
+
+/// Closes the sockets that are kept for a node that has ended.
+pub(super) fn release_ports(data_dir: &Path) -> anyhow::Result<()> {
+    socket_keeper::KeptSockets::take_over(data_dir).dismiss().context("close the ports of the node")
+}
+
+/// Starts the node, and waits until it is ready. After a failure it does not run.
+pub(super) async fn start(data_dir: &Path) -> anyhow::Result<()> {
+    remove(data_dir.join(BOUND))?;
+    let mut child = (!has_systemd()).then(start_process).transpose()?;
+    let starting = async {
+        if child.is_none() {
+            let started = timeout(READY_TIMEOUT, spawn_blocking(|| systemctl(&["start", "skein"]))).await;
+            started.context("the node does not get ready")???;
+        }
+        let pid = until_ready(data_dir, child.as_mut()).await?;
+        let deadline = Instant::now() + TRIAL_TIME;
+        while Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            ensure!(running(data_dir)?.is_some_and(|node| node.pid == pid), "the node has ended");
+        }
+        Ok(())
+    };
+    let Err(error) = starting.await else { return Ok(()) };
+    let log = log_end().unwrap_or_else(|error| format!("{error:#}"));
+    stop(data_dir, TRIAL_TIME).await?;
+    child.map_or(Ok(()), |mut child| child.kill().and_then(|()| child.wait()).map(drop))?;
+    Err(error.context(format!("the node's log ends with:\n{log}\n")))
 }
 
 fn start_process() -> anyhow::Result<Child> {
@@ -165,13 +140,17 @@ fn start_process() -> anyhow::Result<Child> {
         .with_context(|| format!("start {PROGRAM}"))
 }
 
-async fn until_ready(data_dir: &Path, mut child: Option<&mut Child>) -> anyhow::Result<()> {
-    let (deadline, mut reason) = (Instant::now() + READY_TIMEOUT, "it does not serve its API".to_owned());
+/// Returns the id of the node's process.
+pub(super) async fn until_ready(data_dir: &Path, mut child: Option<&mut Child>) -> anyhow::Result<u32> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let mut reason = "it does not serve its API".to_owned();
     while Instant::now() < deadline {
         if let Some(node) = running(data_dir)? {
-            match Client::internal(&node.api, "").ready().await {
-                Ok(()) => return Ok(()),
-                Err(error) => reason = error.message(),
+            // The port of a node that has ended stays open for some seconds.
+            match timeout(TRIAL_TIME, Client::internal(&node.api, "").ready()).await {
+                Ok(Ok(())) => return Ok(node.pid),
+                Ok(Err(error)) => reason = error.message(),
+                Err(_) => reason = "its API does not answer".to_owned(),
             }
         }
         let has_ended = match &mut child {
@@ -190,86 +169,9 @@ async fn until_ready(data_dir: &Path, mut child: Option<&mut Child>) -> anyhow::
 fn log_end() -> anyhow::Result<String> {
     let mut command = Command::new(if has_systemd() { "journalctl" } else { "tail" });
     command.args(["-n", &LOG_LINES.to_string()]).args(if has_systemd() {
-        &["-u", "skein", "-o", "cat"][..]
+        &["-t", "skein", "-o", "cat"][..]
     } else {
         &[LOG]
     });
     Ok(String::from_utf8_lossy(&command.output().context("read the log")?.stdout).trim().to_owned())
-}
-
-fn data_dir() -> anyhow::Result<PathBuf> {
-    Ok(NodeConfig::load(Path::new(CONFIG))?.data_dir)
-}
-
-fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
-    }
-}
-
-pub(super) async fn install(config: &str, acme_root: Option<&str>) -> anyhow::Result<()> {
-    let data_dir = Path::new(DATA_DIR);
-    let (existed, before) = (data_dir.exists(), entries(data_dir)?);
-    install_program()?;
-    let installing = async {
-        stop(data_dir).await?;
-        acme_root.map(|pem| write(ACME_ROOT, pem, 0o644)).transpose()?;
-        write(CONFIG, config, 0o600)?;
-        has_systemd().then(|| write(UNIT, UNIT_TEXT, 0o644)).transpose()?;
-        start(data_dir).await
-    };
-    let Err(error) = installing.await else { return remove(PREVIOUS) };
-    let undo = || {
-        if has_systemd() && Path::new(UNIT).exists() {
-            systemctl(&["disable", "skein"])?;
-            remove(UNIT)?;
-            systemctl(&["daemon-reload"])?;
-        }
-        entries(data_dir)?.iter().filter(|entry| !before.contains(entry)).try_for_each(remove)?;
-        [CONFIG, ACME_ROOT].into_iter().chain((!existed).then_some(DATA_DIR)).try_for_each(remove)?;
-        restore_program()
-    };
-    Err(match undo() {
-        Ok(()) => error.context("the set-up has failed and is undone"),
-        Err(undoing) => error.context(format!("the set-up has failed and is not undone ({undoing:#})")),
-    })
-}
-
-pub(super) async fn ensure_started(new_config: Option<&str>) -> anyhow::Result<()> {
-    let data_dir = data_dir()?;
-    if new_config.is_none() && running(&data_dir)?.is_some() {
-        return until_ready(&data_dir, None).await;
-    }
-    stop(&data_dir).await?;
-    new_config.map(|config| write(CONFIG, config, 0o600)).transpose()?;
-    // The server may have lost its power between the files of the set-up.
-    (has_systemd() && !Path::new(UNIT).exists()).then(|| write(UNIT, UNIT_TEXT, 0o644)).transpose()?;
-    start(&data_dir).await
-}
-
-pub(super) async fn upgrade() -> anyhow::Result<()> {
-    let data_dir = data_dir()?;
-    install_program()?;
-    let Err(error) = async {
-        stop(&data_dir).await?;
-        start(&data_dir).await
-    }
-    .await
-    else {
-        return remove(PREVIOUS);
-    };
-    Err(
-        match async {
-            restore_program()?;
-            ensure_started(None).await
-        }
-        .await
-        {
-            Ok(()) => error.context("the new program has failed, and the earlier one runs again"),
-            Err(again) => {
-                error.context(format!("the new program has failed, and so has the earlier one ({again:#})"))
-            }
-        },
-    )
 }

@@ -2,6 +2,7 @@
 
 mod acme;
 pub(super) mod checks;
+mod ports;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use clap::Args;
 use skein_api_client::{Client, Target};
 use skein_api_types::backups::SetBackupPlan;
 use skein_api_types::servers::ServerSettingsJson;
-use skein_api_types::{CreateJoinToken, CreateToken};
+use skein_api_types::{CreateJoinToken, CreateToken, NodeJson};
 use skein_cluster::join::check_family;
 use skein_model::NodeName;
 use skein_node::OPERATOR_TOKEN_NAME;
@@ -21,7 +22,7 @@ use toml::Table;
 use self::acme::AcmeArgs;
 use super::config::{self, Addresses, ServerArgs, any_like};
 use super::program::Program;
-use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, Member, PROGRAM, Request, UNIT};
+use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, MACHINES_UNIT, Member, PROGRAM, Request, UNIT};
 use super::ssh::{Helper, Server};
 use crate::contexts::Contexts;
 use crate::ctx::Ctx;
@@ -84,7 +85,7 @@ impl<'a> Setup<'a> {
         let config: Vec<&str> =
             config.lines().map(|line| if is_secret(&line) { "eab_hmac_key = …" } else { line }).collect();
         let start = match self.server.has_systemd {
-            true => format!("write {UNIT}, and run `systemctl enable --now skein`"),
+            true => format!("write {UNIT} and {MACHINES_UNIT}, and run `systemctl enable --now skein`"),
             false => format!(
                 "start `{PROGRAM} node run --config {CONFIG}` in the background, since it has no systemd"
             ),
@@ -161,6 +162,7 @@ impl<'a> Setup<'a> {
                  `{PROGRAM} node run --config {CONFIG}` at boot and after a failure"
             ));
         }
+        describe_two_servers(client).await?;
         let domain = client.status().await?.base_domain;
         let record = |name: &str, ip: IpAddr| {
             [name.to_owned(), if ip.is_ipv4() { "A" } else { "AAAA" }.into(), ip.to_string()]
@@ -186,6 +188,20 @@ impl<'a> Setup<'a> {
         records.into_iter().for_each(|record| table.row(record));
         table.print()
     }
+}
+
+/// Two servers look safer than they are, because only one of them votes.
+pub(super) async fn describe_two_servers(client: &Client) -> anyhow::Result<()> {
+    let mut nodes = client.nodes().await?;
+    nodes.sort_by_key(|node| node.registry != "leader");
+    if let [NodeJson { name: voter, .. }, NodeJson { name: other, .. }] = &nodes[..] {
+        out::note(&format!(
+            "a cluster of two survives the loss of {other}. Without {voter}, the apps on {other} keep serving, but nothing \
+             can be deployed or changed until {voter} returns or you run `skein node recover`; three servers survive the \
+             loss of any one"
+        ));
+    }
+    Ok(())
 }
 
 /// Waits until the cluster sees a node as alive and without trouble. The client may have to find another node meanwhile.
@@ -241,7 +257,8 @@ pub(super) async fn init(args: InitArgs, ctx: &Ctx) -> anyhow::Result<()> {
         if !args.acme.agree_to_terms(&mut helper, acme_root.clone(), args.confirmed).await? {
             return Ok(());
         }
-        checks::server(&mut helper, &args.server, setup.address).await?;
+        checks::clock(&mut helper, &args.server.destination).await?;
+        ports::check(&mut helper, &args.server, setup.address, None).await?;
         setup.install(&mut helper, &name, cluster, acme_root).await?;
     }
     let (name, context) = log_in_with(&mut helper, ctx.context.clone(), ctx).await?;
@@ -349,8 +366,10 @@ pub(super) async fn add(args: ServerArgs, ctx: &Ctx) -> anyhow::Result<()> {
                 "the node {other} has this address; if the server was installed anew, run `skein node remove {other}` first"
             );
         }
-        checks::server(&mut helper, &args, setup.address).await?;
-        checks::network(&mut helper, &client, &args, setup.address, &shared).await?;
+        checks::clock(&mut helper, &args.destination).await?;
+        let destinations = ctx.chosen_context()?.map(|(_, context)| context.servers).unwrap_or_default();
+        let members = ports::Members { client: &client, shared: &shared, destinations };
+        ports::check(&mut helper, &args, setup.address, Some(members)).await?;
         let token = client.create_join_token(&CreateJoinToken { uses: 1, ttl_seconds: 600 }).await?;
         if let Err(error) = setup
             .install(&mut helper, &name, cluster_keys(&shared, &token.token)?, shared.acme_root.clone())

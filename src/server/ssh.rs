@@ -5,8 +5,9 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Split};
+use tokio::process::{ChildStdin, ChildStdout, Command};
+use tokio::task::JoinSet;
 
 use super::program::{Program, REMEDY};
 use super::protocol::{GREETING, HELPER_SUBCOMMAND, PROGRAM, Request};
@@ -25,6 +26,12 @@ const SURVEY: &str = "s=no; if [ \"$(id -u)\" = 0 ]; then s=root; elif sudo -n t
     d=no; [ -d /run/systemd/system ] && d=yes; h=$(sha256sum 2>/dev/null < /usr/local/bin/skein); \
     echo; echo skein-survey $(uname -s) $(uname -m) $(uname -r) $s $d ${h%% *}";
 
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Firewall {
+    Ufw,
+    Firewalld,
+}
+
 /// A server, as a first look has found it.
 #[derive(Debug)]
 pub(super) struct Server {
@@ -35,6 +42,17 @@ pub(super) struct Server {
     needs_sudo: bool,
     /// The SHA-256 of the installed program.
     pub(super) installed: Option<String>,
+}
+
+/// `ssh` takes a port, or an address in brackets, only in a URI.
+fn for_ssh(destination: &str) -> String {
+    let host = destination.rsplit('@').next().unwrap_or_default();
+    let needs_uri = host.starts_with('[') || host.matches(':').count() == 1;
+    if needs_uri && !destination.contains("://") {
+        format!("ssh://{destination}")
+    } else {
+        destination.to_owned()
+    }
 }
 
 fn ssh(options: &[&str], destination: &str) -> Command {
@@ -48,7 +66,7 @@ fn ssh(options: &[&str], destination: &str) -> Command {
         "-o",
         "RemoteCommand=none",
     ]);
-    command.args(options).arg("--").arg(destination).kill_on_drop(true);
+    command.args(options).arg("--").arg(for_ssh(destination)).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -82,6 +100,7 @@ impl Server {
         let words = text.lines().find_map(|line| line.strip_prefix("skein-survey "));
         let words: Vec<&str> = words.unwrap_or_default().split_whitespace().collect();
         let [system, architecture, kernel, rights, systemd, ref installed @ ..] = words[..] else {
+            let destination = for_ssh(destination);
             let next = if said.contains("Permission denied") {
                 format!("give it your key with `ssh-copy-id {destination}`, or name the right user")
             } else {
@@ -123,6 +142,23 @@ impl Server {
         Ok(addresses)
     }
 
+    /// The firewall that is active on the server, if it is a known one.
+    pub(super) async fn firewall(&self) -> anyhow::Result<Option<Firewall>> {
+        let script =
+            "PATH=$PATH:/usr/sbin:/sbin; echo; LC_ALL=C ufw status; echo firewalld $(firewall-cmd --state)";
+        let command = format!("{}sh -c '{script}'", self.sudo());
+        let output = ssh(&[], &self.destination).arg(command).output().await.context(NO_SSH)?;
+        Ok(String::from_utf8_lossy(&output.stdout).lines().find_map(|line| match line {
+            "Status: active" => Some(Firewall::Ufw),
+            "firewalld running" => Some(Firewall::Firewalld),
+            _ => None,
+        }))
+    }
+
+    fn sudo(&self) -> &'static str {
+        if self.needs_sudo { "sudo -n " } else { "" }
+    }
+
     /// Starts the helper as root: `program`, or else the one that is installed.
     pub(super) async fn helper(&self, program: Option<&Program>) -> anyhow::Result<Helper> {
         let copied = program.filter(|program| self.installed.as_ref() != Some(&program.sha256));
@@ -130,19 +166,26 @@ impl Server {
             None => format!("{PROGRAM} {HELPER_SUBCOMMAND}"),
             // The copy is in the folder of its final name: other folders may forbid programs.
             Some(Program { bytes, sha256, .. }) => format!(
-                "set -e; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
+                "set -e; umask 022; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
                  head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; $f {HELPER_SUBCOMMAND}",
                 bytes.len()
             ),
         };
-        let sudo = if self.needs_sudo { "sudo -n " } else { "" };
+        let sudo = self.sudo();
         let mut command = ssh(&[], &self.destination);
         let mut child =
             command.arg(format!("{sudo}sh -c '{script}'")).stdin(Stdio::piped()).spawn().context(NO_SSH)?;
         let (input, output) =
             child.stdin.take().zip(child.stdout.take()).context("invariant: both are pipes")?;
-        let (destination, output) = (self.destination.clone(), BufReader::new(output).lines());
-        let mut helper = Helper { destination, child: Some(child), input: Some(input), output };
+        let destination = self.destination.clone();
+        // A login can print any bytes before the helper starts.
+        let output = BufReader::new(output).split(b'\n');
+        let mut helper = Helper {
+            destination,
+            child: JoinSet::from_iter([child.wait_with_output()]),
+            input: Some(input),
+            output,
+        };
         let (bytes, mut progress) = (copied.map_or(&[][..], |program| &program.bytes), Progress::default());
         for (index, chunk) in bytes.chunks(UPLOAD_CHUNK).enumerate() {
             progress.show("copying the program", (index * UPLOAD_CHUNK) as u64, bytes.len() as u64);
@@ -157,9 +200,10 @@ impl Server {
 /// The helper on a server. It ends when this is dropped, unless it is changing the server.
 pub(super) struct Helper {
     destination: String,
-    child: Option<Child>,
+    /// Reads standard error all the time, since a login that prints much there would otherwise stop.
+    child: JoinSet<std::io::Result<std::process::Output>>,
     input: Option<ChildStdin>,
-    output: Lines<BufReader<ChildStdout>>,
+    output: Split<BufReader<ChildStdout>>,
 }
 
 impl Helper {
@@ -173,12 +217,7 @@ impl Helper {
     /// Ends the helper, and waits until its temporary copy is removed.
     pub(super) async fn close(&mut self) -> anyhow::Result<std::process::Output> {
         self.input = None;
-        self.child
-            .take()
-            .context("the connection has ended")?
-            .wait_with_output()
-            .await
-            .context("wait for ssh")
+        self.child.join_next().await.context("the connection has ended")??.context("wait for ssh")
     }
 
     async fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
@@ -189,8 +228,8 @@ impl Helper {
     }
 
     async fn line(&mut self) -> anyhow::Result<String> {
-        match self.output.next_line().await {
-            Ok(Some(line)) => Ok(line),
+        match self.output.next_segment().await {
+            Ok(Some(line)) => Ok(String::from_utf8_lossy(&line).into_owned()),
             Ok(None) | Err(_) => Err(self.ended().await?),
         }
     }
@@ -217,6 +256,16 @@ impl Helper {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn destination_with_a_port_becomes_a_uri() {
+        for destination in ["root@host:2222", "192.0.2.1:22", "me@corp@[2001:db8::1]:22"] {
+            assert_eq!(for_ssh(destination), format!("ssh://{destination}"));
+        }
+        for destination in ["alias", "root@2001:db8::1", "ssh://root@host:2222", "ssh://host"] {
+            assert_eq!(for_ssh(destination), destination);
+        }
+    }
 
     #[test]
     fn kernel_is_compared_by_numbers() {

@@ -1,5 +1,7 @@
 //! `skein server upgrade`.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use skein_api_client::Client;
@@ -7,12 +9,16 @@ use skein_api_types::NodeJson;
 use skein_api_types::servers::ServerSettingsJson;
 use skein_model::NodeName;
 
+use super::drain::{drain_within, undrain_after};
 use super::program::{Program, ProgramArg};
 use super::protocol::{Member, PROGRAM, Request};
 use super::setup::{checks, until_listed};
-use super::ssh::Server;
+use super::ssh::{Helper, Server};
 use crate::ctx::Ctx;
 use crate::out;
+
+/// The Machines of a drained node take no requests, so those in flight get only this long.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
@@ -66,7 +72,7 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
         if args.dry_run {
             let (path, destination) = (program.path.display(), &server.destination);
             out::data(&format!(
-                "{}. copy {path} to {destination}; unless its node runs that, drain and restart it, and wait until it is ready",
+                "{}. copy {path} to {destination}; unless its node runs that, restart it with that and its units, and wait until it is ready",
                 index + 1
             ))?;
             continue;
@@ -114,21 +120,25 @@ async fn upgrade(
         return helper.close().await.map(|_| None);
     }
     check_health(&client.nodes().await?)?;
-    out::note(&format!("draining and restarting {name}"));
-    let restarting = async {
-        client.drain(&name).await.with_context(|| format!("drain {name}"))?;
-        helper.ask::<()>(&Request::Upgrade).await
-    };
-    if let Err(error) = restarting.await {
-        return Err(match client.undrain(&name).await {
-            Ok(()) => error,
-            Err(_) => {
-                error.context(format!("{name} may still be drained; `skein node undrain {name}` ends that"))
-            }
-        });
+    if member.hands_over {
+        out::note(&format!("restarting {name}"));
+        helper.ask::<()>(&Request::Upgrade).await?;
+    } else {
+        drain_and_upgrade(client, &mut helper, &name).await?;
     }
     helper.close().await?;
     until_listed(client, &name).await?;
     out::note(&format!("{name} is ready with the new program"));
     Ok(Some(name))
+}
+
+/// For a node that can't leave its clients to the next process.
+async fn drain_and_upgrade(client: &Client, helper: &mut Helper, name: &NodeName) -> anyhow::Result<()> {
+    out::note(&format!("draining and restarting {name}, which refuses clients for a moment"));
+    let restarting = async {
+        drain_within(client, name, DRAIN_TIME).await?;
+        helper.ask::<()>(&Request::Upgrade).await
+    };
+    let Err(error) = restarting.await else { return Ok(()) };
+    Err(undrain_after(error, client, name).await)
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and snapshots.
 const LAYERS: &[&[&str]] = &[
-    &["fly-toml", "skein-dashboard", "skein-splice"],
+    &["fly-toml", "skein-dashboard", "skein-splice", "socket-keeper"],
     &["skein-http", "skein-model"],
     &["skein-testing"],
     &["folder-tree", "skein-routing", "skein-supervise"],

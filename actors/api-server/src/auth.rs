@@ -9,7 +9,7 @@ use skein_cluster::clock;
 use skein_machine::privileged::Author;
 use skein_model::facts::{App, Facts, Org, Scope, Token};
 use skein_model::{AppId, OrgId, TokenId};
-use skein_node::{TokenText, machine_token};
+use skein_node::{TokenText, local_token, machine_token};
 
 use super::ApiState;
 use super::error::ApiError;
@@ -32,6 +32,23 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
+    /// Root on a server of the cluster.
+    pub(crate) const LOCAL: Self = Self {
+        scope: Scope::Cluster,
+        read_only: false,
+        token: TokenId(ulid::Ulid(0)),
+        machine_app: None,
+        only_app: None,
+        release: None,
+    };
+
+    pub(crate) fn from_local_token(state: &ApiState, headers: &HeaderMap, from_peer: bool) -> Option<Self> {
+        let identity = &state.node().identity;
+        let local_secret = (!from_peer).then(|| identity.local_secret());
+        local_token::is_valid(bearer(headers)?, local_secret, identity.data_key(), clock::unix_ms())
+            .then_some(Self::LOCAL)
+    }
+
     /// Authenticates the caller from the request's headers, by an API token or by the token that a node adds for a
     /// Machine.
     pub(crate) fn authenticate(state: &ApiState, headers: &HeaderMap) -> Result<Self, ApiError> {

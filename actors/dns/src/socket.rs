@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use socket_keeper::KeptSockets;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
@@ -41,9 +42,17 @@ impl Sockets {
     /// # Errors
     /// If the port is in use or requires a privilege.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
+        Self::bind_kept(address, &KeptSockets::default())
+    }
+
+    /// As [`Self::bind`], for sockets that outlive the process.
+    pub fn bind_kept(address: SocketAddr, kept: &KeptSockets) -> io::Result<Self> {
         let bind_both = || -> io::Result<Self> {
-            let tcp = std::net::TcpListener::bind(address)?;
-            let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
+            let tcp = kept.bind(socket_keeper::Transport::Tcp, address, std::net::TcpListener::bind)?;
+            let bound = tcp.local_addr()?;
+            let udp = kept
+                .bind(socket_keeper::Transport::Udp, bound, std::net::UdpSocket::bind)
+                .inspect_err(|_| kept.close(socket_keeper::Transport::Tcp, bound))?;
             batch::report_destinations(&udp)?;
             tcp.set_nonblocking(true)?;
             udp.set_nonblocking(true)?;

@@ -6,6 +6,7 @@ mod connection_handler;
 mod datagrams;
 mod listener;
 mod ports;
+mod restart;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,6 +26,7 @@ use skein_model::{MachineId, NodeNumber, proxy_header};
 use skein_routing::explain::{RequestRecord, RequestRef};
 use skein_routing::replay::cache::invalidation::is_bounded;
 use skein_supervise::SupervisorMessage;
+use socket_keeper::Transport;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -150,8 +152,8 @@ impl Edge {
         let bind_error =
             |error: io::Error| MapError::Bind { bind: bind.unwrap_or(v4), reason: error.to_string() };
         let socket = match bind {
-            Some(bind) => listen(bind),
-            None => listen(own_family).or_else(|_| listen(v4)),
+            Some(bind) => self.listen_kept(bind),
+            None => self.listen_kept(own_family).or_else(|_| self.listen_kept(v4)),
         };
         let socket = socket.map_err(bind_error)?;
         let bound = socket.local_addr().map_err(bind_error)?;
@@ -195,7 +197,8 @@ impl Edge {
             return Err(MapError::Closing);
         }
         if !listeners.open.contains_key(&key) {
-            let socket = listen(bind).map_err(|error| MapError::Bind { bind, reason: error.to_string() })?;
+            let socket =
+                self.listen_kept(bind).map_err(|error| MapError::Bind { bind, reason: error.to_string() })?;
             let port = self.tcp_port(PublicAddress::Destination, socket, false);
             self.start_listener(&mut listeners, key, port, bind).await?;
             tracing::info!(%bind, "a public port accepts connections");
@@ -213,6 +216,7 @@ impl Edge {
         let mut closed = Vec::new();
         for (_, listener) in unused {
             closed.push(listener.bound);
+            self.config().sockets.close(Transport::Tcp, listener.bound);
             listener.close().await;
         }
         closed
@@ -234,9 +238,7 @@ impl Edge {
     /// operating system.
     pub async fn connect(&self, client: SocketAddr, public: SocketAddr) -> io::Result<TcpStream> {
         let state = &self.0.state;
-        if state.accepting.subscribe().wait_for(|accepting| *accepting).await.is_err() {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
+        self.until_accepting().await;
         let is_pending = |snapshot: &Snapshot| config_wait::is_service_pending(snapshot, public);
         let snapshot = config_wait::wait_while(state, is_pending).await;
         if hosts::port_handlers(&snapshot, public).is_none() {
@@ -247,6 +249,10 @@ impl Edge {
         let proxied = ProxiedAddresses { source: client, destination: public };
         stream.write_all(&proxy_header::write(Version::V2, Some(proxied))).await?;
         Ok(stream)
+    }
+
+    fn listen_kept(&self, bind: SocketAddr) -> io::Result<std::net::TcpListener> {
+        self.config().sockets.bind(Transport::Tcp, bind, listen)
     }
 
     fn tcp_port(
@@ -380,6 +386,11 @@ impl Edge {
     /// Whether the listeners accept clients. A node that starts holds them until it knows the cluster.
     pub fn accepts_clients(&self) -> bool {
         *self.0.state.accepting.borrow()
+    }
+
+    pub async fn until_accepting(&self) {
+        let mut accepting = self.0.state.accepting.subscribe();
+        accepting.wait_for(|accepting| *accepting).await.expect("invariant: the edge has the sender");
     }
 
     /// Whether [`Self::shutdown`] has begun.

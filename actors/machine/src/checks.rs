@@ -4,6 +4,7 @@
 pub mod check;
 
 mod any_certificate;
+pub(crate) mod health_mark;
 mod probe;
 mod published_health;
 mod tasks;

@@ -57,6 +57,6 @@ pub use processes::commands::{
     CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT, MAX_TIMEOUT as MAX_EXEC_TIMEOUT,
 };
 pub use processes::listing::{ListenSocket, ProcessStat};
-pub use processes::{cgroups, isolation};
+pub use processes::{cgroups, isolation, unit_stop};
 pub use run::APP_FOLDER;
 pub use state::stored::KEPT_EVENTS;

@@ -5,6 +5,7 @@
 
 pub mod cgroups;
 pub mod isolation;
+pub mod unit_stop;
 
 pub(crate) mod commands;
 pub(crate) mod connection;

@@ -15,6 +15,7 @@ pub use self::image::APP_FOLDER;
 pub(crate) use self::image::ImageSource;
 pub(crate) use self::process::Origin;
 use crate::checks::check::{self, Spec, Status};
+use crate::checks::health_mark::HealthMark;
 use crate::checks::{PublishedHealth, run_check, wait_until_listening};
 use crate::config::influence::{Secrets, has_more_rights};
 use crate::config::plan::{self, Plan};
@@ -47,6 +48,7 @@ pub(crate) struct Run {
     /// Whether the process accepts connections, or did not in time.
     open: watch::Sender<bool>,
     health: PublishedHealth,
+    health_mark: Option<HealthMark>,
     /// Whether the process is suspended. Its checks pause then.
     suspended: watch::Sender<bool>,
     _checks: DropGuard,
@@ -86,6 +88,10 @@ impl Run {
             let send = send.clone();
             move |event| send(Message::Process(number, event))
         };
+        let is_adopted = match &origin {
+            Origin::Adopted(previous) | Origin::AdoptedOrNew(previous) => previous.is_waiting(),
+            Origin::New => false,
+        };
         let (prepared, ports) = match plan {
             Plan::Process { program, args, env } => {
                 let command = process::Command { program, args, env, secrets: &secrets, image: None };
@@ -117,6 +123,10 @@ impl Run {
             Plan::External(address) => (external::prepare(address, report), Vec::new()),
         };
         let Prepared { driver, adoptable, task, addresses } = prepared;
+        let health_mark = adoptable.as_ref().map(|adoptable| HealthMark::beside(&adoptable.path));
+        let was_healthy = is_adopted && health_mark.as_ref().is_some_and(|mark| mark.is_set);
+        let first_status =
+            |spec: &Spec| if was_healthy && spec.routing { Status::Passing } else { Status::Unknown };
         let token = CancellationToken::new();
         let mut tasks = vec![task];
         let mut add_check = |check: BoxFuture<'static, ()>| {
@@ -148,12 +158,20 @@ impl Run {
             let report = move |status, output| send(Message::Check { run: number, index, status, output });
             let (suspended, open) = (suspended.subscribe(), open.subscribe());
             let faults = shared.faults.watch(stored.id);
-            let check = run_check(spec.clone(), addresses.clone(), suspended, open, faults, report);
+            let check = run_check(
+                spec.clone(),
+                first_status(spec),
+                addresses.clone(),
+                suspended,
+                open,
+                faults,
+                report,
+            );
             add_check(Box::pin(check));
         }
-        let unknown = |spec| CheckResult {
+        let unprobed = |spec| CheckResult {
+            status: first_status(&spec),
             spec,
-            status: Status::Unknown,
             output: "waiting for the first probe".to_owned(),
             updated_ms: clock::unix_ms(),
         };
@@ -169,13 +187,15 @@ impl Run {
             adoptable,
             kills_at_start: out_of_memory::kill_count(),
             driver,
-            checks: specs.into_iter().map(unknown).collect(),
+            checks: specs.into_iter().map(unprobed).collect(),
             open,
             health: PublishedHealth::new(false),
+            health_mark,
             suspended,
             _checks: token.drop_guard(),
         };
         run.health = PublishedHealth::new(run.is_healthy());
+        run.mark_health(was_healthy || run.is_healthy());
         Ok((run, tasks))
     }
 
@@ -207,7 +227,15 @@ impl Run {
     /// Updates the published health, and returns whether it has changed.
     pub(crate) fn update_published_health(&mut self) -> bool {
         let is_healthy = self.is_healthy();
-        self.health.observe(clock::now(), is_healthy)
+        let has_changed = self.health.observe(clock::now(), is_healthy);
+        if has_changed {
+            self.mark_health(is_healthy);
+        }
+        has_changed
+    }
+
+    pub(crate) fn mark_health(&mut self, is_healthy: bool) {
+        self.health_mark.iter_mut().for_each(|mark| mark.set(is_healthy));
     }
 
     /// When to update the published health again, if no check changes before.

@@ -116,6 +116,7 @@ pub(crate) fn serve(
     router: Router,
     node: &NodeHandle,
     entrance: &Entrance,
+    handed_over: CancellationToken,
     tasks: &TaskGroup,
 ) -> anyhow::Result<()> {
     let (data_key, public_name) = (node.identity.data_key().clone(), node.config.api_tls_name.clone());
@@ -144,7 +145,9 @@ pub(crate) fn serve(
     let (group, shutdown) = (tasks.clone(), tasks.shutdown_token().clone());
     tasks.spawn(async move {
         let mut clients = Clients::default();
-        while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
+        while let Some(Some(accepted)) =
+            shutdown.run_until_cancelled(handed_over.run_until_cancelled(listener.accept())).await
+        {
             match accepted {
                 // Anyone can open these connections, so they leave the reserve of descriptors to the local API.
                 Ok((stream, _)) if !DescriptorUse::Client.may_keep(&stream) => {

@@ -10,7 +10,7 @@ use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Sockets, Upstream};
 use skein_model::facts::Facts;
 use skein_model::{NetworkId, RegionCode};
 use skein_storage::registry::{RaftRegistry, Registry as _};
-use skein_supervise::TaskGroup;
+use socket_keeper::KeptSockets;
 
 use super::config::DnsSettings;
 
@@ -26,12 +26,13 @@ pub(super) struct BoundSockets {
 impl BoundSockets {
     /// Binds the sockets. If the configuration leaves the port open, the private socket gets the port of the last run
     /// if that is free.
-    pub(super) fn new(settings: &DnsSettings, last_port: u16) -> anyhow::Result<Self> {
+    pub(super) fn new(settings: &DnsSettings, last_port: u16, kept: &KeptSockets) -> anyhow::Result<Self> {
         let last_address = SocketAddr::new(settings.bind.ip(), last_port);
-        let reused =
-            (settings.bind.port() == 0 && last_port != 0).then(|| Sockets::bind(last_address).ok()).flatten();
-        let private = reused.map_or_else(|| bind(settings.bind, "dns.bind"), Ok)?;
-        let public = settings.public_bind.map(|at| bind(at, "dns.public_bind")).transpose()?;
+        let reused = (settings.bind.port() == 0 && last_port != 0)
+            .then(|| Sockets::bind_kept(last_address, kept).ok())
+            .flatten();
+        let private = reused.map_or_else(|| bind(settings.bind, "dns.bind", kept), Ok)?;
+        let public = settings.public_bind.map(|at| bind(at, "dns.public_bind", kept)).transpose()?;
         Ok(Self { private, public })
     }
 
@@ -40,31 +41,25 @@ impl BoundSockets {
         Ok(self.private.local_addr()?)
     }
 
-    /// Passes the sockets to the DNS actor.
-    pub(super) fn serve(
-        self,
-        server: DnsServer,
-        registry: RaftRegistry,
-        tasks: &TaskGroup,
-    ) -> anyhow::Result<()> {
+    /// Passes the sockets to the DNS actor. Queries wait in the kernel until then.
+    pub(super) async fn serve(self, server: DnsServer, registry: RaftRegistry) {
         let Self { private, public } = self;
         if let Some(public) = public {
-            tracing::info!(at = %public.local_addr()?, "public DNS for the base domain is served");
+            tracing::info!(
+                at = public.local_addr().ok().map(tracing::field::display),
+                "public DNS for the base domain is served"
+            );
             server.serve(public, DnsClient::PUBLIC);
         }
-        let shutdown = tasks.shutdown_token().clone();
-        tasks.spawn(async move {
-            // Answers depend on the client's network, so this port waits until the default network is known.
-            if let Some(network) = shutdown.run_until_cancelled(default_network(registry)).await.flatten() {
-                server.serve(private, DnsClient::Network(network));
-            }
-        });
-        Ok(())
+        // Answers depend on the client's network, so this port waits until the default network is known.
+        if let Some(network) = default_network(registry).await {
+            server.serve(private, DnsClient::Network(network));
+        }
     }
 }
 
-fn bind(at: SocketAddr, key: &str) -> anyhow::Result<Sockets> {
-    Sockets::bind(at).with_context(|| {
+fn bind(at: SocketAddr, key: &str, kept: &KeptSockets) -> anyhow::Result<Sockets> {
+    Sockets::bind_kept(at, kept).with_context(|| {
         format!("DNS can't listen on {at}; is the port in use, or does it need a privilege? Set `{key}` to another address")
     })
 }

@@ -160,7 +160,7 @@ impl NodeHandle {
     }
 
     /// Sends new clients to other edges, while the Machines still take requests.
-    async fn leave(&self) -> anyhow::Result<()> {
+    pub(crate) async fn leave(&self) -> anyhow::Result<()> {
         let withdraw_ms = self.config.anycast.as_ref().map_or(0, |anycast| anycast.withdraw_ms);
         let has_left = self.edges.leave(self.number, Duration::from_millis(withdraw_ms.into())).await;
         anyhow::ensure!(has_left, "the drain was ended in the meantime");

@@ -67,6 +67,10 @@ impl Inbound for NodeInbound {
                     Ok(Bytes::new())
                 }
                 Query::Ping => Ok(Bytes::new()),
+                Query::Restarting => {
+                    this.node.peers.expect_restart(peer);
+                    Ok(Bytes::new())
+                }
                 Query::SlotFree(slot) => Ok(codec::encode(&this.node.edge.on_free_slot(&slot)).into()),
                 Query::Explain(id) => {
                     let request: RequestRef = id.parse().map_err(|error: InvalidId| error.to_string())?;

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use skein_cluster::identity::Identity;
 use skein_cluster::mesh::MeshSocket;
 use skein_cluster::{LinkTable, SnapshotReader, clock};
+use skein_edge::Edge;
 use skein_model::NodeNumber;
 use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
@@ -52,6 +53,7 @@ impl PrivateNetwork {
         let at = socket.local_addr()?;
         let (socket, delivery) =
             MeshSocket::new(socket, links.clone()).context("use the socket of the private network")?;
+        let socket = socket.with_notices_for(outside.egress.backhaul.clone());
         let shutdown = tasks.shutdown_token().clone();
         tasks.spawn(async move {
             shutdown.run_until_cancelled(delivery).await;
@@ -71,6 +73,7 @@ impl PrivateNetwork {
         self,
         root: &ractor::ActorRef<SupervisorMessage>,
         reader: &SnapshotReader,
+        edge: Edge,
     ) -> anyhow::Result<()> {
         let router = self.router.clone();
         supervised_task::add(root, "private network", move |cancel| {
@@ -82,12 +85,11 @@ impl PrivateNetwork {
             }
         })
         .await?;
-        let (router, filtering, own, snapshots) =
-            (self.router.clone(), self.filtering, self.own, reader.clone());
+        let router = self.router.clone();
+        let filtering = self.filtering;
         let registry = self.registry;
         supervised_task::add(root, "network policies", move |cancel| {
-            let opening =
-                open(router.clone(), Arc::clone(&filtering), registry.clone(), snapshots.clone(), own);
+            let opening = open(router.clone(), Arc::clone(&filtering), registry.clone(), edge.clone());
             let filtering = Arc::clone(&filtering);
             async move {
                 cancel.run_until_cancelled(progress::step("catch up with the registry", opening)).await;
@@ -95,7 +97,8 @@ impl PrivateNetwork {
             }
         })
         .await?;
-        let (router, own, links, reader) = (self.router, self.own, self.links, reader.clone());
+        let Self { router, own, links, .. } = self;
+        let reader = reader.clone();
         supervised_task::add(root, "private network peers", move |cancel| {
             update_peers(router.clone(), own, links.clone(), reader.clone(), cancel)
         })
@@ -105,21 +108,14 @@ impl PrivateNetwork {
 
 /// Opens the router once it knows what the packets of Machines may reach. After a start, the registry can lack policies:
 /// those that were made while the node was away, and those that it applied just before a crash.
-async fn open(
-    router: PacketRouter,
-    filtering: Arc<FilteringRouter>,
-    registry: RaftRegistry,
-    reader: SnapshotReader,
-    own: NodeNumber,
-) {
+async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, registry: RaftRegistry, edge: Edge) {
     let catching_up = async {
         while let Err(error) = registry.catch_up().await {
             tracing::debug!(%error, "the packets of Machines wait for the registry");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        // The first snapshot tells which addresses the proxy serves.
-        let mut versions = reader.watch();
-        while !reader.load().nodes.contains_key(&own) && versions.changed().await.is_ok() {}
+        // Programs connect again at once, and must find the names and addresses of other apps.
+        edge.until_accepting().await;
     };
     if filtering.has_members() && tokio::time::timeout(CATCH_UP_TIMEOUT, catching_up).await.is_err() {
         tracing::warn!(

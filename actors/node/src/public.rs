@@ -29,23 +29,21 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets the edge accept clients' connections once this node knows the Machines of all live nodes, after
-/// [`STARTUP_TIMEOUT`] at the latest. Returns without doing so if it is cancelled first.
+/// [`STARTUP_TIMEOUT`] at the latest.
 pub(super) async fn accept_clients_after_startup(
     own: NodeNumber,
     reader: SnapshotReader,
     peers: Arc<dyn StartupPeers>,
     edge: Edge,
-    cancel: CancellationToken,
 ) {
     let started = Instant::now();
     let complete = startup::until_complete(own, &reader, &peers, started + STARTUP_TIMEOUT);
-    match cancel.run_until_cancelled(complete).await {
-        Some(Ok(())) => tracing::info!(after = ?started.elapsed(), "clients are served"),
-        Some(Err(missing)) => tracing::warn!(
+    match complete.await {
+        Ok(()) => tracing::info!(after = ?started.elapsed(), "clients are served"),
+        Err(missing) => tracing::warn!(
             %missing,
             "clients are served although this node does not know all Machines yet; some apps may be refused"
         ),
-        None => return,
     }
     edge.accept_clients();
 }

@@ -7,12 +7,13 @@
 //! | starts the private network, the Machines and the edge | `services.rs` |
 //! | publishes the snapshots of the cluster, and makes the handle for the API | `assemble.rs` |
 //! | serves nodes and clients | `serve.rs`, `background_tasks.rs` |
-//! | waits for a cause to shut down, and stops the components | `shutdown.rs` |
+//! | waits for a cause to shut down, and stops the components | `shutdown.rs`, `restart.rs` |
 
 mod assemble;
 mod background_tasks;
 mod cluster;
 mod prepare;
+mod restart;
 mod serve;
 mod services;
 mod shutdown;
@@ -29,13 +30,17 @@ use tokio::runtime::{Builder, Runtime};
 use self::assemble::{Assembled, assemble};
 use self::cluster::Cluster;
 use self::prepare::Prepared;
+use self::restart::Handover;
 use self::serve::Listeners;
 pub use self::serve::{Api, ApiTask};
 use self::services::Services;
+pub use self::shutdown::Removed;
 use self::shutdown::{ShutdownCause, Signals, stop};
 use self::sockets::Sockets;
+use super::api_calls::ApiCalls;
 use super::config::NodeConfig;
 use super::handle::NodeHandle;
+use super::keeper::Keeper;
 use super::{bootstrap, cores, files};
 
 /// Creates the runtime of a node, with the configured number of threads.
@@ -67,7 +72,7 @@ impl Node {
     pub async fn start(config: NodeConfig, build: &Build) -> anyhow::Result<Self> {
         let raised = descriptors::raise_limit();
         let prepared = Prepared::new(config)?;
-        let sockets = Sockets::bind(&prepared.config, prepared.last_ports)?;
+        let sockets = Sockets::bind(&prepared.config, prepared.last_ports, &prepared.sockets)?;
         let ports = sockets.ports()?;
 
         let address = prepared.config.advertised(sockets.backhaul.local_addr()?);
@@ -87,13 +92,27 @@ impl Node {
         let (publisher, reader) = published_snapshot::channel(Snapshot::default());
         let tasks = TaskGroup::new();
         let socks_port = socks.local_addr()?.port();
+        let cgroups = services::control_groups(&prepared.config);
+        let keeper = Keeper {
+            sockets: prepared.sockets.clone(),
+            cgroups: cgroups.clone(),
+            backhaul: cluster.backhaul.clone(),
+            reader: reader.clone(),
+        };
         let services =
-            Services::start(&prepared, &cluster, (store, wireguard, socks_port), &reader, &tasks).await?;
+            Services::start(&prepared, &cluster, (store, wireguard, socks_port), cgroups, &reader, &tasks)
+                .await?;
 
         let assembled =
             assemble(&prepared, &cluster, services, build, api.local_addr()?, (publisher, reader), &tasks)
                 .await?;
-        let listeners = Listeners { api, api_tls, dns, socks };
+        let listeners = Listeners {
+            api,
+            api_tls,
+            dns,
+            socks,
+            handover: Handover { keeper, api_calls: ApiCalls::default() },
+        };
         Ok(Self { prepared, telemetry, cluster, signals, tasks, listeners, assembled })
     }
 
@@ -108,11 +127,16 @@ impl Node {
     /// When the node can't serve, or when its removal, a second process or a failing task has ended it.
     pub async fn serve(self, api: Api) -> anyhow::Result<()> {
         let Self { prepared, telemetry, cluster, signals, tasks, listeners, assembled } = self;
+        let handover = listeners.handover.clone();
         let node = serve::serve(&prepared, &cluster, assembled, listeners, &tasks, api).await?;
 
         let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
-        stop(cause, &prepared.config, &node, &cluster.root, &tasks).await;
-        telemetry.shutdown();
+        stop(cause, &node, &handover, &cluster.root, &tasks).await;
+        if cause == ShutdownCause::Restart {
+            telemetry.shutdown_within(restart::FLUSH_TIMEOUT);
+        } else {
+            telemetry.shutdown();
+        }
         cause.result(&node)
     }
 }

@@ -57,6 +57,9 @@ pub struct ServerSettingsJson {
     pub authority: String,
     /// The addresses of the backhauls.
     pub nodes: Vec<(NodeName, SocketAddr)>,
+    /// The addresses for packets between Machines, of the nodes that are alive.
+    #[serde(default)]
+    pub wireguard: Vec<(NodeName, SocketAddr)>,
 }
 
 /// The result of a replacement of the keys, and what a thief of a server still knows.

@@ -9,6 +9,7 @@ mod tests;
 
 use fly_toml::{Format, Loaded};
 pub use machine::{machine_config, stated_guest};
+pub use platform::SIZE_NOTE;
 
 /// Reads a configuration file, and checks it with the rules of the format and of Skein.
 pub fn load(text: impl AsRef<[u8]>, format: Format) -> Loaded {

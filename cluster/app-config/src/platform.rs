@@ -27,9 +27,7 @@ pub(super) fn check(setting: Setting<'_>) -> Option<Finding> {
         }
         Setting::ReplayCacheSeconds(seconds) => (seconds < MIN_TTL_SECS)
             .then(|| Finding::warning(format!("{seconds}s has no effect: the minimum is {MIN_TTL_SECS}s"))),
-        Setting::MachineSize => Some(Finding::note(
-            "this size is enforced only for an image or a packed folder, on nodes with cgroups",
-        )),
+        Setting::MachineSize => Some(Finding::note(SIZE_NOTE)),
         // `fly_toml` keeps the values of these keys as JSON. Skein uses these of them.
         Setting::Kept(
             "mounts" | "machine_checks" | "console_command" | "files" | "statics" | "dockerfile" | "args"
@@ -43,6 +41,10 @@ pub(super) fn check(setting: Setting<'_>) -> Option<Finding> {
         Setting::KeptIn { .. } | _ => None,
     }
 }
+
+/// The only note on a key that can have an effect.
+pub const SIZE_NOTE: &str =
+    "this size is enforced only for an image or a packed folder, on nodes with cgroups";
 
 fn error_finding(error: impl std::fmt::Display) -> Finding {
     Finding::error(error.to_string())

@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tower::Service as _;
 
@@ -21,7 +21,7 @@ use crate::stream::Stream;
 /// Serves the clients of a listener until `shutdown`, and then finishes their requests. Each request has the client's
 /// address as its `ConnectInfo`.
 pub async fn serve(
-    listener: TcpListener,
+    listener: impl axum::serve::Listener<Io = TcpStream, Addr = SocketAddr>,
     router: Router,
     on_accept: fn(&mut TcpStream),
     shutdown: CancellationToken,

@@ -41,7 +41,8 @@ pub use command::{Command, Outcome, Proposal, Refusal};
 pub use entrances::is_placeholder;
 pub use fact::{Fact, FactKey};
 pub use level::{
-    DISKS_LEVEL, IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL, ROLLOUTS_LEVEL, TENANCY_LEVEL,
+    DISKS_LEVEL, IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL, RESTARTS_LEVEL,
+    ROLLOUTS_LEVEL, TENANCY_LEVEL,
 };
 pub use replay_settings::ReplayDenied;
 pub use tables::Facts;

@@ -27,6 +27,10 @@ pub trait Proximity {
     /// between the regions before the first measurement.
     fn rtt(&self, node: NodeNumber) -> Duration;
     fn suspect(&self, node: NodeNumber) -> bool;
+    /// Whether the node's process ends, and the next one is expected in a moment. It is then suspect too.
+    fn is_restarting(&self, _node: NodeNumber) -> bool {
+        false
+    }
     /// Whether an intermediate node may be able to reach the node. False for a short time after a failure.
     fn has_relay(&self, _node: NodeNumber) -> bool {
         true

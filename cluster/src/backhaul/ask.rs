@@ -261,6 +261,7 @@ fn priority(query: &Query) -> Priority {
         Query::Blob { .. } | Query::Archive { .. } | Query::BackupFolder(_) => Priority::Bulk,
         Query::Registry(_)
         | Query::Ping
+        | Query::Restarting
         | Query::Version
         | Query::ListenAddress
         | Query::Level

@@ -119,9 +119,11 @@ impl Outgoing {
         self.reset_on_drop = None;
         // quinn would send all of a finished stream to a peer that has stopped reading. Streams of a higher priority
         // have left before that is known.
-        if self.priority == Priority::Bulk {
+        if self.priority == Priority::Bulk || self.streams().undelivered.is_closed() {
             self.enter_backlog();
+            let undelivered = self.app.map(|_| self.streams().undelivered.token());
             self.streams().deliveries.clone().spawn(async move {
+                let _undelivered = undelivered;
                 if let Ok(Some(code)) = self.stopped().await {
                     self.reset(code);
                 }

@@ -20,6 +20,9 @@ const UNKNOWN_RTT: Duration = Duration::from_millis(100);
 /// How long a relayed query proves that its other end is reached. Each node queries the registry's leader more often.
 const DETOUR_PROOF_MS: u64 = 5_000;
 
+/// How long requests wait for a peer that restarts. It has up to 3 s to end, and 5 s to start.
+const RESTART_MS: u64 = 8_000;
+
 /// The state of all peers as the transport sees it.
 #[derive(Debug)]
 pub struct Peers {
@@ -122,11 +125,20 @@ impl Peers {
         }
     }
 
+    /// Holds requests for `node` until it connects again.
+    pub fn expect_restart(&self, node: NodeNumber) {
+        if let Some(status) = self.statuses.load().get(&node) {
+            status.restart_until_ms.store(clock::monotonic_ms() + RESTART_MS, Ordering::Relaxed);
+        }
+    }
+
     /// Whether queries seem to reach `node`, directly or through another node.
     pub fn is_reached(&self, node: NodeNumber) -> bool {
         let has_detour =
             |status: &Arc<PeerStatus>| status.detour_until_ms.load(Ordering::Relaxed) > clock::monotonic_ms();
-        !self.suspect(node) || self.statuses.load().get(&node).is_some_and(has_detour)
+        !self.suspect(node)
+            || self.is_restarting(node)
+            || self.statuses.load().get(&node).is_some_and(has_detour)
     }
 
     /// Returns the time until `node` can become suspect at the earliest; `None` if it is suspect or
@@ -160,7 +172,15 @@ impl Proximity for Peers {
 
     fn suspect(&self, node: NodeNumber) -> bool {
         node != self.local
-            && self.statuses.load().get(&node).is_some_and(|status| status.detector.is_suspect(clock::now()))
+            && self
+                .statuses
+                .load()
+                .get(&node)
+                .is_some_and(|status| status.is_restarting() || status.detector.is_suspect(clock::now()))
+    }
+
+    fn is_restarting(&self, node: NodeNumber) -> bool {
+        self.statuses.load().get(&node).is_some_and(|status| status.is_restarting())
     }
 
     fn has_relay(&self, node: NodeNumber) -> bool {
@@ -176,6 +196,8 @@ pub(super) struct PeerStatus {
     pub(super) refused_requests: AtomicU64,
     /// Until this monotonic time in milliseconds, the peer counts as reached through another node.
     detour_until_ms: AtomicU64,
+    /// On the same clock; 0 unless the peer restarts.
+    pub(super) restart_until_ms: AtomicU64,
     /// Wakes the task that probes the peer when the peer comes into use.
     pub(super) in_use: Notify,
 }
@@ -187,8 +209,14 @@ impl PeerStatus {
             connections: AtomicU32::new(0),
             refused_requests: AtomicU64::new(0),
             detour_until_ms: AtomicU64::new(0),
+            restart_until_ms: AtomicU64::new(0),
             in_use: Notify::new(),
         }
+    }
+
+    fn is_restarting(&self) -> bool {
+        let until_ms = self.restart_until_ms.load(Ordering::Relaxed);
+        until_ms > 0 && clock::monotonic_ms() < until_ms
     }
 
     /// Records that the peer is in use, so that it is probed more often for a while.

@@ -28,6 +28,8 @@ pub(super) struct Streams {
     pub(super) backlog: Arc<Backlog>,
     /// The tasks that wait for the delivery of finished streams. They end with the connection at the latest.
     pub(super) deliveries: TaskTracker,
+    /// Those of them for requests and responses. It is closed when the node is about to end, and then counts small ones too.
+    pub(super) undelivered: TaskTracker,
 }
 
 impl Streams {
@@ -46,6 +48,7 @@ impl Streams {
             small_share: Share::new(clock::now()),
             backlog: Arc::default(),
             deliveries: TaskTracker::new(),
+            undelivered: TaskTracker::new(),
         })
     }
 

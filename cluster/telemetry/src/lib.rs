@@ -16,6 +16,7 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde::{Deserialize, Serialize};
 use skein_model::attr::SPAN_TARGET;
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, Targets};
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -27,6 +28,7 @@ mod environment;
 mod export;
 mod exporter;
 mod failure_log;
+pub mod journal;
 mod log_queue;
 mod machine_logs;
 
@@ -137,8 +139,13 @@ where
     let no_spans = Targets::new()
         .with_default(tracing::Level::TRACE)
         .with_target(SPAN_TARGET, tracing::level_filters::LevelFilter::OFF);
+    let writer = if journal::is_connected() {
+        BoxMakeWriter::new(journal::Journal(queue))
+    } else {
+        BoxMakeWriter::new(queue)
+    };
     // The layer would report its own errors directly to standard error, and panic there if the disk is full.
-    let lines = fmt::layer().with_writer(queue).log_internal_errors(false);
+    let lines = fmt::layer().with_writer(writer).log_internal_errors(false);
     let lines = match config.log_format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
@@ -200,8 +207,13 @@ fn export(config: &TelemetryConfig, environment: &Environment) -> anyhow::Result
 impl Telemetry {
     /// Sends the remaining spans and log records, for at most two seconds each.
     pub fn shutdown(self) {
+        self.shutdown_within(FLUSH_TIMEOUT);
+    }
+
+    /// For a process whose end others wait for.
+    pub fn shutdown_within(self, timeout: Duration) {
         if let Some(export) = &self.export {
-            export.shutdown(FLUSH_TIMEOUT);
+            export.shutdown(timeout);
         }
     }
 }

@@ -61,6 +61,8 @@ pub(super) async fn settings(State(state): State<ApiState>) -> Result<Response, 
     let node = state.node();
     let unreadable =
         |error: std::io::Error| ApiError::internal(format!("{} can't read `acme.root`: {error}", node.name));
+    let snapshot = node.reader.load();
+    let live = snapshot.nodes.values().filter(|view| view.alive).map(|view| &view.record);
     Ok(ok(&ServerSettingsJson {
         settings: node.config.shared_settings().map_err(|error| ApiError::internal(error.to_string()))?,
         acme_root: node
@@ -73,6 +75,7 @@ pub(super) async fn settings(State(state): State<ApiState>) -> Result<Response, 
             .map_err(unreadable)?,
         authority: certificate_pem(&node.identity.authority_certificate()),
         nodes: state.facts().nodes().map(|node| (node.name.clone(), node.backhaul)).collect(),
+        wireguard: live.filter_map(|record| Some((record.name.clone(), record.wireguard?.at))).collect(),
     }))
 }
 

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skein_cluster::BoxFuture;
@@ -56,9 +57,11 @@ fn serve(state: Arc<ProxyState>, connections: &Arc<Connections>, accepted: Accep
     // Both steps are boxed, so that an idle connection holds only the memory of the second.
     let opening =
         Box::pin(open(state, Arc::clone(connections), (addresses, has_proxy_header), stream, handlers));
+    let handshake = connections.drain.begin_work();
     connections.tasks.spawn(async move {
         let _permit = permit;
         if let Some(serving) = opening.await {
+            drop(handshake);
             serving.await;
         }
     });
@@ -198,7 +201,9 @@ pub(crate) async fn accept(task: AcceptTask, socket: TcpListener, closing: Cance
             Ok(()) = handler.changed() => acceptor.connections = Arc::clone(&handler.borrow_and_update()),
         }
     }
-    if let Err(error) = acceptor.finish(socket) {
+    if !acceptor.task.state.is_handing_over.load(Ordering::Acquire)
+        && let Err(error) = acceptor.finish(socket)
+    {
         tracing::warn!(?public, %error, "connections that were just accepted may be reset");
     }
 }

@@ -15,6 +15,7 @@ use skein_routing::routing::Routing;
 
 use crate::client::connection::Connection;
 use crate::proxy::state::ProxyState;
+use crate::shared::drain::Work;
 use crate::shared::metrics::AppCounters;
 use crate::shared::trace::Trace;
 
@@ -44,6 +45,8 @@ pub(crate) struct RequestContext {
     /// Whether the response was sent completely.
     pub(crate) complete: bool,
     pub(crate) trace: Trace,
+    /// `None` once the response is a lasting stream.
+    pub(crate) work: Option<Work>,
     /// The mark of the replay cache when the request arrived. An instruction in the response is not cached if it
     /// was invalidated after this mark.
     pub(crate) replay_cache_mark: u64,

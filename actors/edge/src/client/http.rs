@@ -114,6 +114,7 @@ where
         tokio::select! {
             () = connection.last_response.notified() => {}
             () = ending.cancelled(), if !was_ending => {}
+            () = connection.guard.epoch().close_idle.cancelled() => {}
         }
     };
     // In HTTP/2, received bytes do not imply a new head. Keep-alive pings detect clients that are gone.

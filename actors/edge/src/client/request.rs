@@ -39,6 +39,7 @@ use crate::proxy::response_source::{AttemptGuards, ResponseSource};
 use crate::proxy::routing::route;
 use crate::proxy::state::ProxyState;
 use crate::proxy::{encode, expect, hosts, replay_cache};
+use crate::shared::drain::is_lasting;
 use crate::shared::trace;
 use crate::shared::trace::Trace;
 
@@ -132,6 +133,10 @@ fn respond(
 ) -> (Response<ResponseBody>, Option<Box<Tunnel>>) {
     let state = &connection.state;
     let MachineResponse { mut head, source, guards, .. } = response;
+    if is_lasting(&head) {
+        connection.guard.mark_lasting();
+        context.work = None;
+    }
     let is_upgraded = matches!(source, ResponseSource::Upgraded(_));
     // Read first, because `to_client` removes the header.
     let protocol = if is_upgraded { head.headers.get(UPGRADE).cloned() } else { None };
@@ -196,6 +201,7 @@ fn begin_context(
         routing: None,
         sent: 0,
         complete: false,
+        work: Some(connection.guard.begin_work()),
         trace,
         replay_cache_mark: connection.state.replay_cache.mark(),
     })

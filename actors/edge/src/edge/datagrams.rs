@@ -8,6 +8,7 @@ use bytes::Bytes;
 use skein_model::NodeNumber;
 use skein_model::service::PublicPort;
 use skein_model::udp::ServiceDatagram;
+use socket_keeper::Transport;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 
@@ -46,7 +47,7 @@ impl Edge {
         let (v4, v6): (SocketAddr, SocketAddr) =
             ((Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into());
         let socket = match bind {
-            Some(address) => bind_address(address),
+            Some(address) => self.config().sockets.bind(Transport::Udp, address, bind_address),
             // Without `IPV6_FREEBIND`: with the option, binding to `::1` succeeds even if the host has no IPv6, and
             // the socket receives nothing.
             None if public.is_ipv6() => UdpSocket::bind(v6).or_else(|_| UdpSocket::bind(v4)),
@@ -84,6 +85,7 @@ impl Edge {
             let public = listener.bound;
             listener.close().await;
             self.0.udp.remove(public);
+            self.config().sockets.close(Transport::Udp, public);
             closed.push(public);
         }
         closed

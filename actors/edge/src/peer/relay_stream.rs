@@ -5,7 +5,7 @@
 use skein_cluster::backhaul::{FrameStream, raw_stream};
 use skein_model::NodeNumber;
 use skein_model::suspicion::Proximity;
-use skein_model::wire::{Frame, Preamble, RefuseReason, Refused};
+use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, Refused};
 use skein_splice::splice;
 
 use crate::proxy::state::ProxyState;
@@ -20,6 +20,9 @@ pub(crate) async fn relay_stream(
     stream: FrameStream,
     guard: &DrainGuard,
 ) {
+    if preamble.protocol == Protocol::Tcp {
+        guard.mark_lasting();
+    }
     let span = preamble.traceparent.as_deref().and_then(Trace::resume);
     let hop = span.as_ref().map(Trace::backhaul);
     if let Some(span) = &span {

@@ -22,7 +22,7 @@ use crate::peer::relay_stream::relay_stream;
 use crate::peer::{admission_request, tcp};
 use crate::proxy::attempt::{has_body, machine_span, note_status};
 use crate::proxy::state::ProxyState;
-use crate::shared::drain::DrainGuard;
+use crate::shared::drain::{DrainGuard, is_lasting};
 use crate::shared::trace::Trace;
 use crate::tcp::relay::{RelayOptions, is_websocket, relay};
 use crate::worker::admission::{AdmittedRequest, MachineBody, SendFailure, log_refusal};
@@ -42,7 +42,7 @@ pub(crate) async fn serve(state: &ProxyState, peer: NodeNumber, preamble: Preamb
     let result = match preamble.protocol {
         Protocol::Http => {
             // Boxed: this future is large, and would be copied each time that the outer future is moved.
-            let served = Box::pin(http(state, &preamble, &mut sender, receiver));
+            let served = Box::pin(http(state, &preamble, &mut sender, receiver, &guard));
             let result = tokio::select! {
                 biased;
                 () = guard.epoch().close_all.cancelled() => Ok(None),
@@ -73,6 +73,7 @@ async fn http(
     preamble: &Preamble,
     sender: &mut FrameSender,
     mut receiver: FrameReceiver,
+    guard: &DrainGuard,
 ) -> Result<Option<UpgradedConnection>, SendBodyError> {
     let trace = preamble.traceparent.as_deref().and_then(Trace::resume);
     if let Some(trace) = &trace {
@@ -110,7 +111,7 @@ async fn http(
     {
         sender.send(admitted_frame).await.map_err(SendBodyError::Stream)?;
     }
-    let upgraded = exchange(state, admitted, request, admitted_frame, span.as_ref(), sender).await?;
+    let upgraded = exchange(state, admitted, request, admitted_frame, span.as_ref(), sender, guard).await?;
     let (Some((body, upgrade, websocket)), Some(receiver)) = (upgraded, receiver) else { return Ok(None) };
     Ok(Some(UpgradedConnection { machine, body, upgrade, websocket, receiver }))
 }
@@ -160,6 +161,7 @@ async fn exchange(
     mut admitted_frame: Option<Frame>,
     span: Option<&Trace>,
     sender: &mut FrameSender,
+    guard: &DrainGuard,
 ) -> Result<Option<(MachineBody, OnUpgrade, bool)>, SendBodyError> {
     let wants_upgrade = request.headers().contains_key(UPGRADE);
     let interim = InterimFrames::of(&mut request);
@@ -192,6 +194,9 @@ async fn exchange(
         }
     };
     let (mut head, body) = response.into_parts();
+    if is_lasting(&head) {
+        guard.mark_lasting();
+    }
     if let Some(span) = span {
         note_status(span, &head);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -57,6 +57,8 @@ pub(crate) struct ProxyState {
     pub(crate) server: HeaderValue,
     /// Counts the requests of other nodes. Each connection handler counts its own clients.
     pub(crate) drain: Drain,
+    /// Whether listeners that close leave their waiting clients to the next process.
+    pub(crate) is_handing_over: AtomicBool,
     /// The number of responses that are being compressed.
     pub(crate) compressions: AtomicUsize,
     /// The Machines that must be started for requests; `None` if the edge cannot start any.
@@ -115,6 +117,7 @@ impl ProxyState {
             request_records: RequestRecords::new(config.explained),
             server: HeaderValue::from_static(concat!("Skein/", env!("CARGO_PKG_VERSION"))),
             drain: Drain::default(),
+            is_handing_over: AtomicBool::new(false),
             compressions: AtomicUsize::new(0),
             config,
             reader,

@@ -10,6 +10,7 @@ use skein_model::attr::Sampling;
 use skein_model::{NodeName, NodeNumber, RegionCode};
 use skein_routing::queue::Bounds;
 use skein_routing::replay::cache::table as replay_cache;
+use socket_keeper::KeptSockets;
 
 use crate::shared::certificates::Certificates;
 use crate::shared::http2::Http2Limits;
@@ -108,6 +109,8 @@ pub struct EdgeConfig {
     /// Whether client connections wait in the kernel until [`crate::Edge::accept_clients`] is called, for a
     /// node that does not know the Machines of other nodes yet. False by default.
     pub hold_clients: bool,
+    /// Lets the public ports outlive the process.
+    pub sockets: KeptSockets,
 }
 
 impl EdgeConfig {
@@ -150,6 +153,7 @@ impl EdgeConfig {
             certificates: None,
             tickets: None,
             hold_clients: false,
+            sockets: KeptSockets::default(),
         }
     }
 }

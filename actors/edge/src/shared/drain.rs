@@ -3,10 +3,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use http::header::CONTENT_TYPE;
+use http::{StatusCode, response};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -40,12 +42,31 @@ pub(crate) struct DrainEpoch {
     /// Cancelled when all connections must close.
     pub(crate) close_all: CancellationToken,
     open: AtomicUsize,
+    /// How many of the open ones carry a stream that has no foreseeable end.
+    lasting: AtomicUsize,
+    /// Each request and handshake has a clone.
+    work: Work,
     changed: Notify,
 }
 
 /// Counts one connection or served request until it is dropped.
 #[derive(Debug)]
-pub(crate) struct DrainGuard(Arc<DrainEpoch>);
+pub(crate) struct DrainGuard {
+    epoch: Arc<DrainEpoch>,
+    is_lasting: AtomicBool,
+}
+
+/// Something that a restart waits for, until this is dropped.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Work(Arc<()>);
+
+/// Whether a response has no foreseeable end.
+pub(crate) fn is_lasting(head: &response::Parts) -> bool {
+    const EVENTS: &[u8] = b"text/event-stream";
+    let kind = head.headers.get(CONTENT_TYPE).and_then(|kind| kind.as_bytes().get(..EVENTS.len()));
+    head.status == StatusCode::SWITCHING_PROTOCOLS
+        || kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENTS))
+}
 
 impl Epochs {
     fn all(&self) -> Vec<Arc<DrainEpoch>> {
@@ -56,6 +77,11 @@ impl Epochs {
 impl DrainEpoch {
     fn open_count(&self) -> usize {
         self.open.load(Ordering::SeqCst)
+    }
+
+    /// Whether nothing but lasting streams is left.
+    pub(crate) fn is_quiet(&self) -> bool {
+        Arc::strong_count(&self.work.0) == 1 && self.open_count() <= self.lasting.load(Ordering::SeqCst)
     }
 
     async fn wait_until_empty(&self) {
@@ -75,12 +101,27 @@ impl Drain {
         loop {
             let epoch = Arc::clone(&self.0.load().current);
             epoch.open.fetch_add(1, Ordering::SeqCst);
-            let guard = DrainGuard(epoch);
+            let guard = DrainGuard { epoch, is_lasting: AtomicBool::new(false) };
             // A drain that began in the meantime may have counted the connections without this one.
-            if Arc::ptr_eq(&guard.0, &self.0.load().current) {
+            if Arc::ptr_eq(&guard.epoch, &self.0.load().current) {
                 return guard;
             }
         }
+    }
+
+    pub(crate) fn begin_work(&self) -> Work {
+        self.0.load().current.work.clone()
+    }
+
+    pub(crate) fn epochs(&self) -> Vec<Arc<DrainEpoch>> {
+        self.0.load().all()
+    }
+
+    /// Makes each response the last of its connection, and returns the epochs of the connections that are open now.
+    pub(crate) fn end_keep_alive(&self) -> Vec<Arc<DrainEpoch>> {
+        let earlier = self.begin(true);
+        earlier.iter().for_each(|epoch| epoch.last_response.cancel());
+        earlier
     }
 
     /// The number of open connections and served requests in all epochs.
@@ -93,11 +134,8 @@ impl Drain {
     /// them.
     pub(crate) fn end_connections(&self, timeout: Duration) -> impl Future<Output = usize> + use<> {
         let deadline = tokio::time::Instant::now() + timeout;
-        let epochs = self.begin(true);
-        for epoch in &epochs {
-            epoch.last_response.cancel();
-            epoch.ending.cancel();
-        }
+        let epochs = self.end_keep_alive();
+        epochs.iter().for_each(|epoch| epoch.ending.cancel());
         async move {
             let mut empty = pin!(async {
                 for epoch in &epochs {
@@ -120,9 +158,10 @@ impl Drain {
     /// With `false`, makes the next response of each connection its last one, and cuts none off. With `true`, ends
     /// that and a drain for connections that are opened from now on.
     pub(crate) fn set_keep_alive(&self, keeps_alive: bool) {
-        let earlier = self.begin(!keeps_alive);
-        if !keeps_alive {
-            earlier.iter().for_each(|epoch| epoch.last_response.cancel());
+        if keeps_alive {
+            self.begin(false);
+        } else {
+            self.end_keep_alive();
         }
     }
 
@@ -134,7 +173,7 @@ impl Drain {
             if is_draining {
                 current.last_response.cancel();
             }
-            let open = epochs.previous.iter().filter(|epoch| epoch.open_count() > 0);
+            let open = epochs.previous.iter().filter(|epoch| epoch.open_count() > 0 || !epoch.is_quiet());
             Epochs { current: Arc::new(current), previous: open.chain([&epochs.current]).cloned().collect() }
         });
         previous.all()
@@ -143,19 +182,33 @@ impl Drain {
 
 impl DrainGuard {
     pub(crate) fn epoch(&self) -> &Arc<DrainEpoch> {
-        &self.0
+        &self.epoch
+    }
+
+    pub(crate) fn begin_work(&self) -> Work {
+        self.epoch.work.clone()
+    }
+
+    /// A restart does not wait for the end of this connection, but only for its [`Work`].
+    pub(crate) fn mark_lasting(&self) {
+        if !self.is_lasting.swap(true, Ordering::Relaxed) {
+            self.epoch.lasting.fetch_add(1, Ordering::SeqCst);
+        }
     }
 
     /// Whether the next response is the last one of its connection.
     pub(crate) fn is_last_response(&self) -> bool {
-        self.0.last_response.is_cancelled()
+        self.epoch.last_response.is_cancelled()
     }
 }
 
 impl Drop for DrainGuard {
     fn drop(&mut self) {
-        if self.0.open.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.0.changed.notify_waiters();
+        if *self.is_lasting.get_mut() {
+            self.epoch.lasting.fetch_sub(1, Ordering::SeqCst);
+        }
+        if self.epoch.open.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.epoch.changed.notify_waiters();
         }
     }
 }

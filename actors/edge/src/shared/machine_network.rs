@@ -5,11 +5,15 @@ use std::io;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
+use skein_cluster::BoxFuture;
 use skein_model::NodeNumber;
 use skein_model::udp::ServiceDatagram;
 
 /// Delivers datagrams to Machines that have a network of their own.
 pub trait MachineNetwork: std::fmt::Debug + Send + Sync {
+    /// Waits until the Machines that outlived the previous process of the node can be reached again.
+    fn until_ready(&self) -> BoxFuture<'_, ()>;
+
     /// Delivers a datagram to the Machine of this node with the private address `machine`. Responses for the client are
     /// passed to [`crate::Edge::respond`], with the node number `edge`. They are accepted until the flow had no
     /// datagram for the time `idle`.

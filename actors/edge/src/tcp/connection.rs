@@ -47,6 +47,7 @@ pub(crate) async fn relay_raw(
     let relay_options = RelayOptions { websocket: false, idle };
     // Raw TCP has no close message that a drain could send. The connection lasts until the client and the Machine
     // close it, or `forced` completes.
+    guard.mark_lasting();
     let epoch = guard.epoch();
     let forced = async {
         tokio::select! {

@@ -132,6 +132,9 @@ impl UdpServices {
         closing: CancellationToken,
     ) -> io::Result<()> {
         let socket = self.sockets.load().get(&public).cloned().ok_or(io::ErrorKind::NotFound)?;
+        if let Some(network) = &self.state.config.machine_network {
+            closing.run_until_cancelled(network.until_ready()).await;
+        }
         let mut answered_flows = socket.answered_flows.lock().await;
         let idle_ms = u64::try_from(self.state.config.udp_idle.as_millis()).unwrap_or(u64::MAX);
         let limits = Limits { unanswered: MAX_UNANSWERED, answered: MAX_ANSWERED, idle_ms };

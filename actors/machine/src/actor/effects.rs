@@ -1,7 +1,6 @@
 //! Carries out the effects that [`crate::life`] returns: adds events, and gives orders to the run, which is
 //! the present process of the Machine ([`crate::run`]).
 
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,11 +16,10 @@ use crate::config::plan::Plan;
 use crate::config::{AppSecrets, privileged};
 use crate::life::{Effect, Source};
 use crate::processes::supervise::ProcessEvent;
-use crate::protocol::{self, Output};
+use crate::protocol::Output;
 use crate::restart::Exit;
 use crate::run::{Origin, Run, RunStart};
 use crate::state::message::Message;
-use crate::state::row::Adoptable;
 
 /// The interval at which the requests in flight are counted while a Machine drains.
 const IDLE_INTERVAL: Duration = Duration::from_millis(10);
@@ -143,7 +141,7 @@ impl LiveMachine {
         match origin {
             Origin::Adopted(previous) => return Ok(Origin::Adopted(previous)),
             // If the adoption fails after all, no new process may start with the same user.
-            Origin::AdoptedOrNew(previous) if is_waiting(&previous) => return Ok(Origin::Adopted(previous)),
+            Origin::AdoptedOrNew(previous) if previous.is_waiting() => return Ok(Origin::Adopted(previous)),
             Origin::AdoptedOrNew(_) | Origin::New => {}
         }
         let nobody = privileged::nobody().map_err(|error| format!("{influence}. Otherwise: {error}"))?;
@@ -220,11 +218,6 @@ impl LiveMachine {
         // Fails if the actor has ended.
         drop(myself.cast(Message::Process(run, event)));
     }
-}
-
-/// Whether a machine-init waits for its node. It ignores a connection without a message.
-fn is_waiting(previous: &Adoptable) -> bool {
-    protocol::short_socket_path(&previous.path).is_ok_and(|(_folder, path)| UnixStream::connect(path).is_ok())
 }
 
 /// Waits until two consecutive samples find no request in flight. A request that was routed just before the

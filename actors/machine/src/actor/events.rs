@@ -43,8 +43,8 @@ impl LiveMachine {
             }
         };
         let has_ended = matches!(input, Input::LaunchFailed(..) | Input::Ended(..) | Input::Lost(_));
-        if has_ended && self.run(number).is_some() {
-            self.run = None;
+        if has_ended && let Some(mut run) = self.run.take_if(|run| run.number == number) {
+            run.mark_health(false);
             self.stored.adopt = None;
             self.pauses.answer(true, None, myself);
         }

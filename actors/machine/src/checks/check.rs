@@ -191,6 +191,9 @@ pub enum Failure {
     NotTried,
 }
 
+/// After a restart of its node, an app has this long to connect to its database again before its checks count.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
+
 /// The state of one check of one run.
 #[derive(Debug, Clone)]
 pub struct CheckState {
@@ -210,6 +213,15 @@ impl CheckState {
             status: Status::Unknown,
             output: "waiting for the first probe".into(),
             pause: FIRST_PAUSE,
+        }
+    }
+
+    /// The state of a check that passed before the node restarted.
+    pub fn adopted(spec: &Spec, now: Instant) -> Self {
+        Self {
+            status: Status::Passing,
+            grace_until: now + spec.timeout + RECONNECT_TIME,
+            ..Self::new(spec, now)
         }
     }
 

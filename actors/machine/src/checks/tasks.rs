@@ -122,6 +122,7 @@ async fn while_running<T>(suspended: &mut watch::Receiver<bool>, work: impl Futu
 /// When `listening` turns true or the injected faults change, the next probe follows at once.
 pub(crate) async fn run_check(
     spec: Spec,
+    first_status: Status,
     mut addresses: Addresses,
     mut suspended: watch::Receiver<bool>,
     mut listening: watch::Receiver<bool>,
@@ -134,7 +135,8 @@ pub(crate) async fn run_check(
         return;
     };
     let Some(address) = upstream.destination(spec.port) else { return };
-    let mut state = CheckState::new(&spec, clock::now());
+    let begin = if first_status == Status::Passing { CheckState::adopted } else { CheckState::new };
+    let mut state = begin(&spec, clock::now());
     // A check that decides routing has to fail where the proxy would.
     let prober =
         Prober::new(spec.kind, spec.timeout).accepting_private(!spec.routing).over_http2(spec.is_http2);
@@ -219,6 +221,7 @@ mod tests {
         let mut tasks = JoinSet::new();
         tasks.spawn(run_check(
             spec(r#"{"type":"tcp"}"#),
+            Status::Unknown,
             addresses,
             suspended,
             watch::channel(false).1,
@@ -248,6 +251,7 @@ mod tests {
         let mut tasks = JoinSet::new();
         tasks.spawn(run_check(
             spec(r#"{"type":"tcp","interval":"60s","grace_period":"0s"}"#),
+            Status::Unknown,
             addresses,
             suspended,
             watch::channel(false).1,

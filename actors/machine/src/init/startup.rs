@@ -10,6 +10,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::stat::{Mode, umask};
 use nix::unistd;
 
 use super::adopt::AdoptionSocket;
@@ -38,6 +39,8 @@ fn start() -> io::Result<ExitCode> {
     let _ = unistd::setsid();
     prctl::set_name(c"machine-init")?;
     prctl::set_child_subreaper(true)?;
+    // As on the platform, whatever mask the node was started with.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
     // Fails if the node has a higher value, which the Machine then shares.
     let _inherited = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJUSTMENT);
     let mut stream = take_stdin()?;

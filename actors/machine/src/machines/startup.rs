@@ -4,13 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::{LocalPublisher, clock};
+use skein_model::MachineId;
+use skein_model::machine::MachineState;
+use skein_model::record::MachineRecord;
 use skein_supervise::TaskGroup;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::handle::Machines;
 use super::volumes;
+use crate::checks::health_mark::HealthMark;
 use crate::config::{MachinesConfig, StartError};
-use crate::life::{MAX_KILL_TIMEOUT, TERM_WAIT};
+use crate::life::{Desired, MAX_KILL_TIMEOUT, TERM_WAIT};
 use crate::log::files::SAVE_INTERVAL;
 use crate::processes::orphans;
 use crate::state::host::MachineHost;
@@ -22,11 +26,15 @@ use crate::state::stored::{StoredMachine, TABLE};
 /// How long processes may take to end after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// All clients wait this long if an adopted process has closed its port.
+const PORTS_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Machines {
     /// The longest stop sequence: requests in flight and then the process each get the Machine's `kill_timeout`.
     pub const LONGEST_STOP: Duration = MAX_KILL_TIMEOUT.saturating_mul(2).saturating_add(TERM_WAIT);
 
-    /// Restores the Machines in the store. Each goes on to its desired state, which this does not wait for.
+    /// Restores the Machines in the store. Each goes on to its desired state; this waits only for those that still run.
     ///
     /// # Errors
     /// [`StartError`]. A Machine whose row can't be read is skipped and logged.
@@ -53,16 +61,27 @@ impl Machines {
         if let Err(error) = volumes::record_folders(&machines.shared, &rows).await {
             tracing::warn!(%error, "the folders of volumes were not recorded; the next start does that");
         }
+        let mut running = Vec::new();
         for (key, row) in rows {
             let outcome = match StoredMachine::from_row(row) {
-                Ok(stored) => machines.add(stored).await.map_err(|error| error.to_string()),
+                Ok(stored) => {
+                    if stored.desired == Desired::Started
+                        && let Some(adoptable) = &stored.adopt
+                        && adoptable.is_waiting()
+                    {
+                        running.push((stored.id, HealthMark::beside(&adoptable.path).is_set));
+                    }
+                    machines.add(stored).await.map_err(|error| error.to_string())
+                }
                 Err(error) => Err(error.to_string()),
             };
             if let Err(error) = outcome {
                 tracing::error!(machine = key, error, "a stored Machine could not be restored");
             }
         }
-        let (this, shutdown) = (machines.clone(), machines.tasks.shutdown_token().clone());
+        machines.until_adopted(&running).await;
+        let this = machines.clone();
+        let shutdown = machines.tasks.shutdown_token().clone();
         machines.tasks.spawn(async move {
             let mut has_failed = false;
             while shutdown.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some() {
@@ -74,6 +93,24 @@ impl Machines {
             }
         });
         Ok(machines)
+    }
+
+    /// Without this wait, the cluster would see these Machines stop and start. Each comes with whether it was healthy.
+    async fn until_adopted(&self, running: &[(MachineId, bool)]) {
+        let mut records = self.records();
+        let mut wait = async |timeout, is_back: fn(&MachineRecord, bool) -> bool| {
+            let all_back = records.wait_for(|records| {
+                running.iter().all(|(id, was_healthy)| {
+                    records.get(id).is_some_and(|record| is_back(record, *was_healthy))
+                })
+            });
+            tokio::time::timeout(timeout, all_back).await.is_ok()
+        };
+        if !wait(ADOPTION_TIMEOUT, |record, _| record.state == MachineState::Started).await
+            || !wait(PORTS_TIMEOUT, |record, was_healthy| record.healthy || !was_healthy).await
+        {
+            tracing::warn!("some Machines that ran before the node restarted do not take requests yet");
+        }
     }
 
     /// Writes the newest output of all Machines to the disk.

@@ -58,7 +58,7 @@ impl Unavailable {
 
 /// Runs the program at `exe` as machine-init to test whether it can create the namespaces of a Machine.
 pub async fn probe(exe: &Path) -> Result<(), Unavailable> {
-    let spawner = Spawner::new(&InitProgram { path: exe.to_owned(), hidden: Vec::new() })?;
+    let spawner = Spawner::new(&InitProgram { path: exe.to_owned(), hidden: Vec::new() }, None)?;
     let settings = NamespaceSettings {
         hostname: "probe".to_owned(),
         address: sixpn::machine(NetworkId(0), NodeNumber(0), 0),

@@ -35,7 +35,7 @@ pub(super) fn remedy(NamespaceError { step, errno }: NamespaceError) -> &'static
         }
         (NamespaceStep::Namespaces | NamespaceStep::User, _) => {
             "this system permits them only for root: run Skein as root, or permit them for all users with sysctl \
-             (Ubuntu: kernel.apparmor_restrict_unprivileged_userns=0, Debian: kernel.unprivileged_userns_clone=1), \
+             (Debian: kernel.unprivileged_userns_clone=1), or install the AppArmor profile that `skein doctor` prints (Ubuntu), \
              or run the container with --privileged"
         }
         (NamespaceStep::Proc | NamespaceStep::Root, libc::EPERM | libc::EACCES) => {

@@ -15,6 +15,7 @@ use tokio::process::Child;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+use super::cgroups::Cgroups;
 use crate::config::InitProgram;
 
 /// Starts `machine-init` processes from a dedicated thread, which ends with the last clone of this value.
@@ -36,13 +37,22 @@ struct Job {
 
 impl Spawner {
     /// Opens the program. Its path may change afterwards.
-    pub(crate) fn new(InitProgram { path, hidden }: &InitProgram) -> io::Result<Self> {
+    pub(crate) fn new(
+        InitProgram { path, hidden }: &InitProgram,
+        cgroups: Option<Cgroups>,
+    ) -> io::Result<Self> {
         let exe = File::open(path)?;
         let (sender, jobs) = mpsc::channel::<Job>();
         std::thread::Builder::new().name("machine-spawner".into()).spawn(move || {
             for Job { label, runtime, reply } in jobs {
+                let started = start(&exe, &label, &runtime);
+                if let Ok((_, child)) = &started
+                    && let Some(cgroups) = &cgroups
+                {
+                    cgroups.detach(child);
+                }
                 // Fails when the Machine's actor has ended. Dropping the socket then ends the machine-init.
-                let _ = reply.send(start(&exe, &label, &runtime));
+                let _ = reply.send(started);
             }
         })?;
         Ok(Self { jobs: sender, hidden: hidden.as_slice().into() })

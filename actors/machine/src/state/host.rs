@@ -64,7 +64,7 @@ impl MachineHost {
             DirBuilder::new().recursive(true).mode(0o700).create(&adopt_dir)?;
         }
         Ok(Self {
-            spawner: Spawner::new(&config.exe)?,
+            spawner: Spawner::new(&config.exe, config.cgroups.clone())?,
             table: Arc::new(MachineTable::new(publisher)),
             adopt_dir,
             volumes: config.data_dir.join(VOLUMES),

@@ -1,5 +1,6 @@
 //! The row that a node's store keeps of each Machine.
 
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use skein_model::{AppId, AppName, MachineId, NetworkId, VersionId, codec};
 
 use crate::config::privileged::Privileged;
 use crate::life::Desired;
+use crate::protocol::short_socket_path;
 
 /// How a restarted node finds a process that kept running without it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +22,13 @@ pub(crate) struct Adoptable {
     pub(crate) secret: [u8; 32],
     /// Each internal port with its loopback port. Empty for a Machine with a network of its own.
     pub(crate) ports: Vec<(u16, u16)>,
+}
+
+impl Adoptable {
+    /// Whether a machine-init waits for its node. It ignores a connection without a message.
+    pub(crate) fn is_waiting(&self) -> bool {
+        short_socket_path(&self.path).is_ok_and(|(_folder, path)| UnixStream::connect(path).is_ok())
+    }
 }
 
 /// A row. Its fields are those of the first release, and `privileged`. Members without a binary form are

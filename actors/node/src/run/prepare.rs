@@ -11,6 +11,7 @@ use skein_model::RegionCode;
 use skein_model::region::Regions;
 use skein_storage::store::Store;
 use skein_telemetry::{Telemetry, TelemetryConfig};
+use socket_keeper::KeptSockets;
 
 use super::sockets::Ports;
 use crate::bootstrap::FoundIdentity;
@@ -24,6 +25,7 @@ pub(super) struct Prepared {
     pub(super) data_dir: PathBuf,
     /// The ports of the last run.
     pub(super) last_ports: Ports,
+    pub(super) sockets: KeptSockets,
     pub(super) acme: AcmeConfig,
     pub(super) resolver: Resolver,
     pub(super) regions: Arc<Regions>,
@@ -51,7 +53,23 @@ impl Prepared {
             .context("name servers can't be asked; name some as `resolvers` in the table `acme`")?;
         let regions = Arc::new(Regions::default());
         let region = regions.find(config.region.as_str())?.code;
-        Ok(Self { config, data_dir, last_ports, acme, resolver, regions, region, released, file_warnings })
+        let sockets = if config.adopt_grace().is_zero() {
+            KeptSockets::default()
+        } else {
+            KeptSockets::take_over(&data_dir)
+        };
+        Ok(Self {
+            config,
+            data_dir,
+            last_ports,
+            sockets,
+            acme,
+            resolver,
+            regions,
+            region,
+            released,
+            file_warnings,
+        })
     }
 
     /// Starts logging and tracing, and logs the findings of this phase.

@@ -13,6 +13,8 @@ use super::assemble::Assembled;
 use super::background_tasks;
 use super::cluster::Cluster;
 use super::prepare::Prepared;
+use super::restart::Handover;
+use crate::api_calls::ApiListener;
 use crate::catch_up::CatchUp;
 use crate::handle::NodeHandle;
 use crate::inbound::NodeInbound;
@@ -40,6 +42,7 @@ pub(super) struct Listeners {
     pub(super) api_tls: Option<TcpListener>,
     pub(super) dns: dns::BoundSockets,
     pub(super) socks: TcpListener,
+    pub(super) handover: Handover,
 }
 
 /// Serves other nodes, Machines, clients and callers of the API.
@@ -65,6 +68,8 @@ pub(super) async fn serve(
         socks_secrets,
     } = assembled;
     let NodeHandle { number, name, reader, edge, .. } = node.clone();
+    let Handover { keeper, api_calls } = listeners.handover;
+    let router = api_calls.count(router);
     let dns_addr = listeners.dns.local_addr()?;
     let address = config.advertised(backhaul.local_addr());
     // The servers are set only here, so `set` cannot fail.
@@ -87,9 +92,6 @@ pub(super) async fn serve(
         gossip: node.gossip.clone(),
     };
     supervised_task::add(root, "health", move |cancel| health::run(sources.clone(), cancel)).await?;
-    let peers = Arc::clone(transport) as Arc<_>;
-    let shutdown = tasks.shutdown_token().clone();
-    tasks.spawn(public::accept_clients_after_startup(number, reader.clone(), peers, edge.clone(), shutdown));
     let convergence = node.convergence();
     let resolver = node.resolver.clone();
     let data_key = identity.data_key().clone();
@@ -109,8 +111,7 @@ pub(super) async fn serve(
         activity::run(feed.clone(), sources.clone(), cancel)
     })
     .await?;
-    listeners.dns.serve(dns_server, registry.clone(), tasks)?;
-    private.serve(root, &reader).await?;
+    private.serve(root, &reader, edge.clone()).await?;
     if let Some(bind) = config.public_bind {
         let (reader, allowed) = (reader.clone(), config.app_ports.clone());
         supervised_task::add(root, "public ports", move |cancel| {
@@ -147,7 +148,7 @@ pub(super) async fn serve(
         wireguard.at.port(),
     );
     if let Some(listener) = listeners.api_tls {
-        api_tls::serve(listener, router.clone(), &node, &entrance, tasks)?;
+        api_tls::serve(listener, router.clone(), &node, &entrance, api_calls.handed_over.clone(), tasks)?;
     }
     let entrance_registry = registry.clone();
     supervised_task::add(root, "addresses for clients", move |cancel| {
@@ -156,6 +157,24 @@ pub(super) async fn serve(
     .await?;
 
     wait_for_own_snapshot(&node).await?;
+    let startup = public::accept_clients_after_startup(
+        number,
+        node.reader.clone(),
+        Arc::clone(transport) as Arc<_>,
+        node.edge.clone(),
+    );
+    let dns = listeners.dns.serve(dns_server, registry.clone());
+    let shutdown = tasks.shutdown_token().clone();
+    tasks.spawn(async move {
+        if shutdown.run_until_cancelled(startup).await.is_some() {
+            shutdown.run_until_cancelled(dns).await;
+        }
+    });
+    if !config.adopt_grace().is_zero() {
+        let edge = node.edge.clone();
+        supervised_task::add(root, "socket keeper", move |cancel| keeper.clone().run(edge.clone(), cancel))
+            .await?;
+    }
     let api = format!("http://{}", node.record.borrow().api);
     let bound = RunningNodeJson {
         name: name.clone(),
@@ -169,7 +188,11 @@ pub(super) async fn serve(
     };
     // `bound.json` is written first, so that it no longer names the node's previous process once the API answers.
     files::write(&data_dir.join("bound.json"), &bound)?;
-    serve_api(listeners.api, router, tasks)?;
+    let socket = tokio::net::TcpListener::from_std(listeners.api)?;
+    serve_api(ApiListener { socket, handed_over: api_calls.handed_over }, router, tasks);
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "systemd does not learn that the node serves");
+    }
     tracing::info!(node = %name, api = bound.api, "node serves");
     Ok(node)
 }
@@ -185,8 +208,7 @@ async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
 }
 
 /// Serves the API until the node shuts down.
-fn serve_api(listener: TcpListener, router: axum::Router, tasks: &TaskGroup) -> anyhow::Result<()> {
-    let listener = tokio::net::TcpListener::from_std(listener)?;
+fn serve_api(listener: ApiListener, router: axum::Router, tasks: &TaskGroup) {
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(async move {
         let on_accept = |stream: &mut tokio::net::TcpStream| {
@@ -201,5 +223,4 @@ fn serve_api(listener: TcpListener, router: axum::Router, tasks: &TaskGroup) -> 
             tracing::error!(%error, "the API ended");
         }
     });
-    Ok(())
 }

@@ -61,6 +61,7 @@ impl Services {
         prepared: &Prepared,
         cluster: &Cluster,
         (store, wireguard, socks_port): (Store, UdpSocket, u16),
+        cgroups: Option<Cgroups>,
         reader: &SnapshotReader,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
@@ -68,7 +69,6 @@ impl Services {
         let Cluster { identity, backhaul, registry, gossip, .. } = cluster;
         let (number, name) = (identity.number(), identity.name());
         let (local_publisher, local_reader) = local::channel();
-        let cgroups = control_groups(config);
         let isolation = isolation(config.isolation).await?;
         let dns = dns::server(&config.dns, config.region, reader.clone(), backhaul.proximity())?;
         let dns_server = DnsServer::start(&cluster.root, dns.clone()).await?;
@@ -178,8 +178,12 @@ impl Services {
                 tickets: Some(TicketSecret::new(identity.data_key().clone())),
                 certificates: Some(certificates),
                 hold_clients: true,
+                sockets: prepared.sockets.clone(),
                 spool_dir: config.data_dir.clone(),
-                machine_network: Some(Arc::new(MachineDatagrams(private.router.clone()))),
+                machine_network: Some(Arc::new(MachineDatagrams {
+                    router: private.router.clone(),
+                    local: local_reader.clone(),
+                })),
                 ..config.edge.apply(EdgeConfig::new(number, name.clone(), *region))
             },
             reader.clone(),
@@ -204,7 +208,7 @@ fn app_secrets(key: &DataKey, facts: &Facts, app: AppId) -> Secrets {
 }
 
 /// Takes the node's control group, and logs whether that worked. The nodes of a testbed share that of their launcher.
-fn control_groups(config: &NodeConfig) -> Option<Cgroups> {
+pub(super) fn control_groups(config: &NodeConfig) -> Option<Cgroups> {
     let claimed = Cgroups::claim();
     match &claimed {
         Ok(_) => tracing::info!("the sizes of Machines are enforced"),

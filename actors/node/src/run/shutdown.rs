@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use ractor::ActorRef;
 use skein_machine::Machines;
+use skein_model::NodeName;
 use skein_supervise::{SupervisorMessage, TaskGroup};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use super::restart::{CLOSE_TIMEOUT, Handover};
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
 use crate::{chores, own_address};
@@ -20,9 +22,9 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownCause {
-    /// SIGTERM: requests in flight are finished first.
-    Terminated,
-    /// SIGQUIT, or SIGTERM while the server shuts down: as [`Self::Terminated`], but no node will take the Machines over.
+    /// SIGTERM: the next process takes the clients and the Machines over.
+    Restart,
+    /// SIGQUIT; or SIGTERM while the server shuts down, or if Machines end with their node. The node drains first.
     Quit,
     /// SIGINT, or the launcher has closed the standard input: the node stops at once.
     Interrupted,
@@ -32,6 +34,14 @@ pub(super) enum ShutdownCause {
     /// A supervised task kept failing, so the supervisor has ended with all its tasks.
     Failed,
 }
+
+/// The error with which a node ends that no restart can help.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the node {0} was removed from the cluster, and its Machines with it; to use this server again, give it an empty \
+     `data_dir` and a new token (`skein node token`)"
+)]
+pub struct Removed(NodeName);
 
 impl ShutdownCause {
     /// Waits for a cause to shut down.
@@ -50,7 +60,7 @@ impl ShutdownCause {
             () = node.until_removed() => Self::Removed,
             _ = root.wait(None) => Self::Failed,
         };
-        if cause == Self::Terminated && !config.adopt_grace().is_zero() && is_server_shutting_down().await {
+        if cause == Self::Restart && (config.adopt_grace().is_zero() || is_server_shutting_down().await) {
             cause = Self::Quit;
         }
         tracing::info!(node = %node.name, reason = cause.reason(), "the node shuts down");
@@ -61,16 +71,13 @@ impl ShutdownCause {
     pub(super) fn result(self, node: &NodeHandle) -> anyhow::Result<()> {
         let name = &node.name;
         match self {
-            Self::Terminated | Self::Quit | Self::Interrupted => Ok(()),
+            Self::Restart | Self::Quit | Self::Interrupted => Ok(()),
             Self::Replaced(address) => anyhow::bail!(
                 "another process runs with the identity of node {name} and has taken its place in the cluster; it answers \
                  at {address}. A copied data directory is not a separate node: stop one of the two processes, or start it \
                  with an empty directory and `--join`"
             ),
-            Self::Removed => anyhow::bail!(
-                "the node {name} was removed from the cluster, and its Machines with it; to use this server again, give it \
-                 an empty `data_dir` and a new token (`skein node token`)"
-            ),
+            Self::Removed => Err(Removed(name.clone()).into()),
             Self::Failed => anyhow::bail!(
                 "a task of the node {name} failed repeatedly; the node's log names the task and the error"
             ),
@@ -79,8 +86,8 @@ impl ShutdownCause {
 
     fn reason(self) -> &'static str {
         match self {
-            Self::Terminated => "SIGTERM",
-            Self::Quit => "SIGQUIT, or the server shuts down",
+            Self::Restart => "SIGTERM",
+            Self::Quit => "a signal, after which its Machines stop too",
             Self::Interrupted => "interrupted, or its launcher is gone",
             Self::Replaced(_) => "another process runs with its identity",
             Self::Removed => "the cluster removed it",
@@ -89,17 +96,18 @@ impl ShutdownCause {
     }
 }
 
-/// Asks systemd whether the server shuts down. It sends the same signal for that as for a restart of the node.
+/// Asks systemd whether the server shuts down. Machines that the node stops keep their network until they have ended.
+/// Without an answer, their own unit stops them after the node.
 async fn is_server_shutting_down() -> bool {
     let mut command = tokio::process::Command::new("systemctl");
-    command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
+    command.arg("is-system-running").env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(SYSTEMD_TIMEOUT, command.output()).await;
     match output.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(output) => output.stdout.trim_ascii() == b"stopping",
         // The server has another init system.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
         Err(error) => {
-            tracing::warn!(%error, "systemd does not tell whether the server shuts down, so the Machines keep running");
+            tracing::warn!(%error, "systemd does not tell whether the server shuts down, so the node leaves its Machines running");
             false
         }
     }
@@ -143,8 +151,9 @@ async fn wait_for_signal(signals: Signals, exit_with_stdin: bool) -> anyhow::Res
         })?;
     }
     tokio::select! {
-        _ = terminate.recv() => Ok(ShutdownCause::Terminated),
+        biased;
         _ = quit.recv() => Ok(ShutdownCause::Quit),
+        _ = terminate.recv() => Ok(ShutdownCause::Restart),
         _ = interrupt.recv() => Ok(ShutdownCause::Interrupted),
         _ = &mut launcher_gone => Ok(ShutdownCause::Interrupted),
     }
@@ -153,12 +162,21 @@ async fn wait_for_signal(signals: Signals, exit_with_stdin: bool) -> anyhow::Res
 /// Stops the components of a node: first those that serve clients, last the backhaul.
 pub(super) async fn stop(
     cause: ShutdownCause,
-    config: &NodeConfig,
     node: &NodeHandle,
+    handover: &Handover,
     root: &ActorRef<SupervisorMessage>,
     tasks: &TaskGroup,
 ) {
-    if matches!(cause, ShutdownCause::Terminated | ShutdownCause::Quit)
+    let config = &node.config;
+    let close_timeout = if cause == ShutdownCause::Restart { CLOSE_TIMEOUT } else { STOP_TIMEOUT };
+    if cause == ShutdownCause::Restart {
+        handover.run(node).await;
+    } else if cause == ShutdownCause::Failed && !config.adopt_grace().is_zero() {
+        node.edge.hand_over(Duration::ZERO, std::future::ready(())).await;
+    } else if let Err(error) = handover.keeper.sockets.dismiss() {
+        tracing::warn!(%error, "the node's ports may stay open for some seconds");
+    }
+    if cause == ShutdownCause::Quit
         && let Err(error) = node.drain(Duration::from_millis(config.drain_ms)).await
     {
         tracing::warn!(%error, "the drain did not finish");
@@ -167,7 +185,7 @@ pub(super) async fn stop(
         node.machines.stop_all(Machines::LONGEST_STOP).await;
         chores::destroy_everything(&node.machines, STOP_TIMEOUT).await;
     }
-    node.edge.shutdown(STOP_TIMEOUT).await;
+    node.edge.shutdown(close_timeout).await;
     // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.
     if config.adopt_grace().is_zero()
         || matches!(cause, ShutdownCause::Quit | ShutdownCause::Replaced(_) | ShutdownCause::Removed)
@@ -180,10 +198,10 @@ pub(super) async fn stop(
     // The tasks stop before their data sources: a task whose source is gone would count as failed.
     skein_supervise::shutdown(root, STOP_TIMEOUT).await;
     skein_supervise::shutdown(node.packet_router.supervisor(), STOP_TIMEOUT).await;
-    tasks.drain(STOP_TIMEOUT).await;
+    tasks.drain(close_timeout).await;
     node.gossip.shutdown().await;
     node.registry.shutdown().await;
-    node.backhaul.close(STOP_TIMEOUT).await;
+    node.backhaul.close(close_timeout).await;
     if let Err(error) = node.machines.save_logs().await {
         tracing::warn!(%error, "the last output of Machines is lost");
     }

@@ -4,6 +4,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use socket_keeper::{KeptSockets, Transport};
 
 use crate::config::NodeConfig;
 use crate::{dns, private};
@@ -34,14 +35,14 @@ pub(super) struct Sockets {
 impl Sockets {
     /// Binds the sockets to the configured ports. Where the configuration leaves a port open, the port of the last run
     /// is reused if it is free.
-    pub(super) fn bind(config: &NodeConfig, last: Ports) -> anyhow::Result<Self> {
+    pub(super) fn bind(config: &NodeConfig, last: Ports, kept: &KeptSockets) -> anyhow::Result<Self> {
         Ok(Self {
-            api: bind_api(config.api_bind, last.api)?,
-            api_tls: config.api_tls_bind.map(bind_api_tls).transpose()?,
+            api: bind_api(config.api_bind, last.api, kept)?,
+            api_tls: config.api_tls_bind.map(|address| bind_api_tls(address, kept)).transpose()?,
             backhaul: bind_backhaul(config.backhaul_bind, last.backhaul)?,
-            dns: dns::BoundSockets::new(&config.dns, last.dns)?,
+            dns: dns::BoundSockets::new(&config.dns, last.dns, kept)?,
             wireguard: private::bind(config.wireguard_bind, last.wireguard)?,
-            socks: bind_socks(last.socks)?,
+            socks: bind_socks(last.socks, kept)?,
         })
     }
 
@@ -56,12 +57,14 @@ impl Sockets {
     }
 }
 
-fn bind_api(address: SocketAddr, last_port: u16) -> anyhow::Result<TcpListener> {
-    let bind = |addr: SocketAddr| -> std::io::Result<TcpListener> {
-        let listener = TcpListener::bind(addr)?;
-        listener.set_nonblocking(true)?;
-        Ok(listener)
-    };
+fn listen(address: SocketAddr, kept: &KeptSockets) -> std::io::Result<TcpListener> {
+    let listener = kept.bind(Transport::Tcp, address, TcpListener::bind)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+fn bind_api(address: SocketAddr, last_port: u16, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
+    let bind = |address| listen(address, kept);
     if address.port() == 0
         && last_port != 0
         && let Ok(listener) = bind(SocketAddr::new(address.ip(), last_port))
@@ -75,22 +78,18 @@ fn bind_api(address: SocketAddr, last_port: u16) -> anyhow::Result<TcpListener> 
     })
 }
 
-fn bind_api_tls(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(address).with_context(|| {
+fn bind_api_tls(address: SocketAddr, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
+    listen(address, kept).with_context(|| {
         format!(
             "the API can't listen on {address}; is the port in use? Set `api_tls_bind` to another address"
         )
-    })?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
+    })
 }
 
 /// Binds the SOCKS proxy for Machines to loopback, on the port of the last run if that is free.
-fn bind_socks(last_port: u16) -> anyhow::Result<TcpListener> {
-    let bind = |port| TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, port));
-    let listener = bind(last_port).or_else(|_| bind(0)).context("listen on loopback for Machines")?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
+fn bind_socks(last_port: u16, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
+    let bind = |port| listen((std::net::Ipv4Addr::LOCALHOST, port).into(), kept);
+    bind(last_port).or_else(|_| bind(0)).context("listen on loopback for Machines")
 }
 
 /// Binds the backhaul's socket, on the port of the last run if the configuration leaves the port open and that port is
@@ -104,7 +103,7 @@ fn bind_backhaul(address: SocketAddr, last_port: u16) -> anyhow::Result<UdpSocke
     }
     UdpSocket::bind(address).with_context(|| {
         format!(
-            "the backhaul can't listen on {address}; is the port in use? Set `backhaul_bind` (`--backhaul`) to another address, or to port 0"
+            "the backhaul can't listen on {address}; is the port in use, or does the server lack this address? Set `backhaul_bind` (`--backhaul`) to another address, or to port 0"
         )
     })
 }
@@ -116,22 +115,22 @@ mod tests {
     #[test]
     fn error_for_a_port_in_use_names_the_setting() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let error = bind_api(taken.local_addr().unwrap(), 0).unwrap_err();
+        let error = bind_api(taken.local_addr().unwrap(), 0, &KeptSockets::default()).unwrap_err();
         assert!(format!("{error:#}").contains("api_bind"), "{error:#}");
     }
 
     #[test]
     fn last_port_is_reused_if_it_is_free() {
-        let first = bind_api("127.0.0.1:0".parse().unwrap(), 0).unwrap();
+        let first = bind_api("127.0.0.1:0".parse().unwrap(), 0, &KeptSockets::default()).unwrap();
         let port = first.local_addr().unwrap().port();
-        let other = bind_api("127.0.0.1:0".parse().unwrap(), port).unwrap();
+        let other = bind_api("127.0.0.1:0".parse().unwrap(), port, &KeptSockets::default()).unwrap();
         assert_ne!(
             other.local_addr().unwrap().port(),
             port,
             "the last port is in use, so another one is chosen"
         );
         drop(first);
-        let again = bind_api("127.0.0.1:0".parse().unwrap(), port).unwrap();
+        let again = bind_api("127.0.0.1:0".parse().unwrap(), port, &KeptSockets::default()).unwrap();
         assert_eq!(again.local_addr().unwrap().port(), port);
     }
 }

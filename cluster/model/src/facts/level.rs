@@ -20,6 +20,9 @@ pub const NEWEST_LEVEL: u32 = 4;
 pub const ROLLOUTS_LEVEL: u32 = 4;
 /// The level from which backups of volumes are restic repositories, images share files, and nodes report their disks.
 pub const DISKS_LEVEL: u32 = 4;
+
+/// From this level on, nodes hold their requests for one that restarts.
+pub const RESTARTS_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
 pub const IMAGES_LEVEL: u32 = 3;
 /// The level from which the registry has releases, and nodes start standby and scheduled Machines.

@@ -98,6 +98,8 @@ pub enum Query {
     BackupFolder(#[serde(with = "codec::byte_string")] Vec<u8>),
     /// From format level 4 on. The answer has the [`VolumeSizes`](crate::disk::VolumeSizes) of the app on the node.
     VolumeSizes(AppId),
+    /// From format level 4 on: the sender restarts, so requests for it wait for its next connection. The answer is empty.
+    Restarting,
 }
 
 /// A data key, and the authority for nodes whose key it encrypts.
@@ -119,6 +121,7 @@ impl Query {
     pub fn relay_policy(&self) -> RelayPolicy {
         match self {
             Self::Ping
+            | Self::Restarting
             | Self::ListenAddress
             | Self::EgressOffer
             | Self::OfferKeys(_)

@@ -1,5 +1,7 @@
 //! Decides which Machine to try next, or whether the request waits or fails.
 
+use std::time::Duration;
+
 use skein_model::code::ErrorCode;
 use skein_model::id::MachineId;
 use skein_model::random::Random;
@@ -13,6 +15,8 @@ use crate::autostop::wake;
 use crate::autostop::wake::{StartDecision, WaitHistory, WakeContext, WakeRequest};
 use crate::balance::{Candidate, PassedOver, Pick, Verdict};
 use crate::{balance, queue};
+
+const RESTART_PAUSE: Duration = Duration::from_millis(20);
 
 impl<S: EdgeResources> Routing<S> {
     /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
@@ -42,6 +46,9 @@ impl<S: EdgeResources> Routing<S> {
             balance::pick(&candidates, &self.route.constraint, inputs.regions, rng).ok_or_else(|| {
                 self.tries.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app))
             });
+        if let Some(pause) = picked.as_ref().ok().and_then(|pick| self.pause_for_restart(pick, inputs)) {
+            return Choice::Wait(Wait::Pause(pause));
+        }
         let start_decision = match &picked {
             // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a
             // start.
@@ -74,6 +81,15 @@ impl<S: EdgeResources> Routing<S> {
             Ok(_) => self.wait(start_decision, inputs),
             Err(code) => self.wait_retry_or_fail(code, start_decision, inputs),
         }
+    }
+
+    /// A Machine whose node restarts is picked only if no other one can serve. The request then waits for that node.
+    fn pause_for_restart(&self, pick: &Pick<'_>, inputs: &RoutingInputs<'_, S>) -> Option<Duration> {
+        if !pick.candidate.suspect || !inputs.proximity.is_restarting(pick.candidate.machine.node) {
+            return None;
+        }
+        let until = self.replay_until().map_or(self.deadline(), |until| until.min(self.deadline()));
+        (until > inputs.now).then(|| RESTART_PAUSE.min(until - inputs.now))
     }
 
     /// Whether to send the request to the picked Machine. A Machine that seems to have room is always tried. One that

@@ -80,6 +80,8 @@ impl<S: EdgeResources> Routing<S> {
         inputs: &RoutingInputs<'_, S>,
     ) {
         let Failed { failure, code, load, is_stale, is_budget_charged, took } = failed;
+        // The Machine outlives the process of its node.
+        let is_stale = is_stale || inputs.proximity.is_restarting(machine.node);
         self.history.last_failure = Some(code);
         self.history.is_replayable = request.is_replayable;
         self.log(inputs.now).failed(machine, failure, load, is_stale, took);

@@ -185,3 +185,24 @@ async fn queries_succeed_on_a_lossy_link() {
     let counts = a.links.counts()[&number(2)];
     assert!(counts.dropped > 0 && counts.delayed > 0 && counts.duplicated > 0, "{counts:?}");
 }
+
+#[tokio::test]
+async fn only_the_peers_own_notice_holds_its_requests_and_only_until_it_connects_again() {
+    let (_cluster, [a, b, c]) = Cluster::start_nodes();
+    for to in [1, 3] {
+        b.echo(to, "x").await.unwrap();
+    }
+    let notices = BTreeMap::from_iter(b.backhaul.end_notices());
+    let is_held_after = |notice: &[u8]| {
+        assert!(a.backhaul.take_end_notice(notice));
+        a.backhaul.proximity().is_restarting(number(2))
+    };
+    let notice = &notices[&number(1)];
+    assert!(!is_held_after(&notices[&c.identity.number()]), "that for another node");
+    assert!(!is_held_after(&notice[..notice.len() - 1]));
+
+    eventually(|| is_held_after(notice), |is_held| *is_held).await;
+
+    eventually(|| a.backhaul.proximity().is_restarting(number(2)), |is_held| !is_held).await;
+    assert!(!is_held_after(notice), "it can't be used again");
+}

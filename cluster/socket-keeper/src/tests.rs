@@ -1,0 +1,90 @@
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::*;
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// A node that serves one port for each transport.
+struct Serving {
+    node: KeptSockets,
+    tcp: SocketAddr,
+    udp: SocketAddr,
+    keeper: JoinHandle<io::Result<()>>,
+    folder: tempfile::TempDir,
+}
+
+fn serve(hold_time: Duration, notices: Vec<Notice>) -> Serving {
+    let folder = tempfile::tempdir().unwrap();
+    let node = KeptSockets::take_over(folder.path());
+    let any = "127.0.0.1:0".parse().unwrap();
+    let tcp = listen(&node, any).unwrap().local_addr().unwrap();
+    let udp = node.bind(Transport::Udp, any, UdpSocket::bind).unwrap().local_addr().unwrap();
+    let mut keeper = None;
+    let deposited = node.deposit(notices, |listener| {
+        keeper = Some(std::thread::spawn(move || keeper::run(&listener.into(), hold_time)));
+        Ok(())
+    });
+    deposited.unwrap();
+    Serving { node, tcp, udp, keeper: keeper.unwrap(), folder }
+}
+
+fn listen(node: &KeptSockets, address: SocketAddr) -> io::Result<TcpListener> {
+    node.bind(Transport::Tcp, address, TcpListener::bind)
+}
+
+#[test]
+fn next_node_gets_the_clients_that_came_meanwhile_and_a_second_one_gets_nothing() {
+    let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
+    peer.set_read_timeout(Some(LONG)).unwrap();
+    let notice = Notice { to: peer.local_addr().unwrap(), bytes: b"I end".into() };
+    let Serving { node, tcp, udp, keeper, folder } = serve(LONG, vec![notice]);
+    assert!(listen(&KeptSockets::take_over(folder.path()), tcp).is_err());
+    assert_eq!(folder.path().join("keeper.sock").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+
+    drop(node);
+    let mut bytes = [0; 5];
+    peer.recv(&mut bytes).unwrap();
+    assert_eq!(&bytes, b"I end");
+    TcpStream::connect(tcp).unwrap().write_all(b"hello").unwrap();
+    peer.send_to(b"query", udp).unwrap();
+
+    let next = KeptSockets::take_over(folder.path());
+    listen(&next, tcp).unwrap().accept().unwrap().0.read_exact(&mut bytes).unwrap();
+    assert_eq!(&bytes, b"hello");
+    next.bind(Transport::Udp, udp, UdpSocket::bind).unwrap().recv(&mut bytes).unwrap();
+    assert_eq!(&bytes, b"query");
+    next.dismiss().unwrap();
+    assert!(TcpStream::connect(tcp).is_err());
+    keeper.join().unwrap().unwrap();
+}
+
+#[test]
+fn port_moves_to_another_address_and_unused_ones_are_closed() {
+    let Serving { node, tcp, udp, folder, .. } = serve(LONG, Vec::new());
+    drop(node);
+    let next = KeptSockets::take_over(folder.path());
+
+    listen(&next, ([0, 0, 0, 0], tcp.port()).into()).unwrap();
+
+    assert!(UdpSocket::bind(udp).is_err());
+    next.close_unused();
+    next.deposit(Vec::new(), |_| unreachable!()).unwrap();
+    UdpSocket::bind(udp).unwrap();
+}
+
+#[test]
+fn nodes_that_keep_failing_do_not_keep_clients_waiting() {
+    let Serving { node, tcp, keeper, folder, .. } = serve(Duration::from_secs(1), Vec::new());
+    drop(node);
+    let has_ended = (0..600).any(|_| {
+        drop(KeptSockets::take_over(folder.path()));
+        std::thread::sleep(LONG / 600);
+        keeper.is_finished()
+    });
+    assert!(has_ended && !is_running(folder.path()));
+    assert_eq!(TcpStream::connect(tcp).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+}
