@@ -3,7 +3,7 @@
 set positional-arguments := true
 
 static := "-Ctarget-feature=+crt-static"
-servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: laptop:: network:: package:: refusals::"
+servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: geo_dns:: laptop:: network:: package:: refusals:: removal:: restarts:: upgrades::"
 
 [private]
 default:
@@ -51,12 +51,17 @@ suites:
     suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
     suite
     suite --test planted --test sim --test acceptance --test soak
-    suite --test servers -- first_year:: anycast:: geo_dns:: laptop::
+    suite --test servers -- first_year:: anycast:: geo_dns:: laptop:: removal:: upgrades::
     exit "$status"
 
 # The tests that start nodes as on servers, each with its own folder or network. `test-all` has only a part of those with SSH.
 test-servers:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast --test e2e --test acceptance --test servers -- {{ servers }}
+
+# Set-up, restart, crash, upgrades, reboot and removal of a server with systemd and ufw, in QEMU; see tests/systemd/run.
+test-systemd program="":
+    [ -n "$1" ] || cargo build --release --locked --bin skein
+    tests/systemd/run "${1:-target/release/skein}"
 
 # Only the programs of other people (tests/acceptance).
 acceptance *args:

@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::install::python_packages;
 use crate::support::cluster::COMMAND_TIMEOUT;
 use crate::support::images::{Layer, Layout, fly_toml};
+use crate::support::postgres::add_postgres;
 use crate::support::process::{program, run};
 use crate::support::rig::{Computer, Rig};
 use crate::support::{TIMEOUT, eventually};
@@ -54,12 +55,6 @@ COPY --from=build /app /app
 EXPOSE 8080
 CMD [ "npm", "run", "start" ]
 "#;
-
-/// As the entry point of the official image: it prepares the data as root, and runs the server as `postgres`.
-const POSTGRES_ENTRY: &str = "#!/bin/sh -e
-mkdir -p $PGDATA /var/run/postgresql; chown postgres $PGDATA /var/run/postgresql; chmod 700 $PGDATA
-[ -s $PGDATA/PG_VERSION ] || su postgres -c \"$PGBIN/initdb --no-sync --locale=C -D $PGDATA\"
-exec su postgres -c \"exec $PGBIN/$*\"";
 
 fn real(name: &str) -> PathBuf {
     program(name).unwrap().canonicalize().unwrap()
@@ -227,28 +222,6 @@ fn lost_copy_of_an_image_is_made_again() {
     eventually("the third server has a copy", TIMEOUT * 2, || {
         if holders().iter().any(|node| !first.contains(node)) { Ok(()) } else { Err(holders()) }
     });
-}
-
-/// Makes the image `oci:/root/postgres:VERSION`, which keeps its data below `/data`.
-pub(crate) fn add_postgres(laptop: &Computer, version: &str) {
-    let home = fs::read_dir("/usr/lib/postgresql").unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
-    let parts =
-        ["bin/postgres", "bin/initdb", "bin/psql", "bin/pgbench", "lib/plpgsql.so", "lib/dict_snowball.so"]
-            .map(|part| home.join(part));
-    let data = [
-        Path::new("/usr/share/postgresql").join(home.file_name().unwrap()),
-        "/usr/share/zoneinfo/UTC".into(),
-    ];
-    let layer =
-        Layer::new().installed(&[&parts[..], &data].concat()).program("entry", POSTGRES_ENTRY).bytes();
-    let env = [
-        &format!("{PATH}:{}/bin", home.display()),
-        "PGDATA=/data/pg",
-        &format!("PGBIN={}/bin", home.display()),
-        &format!("VERSION={version}"),
-    ];
-    let process = json!({"Entrypoint": ["/entry"], "Cmd": ["postgres"], "Env": env, "StopSignal": "SIGINT"});
-    Layout::new(laptop.path("/root/postgres")).add(version, process, &[&Layer::busybox().bytes(), &layer]);
 }
 
 #[test]

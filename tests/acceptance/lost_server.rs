@@ -3,10 +3,10 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::images::add_postgres;
 use crate::support::SetOnDrop;
 use crate::support::cluster::json_string;
 use crate::support::images::fly_toml;
+use crate::support::postgres::add_postgres;
 use crate::support::rig::{BASE_DOMAIN, Computer, Rig};
 
 /// Each transaction of pgbench adds one amount to all four tables.

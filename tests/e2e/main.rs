@@ -46,6 +46,7 @@ mod queue;
 mod readiness;
 mod released;
 mod releases;
+mod restarts;
 mod restored_registry;
 mod revocation;
 mod rollouts;

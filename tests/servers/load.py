@@ -1,7 +1,4 @@
-"""Requests the shop on new and on kept connections until /root/enough exists, and prints the failures.
-
-As browsers and curl do, it connects to the next address of the name when one refuses.
-"""
+"""Requests the shop on new and on kept connections until /root/enough exists, and prints the failures. It repeats nothing."""
 
 import http.client
 import json
@@ -18,15 +15,10 @@ served, failures = [], []
 
 
 def connect(first):
-    for address in ADDRESSES[first:] + ADDRESSES[:first]:
-        try:
-            plain = socket.create_connection((address, 443), timeout=20)
-        except ConnectionRefusedError:
-            continue
-        connection = http.client.HTTPSConnection(HOST)
-        connection.sock = context.wrap_socket(plain, server_hostname=HOST)
-        return connection
-    raise ConnectionRefusedError
+    plain = socket.create_connection((ADDRESSES[first], 443), timeout=20)
+    connection = http.client.HTTPSConnection(HOST)
+    connection.sock = context.wrap_socket(plain, server_hostname=HOST)
+    return connection
 
 
 def client(first, keeps_connection):

@@ -13,4 +13,6 @@ mod laptop;
 mod network;
 mod package;
 mod refusals;
+mod removal;
+mod upgrades;
 mod world;

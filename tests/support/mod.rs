@@ -9,9 +9,11 @@ pub(crate) mod http;
 pub(crate) mod images;
 mod load;
 pub(crate) mod node;
+pub(crate) mod postgres;
 pub(crate) mod process;
 pub(crate) mod rig;
 pub(crate) mod servers;
+pub(crate) mod streams_app;
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
