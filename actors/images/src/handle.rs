@@ -92,6 +92,11 @@ impl Images {
             || self.0.config.reader.load().nodes.get(&node).is_some_and(|node| node.alive)
     }
 
+    /// False while a node tells that it can't write to its disk.
+    pub(crate) fn can_store(&self, node: NodeNumber) -> bool {
+        self.0.config.reader.load().nodes.get(&node).is_none_or(|node| node.trouble.is_none())
+    }
+
     /// The other live nodes that `select` accepts. Those that answer come first, the nearest first.
     pub(crate) fn live_peers(&self, select: impl Fn(NodeNumber) -> bool) -> Vec<NodeNumber> {
         let (facts, peers) = (self.facts(), self.0.config.backhaul.proximity());

@@ -39,6 +39,9 @@ impl Images {
     pub async fn pull(&self, pull: Pull) -> Result<Digest, ImageError> {
         for node in self.pullers() {
             match self.ask(node, ImageQuery::Pull(&pull), TRANSFER_TIMEOUT).await {
+                Ok(Err(error @ ImageError::DiskFull)) | Err(error) => {
+                    tracing::info!(%error, image = %pull.name, "the next node pulls an image")
+                }
                 Ok(answer) => {
                     let (digest, index): (Digest, u64) = answer?;
                     let mut states = self.0.config.registry.watch();
@@ -48,7 +51,6 @@ impl Images {
                         |_| ImageError::Unavailable("this node's registry is behind; try again".into());
                     return applied.await.map(|_| digest).map_err(behind);
                 }
-                Err(error) => tracing::info!(%error, image = %pull.name, "the next node pulls an image"),
             }
         }
         Ok(self.pull_here(pull).await?.0)
@@ -65,7 +67,8 @@ impl Images {
     /// The nodes that are asked to pull before this one, in their order.
     fn pullers(&self) -> Vec<NodeNumber> {
         let peers = self.0.config.backhaul.proximity();
-        let mut nodes = self.live_peers(|node| node < self.0.config.node && !peers.suspect(node));
+        let mut nodes =
+            self.live_peers(|node| node < self.0.config.node && !peers.suspect(node) && self.can_store(node));
         nodes.sort_unstable();
         nodes
     }

@@ -150,7 +150,7 @@ impl Images {
         }
     }
 
-    /// Returns the node that has the second copy; `None` if no other node is alive.
+    /// Returns the node that has the second copy; `None` if no other node is alive and has room.
     async fn copy_to_peer(
         &self,
         app: AppId,
@@ -158,11 +158,14 @@ impl Images {
         blobs: &[Blob],
     ) -> Result<Option<NodeNumber>, ImageError> {
         let mut failure = None;
-        for node in self.live_peers(|_| true) {
+        for node in self.live_peers(|node| self.can_store(node)) {
             let query: ImageQuery =
                 ImageQuery::Copy { app, org, image: blobs[0].digest, blobs: blobs.to_vec() };
             match self.ask(node, query, TRANSFER_TIMEOUT).await.flatten() {
                 Ok(()) => return Ok(Some(node)),
+                Err(ImageError::DiskFull) => {
+                    tracing::warn!(%node, "a node has no room for a copy of an image")
+                }
                 Err(error) => failure = Some(format!("{}: {error}", self.name_of(node))),
             }
         }

@@ -53,12 +53,17 @@ async fn repeat<F: Future<Output = Result<(), ImageError>>>(duty: impl Fn() -> F
 }
 
 /// The live nodes that have to make a copy. Each image has its own order of nodes, so that copies spread.
-fn copiers(image: &Image, live: &BTreeSet<NodeNumber>) -> Vec<NodeNumber> {
+fn copiers(
+    image: &Image,
+    live: &BTreeSet<NodeNumber>,
+    can_store: impl Fn(NodeNumber) -> bool,
+) -> Vec<NodeNumber> {
     let held = image.holders.intersection(live).count();
     if held == 0 || held >= COPIES {
         return Vec::new();
     }
-    let mut others: Vec<NodeNumber> = live.difference(&image.holders).copied().collect();
+    let mut others: Vec<NodeNumber> =
+        live.difference(&image.holders).copied().filter(|node| can_store(*node)).collect();
     others.sort_by_cached_key(|node| sha256(format!("{} {node}", image.digest).as_bytes()));
     others.truncate(COPIES - held);
     others
@@ -106,7 +111,9 @@ impl Images {
         let (facts, own) = (self.facts(), self.0.config.node);
         let live = facts.nodes().map(|node| node.number).filter(|node| self.is_alive(*node)).collect();
         let mut result = Ok(());
-        for image in facts.images().filter(|image| copiers(image, &live).contains(&own)) {
+        for image in
+            facts.images().filter(|image| copiers(image, &live, |node| self.can_store(node)).contains(&own))
+        {
             result = result.and(self.fetch((image.app, image.digest), &image.blobs, None).await);
         }
         result
@@ -241,7 +248,10 @@ mod tests {
 
     #[test]
     fn one_live_node_replaces_a_lost_copy() {
-        let copiers = |live: &[u32]| copiers(&image(1), &live.iter().copied().map(NodeNumber).collect());
+        let has_room = |node| node < NodeNumber(5);
+        let copiers =
+            |live: &[u32]| copiers(&image(1), &live.iter().copied().map(NodeNumber).collect(), has_room);
+        assert_eq!(copiers(&[1, 5]), [], "the other node is full");
         assert_eq!(copiers(&[1, 2, 3]), []);
         assert_eq!(copiers(&[1]), []);
         assert_eq!(copiers(&[3, 4]), [], "no node can send it");
