@@ -8,6 +8,7 @@ mod support;
 
 mod anycast;
 mod first_year;
+mod full_disk;
 mod geo_dns;
 mod laptop;
 mod network;

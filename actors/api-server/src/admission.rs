@@ -10,7 +10,8 @@ use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use skein_api_types::ASK_ANOTHER_NODE;
 use skein_cluster::clock;
 use skein_model::AppId;
 use skein_node::FromPeer;
@@ -76,12 +77,18 @@ pub(super) async fn admit(
         is_safe: request.method().is_safe(),
         from_peer: request.extensions().get::<FromPeer>().is_some(),
     };
-    let caller = authenticate(&state, call, request.headers()).await?;
+    let is_full = !call.from_peer && matches!(Doubt::of(&state), Some(Doubt::Disk(_)));
+    let referral = is_full.then_some([(ASK_ANOTHER_NODE, "1")]);
+    let caller = match authenticate(&state, call, request.headers()).await {
+        Ok(caller) => caller,
+        Err(refusal) => return Ok((referral, refusal).into_response()),
+    };
     rule.check(&caller, request.method())?;
     let grant = Grant { state, caller, call };
     request.extensions_mut().insert(caller);
     request.extensions_mut().insert(grant.clone());
-    grant.during(next.run(request)).await
+    let response = grant.during(next.run(request)).await?;
+    Ok(if call.is_safe { (referral, response).into_response() } else { response })
 }
 
 /// Whether the client is on this computer. Calls that other nodes forward, and calls over `/.fly/api`, have no client
@@ -154,7 +161,7 @@ impl Call {
         match doubt {
             _ if is_operator && self.rule.repairs => true,
             // Another node has checked the token of a call that it forwards.
-            Doubt::Disk(_) => self.from_peer && (self.is_safe || self.rule.frees_space),
+            Doubt::Disk(_) => (is_operator || self.from_peer) && (self.is_safe || self.rule.frees_space),
             // A program in a Machine has no token that could be revoked. Another node has checked the operator's token
             // against a registry that it trusts.
             Doubt::Outdated(_) => {
@@ -303,9 +310,13 @@ mod tests {
         for call in [read, forwarded, repair] {
             assert_eq!(admitted(&behind, call), [true, false, true], "{call:?}");
         }
-        for call in [change, read, forwarded] {
+        for call in [change, forwarded] {
             assert_eq!(admitted(&full, call), [false; 3], "{call:?}");
         }
-        assert_eq!(admitted(&full, repair), [true, false, false]);
+        let destroy = Call { rule: Rule { frees_space: true, ..rule }, ..change };
+        for call in [read, repair, destroy] {
+            assert_eq!(admitted(&full, call), [true, false, false], "{call:?}");
+        }
+        assert_eq!(admitted(&full, Call { from_peer: true, ..destroy }), [true; 3]);
     }
 }

@@ -4,14 +4,17 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skein_cluster::clock;
+use folder_tree::Disk;
 use skein_cluster::gossip::Gossip;
+use skein_cluster::{SnapshotReader, clock};
 use skein_machine::{LayerWatch, Machines};
 use skein_model::disk::{DiskReport, VolumeSizes};
 use skein_model::facts::{DISKS_LEVEL, Facts};
 use skein_model::{AppId, NodeNumber};
+use skein_storage::database::MIN_FREE_SPACE;
 use skein_storage::registry::RaftRegistry;
 use skein_supervise::progress;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +24,28 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// For a disk that a program could fill within the usual interval.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const QUICKLY_WRITTEN_BYTES: u64 = 2 << 30;
+/// A disk of any size that is less full than this has its reserve.
+const SAFE_PERCENT: u8 = 95;
 const VOLUME_INTERVAL: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Room {
+    Enough,
+    /// Half of the reserve is gone, which only volumes and other programs cause.
+    Little,
+    None,
+}
+
+impl Room {
+    fn on(disk: Disk) -> Self {
+        match disk.free {
+            _ if disk.size == 0 => Self::Enough,
+            ..MIN_FREE_SPACE => Self::None,
+            free if free < disk.reserve() / 2 => Self::Little,
+            _ => Self::Enough,
+        }
+    }
+}
 
 #[derive(Clone)]
 pub(crate) struct DiskWatch {
@@ -29,18 +53,49 @@ pub(crate) struct DiskWatch {
     pub(crate) machines: Machines,
     pub(crate) registry: RaftRegistry,
     pub(crate) gossip: Gossip,
+    pub(crate) own: NodeNumber,
+    pub(crate) reader: SnapshotReader,
 }
 
 impl DiskWatch {
     pub(crate) async fn run(self, cancel: CancellationToken) {
-        cancel.run_until_cancelled(async { tokio::join!(self.watch_layers(), self.watch_volumes()) }).await;
+        let (room, changes) = watch::channel(Room::Enough);
+        let watching = async {
+            tokio::join!(self.watch_layers(room), self.watch_volumes(), self.spare_the_registry(changes))
+        };
+        cancel.run_until_cancelled(watching).await;
     }
 
-    async fn watch_layers(&self) {
+    /// Keeps a full disk from stopping the changes of other nodes.
+    async fn spare_the_registry(&self, mut changes: watch::Receiver<Room>) {
+        while changes.changed().await.is_ok() {
+            let room = *changes.borrow_and_update();
+            if room == Room::Little && self.should_step_aside() {
+                tracing::warn!(
+                    "the disk is nearly full, so the other node takes over the registry's only vote"
+                );
+                progress::record(&self.registry.step_aside().await);
+            } else if room == Room::None && self.reader.load().nodes.len() > 1 {
+                // The registry notices a full disk, and elects another leader, at its next write. That should not be a user's.
+                progress::record(&self.registry.catch_up().await);
+            }
+        }
+    }
+
+    fn should_step_aside(&self) -> bool {
+        let status = self.registry.status();
+        let snapshot = self.reader.load();
+        let mut others = snapshot.nodes.values().filter(|node| node.record.number != self.own && node.alive);
+        status.voters.len() == 1
+            && status.leader == Some(self.own)
+            && others.any(|node| node.disk.is_some_and(|disk| disk.used_percent < SAFE_PERCENT))
+    }
+
+    async fn watch_layers(&self, room: watch::Sender<Room>) {
         let mut layers = LayerWatch::new(self.machines.clone());
         let mut reported = None;
         loop {
-            let checked = self.check(&mut layers, &mut reported).await;
+            let checked = self.check(&mut layers, &mut reported, &room).await;
             progress::record(&checked);
             clock::next_tick(checked.unwrap_or(INTERVAL)).await;
         }
@@ -51,8 +106,10 @@ impl DiskWatch {
         &self,
         layers: &mut LayerWatch,
         reported: &mut Option<DiskReport>,
+        room: &watch::Sender<Room>,
     ) -> io::Result<Duration> {
         let disk = layers.check().await?;
+        room.send_if_modified(|room| std::mem::replace(room, Room::on(disk)) != *room);
         let report = DiskReport::new(disk.size, disk.free);
         // On some file systems the size changes all the time.
         if reported.is_none_or(|last| last.used_percent != report.used_percent) {

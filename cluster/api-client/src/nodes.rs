@@ -1,4 +1,4 @@
-//! Sends a request to the node that answered last, and to the next one if that node is down.
+//! Sends a request to the node that answered last, and to the next one if that node is down or its disk is full.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, request};
 use hyper::body::Incoming;
 use rustls::RootCertStore;
+use skein_api_types::ASK_ANOTHER_NODE;
 use skein_http::{Client, ClientOptions};
 
 use crate::error::TransportError;
@@ -53,15 +54,20 @@ impl Nodes {
         body: Bytes,
     ) -> Result<Response<Incoming>, TransportError> {
         let Self { http, urls, current } = self;
-        let ((head, ()), first) = (request.body(())?.into_parts(), current.load(Ordering::Relaxed));
+        let (head, ()) = request.body(())?.into_parts();
+        let first = current.load(Ordering::Relaxed);
         let is_read = is_read(&head.method, head.uri.path());
-        let (mut index, mut repeats) = (first, 0);
+        let mut index = first;
+        let mut repeats = 0;
         loop {
             let mut request = Request::from_parts(head.clone(), body.clone().into());
             *request.uri_mut() = format!("{}{}", urls[index], head.uri).parse().map_err(http::Error::from)?;
             let next = (index + 1) % urls.len();
             match http.request(request).await {
                 Err(error) if next != first && (error.is_connect() || is_read) => index = next,
+                Ok(response) if next != first && response.headers().contains_key(ASK_ANOTHER_NODE) => {
+                    index = next
+                }
                 // A proxy in front of the nodes, such as that of a testbed, has lost one, and now takes another.
                 Ok(response)
                     if response.status() == StatusCode::BAD_GATEWAY && is_read && repeats < MAX_REPEATS =>

@@ -434,6 +434,9 @@ pub struct SnapshotJson {
     pub missing: BTreeSet<String>,
 }
 
+/// A header of responses to calls that have changed nothing, and for which another node has a better answer.
+pub const ASK_ANOTHER_NODE: &str = "skein-ask-another-node";
+
 /// The `Upgrade` header of calls that continue as a plain byte stream.
 pub const STREAM_PROTOCOL: &str = "skein-stream";
 

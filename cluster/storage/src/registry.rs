@@ -231,6 +231,13 @@ impl RaftRegistry {
         Ok(())
     }
 
+    /// As [`Self::hand_over`], for a node that stays, and may get a vote again.
+    pub async fn step_aside(&self) -> Result<(), ProposeError> {
+        self.hand_over().await?;
+        self.0.leaving.send_replace(false);
+        Ok(())
+    }
+
     /// Answers a message from the registry of node `from`.
     ///
     /// # Errors

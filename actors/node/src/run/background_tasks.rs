@@ -58,7 +58,14 @@ pub(super) async fn start(
     };
     supervised_task::add(root, "edges", move |cancel| edges::run(parts.clone(), cancel)).await?;
     let NodeHandle { machines, registry, gossip, .. } = node.clone();
-    let disk = DiskWatch { data_dir: node.config.data_dir.clone(), machines, registry, gossip };
+    let disk = DiskWatch {
+        own: node.number,
+        reader: node.reader.clone(),
+        data_dir: node.config.data_dir.clone(),
+        machines,
+        registry,
+        gossip,
+    };
     supervised_task::add(root, "disk", move |cancel| disk.clone().run(cancel)).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
