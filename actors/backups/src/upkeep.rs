@@ -21,18 +21,20 @@ impl Backups {
     /// Makes the backups that are due, until it is cancelled.
     pub async fn run(self, cancel: CancellationToken) {
         let work = async move {
-            let (registry, mut swept_ms) = (&self.config.registry, clock::monotonic_ms());
+            let registry = &self.config.registry;
+            let mut swept_ms = clock::monotonic_ms();
             // The plan of the last attempt. It stays the same if the result could not be recorded.
             let mut attempt: Option<(BackupPlan, u64)> = None;
             // A backup that has closed gaps has volumes from the beginning of its round.
             let mut round_ms = None;
             loop {
                 clock::next_tick(CHECK_INTERVAL).await;
-                let (facts, tick_ms) = (self.facts(), clock::monotonic_ms());
+                let facts = self.facts();
+                let tick_ms = clock::monotonic_ms();
                 if tick_ms - swept_ms > SWEEP_MS {
                     let this = self.clone();
-                    if let Ok(Err(error)) = spawn_blocking(move || this.sweep().and(this.sweep_keys())).await
-                    {
+                    let swept = spawn_blocking(move || this.sweep().and(this.sweep_keys())).await;
+                    if let Err(error) = swept.unwrap_or_else(|ended| Err(ended.into())) {
                         tracing::warn!(%error, "old archives remain on the disk");
                     }
                     swept_ms = tick_ms;
