@@ -22,7 +22,8 @@ pub(super) fn read(path: &str) -> anyhow::Result<Option<String>> {
 }
 
 pub(super) fn write(path: &str, text: &str, mode: u32) -> anyhow::Result<()> {
-    let (folder, temporary) = (Path::new(path).parent().unwrap_or(Path::new("/")), format!("{path}.new"));
+    let folder = Path::new(path).parent().unwrap_or(Path::new("/"));
+    let temporary = format!("{path}.new");
     let write = || {
         fs::create_dir_all(folder)?;
         let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;

@@ -40,7 +40,7 @@ pub(crate) struct LayerJudge {
 }
 
 impl LayerJudge {
-    /// A layer that does not grow is never blamed for a full disk, whatever else has filled that.
+    /// Returns the Machines to end. A full disk is blamed only on writable layers that grow.
     pub(crate) fn judge(&mut self, disk: Disk, layers: &[Layer]) -> Vec<(MachineId, Excess)> {
         let before = self.innocent.take();
         let innocent = |layer: &Layer| match &before {

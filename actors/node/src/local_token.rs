@@ -1,4 +1,4 @@
-//! Lets whoever can read a node's key act as the operator at that node, as root on its server can anyway.
+//! The local token: a user who can read a node's key, such as root on its server, is the operator at that node.
 //!
 //! The token has two signatures. The node checks that of its own key. Nodes to which it forwards a call check that of
 //! the data key, which alone must not be enough, since a removed server still has it.

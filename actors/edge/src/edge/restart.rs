@@ -13,7 +13,7 @@ use crate::shared::drain::{Drain, DrainEpoch};
 const IDLE_TIME: Duration = Duration::from_secs(2);
 /// The time for the last requests. New clients wait meanwhile.
 const LAST_REQUESTS_TIME: Duration = Duration::from_secs(2);
-/// Requests wake nobody when they end.
+/// How often the hand-over checks for open requests. It polls, because the hot path does not signal their end.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 type Epochs = Vec<Arc<DrainEpoch>>;

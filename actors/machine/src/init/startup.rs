@@ -39,7 +39,7 @@ fn start() -> io::Result<ExitCode> {
     let _ = unistd::setsid();
     prctl::set_name(c"machine-init")?;
     prctl::set_child_subreaper(true)?;
-    // As on the platform, whatever mask the node was started with.
+    // A Machine's umask is 022, as on the platform, and does not depend on the node's.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     // Fails if the node has a higher value, which the Machine then shares.
     let _inherited = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJUSTMENT);
