@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
-    NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkBuffer,
+    NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
@@ -160,9 +160,7 @@ impl Netlink {
             let read = socket::recv(self.0.as_raw_fd(), &mut datagram, MsgFlags::empty())?;
             let mut rest = &datagram[..read];
             while !rest.is_empty() {
-                let message = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
-                rest = rest.get(message.header.length as usize..).unwrap_or_default();
-                match message.payload {
+                match take_message(&mut rest)? {
                     NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(address)) => {
                         addresses.extend(host_address(&address));
                     }
@@ -201,9 +199,9 @@ impl Netlink {
         flags: u16,
     ) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
         self.send(request, flags)?;
-        let mut answer = [0; 4 << 10];
+        let mut answer = [0; 32 << 10];
         let read = socket::recv(self.0.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-        let answer = NetlinkMessage::deserialize(&answer[..read]).map_err(io::Error::other)?.payload;
+        let answer = take_message(&mut &answer[..read])?;
         // An error without a code is an acknowledgement.
         if let NetlinkPayload::Error(error) = &answer
             && error.code.is_some()
@@ -212,6 +210,33 @@ impl Netlink {
         }
         Ok(answer)
     }
+}
+
+/// Reads the first message of a datagram. Only the attributes that this module uses are parsed: the library refuses a
+/// whole message for one that it misreads, such as the congestion control of a route.
+fn take_message(datagram: &mut &[u8]) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
+    let header = NetlinkBuffer::new_checked(*datagram).map_err(io::Error::other)?;
+    let (message, rest) = datagram.split_at(header.length() as usize);
+    *datagram = rest;
+    // The attributes follow `nlmsghdr`, and `rtmsg` or `ifaddrmsg`.
+    let (start, used): (usize, &[u16]) = match header.message_type() {
+        libc::RTM_NEWROUTE => (16 + 12, &[libc::RTA_PREFSRC]),
+        libc::RTM_NEWADDR => (16 + 8, &[libc::IFA_ADDRESS, libc::IFA_LOCAL]),
+        _ => (message.len(), &[]),
+    };
+    let (headers, attributes) = message.split_at_checked(start).ok_or(io::ErrorKind::InvalidData)?;
+    let mut kept = headers.to_vec();
+    for attribute in NlasIterator::new(attributes) {
+        let attribute = attribute.map_err(io::Error::other)?;
+        if used.contains(&attribute.kind()) {
+            // An address needs no padding.
+            let length = usize::from(attribute.length());
+            kept.extend(&attribute.into_inner()[..length]);
+        }
+    }
+    let length = kept.len() as u32;
+    NetlinkBuffer::new(&mut kept).set_length(length);
+    Ok(NetlinkMessage::deserialize(&kept).map_err(io::Error::other)?.payload)
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "an address has many other attributes")]
@@ -281,6 +306,17 @@ mod tests {
         let others = ["10.77.9.2", "192.0.2.1", "fd77:9::2", "2001:db8::1"];
         let found = routes(&format!("{ONE_INTERFACE}{setup}"), others).unwrap().map(Result::unwrap);
         assert_eq!(found, [24, 0, 64, 0].map(|prefix_bits| Route::Unicast { prefix_bits }));
+    }
+
+    #[test]
+    fn route_with_a_congestion_control_is_read() {
+        let setup = format!("{ONE_INTERFACE} ip route add 192.0.2.0/24 dev near congctl reno initcwnd 20");
+        let to = "192.0.2.1".parse().unwrap();
+        let found = in_namespace(&setup, move |netlink| {
+            (netlink.route_to(to).unwrap(), netlink.source_for(to).unwrap())
+        });
+        let Some(found) = found else { return skipped() };
+        assert_eq!(found, (Route::Unicast { prefix_bits: 24 }, "10.77.9.1".parse().unwrap()));
     }
 
     #[test]
