@@ -35,6 +35,11 @@ pub(super) fn configure(ipv6: Ipv6Addr, (ipv4, ipv4_bits): (Ipv4Addr, u8)) -> io
     // Added first, so that programs that list the addresses find the 6PN address before it.
     netlink.add_address(index, sixpn::GLOBAL_SERVICES_V6.into(), 128)?;
     netlink.add_address(index, ipv6.into(), sixpn::MACHINE_BITS)?;
+    // Programs can't add addresses, so the Machine accepts its whole range. The kernel lets a socket bind an address of
+    // such a route only with this setting.
+    let range = Ipv6Addr::from_bits(ipv6.to_bits() & !(u128::MAX >> sixpn::MACHINE_BITS));
+    netlink.add_local_route(range.into(), sixpn::MACHINE_BITS)?;
+    fs::write("/proc/sys/net/ipv6/ip_nonlocal_bind", "1")?;
     netlink.add_address(index, ipv4.into(), ipv4_bits)?;
     netlink.add_default_route(index, ipv6.into())?;
     netlink.add_default_route(index, ipv4.into())
