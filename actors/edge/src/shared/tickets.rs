@@ -1,12 +1,20 @@
-//! TLS session tickets that every edge of the cluster can decrypt. A ticket contains the session, encrypted
-//! under a key that is derived from the cluster's secret and a period of six hours, so edges store and
-//! exchange nothing. A ticket is valid only for the app that it was issued for: a resumed session presents no
-//! certificate, so an attacker who can redirect a client's connection could otherwise redirect it to another
-//! app. Until the cluster's keys are replaced, none is discarded: with its secret, tickets of any age can be decrypted, which
-//! exposes recorded TLS 1.2 sessions, but not TLS 1.3 sessions with their fresh key exchange.
+//! TLS session tickets. A ticket contains the encrypted session, so edges store and exchange nothing.
+//!
+//! Every edge of the cluster can decrypt a ticket of TLS 1.3: its key is derived from the data key and a period of six
+//! hours. That opens no recorded traffic, because each resumption has a fresh key exchange. A ticket of TLS 1.2
+//! contains the session's own secret and travels in the clear, so its key is random, exists only in the memory of one
+//! edge, and is replaced every six hours.
+//!
+//! A ticket is valid only for the app that it was issued for: a resumed session presents no certificate, so an attacker
+//! who can redirect a client's connection could otherwise redirect it to another app.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
+use rustls::KeyLog;
+use rustls::crypto::ring::Ticketer;
 use rustls::server::ProducesTickets;
 use skein_cluster::identity::DataKey;
 use skein_cluster::{clock, entropy};
@@ -15,9 +23,12 @@ use skein_model::AppId;
 /// How long a key encrypts new tickets, in milliseconds: six hours. It decrypts them for another six hours.
 const EPOCH_MS: u64 = 6 * 3600 * 1000;
 
-/// The secret from which the ticket keys are derived. All edges use the same one. `Debug` does not reveal it.
+/// The keys of tickets. `Debug` does not reveal them.
 #[derive(Clone)]
-pub struct TicketSecret(DataKey);
+pub struct TicketSecret {
+    data_key: DataKey,
+    of_tls12: Arc<dyn ProducesTickets>,
+}
 
 impl std::fmt::Debug for TicketSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -26,13 +37,13 @@ impl std::fmt::Debug for TicketSecret {
 }
 
 impl TicketSecret {
-    /// The secret is derived from the data key, and changes with it.
+    /// The keys for TLS 1.3 are derived from the data key, and change with it.
     pub fn new(data_key: DataKey) -> Self {
-        Self(data_key)
+        Self { data_key, of_tls12: Ticketer::new().expect("invariant: the system has random numbers") }
     }
 
     fn key(&self, epoch: u32) -> LessSafeKey {
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, &self.0.derive("skein TLS tickets"));
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, &self.data_key.derive("skein TLS 1.3 tickets"));
         let key = hmac::sign(&secret, &epoch.to_be_bytes());
         LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("invariant: 32 bytes"))
     }
@@ -77,11 +88,29 @@ fn context(app: AppId) -> [u8; 16] {
     app.0.to_bytes()
 }
 
-/// Issues and decrypts the tickets of one app.
+/// Issues and decrypts the tickets of one handshake. It also has to be the [`KeyLog`] of that handshake.
 #[derive(Debug)]
 pub(crate) struct Tickets {
-    pub(crate) secret: TicketSecret,
-    pub(crate) app: AppId,
+    secret: TicketSecret,
+    app: AppId,
+    is_tls13: AtomicBool,
+}
+
+impl Tickets {
+    pub(crate) fn new(secret: TicketSecret, app: AppId) -> Self {
+        Self { secret, app, is_tls13: AtomicBool::new(false) }
+    }
+}
+
+/// rustls does not tell a ticketer the version, but the names of the secrets show it. No secret is kept.
+impl KeyLog for Tickets {
+    fn will_log(&self, label: &str) -> bool {
+        label == "SERVER_HANDSHAKE_TRAFFIC_SECRET"
+    }
+
+    fn log(&self, label: &str, _client_random: &[u8], _secret: &[u8]) {
+        self.is_tls13.fetch_or(self.will_log(label), Ordering::Relaxed);
+    }
 }
 
 impl ProducesTickets for Tickets {
@@ -95,11 +124,16 @@ impl ProducesTickets for Tickets {
     }
 
     fn encrypt(&self, plain: &[u8]) -> Option<Vec<u8>> {
-        self.secret.seal(self.app, plain, clock::unix_ms())
+        if self.is_tls13.load(Ordering::Relaxed) {
+            return self.secret.seal(self.app, plain, clock::unix_ms());
+        }
+        self.secret.of_tls12.encrypt(&[&context(self.app), plain].concat())
     }
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
-        self.secret.open(self.app, ticket, clock::unix_ms())
+        let of_tls12 =
+            || Some(self.secret.of_tls12.decrypt(ticket)?.strip_prefix(&context(self.app))?.to_vec());
+        self.secret.open(self.app, ticket, clock::unix_ms()).or_else(of_tls12)
     }
 }
 

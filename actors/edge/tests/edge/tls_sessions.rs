@@ -33,7 +33,7 @@ async fn connect_and_echo(edge: SocketAddr, config: &Arc<ClientConfig>) -> Hands
 }
 
 #[tokio::test]
-async fn tls_session_resumes_at_every_edge_of_the_cluster() {
+async fn session_resumes_at_every_edge_with_tls13_and_only_at_its_own_with_tls12() {
     let server = Server::echoing().await;
     let (mut cluster, authority) = cluster_with_certificates(&["iad", "lhr", "nrt"], |config| {
         // The third edge has the ticket secret of another cluster.
@@ -49,11 +49,12 @@ async fn tls_session_resumes_at_every_edge_of_the_cluster() {
     cluster.publish();
     let [near, far, foreign] =
         [cluster.map_shared(0, 7).await, cluster.map_shared(1, 7).await, cluster.map_shared(2, 7).await];
-    for version in [&TLS13, &TLS12] {
+    for (version, elsewhere) in [(&TLS13, HandshakeKind::Resumed), (&TLS12, HandshakeKind::Full)] {
         let client = || Arc::new(authority.client(&[], &[version]));
         let config = client();
         assert_eq!(connect_and_echo(near, &config).await, HandshakeKind::Full);
-        for edge in [far, near, cluster.map(1, dedicated_addresses[0], 7).await] {
+        assert_eq!(connect_and_echo(far, &config).await, elsewhere, "this edge has the same data key");
+        for edge in [far, cluster.map(1, dedicated_addresses[0], 7).await] {
             assert_eq!(connect_and_echo(edge, &config).await, HandshakeKind::Resumed, "{version:?}");
         }
         assert_eq!(connect_and_echo(foreign, &config).await, HandshakeKind::Full, "{version:?}");
@@ -70,7 +71,7 @@ async fn tls_session_resumes_at_every_edge_of_the_cluster() {
         let line = metrics.lines().find(|line| line.starts_with("skein_edge_tls_resumed_count{")).unwrap();
         line.rsplit(' ').next().unwrap().to_owned()
     };
-    assert_eq!([resumed(0), resumed(1), resumed(2)], ["2", "4", "0"]);
+    assert_eq!([resumed(0), resumed(1), resumed(2)], ["0", "5", "0"]);
 }
 
 /// A resumed session shows no certificate. If an attacker redirects a client's connection to the

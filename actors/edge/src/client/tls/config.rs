@@ -63,7 +63,11 @@ pub(super) fn config(
         config.alpn_protocols.push(HTTP_10.to_vec());
     }
     match tickets {
-        Some(secret) => config.ticketer = Arc::new(Tickets { secret: secret.clone(), app }),
+        Some(secret) => {
+            let tickets = Arc::new(Tickets::new(secret.clone(), app));
+            config.key_log = Arc::clone(&tickets) as Arc<_>;
+            config.ticketer = tickets;
+        }
         None => config.send_tls13_tickets = 0,
     }
     config
