@@ -3,7 +3,7 @@
 set positional-arguments := true
 
 static := "-Ctarget-feature=+crt-static"
-servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: refusals:: removal:: restarts:: upgrades::"
+servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: upgrades::"
 
 [private]
 default:
@@ -51,7 +51,7 @@ suites:
     suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
     suite
     suite --test planted --test sim --test acceptance --test soak
-    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: removal:: upgrades::
+    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: removal:: upgrades:: wildcard::
     exit "$status"
 
 # The tests that start nodes as on servers, each with its own folder or network. `test-all` has only a part of those with SSH.

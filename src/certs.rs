@@ -97,8 +97,72 @@ pub(crate) enum CertsCommand {
     },
 }
 
+impl CertsCommand {
+    fn hostname(&self) -> Option<&str> {
+        match self {
+            Self::Add { hostname, .. }
+            | Self::Check { hostname, .. }
+            | Self::Setup { hostname, .. }
+            | Self::Show { hostname, .. }
+            | Self::Import { hostname, .. }
+            | Self::Remove { hostname, .. } => Some(hostname),
+            Self::Ca | Self::Trust(_) | Self::List { .. } => None,
+        }
+    }
+}
+
+async fn is_wildcard_of_cluster(client: &Client, hostname: &str) -> anyhow::Result<bool> {
+    let Some(domain) = hostname.strip_prefix("*.") else { return Ok(false) };
+    Ok(domain.trim_end_matches('.').eq_ignore_ascii_case(&client.status().await?.base_domain))
+}
+
+/// `*.<base domain>` belongs to the operator, and to no app.
+async fn run_for_wildcard(command: CertsCommand, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
+    let detail = match command {
+        CertsCommand::Add { .. } => client.order_wildcard().await?,
+        CertsCommand::Check { .. } if client.wildcard().await?.acme_requested => {
+            client.order_wildcard().await?
+        }
+        CertsCommand::Check { .. } | CertsCommand::Setup { .. } | CertsCommand::Show { .. } => {
+            client.wildcard().await?
+        }
+        CertsCommand::Import { hostname, fullchain, private_key, .. } => {
+            let body = CustomCertificate {
+                hostname,
+                fullchain: read(&fullchain)?,
+                private_key: read(&private_key)?,
+                vouch: false,
+            };
+            let detail = client.import_wildcard(&body).await?;
+            client.barrier().await?;
+            detail
+        }
+        CertsCommand::Remove { hostname, custom, acme, confirmed, .. } => {
+            if confirmed.confirm("Apps without another certificate refuse TLS until one is ordered.")? {
+                let source =
+                    [(custom, "custom"), (acme, "acme")].into_iter().find(|(is_chosen, _)| *is_chosen);
+                client.remove_wildcard(source.map_or("", |(_, source)| source)).await?;
+                client.barrier().await?;
+                out::note(&format!("the certificate of {hostname} is removed"));
+            }
+            return Ok(());
+        }
+        CertsCommand::Ca | CertsCommand::Trust(_) | CertsCommand::List { .. } => {
+            anyhow::bail!("invariant: this verb has no host name")
+        }
+    };
+    out::note(&format!("{} is for all apps of the cluster", detail.hostname));
+    print_warning(&detail);
+    print_certificates(&detail, ctx)
+}
+
 pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
+    if let Some(hostname) = command.hostname()
+        && is_wildcard_of_cluster(&client, hostname).await?
+    {
+        return run_for_wildcard(command, &client, ctx).await;
+    }
     match command {
         CertsCommand::Trust(_) => anyhow::bail!("invariant: this verb needs no client and is run elsewhere"),
         CertsCommand::Ca => {
@@ -129,6 +193,11 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
         CertsCommand::Setup { hostname, app } => {
             let app = app.name()?;
             let detail = client.certificate(&app, &hostname).await?;
+            if detail.dns_requirements.a.is_empty() && detail.dns_requirements.aaaa.is_empty() {
+                out::note(&format!(
+                    "{app} has no public address yet: run `skein ips allocate-v4 --shared -a {app}`"
+                ));
+            }
             if ctx.json { out::json(&detail.dns_requirements) } else { records_table(&detail).print() }
         }
         CertsCommand::List { app } => {
@@ -253,6 +322,14 @@ fn table(names: &[CertificateSummary]) -> Table {
 }
 
 fn print_detail(detail: &CertificateDetail, app: &AppName, ctx: &Ctx) -> anyhow::Result<()> {
+    print_certificates(detail, ctx)?;
+    if !ctx.json && !detail.configured {
+        out::note(&setup_hint(&detail.hostname, app));
+    }
+    Ok(())
+}
+
+fn print_certificates(detail: &CertificateDetail, ctx: &Ctx) -> anyhow::Result<()> {
     if ctx.json {
         return out::json(detail);
     }
@@ -280,9 +357,6 @@ fn print_detail(detail: &CertificateDetail, app: &AppName, ctx: &Ctx) -> anyhow:
     if let Some(until) = &detail.rate_limited_until {
         out::note(&format!("the certificate authority accepts the next request after {until}"));
     }
-    if !detail.configured {
-        out::note(&setup_hint(&detail.hostname, app));
-    }
     Ok(())
 }
 
@@ -308,7 +382,9 @@ fn records_table(detail: &CertificateDetail) -> Table {
         // The app's own name needs no proof, and can't be an alias of itself.
         return table;
     }
-    row(host, "CNAME", &dns.cname, "instead of A and AAAA");
+    if !dns.no_alias {
+        row(host, "CNAME", &dns.cname, "instead of A and AAAA");
+    }
     let challenge = &dns.acme_challenge;
     if !challenge.target.is_empty() {
         row(&challenge.name, "CNAME", &challenge.target, "wildcards, certificates before traffic");
@@ -317,7 +393,9 @@ fn records_table(detail: &CertificateDetail) -> Table {
         &dns.ownership.name,
         "TXT",
         &dns.ownership.app_value,
-        if dns.shared {
+        if dns.shared && (dns.no_alias || host.starts_with('*')) {
+            "ownership"
+        } else if dns.shared {
             "ownership: needed without the CNAME record"
         } else {
             "ownership: behind a CDN, imported certificates"

@@ -23,7 +23,6 @@ use skein_api_types::NodeJson;
 use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
 use skein_api_types::releases::{Change, Deployment, Options, Strategy, Target};
 use skein_cluster::clock;
-use skein_model::facts::is_placeholder;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
 use skein_model::region::Regions;
 use skein_model::tls::is_local;
@@ -219,6 +218,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         // In a testbed this opens the app's usual ports, where its user may already be waiting.
         client.urls().optional().await?;
     }
+    ips::reach::report(client, &app).await?;
     egress::warn(client, &app, file.deploy.strategy.as_deref()).await?;
     let (machines, ips) = (machines::list(client, &app).await?, client.ips(&app).await?.ips);
     let node_of = |id| machines.iter().find(|machine| machine.id == id)?.node.clone();
@@ -294,17 +294,24 @@ async fn plan_addresses(
         out::note(warning);
     }
     let addresses = client.ips(app).optional().await?.unwrap_or_default().ips;
-    let new_addresses = match flycast {
+    let mut new_addresses = match flycast {
         true => plan::private_addresses(configs.values(), &addresses),
         false if is_first_deploy => addresses_to_allocate(configs.values(), &addresses),
         false => Vec::new(),
     };
-    check_addresses(configs, &addresses, &new_addresses)
-        .map_err(|error| anyhow::anyhow!(name_app(&error.to_string(), app.as_str())))?;
-    if plan::is_udp_without_ipv4(configs.values(), &addresses, &new_addresses) {
-        out::note(&format!(
-            "warning: the UDP services of {app} work over IPv6 only; `skein ips allocate-v4 -a {app}` allocates an IPv4 address"
-        ));
+    let pools = client.pools().optional().await?.unwrap_or_default();
+    if pools.has_claims {
+        // Only the user opens a port of the servers. The end of the deploy names the ports that stay closed.
+        let has_pool = |is_ipv4| pools.pools.iter().any(|pool| pool.network.addr().is_ipv4() == is_ipv4);
+        new_addresses.retain(|kind| !matches!(*kind, "v4" | "v6") || has_pool(*kind == "v4"));
+    } else {
+        check_addresses(configs, &addresses, &new_addresses)
+            .map_err(|error| anyhow::anyhow!(name_app(&error.to_string(), app.as_str())))?;
+        if plan::is_udp_without_ipv4(configs.values(), &addresses, &new_addresses) {
+            out::note(&format!(
+                "warning: the UDP services of {app} work over IPv6 only; `skein ips allocate-v4 -a {app}` allocates an IPv4 address"
+            ));
+        }
     }
     if flycast && plan::redirects_to_https(configs.values()) {
         out::note(&format!(
@@ -328,7 +335,9 @@ async fn report(client: &Client, deployed: &Deployed) -> anyhow::Result<()> {
     let machines_with_app: Vec<_> = listed.iter().map(|machine| (app.clone(), machine.clone())).collect();
     machines::table(&machines_with_app).print()?;
     if ips.is_empty() {
-        out::note(&format!("{app} has no public address; `skein ips allocate-v6 -a {app}` allocates one"));
+        let has_claims = client.pools().optional().await?.is_some_and(|pools| pools.has_claims);
+        let verb = if has_claims { "allocate-v4" } else { "allocate-v6" };
+        out::note(&format!("{app} has no public address; `skein ips {verb} -a {app}` allocates one"));
         return Ok(());
     }
     out::data("")?;
@@ -342,9 +351,6 @@ async fn report(client: &Client, deployed: &Deployed) -> anyhow::Result<()> {
     if let Some(web) = Web::of(client, app).await?
         && let Some(first) = web.endpoints.first()
     {
-        if !web.is_local() && first.public_bind.is_some() && is_placeholder(first.public) {
-            out::note("\nthese addresses are placeholders: clients use the addresses of the servers");
-        }
         out::note(&format!("\ntry it: {}", web.url(first)));
     }
     Ok(())

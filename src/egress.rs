@@ -218,6 +218,7 @@ pub(crate) fn table(pairs: &[EgressJson]) -> Table {
 pub(crate) fn rows(pairs: Vec<EgressJson>) -> impl Iterator<Item = IpJson> {
     pairs.into_iter().flat_map(|pair| {
         [(IpAddr::V4(pair.v4), "egress_v4"), (IpAddr::V6(pair.v6), "egress_v6")].map(|(ip, kind)| IpJson {
+            on_servers: Default::default(),
             ip,
             region: pair.region.to_string(),
             service_name: String::new(),

@@ -13,7 +13,7 @@ pub(crate) const GROUPS: [(&str, &str); 8] = [
     ("Addresses and networks", "ips certs services egress networks policies wireguard dig"),
     ("Clusters on servers", "server node backup keys login logout context"),
     ("Organizations and access", "orgs tokens"),
-    ("About this program", "regions version completions man"),
+    ("About this program", "regions platform version completions man"),
 ];
 
 /// Replaces the list of subcommands by the groups. A command's own help lists its subcommands and aliases.

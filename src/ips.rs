@@ -1,5 +1,9 @@
 //! `skein ips`: manages the public, private and static egress addresses of an app.
 
+mod pools;
+pub(crate) mod reach;
+mod release;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -23,13 +27,19 @@ pub(crate) enum IpsCommand {
         #[command(flatten)]
         app: AppArg,
     },
-    /// Allocates a dedicated IPv4 address, or the shared one
+    /// Allocates a dedicated IPv4 address, or the shared one. Without a pool, claims the app's ports on the servers
     AllocateV4 {
         #[command(flatten)]
         app: AppArg,
         /// Allocates the address that apps share; the host name of a request selects the app
         #[arg(long)]
         shared: bool,
+        /// Claims the app's ports on the servers' own addresses, also if the cluster has a pool
+        #[arg(long, conflicts_with = "shared")]
+        claim: bool,
+        /// Accepted as on Fly.io; the command asks nothing
+        #[arg(short = 'y', long = "yes", hide = true)]
+        _yes: bool,
     },
     /// Allocates a dedicated IPv6 address, or a private one (Flycast)
     AllocateV6 {
@@ -69,13 +79,10 @@ pub(crate) enum IpsCommand {
         confirmed: Confirmed,
     },
     /// Releases addresses
-    Release {
-        #[command(flatten)]
-        app: AppArg,
-        /// The addresses
-        #[arg(required = true)]
-        ips: Vec<IpAddr>,
-    },
+    Release(release::ReleaseArgs),
+    /// Manages the addresses from which apps get dedicated ones
+    #[command(subcommand)]
+    Pool(pools::PoolCommand),
 }
 
 pub(crate) async fn run(command: IpsCommand, ctx: &Ctx) -> anyhow::Result<()> {
@@ -90,10 +97,10 @@ pub(crate) async fn run(command: IpsCommand, ctx: &Ctx) -> anyhow::Result<()> {
             }
             table(&ips).print()
         }
-        IpsCommand::AllocateV4 { app, shared } => {
+        IpsCommand::AllocateV4 { app, shared, claim, .. } => {
             let app = app.name()?;
             let kind = if shared { "shared_v4" } else { "v4" }.to_owned();
-            allocate_and_print(&client, ctx, &app, &AllocateIp { kind, ..AllocateIp::default() }).await
+            allocate_and_print(&client, ctx, &app, &AllocateIp { kind, claim, ..AllocateIp::default() }).await
         }
         IpsCommand::AllocateV6 { app, private, network, org, region } => {
             let app = app.name()?;
@@ -101,6 +108,7 @@ pub(crate) async fn run(command: IpsCommand, ctx: &Ctx) -> anyhow::Result<()> {
                 kind: if private { PRIVATE } else { "v6" }.to_owned(),
                 region: region.unwrap_or_default(),
                 service_name: String::new(),
+                claim: false,
                 network: network.map(|network| network.to_string()).unwrap_or_default(),
                 org_slug: org.map(|org| org.to_string()).unwrap_or_default(),
             };
@@ -124,19 +132,8 @@ pub(crate) async fn run(command: IpsCommand, ctx: &Ctx) -> anyhow::Result<()> {
             }
             egress::release(&client, &app.name()?, &ips).await
         }
-        IpsCommand::Release { app, ips } => {
-            let app = app.name()?;
-            // All addresses are checked first, so that a wrong one releases none.
-            let known = client.ips(&app).await?.ips;
-            if let Some(ip) = ips.iter().find(|ip| !known.iter().any(|row| row.ip == **ip)) {
-                anyhow::bail!("{ip} is not an address of {app}; `skein ips list -a {app}` shows them");
-            }
-            for ip in ips {
-                client.release_ip(&app, ip).await?;
-                out::note(&format!("{ip} is released"));
-            }
-            Ok(client.barrier().await?)
-        }
+        IpsCommand::Release(args) => release::run(args, &client).await,
+        IpsCommand::Pool(command) => pools::run(command, &client, ctx).await,
     }
 }
 
@@ -148,7 +145,16 @@ async fn allocate_and_print(
 ) -> anyhow::Result<()> {
     let ip = client.allocate_ip(app, request).await?;
     client.barrier().await?;
-    if ctx.json { out::json(&ip) } else { table(&[ip]).print() }
+    if ctx.json {
+        out::json(&ip)?;
+    } else if !ip.on_servers.is_placeholder {
+        table(std::slice::from_ref(&ip)).print()?;
+    }
+    ip.on_servers.note.iter().for_each(|note| out::note(note));
+    if ip.kind != PRIVATE && reach::report(client, app).await? {
+        crate::certs::await_own(client, app).await?;
+    }
+    Ok(())
 }
 
 /// The networks in which `<app>.flycast` leads to the app: organization and name. An app can have several private
@@ -159,10 +165,27 @@ pub(crate) fn flycast_networks(ips: &[IpJson]) -> BTreeSet<(&str, &str)> {
 }
 
 pub(crate) fn table(ips: &[IpJson]) -> Table {
-    let mut table = Table::new(&["IP", "TYPE", "REGION", "CREATED"]);
+    let has_claim = ips.iter().any(|ip| ip.on_servers.claimed_ports.is_some());
+    let columns = if has_claim { 5 } else { 4 };
+    let mut table = Table::new(&["IP", "TYPE", "REGION", "CREATED", "OWN PORTS"][..columns]);
     for ip in ips {
         let kind = if ip.kind == PRIVATE { "private" } else { &ip.kind };
-        table.row([ip.ip.to_string(), kind.to_owned(), ip.region.clone(), ip.created_at.clone()]);
+        let ports = match ip.on_servers.claimed_ports.as_deref() {
+            None => String::new(),
+            Some([]) => "none".to_owned(),
+            Some(all @ [first, .., last]) if all.len() > 8 => format!("{} from {first} to {last}", all.len()),
+            Some(few) => few.join(","),
+        };
+        for address in ip.all_ips() {
+            let cells = [
+                address.to_string(),
+                kind.to_owned(),
+                ip.region.clone(),
+                ip.created_at.clone(),
+                ports.clone(),
+            ];
+            table.row(cells.into_iter().take(columns));
+        }
     }
     table
 }
@@ -176,6 +199,7 @@ mod tests {
     #[test]
     fn network_with_several_private_addresses_is_listed_once() {
         let row = |network: Option<&str>| IpJson {
+            on_servers: Default::default(),
             ip: "fdaa:0:1::1".parse().unwrap(),
             region: "global".into(),
             service_name: String::new(),

@@ -212,6 +212,9 @@ enum Verb {
     Config(config::ConfigCommand),
     /// Lists the regions
     Regions,
+    /// Has `regions`, as on Fly.io
+    #[command(subcommand)]
+    Platform(regions::PlatformCommand),
     /// Shows which features for Machines this computer supports, and what is missing
     Doctor,
     /// Shows a request's trace
@@ -298,7 +301,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
         Verb::Context(command) => login::context(command, ctx).map(success),
         Verb::Dashboard => open::dashboard(ctx).map(success),
         Verb::Certs(certs::CertsCommand::Trust(args)) => local_authority::trust(&args, ctx).map(success),
-        Verb::Regions => regions::run(ctx).map(success),
+        Verb::Regions | Verb::Platform(regions::PlatformCommand::Regions) => regions::run(ctx).map(success),
         Verb::Version => version::run(ctx).map(success),
         Verb::Config(config::ConfigCommand::Env { app }) => {
             runtime::single_thread()?.block_on(services::env(app, ctx)).map(success)
@@ -447,6 +450,7 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         | Verb::Context(_)
         | Verb::Config(_)
         | Verb::Regions
+        | Verb::Platform(_)
         | Verb::Doctor
         | Verb::Trace(_)
         | Verb::Explain(_)

@@ -5,6 +5,12 @@ use skein_model::region::Regions;
 use super::ctx::Ctx;
 use super::out::{self, Table};
 
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum PlatformCommand {
+    /// Lists the regions
+    Regions,
+}
+
 pub(crate) fn run(ctx: &Ctx) -> anyhow::Result<()> {
     let regions = Regions::default();
     if ctx.json {

@@ -46,7 +46,8 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     for certificate in &status.expiring {
         let ExpiringJson { hostname, app, expires_at, source } = certificate;
         let next = source.remedy(hostname, app);
-        out::note(&format!("the certificate of {hostname} (app {app}) ends on {expires_at}; {next}"));
+        let owner = if app.is_empty() { "all apps".to_owned() } else { format!("app {app}") };
+        out::note(&format!("the certificate of {hostname} ({owner}) ends on {expires_at}; {next}"));
     }
     status.backup_trouble.iter().for_each(|trouble| out::note(&format!("backups: {trouble}")));
     Ok(())

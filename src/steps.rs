@@ -65,6 +65,7 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
         | Verb::Networks(_)
         | Verb::Config(_)
         | Verb::Regions
+        | Verb::Platform(_)
         | Verb::Doctor
         | Verb::Trace(_)
         | Verb::Explain(_)

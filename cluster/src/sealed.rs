@@ -1,7 +1,7 @@
 //! The facts with encrypted parts, and the associated data with which each part is encrypted, so that it can't be passed
 //! off as another one.
 
-use skein_model::facts::Fact;
+use skein_model::facts::{Fact, KeptCertificate};
 use skein_model::{AppId, SecretName, codec};
 
 use crate::certificates::{authority, import};
@@ -34,7 +34,9 @@ fn sealed_part(fact: &mut Fact) -> Option<(String, &mut Vec<u8>)> {
             let context = if secret.key.is_some() { secret_key_context } else { secret_context };
             (context(secret.app, &secret.name), &mut secret.sealed)
         }
-        Fact::Certificate(certificate) => (import::key_context(&certificate.host), &mut certificate.key),
+        Fact::Certificate(certificate) | Fact::KeptCertificate(KeptCertificate { certificate, .. }) => {
+            (import::key_context(&certificate.host), &mut certificate.key)
+        }
         Fact::AppAuthority(root) | Fact::PrivateAuthority(root) => {
             (authority::CONTEXT.to_owned(), &mut root.key)
         }

@@ -25,7 +25,12 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let (mut links, mut changes) = (Vec::new(), Vec::new());
     for (name, answer) in answers {
         match answer {
-            Ok(of_node) => links.extend(of_node),
+            Ok(of_node) => {
+                links.extend(of_node);
+                for line in client.ignored_settings(&name).optional().await?.unwrap_or_default() {
+                    out::note(&format!("warning: node.toml of {name}: {line}"));
+                }
+            }
             Err(error) if error.status() == Some(503) => {
                 changes.push(format!("start {name}, or open its ports: {error}"))
             }

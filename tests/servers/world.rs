@@ -79,6 +79,11 @@ END"
 
     /// Starts DNS and pebble. The laptop gets the certificate of pebble's server and, as `ca.pem`, its root.
     pub(crate) fn start_authority(&self) {
+        self.start_authority_with("pebble-challtestsrv -dns01 :53 -defaultIPv4 '' -defaultIPv6 '' -http01 '' -https01 '' -tlsalpn01 ''");
+    }
+
+    /// The same with another command for the resolver.
+    pub(crate) fn start_authority_with(&self, resolver: &str) {
         let Self { internet, laptop, .. } = self;
         let config = json!({"pebble": {
             "listenAddress": ":14000", "managementListenAddress": ":15000", "certificate": "/root/pebble.pem",
@@ -90,7 +95,7 @@ END"
              -out pebble.pem -addext subjectAltName=IP:{INTERNET} -addext basicConstraints=critical,CA:FALSE; cat pebble.pem"
         );
         laptop.write("/root/pebble.pem", internet.sh(&certify).expect_success());
-        internet.daemon("dns", "pebble-challtestsrv -dns01 :53 -defaultIPv4 '' -defaultIPv6 '' -http01 '' -https01 '' -tlsalpn01 ''");
+        internet.daemon("dns", resolver);
         internet.daemon(
             "pebble",
             "env PEBBLE_VA_NOSLEEP=1 pebble -config /root/pebble.json -dnsserver 127.0.0.1:53",
@@ -174,6 +179,13 @@ END"
             !result.status.success() && words.iter().all(|word| result.stdout.contains(word)),
             "{command}: {words:?}: {result:#?}"
         );
+    }
+
+    /// Runs a command that has to succeed and print all these words.
+    #[track_caller]
+    pub(crate) fn prints(&self, command: &str, words: &[&str]) {
+        let output = self.run(command);
+        assert!(words.iter().all(|word| output.contains(word)), "{command}: {words:?}: {output}");
     }
 
     /// Creates a cluster without certificates.

@@ -91,7 +91,7 @@ impl Layer {
     pub(crate) fn installed(self, paths: &[impl AsRef<Path>]) -> Self {
         let script = format!(
             "find \"$@\" -xtype f -not -path '*/__pycache__/*'; \
-             find \"$@\" -xtype f \\( -name '*.so' -o -path '*/bin/*' \\) -exec ldd {{}} + 2>/dev/null | {LIBRARY_PATHS}"
+             find \"$@\" -xtype f \\( -name '*.so' -o -path '*bin/*' \\) -exec ldd {{}} + 2>/dev/null | {LIBRARY_PATHS}"
         );
         self.listed(Command::new("sh").args(["-c", &script, "sh"]).args(paths.iter().map(AsRef::as_ref)))
     }

@@ -2,18 +2,22 @@
 
 mod claim;
 mod response;
+mod wildcard;
+
+use std::collections::BTreeSet;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use response::{detail, dns_records, summary};
+use response::{detail, dns_records, summary, warning};
 use skein_api_types::certificates::{
     AcmeCertificate, CertificateCheck, CertificateDetail, CertificateList, CustomCertificate,
 };
-use skein_cluster::certificates::{KeyKind, describe, import, missing_issuer};
+use skein_cluster::certificates::import;
 use skein_cluster::clock;
 use skein_model::HostName;
-use skein_model::facts::{App, Certificate, Command, Facts, HostnameEntry, Source};
+use skein_model::facts::{App, Command, Facts, HostnameEntry, Source};
+use skein_model::service::ServicePorts;
 
 use super::ApiState;
 use super::auth::Caller;
@@ -27,7 +31,7 @@ const DEFAULT_PAGE_SIZE: usize = 25;
 const MAX_PAGE_SIZE: usize = 500;
 
 pub(super) fn routes() -> Vec<Route> {
-    use Access::{Machine, Token};
+    use Access::{Machine, Operator, Token};
     vec![
         get("/v1/apps/{app}/certificates", Machine, list),
         post("/v1/apps/{app}/certificates/custom", Token, add_custom),
@@ -37,7 +41,23 @@ pub(super) fn routes() -> Vec<Route> {
         delete("/v1/apps/{app}/certificates/{hostname}/custom", Token, remove_custom),
         delete("/v1/apps/{app}/certificates/{hostname}/acme", Token, remove_acme),
         post("/v1/apps/{app}/certificates/{hostname}/check", Token, check),
+        get("/skein/v1/wildcard", Operator, wildcard::show),
+        delete("/skein/v1/wildcard", Operator, wildcard::remove),
+        post("/skein/v1/wildcard/acme", Operator, wildcard::order),
+        post("/skein/v1/wildcard/custom", Operator, wildcard::add_custom),
     ]
+}
+
+/// Adds `<app>.<base domain>` if one of these ports needs a certificate, so that the caller can wait for it. The
+/// registry's leader does the same for all apps, a moment later.
+pub(crate) async fn add_own_name(state: &ApiState, app: &App, ports: &BTreeSet<ServicePorts>) {
+    if state.node().config.acme.app_certificates
+        && ports.iter().any(|range| range.has_tls())
+        && let Some(command) = state.facts().own_name_claim(app.id)
+        && let Err(error) = state.propose(command).await
+    {
+        tracing::warn!(app = %app.name, error = error.message, "the app's certificate is not ordered yet");
+    }
 }
 
 async fn list(
@@ -80,7 +100,7 @@ async fn show(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?;
-    Ok(ok(&detail(&facts, app, find_hostname(&facts, app, &hostname)?, clock::unix_ms())))
+    Ok(ok(&detail(&facts, find_hostname(&facts, app, &hostname)?, clock::unix_ms())))
 }
 
 async fn add_acme(
@@ -91,10 +111,13 @@ async fn add_acme(
 ) -> Result<Response, ApiError> {
     let id = caller.accessible_app(&state.facts(), &app)?.id;
     let host = parse_host(&body.hostname)?;
+    if host.as_str().starts_with("*.") {
+        wildcard::check_name_server(&state.facts())?;
+    }
     claim::claim(&state, &caller, (id, &host), true, body.vouch).await?;
     let facts = state.facts();
     let app = facts.app(id).ok_or_else(|| ApiError::not_found("app"))?;
-    let detail = detail(&facts, app, find_hostname(&facts, app, host.as_str())?, clock::unix_ms());
+    let detail = detail(&facts, find_hostname(&facts, app, host.as_str())?, clock::unix_ms());
     Ok(json(StatusCode::CREATED, &detail))
 }
 
@@ -114,7 +137,7 @@ async fn add_custom(
     state.propose(Command::PutCertificate { app: id, certificate }).await?;
     let facts = state.facts();
     let app = facts.app(id).ok_or_else(|| ApiError::not_found("app"))?;
-    let detail = detail(&facts, app, find_hostname(&facts, app, host.as_str())?, clock::unix_ms());
+    let detail = detail(&facts, find_hostname(&facts, app, host.as_str())?, clock::unix_ms());
     Ok(json(StatusCode::CREATED, &CertificateDetail { warning, ..detail }))
 }
 
@@ -128,7 +151,7 @@ async fn check(
     let name = find_hostname(&facts, app, &hostname)?.name.clone();
     let records = claim::look_up_records(&state, app.id, &name).await?;
     let facts = state.facts();
-    let detail = detail(&facts, app, find_hostname(&facts, app, name.as_str())?, clock::unix_ms());
+    let detail = detail(&facts, find_hostname(&facts, app, name.as_str())?, clock::unix_ms());
     Ok(ok(&CertificateCheck { detail, dns_records: dns_records(records) }))
 }
 
@@ -154,7 +177,7 @@ async fn remove_acme(
     let name = find_hostname(&facts, app, &hostname)?.name.clone();
     state.propose(Command::StopAcme { app: app.id, name: name.clone() }).await?;
     let facts = state.facts();
-    Ok(ok(&detail(&facts, app, find_hostname(&facts, app, name.as_str())?, clock::unix_ms())))
+    Ok(ok(&detail(&facts, find_hostname(&facts, app, name.as_str())?, clock::unix_ms())))
 }
 
 async fn remove_custom(
@@ -168,7 +191,7 @@ async fn remove_custom(
     let command = Command::RemoveCertificate { app: app.id, name: name.clone(), source: Source::Custom };
     state.propose(command).await?;
     let facts = state.facts();
-    let detail = detail(&facts, app, find_hostname(&facts, app, name.as_str())?, clock::unix_ms());
+    let detail = detail(&facts, find_hostname(&facts, app, name.as_str())?, clock::unix_ms());
     let has_no_certificate = !detail.configured;
     let warning =
         has_no_certificate.then(|| format!("{name} has no certificate now: TLS clients are refused"));
@@ -192,22 +215,6 @@ fn find_hostname<'f>(facts: &'f Facts, app: &App, hostname: &str) -> Result<&'f 
     let found = parse_host(hostname).ok().and_then(|name| facts.hostname(name.as_str()));
     let found = found.filter(|hostname| hostname.app == app.id);
     found.map(|hostname| &**hostname).ok_or_else(|| ApiError::not_found("certificate"))
-}
-
-/// Describes the problems that a custom certificate has although it is accepted.
-fn warning(certificate: &Certificate, now_ms: u64) -> Option<String> {
-    let kind = certificate.chain.first().and_then(|leaf| describe(leaf)).map(|described| described.kind);
-    let rsa = (kind == Some(KeyKind::Rsa)).then_some(
-        "its key is RSA, which is served over TLS 1.3 only: clients of TLS 1.2 are refused; ECDSA serves both",
-    );
-    let missing = missing_issuer(&certificate.chain).map(|issuer| {
-        format!("the certificate of its issuer ({issuer}) is missing from fullchain: clients that do not know it refuse the chain")
-    });
-    let expiry = certificate
-        .expires_soon(now_ms)
-        .then(|| format!("it ends on {}", clock::rfc3339(certificate.not_after_ms)));
-    let warnings: Vec<String> = rsa.map(str::to_owned).into_iter().chain(missing).chain(expiry).collect();
-    (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
 #[cfg(test)]

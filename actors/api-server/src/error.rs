@@ -135,6 +135,11 @@ impl From<Refusal> for ApiError {
             | Refusal::OrgHasApps(_)
             | Refusal::ClusterInUse(_)
             | Refusal::KeysOutdated
+            | Refusal::PortTaken(_)
+            | Refusal::PoolOverlaps(..)
+            | Refusal::PoolHasServer(_)
+            | Refusal::SecondIpv6Pool(_)
+            | Refusal::PoolInUse(..)
             | Refusal::ReleaseUnderWay(_)
             | Refusal::KeyTaken => Self::conflict(text),
             Refusal::NotInitialized => Self::unavailable(text),

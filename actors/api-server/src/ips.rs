@@ -1,21 +1,28 @@
 //! `/v1/apps/{app}/ip_assignments`: the public and private (Flycast) addresses of an app.
 
+mod claims;
+mod pools;
+mod reach;
+mod servers;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use skein_api_types::address_check::{check_ports_for_flycast_address, check_ports_for_shared_address};
-use skein_api_types::ips::{AllocateIp, IpJson, IpList, IpNetwork, PRIVATE};
+use skein_api_types::ips::{AllocateIp, IpJson, IpList, IpNetwork, OnServers, PRIVATE};
 use skein_cluster::clock;
-use skein_model::facts::{Address, AddressKind, App, Command, Facts, FlycastAddress, Outcome};
+use skein_model::facts::{AddressKind, Allocation, App, Command, Facts, FlycastAddress, Outcome};
 use skein_model::machine::MachineConfig;
 use skein_model::region::{RegionCode, Regions};
 use skein_model::{AppId, NetworkId, NetworkName};
 
 use super::ApiState;
 use super::auth::Caller;
-use super::body::{JsonBody, no_content, ok};
+use super::body::{JsonBody, Params, no_content, ok};
+use super::certificates::add_own_name;
 use super::error::ApiError;
 use super::route::{Access, Route, delete, get, post};
 
@@ -23,11 +30,16 @@ use super::route::{Access, Route, delete, get, post};
 const GLOBAL: &str = "global";
 
 pub(super) fn routes() -> Vec<Route> {
-    use Access::{Machine, Token};
+    use Access::{Machine, Operator, Token};
     vec![
         get("/v1/apps/{app}/ip_assignments", Machine, list),
         post("/v1/apps/{app}/ip_assignments", Token, allocate),
         delete("/v1/apps/{app}/ip_assignments/{ip}", Token, release),
+        get("/skein/v1/apps/{app}/reach", Token, reach::reach),
+        post("/skein/v1/apps/{app}/port_trial", Token, servers::try_ports).reads(),
+        get("/skein/v1/address_pools", Token, pools::list).serves_one_app(),
+        post("/skein/v1/address_pools/add", Operator, pools::add),
+        post("/skein/v1/address_pools/remove", Operator, pools::remove),
     ]
 }
 
@@ -60,6 +72,9 @@ enum RequestedAddress {
 
 fn check_request(request: &AllocateIp, regions: &Regions) -> Result<RequestedAddress, ApiError> {
     let address_type = AddressType::parse(&request.kind)?;
+    if request.claim && address_type != AddressType::Public(AddressKind::V4) {
+        return Err(ApiError::bad_request("claim is for the type v4 only"));
+    }
     if !request.service_name.is_empty() {
         return Err(ApiError::not_supported("service_name"));
     }
@@ -99,20 +114,27 @@ fn requested_network(
     Ok(network.ok_or_else(|| ApiError::bad_request("network not found"))?.id)
 }
 
-fn public_json(address: &Address) -> IpJson {
-    let kind = match address.kind {
+fn public_json(facts: &Facts, app: AppId, allocation: &Allocation) -> IpJson {
+    let kind = match allocation.kind {
         AddressKind::V4 => "v4",
         AddressKind::V6 => "v6",
         AddressKind::SharedV4 => "shared_v4",
     };
+    let claim = if allocation.is_claim { facts.claim_of(app) } else { None };
     IpJson {
-        ip: address.ip,
+        ip: allocation.ips[0],
         region: GLOBAL.to_owned(),
         service_name: String::new(),
-        shared: address.kind == AddressKind::SharedV4,
-        created_at: clock::rfc3339(address.created_ms),
+        shared: allocation.kind == AddressKind::SharedV4,
+        created_at: clock::rfc3339(allocation.created_ms),
         kind: kind.to_owned(),
         network: None,
+        on_servers: OnServers {
+            further_ips: allocation.ips[1..].to_vec(),
+            claimed_ports: claim.map(|claim| claim.ports.iter().map(ToString::to_string).collect()),
+            note: None,
+            is_placeholder: !facts.is_reachable(allocation.ips[0]),
+        },
     }
 }
 
@@ -127,6 +149,7 @@ fn flycast_json(facts: &Facts, address: &FlycastAddress) -> IpJson {
         shared: false,
         created_at: clock::rfc3339(address.created_ms),
         kind: PRIVATE.to_owned(),
+        on_servers: OnServers::default(),
         network,
     }
 }
@@ -138,15 +161,18 @@ async fn list(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.id;
-    let public = facts.addresses_of(app).into_iter().map(|address| public_json(address));
+    let public = facts.allocations(app).into_iter().map(|allocation| public_json(&facts, app, &allocation));
+    let stored = facts.addresses_of(app).into_iter().map(|address| address.ip);
+    let placeholders = stored.filter(|ip| !facts.is_reachable(*ip)).collect();
     let private = facts.flycast_of(app).into_iter().map(|address| flycast_json(&facts, address));
-    Ok(ok(&IpList { ips: public.chain(private).collect() }))
+    Ok(ok(&IpList { ips: public.chain(private).collect(), placeholders }))
 }
 
 async fn allocate(
     State(state): State<ApiState>,
     caller: Caller,
     Path(app): Path<String>,
+    headers: HeaderMap,
     JsonBody(request): JsonBody<AllocateIp>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
@@ -164,14 +190,62 @@ async fn allocate(
         }
     };
     check_app_ports(&state, app, configs(&state, app.id).iter().map(|config| &**config))?;
-    let app = app.id;
+    let ports = claims::ports_of(&state, app.id)?;
     if kind == AddressKind::SharedV4 {
-        check_ports_for_shared_address(configs(&state, app).iter().map(|config| &**config))?;
+        check_ports_for_shared_address(configs(&state, app.id).iter().map(|config| &**config))?;
+        claims::check_unclaimed(&facts, app.id, ports.iter().filter(|range| range.is_by_name()))?;
     }
-    let Outcome::Address(address) = state.propose(Command::Allocate { app, kind }).await? else {
+    let lacks_pool =
+        claims::has_claims(&facts) && !facts.reachable_pools().iter().any(|pool| pool.addr().is_ipv4());
+    let allocation = if kind == AddressKind::V4 && (request.claim || lacks_pool) {
+        claims::claim(&state, &headers, app, &ports).await?
+    } else {
+        allocate_public(&state, app, kind).await?
+    };
+    add_own_name(&state, app, &ports).await;
+    let facts = state.facts();
+    let mut json = public_json(&facts, app.id, &allocation);
+    json.on_servers.note = note(&facts, app, &allocation);
+    Ok(ok(&json))
+}
+
+async fn allocate_public(state: &ApiState, app: &App, kind: AddressKind) -> Result<Allocation, ApiError> {
+    let facts = state.facts();
+    let outcome = state.propose(Command::Allocate { app: app.id, kind }).await.map_err(|mut error| {
+        if kind == AddressKind::V4
+            && claims::has_claims(&facts)
+            && error.status == StatusCode::UNPROCESSABLE_ENTITY
+        {
+            error.message += "; add one with `skein ips pool add`, or use ports of the servers with --claim";
+        }
+        error
+    })?;
+    let Outcome::Address(address) = outcome else {
         return Err(ApiError::internal("the registry allocated no address and gave no reason"));
     };
-    Ok(ok(&public_json(&address)))
+    let ips = if kind == AddressKind::SharedV4 { facts.shared_addresses() } else { vec![address.ip] };
+    Ok(Allocation { kind, ips, is_claim: false, created_ms: address.created_ms })
+}
+
+/// What the user has to know about a new allocation.
+fn note(facts: &Facts, app: &App, allocation: &Allocation) -> Option<String> {
+    let name = &app.name;
+    let ip = allocation.ips[0];
+    Some(if allocation.is_claim && facts.claim_of(app.id)?.ports.is_empty() {
+        format!(
+            "{name} shares these addresses by host name; repeat the command when it has a port for raw TCP or UDP"
+        )
+    } else if allocation.is_claim {
+        format!("{name} has these ports for itself on all servers; open them in your firewalls")
+    } else if !facts.is_reachable(ip) {
+        format!(
+            "warning: no client reaches {name} at a new address: the cluster has no pool for it (`skein ips pool add`)"
+        )
+    } else if allocation.kind != AddressKind::SharedV4 && !facts.has_name_server() {
+        format!("give {name}.{} a DNS record with {ip}", facts.settings()?.base_domain)
+    } else {
+        return None;
+    })
 }
 
 /// Refuses configurations with a port that this node does not open for the app.
@@ -204,6 +278,7 @@ async fn release(
     State(state): State<ApiState>,
     caller: Caller,
     Path((app, ip)): Path<(String, String)>,
+    params: Params,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?.id;
@@ -212,13 +287,29 @@ async fn release(
         IpAddr::V6(v6) if facts.flycast_at(ip).is_some_and(|address| address.app == app) => {
             Command::ReleaseFlycast { app, ip: v6 }
         }
-        IpAddr::V4(_) | IpAddr::V6(_) if facts.addresses_of(app).iter().any(|address| address.ip == ip) => {
-            Command::Release { app, ip }
-        }
-        IpAddr::V4(_) | IpAddr::V6(_) => return Err(ApiError::not_found("ip address")),
+        IpAddr::V4(_) | IpAddr::V6(_) => release_public(&facts, app, ip, params.get("type").unwrap_or(""))?,
     };
     state.propose(command).await?;
     Ok(no_content())
+}
+
+/// An app can have the servers' addresses both as shared ones and by a claim. `kind` then says which one goes.
+fn release_public(facts: &Facts, app: AppId, ip: IpAddr, kind: &str) -> Result<Command, ApiError> {
+    let wanted = if kind.is_empty() { None } else { Some(AddressType::parse(kind)?) };
+    let is_wanted = |kind| wanted.is_none_or(|wanted| wanted == AddressType::Public(kind));
+    let is_shared = facts.shared_addresses().contains(&ip);
+    let stored = facts.addresses_of(app).into_iter().find(|address| {
+        is_wanted(address.kind) && (address.ip == ip || (is_shared && address.kind == AddressKind::SharedV4))
+    });
+    let claim = if is_shared && is_wanted(AddressKind::V4) { facts.claim_of(app) } else { None };
+    match (stored, claim) {
+        (Some(_), Some(claim)) if !claim.ports.is_empty() => Err(ApiError::conflict(format!(
+            "the app both shares {ip} and has claimed ports there; choose with the type shared_v4 or v4"
+        ))),
+        (Some(address), _) => Ok(Command::Release { app, ip: address.ip }),
+        (None, Some(_)) => Ok(Command::ReleasePorts { app }),
+        (None, None) => Err(ApiError::not_found("ip address")),
+    }
 }
 
 #[cfg(test)]
@@ -229,14 +320,14 @@ mod tests {
 
     #[test]
     fn address_json_has_the_members_that_clients_read() {
-        let address = Address {
-            ip: "203.0.113.1".parse().unwrap(),
-            app: skein_model::AppId(ulid::Ulid(1)),
+        let address = Allocation {
+            ips: vec!["203.0.113.1".parse().unwrap()],
+            is_claim: false,
             kind: AddressKind::SharedV4,
             created_ms: 0,
         };
         assert_eq!(
-            serde_json::to_value(public_json(&address)).unwrap(),
+            serde_json::to_value(public_json(&Facts::default(), AppId(ulid::Ulid(1)), &address)).unwrap(),
             serde_json::json!({
                 "ip": "203.0.113.1", "region": "global", "service_name": "", "shared": true,
                 "created_at": "1970-01-01T00:00:00Z", "type": "shared_v4",

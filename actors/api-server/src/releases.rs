@@ -16,9 +16,11 @@ use skein_cluster::entropy::Entropy;
 use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_machine::validate::check_and_set_defaults;
 use skein_model::facts::{
-    App, Command, DueRestart, Facts, RELEASES_LEVEL, ROLLOUTS_LEVEL, Refusal, Release, SecretsChange,
+    ADDRESSES_LEVEL, App, Command, DueRestart, Facts, RELEASES_LEVEL, ROLLOUTS_LEVEL, Refusal, Release,
+    SecretsChange,
 };
 use skein_model::machine::FOLDER_KEY;
+use skein_model::service::ServicePorts;
 use skein_model::{NodeName, TokenId};
 use skein_node::ApiTask;
 use skein_releases::history::Entry;
@@ -30,6 +32,7 @@ use self::fleet::NodeFleet;
 use self::host::NodeHost;
 use crate::auth::Caller;
 use crate::body::{JsonBody, Params, ok, ok_true};
+use crate::certificates::add_own_name;
 use crate::error::ApiError;
 use crate::route::{Access, Route, get, post};
 use crate::{ApiState, secrets, silence};
@@ -57,7 +60,7 @@ pub(super) fn tasks(state: &ApiState) -> Vec<(&'static str, ApiTask)> {
     ]
 }
 
-fn read_target(release: &Arc<Release>) -> Result<Target, ApiError> {
+pub(crate) fn read_target(release: &Arc<Release>) -> Result<Target, ApiError> {
     Ok(Entry::of(release).map_err(|error| ApiError::internal(error.to_string()))?.target)
 }
 
@@ -190,8 +193,9 @@ async fn begin(
         check(&state, app, &target)?;
     }
     state.propose(command).await?;
-    if let Err(error) = order_own_certificate(&state, &before, app, &target).await {
-        tracing::warn!(app = %app.name, error = error.message, "the app gets no certificate by itself");
+    // Below that level the registry does not record that a user has removed the name, so only a first release adds it.
+    if before.level() >= ADDRESSES_LEVEL || before.current_release(app.id).is_none() {
+        add_own_name(&state, app, &ServicePorts::of(target.groups.values().map(|group| &group.config))).await;
     }
     let facts = state.facts();
     let release = facts.app_release(app.id, next_number(&before, app.id));
@@ -251,41 +255,6 @@ fn begun_by_call<'a>(facts: &'a Facts, app: &App, id: u64) -> Option<&'a Arc<Rel
     facts
         .releases_of(app.id)
         .rfind(|release| read_target(release).is_ok_and(|target| target.call_id == Some(id)))
-}
-
-/// Orders a certificate for `<app>.<base domain>` if this release is the first with TLS at a public address. So one that
-/// the user has removed stays away. `before` are the facts without the release.
-async fn order_own_certificate(
-    state: &ApiState,
-    before: &Facts,
-    app: &App,
-    target: &Target,
-) -> Result<(), ApiError> {
-    let has_tls = |target: &Target| {
-        let services = target.groups.values().flat_map(|group| &group.config.services);
-        services
-            .flat_map(|service| &service.ports)
-            .any(|port| port.handlers.iter().any(|name| name.ends_with("tls")))
-    };
-    let Some(settings) = before.settings().filter(|_| state.node().config.acme.app_certificates) else {
-        return Ok(());
-    };
-    let had_tls = before.current_release(app.id).map(read_target).transpose()?.as_ref().is_some_and(has_tls);
-    let name = format!("{}.{}", app.name, settings.base_domain);
-    if had_tls
-        || !has_tls(target)
-        || before.addresses_of(app.id).is_empty()
-        || before.hostname(&name).is_some()
-    {
-        return Ok(());
-    }
-    let name = name
-        .parse()
-        .map_err(|error: skein_model::id::InvalidId| ApiError::unprocessable(error.to_string()))?;
-    state
-        .propose(Command::ClaimHostname { app: app.id, name, acme: true, proof: None, from: None })
-        .await
-        .map(drop)
 }
 
 /// Refuses what the API would refuse at a later step.

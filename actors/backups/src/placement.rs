@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skein_model::HostName;
 use skein_model::NodeNumber;
 use skein_model::facts::{
-    Address, AddressKind, Fact, Facts, Image, Node, ReleaseStatus, Scope, Settings, Token,
+    Address, AddressKind, Certificate, Fact, Facts, HostnameEntry, Image, Node, Ownership, ReleaseStatus,
+    Scope, Settings, Token,
 };
 
 use crate::error::BackupError;
@@ -46,6 +48,11 @@ pub(crate) fn carried_facts(
     holder: NodeNumber,
 ) -> Vec<Fact> {
     let is_of_org = |token: &Token| token.scope != Scope::Cluster;
+    // The new cluster can have another base domain.
+    let is_other_wildcard = |host: &HostName| {
+        backup.wildcard_name().as_ref() == Some(host)
+            && host.as_str().strip_prefix("*.") != Some(&new.base_domain)
+    };
     let carry = |fact: Fact| match fact {
         Fact::Address(address) if address.kind == AddressKind::SharedV4 => {
             Some(Fact::Address(Address { ip: new.shared_v4.into(), ..address }))
@@ -69,7 +76,17 @@ pub(crate) fn carried_facts(
         Fact::TokenLimits(limits) => {
             backup.token(limits.token).is_some_and(|token| is_of_org(token)).then_some(fact)
         }
+        Fact::Hostname(HostnameEntry { name: ref host, .. })
+        | Fact::Certificate(Certificate { ref host, .. })
+        | Fact::Ownership(Ownership { ref host, .. })
+            if is_other_wildcard(host) =>
+        {
+            None
+        }
         Fact::Counters(_)
+        | Fact::PortClaim(_)
+        | Fact::AppChoice(..)
+        | Fact::KeptCertificate(_)
         | Fact::Org(_)
         | Fact::Network(_)
         | Fact::App(_)

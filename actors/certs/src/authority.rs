@@ -93,6 +93,13 @@ impl Authority {
         let builder = Account::builder_with_http(Box::new(http.clone()));
         let account =
             builder.from_credentials(credentials).await.map_err(|error| order_failure(&http, error))?;
+        // `acme.contact` may have changed since the account was created. Orders work without the update.
+        let contacts: Vec<&str> = config.contact.iter().map(String::as_str).collect();
+        if !contacts.is_empty()
+            && let Err(error) = account.update_contacts(&contacts).await
+        {
+            tracing::warn!(%error, "the certificate authority did not take `acme.contact`");
+        }
         Ok(Self { account, http })
     }
 

@@ -111,7 +111,8 @@ impl Orderer {
                 }
             }
             let suggested = |certificate: &Certificate| renewals.renewal_time_ms(certificate);
-            let due_hosts = due::due(&facts, self.config.directory.is_some(), &suggested);
+            let mut due_hosts = due::due(&facts, self.config.directory.is_some(), &suggested);
+            due_hosts.retain(|due| due.need == Need::Proof || !renewals.is_unasked(&facts, &due.host));
             let mut idle = due_hosts.iter().filter(|due| !busy.contains(&due.host));
             let ready: Vec<&DueHost> = idle.by_ref().take_while(|due| due.at_ms <= now_ms).collect();
             let mut wake_ms =

@@ -45,6 +45,14 @@ impl Renewals {
         self.known(certificate)?.renew_ms
     }
 
+    /// Whether the authority still has to be asked about the host name's certificate. A renewal waits for that, since
+    /// the window may be later than the usual time.
+    pub(crate) fn is_unasked(&self, facts: &Facts, host: &HostName) -> bool {
+        facts
+            .certificate(host.as_str(), Source::Acme)
+            .is_some_and(|certificate| self.known(certificate).is_none())
+    }
+
     fn known(&self, certificate: &Certificate) -> Option<&RenewalInfo> {
         self.0.get(&certificate.host).filter(|known| known.created_ms == certificate.created_ms)
     }
@@ -74,6 +82,8 @@ impl Renewals {
         let renew_ms = suggested.map(|SuggestedWindow { window: (first, last), .. }| {
             first + last.saturating_sub(first) / 1_000 * per_mille_of_name(certificate.host.as_str())
         });
+        // The last window holds while the authority does not answer.
+        let renew_ms = renew_ms.or_else(|| self.renewal_time_ms(certificate));
         let next_request_ms = now_ms + interval.as_millis() as u64;
         let known = RenewalInfo { created_ms: certificate.created_ms, renew_ms, next_request_ms };
         self.0.insert(certificate.host.clone(), known);

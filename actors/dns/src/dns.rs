@@ -235,7 +235,11 @@ impl Dns {
         let Some(network) = client.network() else { return self.public_answer(&question, &snapshot, None) };
         let context = QueryContext { network, snapshot: &snapshot, proximity: &*self.0.proximity };
         let answer = dns::answer_private(&question, &context);
-        if answer == Answer::NotInZone { self.base_domain_answer(&question, &snapshot) } else { answer }
+        if answer == Answer::NotInZone {
+            self.base_domain_answer(&question, &snapshot, client)
+        } else {
+            answer
+        }
     }
 
     fn public_answer(
@@ -254,12 +258,32 @@ impl Dns {
     /// exists only on this server. If the base domain is in public DNS, this server answers only for existing
     /// records, because the domain's owner may have other names there. The base domain itself has only SOA and NS
     /// records here. Queries for its other records are forwarded in both cases.
-    fn base_domain_answer(&self, question: &Question<'_>, snapshot: &Snapshot) -> Answer {
-        let answer = self.public_answer(question, snapshot, None);
+    fn base_domain_answer(&self, question: &Question<'_>, snapshot: &Snapshot, client: DnsClient) -> Answer {
+        let edges = |is_ipv4| self.edges_for_member(snapshot, client, is_ipv4, question.rotation);
+        let answer = self.public_answer(question, snapshot, Some(&edges));
         let local = snapshot.registry.settings().is_some_and(|settings| is_local(&settings.base_domain));
         let apex = matches!(&answer, Answer::NoData(zone) if zone.label_count == question.name.len());
         let found = matches!(answer, Answer::Records { .. });
         if found || (local && !apex) { answer } else { Answer::NotInZone }
+    }
+
+    /// A Machine gets the addresses of its own server, whose edge it reaches without a packet on the network. Other
+    /// clients get those of the nearest ready edges.
+    fn edges_for_member(
+        &self,
+        snapshot: &Snapshot,
+        client: DnsClient,
+        is_ipv4: bool,
+        rotation: u16,
+    ) -> Vec<IpAddr> {
+        if let DnsClient::Member(member) = client
+            && !member.is_peer()
+            && let own @ [_, ..] = snapshot.registry.addresses_of_node(member.node)
+        {
+            return own.iter().copied().filter(|ip| ip.is_ipv4() == is_ipv4).collect();
+        }
+        let steering = &self.0.steering;
+        steering.addresses(&steering.edges.load(), steering.here(), is_ipv4, rotation)
     }
 
     pub(crate) fn is_recursive(&self, client: DnsClient) -> bool {

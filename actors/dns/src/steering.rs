@@ -50,6 +50,11 @@ impl Steering {
         Self { edges: ArcSwap::default(), places: Places::default(), regions, own_place }
     }
 
+    /// The place of this name server.
+    pub(crate) fn here(&self) -> Located {
+        Located { place: self.own_place, evidence: Evidence::NameServer, scope: 0 }
+    }
+
     pub(crate) fn locate(&self, origin: Origin) -> Located {
         let (resolver, subnet) = match origin {
             Origin::Region(region) => {
@@ -72,7 +77,7 @@ impl Steering {
         let scope = subnet.filter(|_| self.places.has_database()).map_or(0, |subnet| subnet.prefix_len());
         match self.places.find(resolver) {
             Some((place, _)) => Located { place: Some(place), evidence: Evidence::Address(resolver), scope },
-            None => Located { place: self.own_place, evidence: Evidence::NameServer, scope },
+            None => Located { scope, ..self.here() },
         }
     }
 

@@ -30,10 +30,11 @@ use socket_keeper::Transport;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio::sync::{Mutex, OnceCell};
 
 use crate::client::accept::{AcceptTask, PublicAddress};
 use crate::client::config_wait;
+use crate::client::limit::Clients;
 use crate::edge::connection_handler::HandlerHandle;
 use crate::edge::listener::{ListenerHandle, Port};
 use crate::edge::ports::{TcpPort, listen};
@@ -83,6 +84,7 @@ struct EdgeParts {
     /// One for each thread that handles requests.
     handlers: Vec<HandlerHandle>,
     listeners: Mutex<Listeners>,
+    clients: Arc<Clients>,
     udp: Arc<UdpServices>,
     /// Set by [`Edge::disable_keep_alive`].
     is_keep_alive_disabled: AtomicBool,
@@ -134,6 +136,7 @@ impl Edge {
             state,
             supervisor: OnceCell::new(),
             listeners: Mutex::default(),
+            clients: Arc::default(),
             is_keep_alive_disabled: AtomicBool::new(false),
         }))
     }
@@ -206,6 +209,20 @@ impl Edge {
         Ok(())
     }
 
+    /// Checks that [`Self::listen`] has opened this port, or could open it now.
+    pub async fn try_listen(&self, bind: SocketAddr) -> io::Result<()> {
+        // The lock keeps a listener from being opened while the trial has the port.
+        let listeners = self.0.listeners.lock().await;
+        if listeners
+            .open
+            .keys()
+            .any(|key| matches!(key, ListenerKey::Bound(open) if open.port() == bind.port()))
+        {
+            return Ok(());
+        }
+        listen(bind).map(drop)
+    }
+
     /// Closes the listeners of [`Edge::listen`] for which `keep` is false, and returns their addresses.
     /// Connections that they have accepted stay open.
     pub async fn retain_listeners(&self, keep: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
@@ -266,17 +283,16 @@ impl Edge {
             [] => vec![Handle::current()],
             cores => cores.to_vec(),
         };
-        let max_connections = state.config.max_connections;
-        let connection_limit = Arc::new(Semaphore::new(max_connections));
+        let limit = self.0.clients.add_port(state.config.max_connections);
         let tasks = self.0.handlers.iter().map(|handler| AcceptTask {
             state: Arc::clone(state),
             public,
             has_proxy_header,
             handler: handler.connections.subscribe(),
-            connection_limit: Arc::clone(&connection_limit),
+            limit: limit.clone(),
         });
         let threads = runtimes.into_iter().zip(tasks).collect();
-        Arc::new(TcpPort { socket, threads, connection_limit, max_connections })
+        Arc::new(TcpPort { socket, threads, limit })
     }
 
     async fn start_listener(

@@ -145,8 +145,13 @@ impl UdpServices {
         }
     }
 
+    /// Whether the socket of a public address receives from other computers, and is no mapping to loopback. Behind NAT,
+    /// it is bound to a private address.
     pub(crate) fn is_bound_to(&self, public: SocketAddr) -> bool {
-        self.sockets.load().get(&public).is_some_and(|socket| socket.bound == public)
+        self.sockets
+            .load()
+            .get(&public)
+            .is_some_and(|socket| socket.bound == public || !socket.bound.ip().is_loopback())
     }
 
     /// See [`crate::Edge::send_unasked`].

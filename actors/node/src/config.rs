@@ -5,9 +5,10 @@ mod app_ports;
 mod dns;
 mod edge;
 mod egress;
+mod ignored;
 mod reach;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -95,7 +96,7 @@ pub struct NodeConfig {
     /// `localhost`.
     #[serde(default = "base_domain")]
     pub base_domain: String,
-    /// The pools of public addresses. Only used with `bootstrap`.
+    /// The public addresses with which a new cluster begins.
     #[serde(default, skip_serializing_if = "Addresses::is_default")]
     pub addresses: Addresses,
     /// Whether the latency between regions is simulated.
@@ -228,7 +229,7 @@ pub struct Acme {
     /// Name servers that resolve host names, as address and port; those of the computer by default.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
-    /// Whether an app gets a certificate for `<app>.<base domain>` when it is first deployed with a public port for TLS.
+    /// Whether apps with a public port for TLS get a certificate for `<app>.<base domain>` by themselves.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub app_certificates: bool,
 }
@@ -265,12 +266,11 @@ pub struct Addresses {
 }
 
 impl Default for Addresses {
-    /// The first network of TEST-NET-3 (RFC 5737), and one of the documentation prefix (RFC 3849).
     fn default() -> Self {
         Self {
             shared_v4: Ipv4Addr::new(203, 0, 113, 1),
-            v4: vec![Ipv4Net::new_assert(Ipv4Addr::new(203, 0, 113, 0), 24)],
-            v6: Ipv6Net::new_assert(Ipv6Addr::new(0x2001, 0xdb8, 0x5ce1, 0, 0, 0, 0, 0), 64),
+            v4: vec![Pools::PLACEHOLDER_V4],
+            v6: Pools::PLACEHOLDER_V6,
         }
     }
 }

@@ -35,7 +35,7 @@ impl LastWarnings {
             let last = previous.get(&key).copied().filter(|last| now_ms < last + DAY_MS);
             if last.is_none() {
                 due.push(ExpiringCertificate {
-                    app: app.name.as_str(),
+                    app: app.map_or("", |app| app.name.as_str()),
                     host: &certificate.host,
                     source: certificate.source,
                     expires_at_ms: certificate.not_after_ms,

@@ -16,6 +16,7 @@ pub mod machine_token;
 pub mod mappings;
 pub mod recover;
 pub mod secrets;
+pub mod server_ports;
 
 mod activity;
 mod api_calls;
@@ -43,6 +44,7 @@ mod operator_token;
 mod outside_address;
 mod outside_network;
 mod own_address;
+mod own_certificates;
 pub mod policies;
 mod private;
 mod propagate;

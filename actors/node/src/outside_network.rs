@@ -88,7 +88,7 @@ impl OutsideNetwork for OutsideConnector {
     }
 
     fn is_proxied(&self, address: IpAddr) -> bool {
-        self.reader.load().registry.is_proxied(address)
+        self.reader.load().registry.is_proxied_at(self.own, address)
     }
 
     fn relay_node(&self, to: NodeNumber, unreachable: &[NodeNumber]) -> Option<NodeNumber> {
@@ -138,13 +138,18 @@ impl OutsideConnector {
         let FlowAddresses { from, to } = flow.addresses;
         let Some(machine) = self.machine_with_network(flow.caller) else { return Ok(None) };
         let facts = self.egress.registry.state();
-        let Some(public) = service::public_source(&facts, (machine.app, &machine.config), from.port(), to)
+        let Some(public) =
+            service::public_source(&facts, self.own, (machine.app, &machine.config), from.port(), to)
         else {
             return Ok(None);
         };
         if self.has_public_ports {
             // Just after a start the port is not open yet. The flow fails then, and the next datagram tries again.
             let edge = &self.servers.get().ok_or(io::ErrorKind::NetworkUnreachable)?.edge;
+            // Behind NAT, only the registry knows that the address is this server's.
+            if facts.addresses_of_node(self.own).contains(&to.ip()) && !edge.receives_at(to) {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
             return service::open(edge, machine.id, public, to).map(Some);
         }
         let snapshot = self.reader.load();
@@ -197,7 +202,7 @@ impl OutsideConnector {
                 None => Box::new(machine.upstream.connect(to.into()).await?),
             });
         }
-        if registry.is_proxied(to.ip()) {
+        if registry.is_proxied_at(self.own, to.ip()) {
             return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
         }
         Ok(self.egress.connect(self.egress_machine(caller)?, to).await?.stream)

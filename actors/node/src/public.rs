@@ -1,6 +1,5 @@
-//! Decides when the edge begins to serve clients, and, with `public_bind`, which ports it listens on: every port of an
-//! app that has a public address, as far as `app_ports` allows it. Datagrams are received at the app's own addresses
-//! only, since a datagram to a shared address names no app.
+//! Decides when the edge begins to serve clients, and, with `public_bind`, which ports it listens on: those that the
+//! addresses and claims of apps lead to, as far as `app_ports` allows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,18 +9,17 @@ use std::time::Duration;
 use skein_cluster::SnapshotReader;
 use skein_cluster::startup::{self, StartupPeers};
 use skein_edge::Edge;
-use skein_model::facts::{Address, AddressKind};
-use skein_model::machine::Service;
-use skein_model::snapshot::Snapshot;
+use skein_model::facts::{AddressKind, MAX_PUBLIC_PORTS};
+use skein_model::service::PublicPort;
+use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{AppName, NodeNumber, OrgId};
 use skein_supervise::progress;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::config::AppPorts;
+use super::config::{AppPorts, NodeConfig};
+use super::server_ports::{KeptPorts, SharedAddress};
 
-/// The maximum number of ports that are opened for TCP, and as many for UDP.
-const MAX_PORTS: usize = 1_000;
 /// The longest pause before a port that could not be opened is retried. A new snapshot ends the pause early.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -50,29 +48,40 @@ pub(super) async fn accept_clients_after_startup(
 
 /// Opens ports as apps get them, and closes those that no app has any more, until cancelled.
 pub(super) async fn listen(
+    own: NodeNumber,
     bind: IpAddr,
-    allowed: AppPorts,
+    config: Arc<NodeConfig>,
     edge: Edge,
     reader: SnapshotReader,
     cancel: CancellationToken,
 ) {
     let mut versions = reader.watch();
     let mut logged = BTreeSet::new();
+    let kept = KeptPorts::read(&config);
     loop {
         if edge.is_shutting_down().await {
             return cancel.cancelled().await;
         }
         versions.mark_unchanged();
         let mut problems = BTreeSet::new();
-        let (tcp, udp) = {
-            let snapshot = reader.load();
-            let mut ports = |protocol| ports_to_open(&snapshot, protocol, &allowed, &mut problems);
-            (ports(Protocol::Tcp(bind)), ports(Protocol::Udp))
-        };
+        let snapshot = reader.load();
+        let mut server = Server { bind, allowed: &config.app_ports, kept: &kept, shared: Vec::new() };
+        if snapshot.apps.keys().any(|app| snapshot.registry.claim_of(*app).is_some()) {
+            match SharedAddress::all(&snapshot.registry, own, bind) {
+                Ok(shared) => server.shared = shared,
+                Err(error) => _ = problems.insert(Problem::NoRoute(error.to_string())),
+            }
+        }
+        let tcp = server.tcp_listeners(&snapshot, &mut problems);
+        let udp = server.ports_to_open(&snapshot, true, &mut problems);
+        drop(snapshot);
         for address in edge.retain_listeners(|address| tcp.contains(&address)).await {
             tracing::info!(%address, "a public TCP port is closed");
         }
-        for address in edge.retain_public_udp(|address| udp.contains(&address)).await {
+        for address in edge
+            .retain_public_udp(|public, local| udp.contains(&public) && server.local_udp(public) == local)
+            .await
+        {
             tracing::info!(%address, "a public UDP port is closed");
         }
         for address in tcp {
@@ -84,7 +93,9 @@ pub(super) async fn listen(
             );
         }
         for address in udp {
-            let error = progress::step("open a port", edge.map_udp(address, Some(address))).await.err();
+            let error = progress::step("open a port", edge.map_udp(address, Some(server.local_udp(address))))
+                .await
+                .err();
             problems.extend(error.map(|error| Problem::Bind("UDP", error.to_string())));
         }
         problems.difference(&logged).for_each(|problem| tracing::error!("{problem}"));
@@ -108,83 +119,128 @@ enum Problem {
     Bind(&'static str, String),
     #[error("port {1} of app {0} stays closed; list it in `app_ports` of node.toml to open it")]
     NotAllowed(AppName, u16),
-    #[error("apps have more than {MAX_PORTS} public ports of one protocol; {0} and further ones stay closed")]
+    #[error("port {1} of app {0} stays closed: this server keeps it for itself")]
+    Kept(AppName, PublicPort),
+    #[error("claimed ports stay closed: {0}; are the `public_addresses` of node.toml those of this server?")]
+    NoRoute(String),
+    #[error(
+        "apps have more than {MAX_PUBLIC_PORTS} public ports of one protocol; {0} and further ones stay closed"
+    )]
     TooMany(SocketAddr),
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Protocol {
-    /// TCP, with one listener at this address for all apps.
-    Tcp(IpAddr),
-    Udp,
-}
-
-impl Protocol {
-    /// The address at which the node listens for a public address; `None` if it can't.
-    fn local_ip(self, public: &Address) -> Option<IpAddr> {
-        match self {
-            Self::Tcp(bind) => Some(bind),
-            Self::Udp => (public.kind != AddressKind::SharedV4).then_some(public.ip),
-        }
-    }
-
-    fn is_used_by(self, service: &Service) -> bool {
-        match self {
-            Self::Tcp(_) => service.is_tcp(),
-            Self::Udp => service.is_udp(),
-        }
-    }
-}
-
-/// The ports of each organization with their local addresses, the lowest port first.
+/// The ports of each organization with their addresses, the lowest port first.
 type PortsByOrg = BTreeMap<OrgId, BTreeSet<(u16, IpAddr)>>;
 
-/// The local addresses and ports that apps have and may have. Adds the reasons for which others stay closed to
-/// `problems`.
-fn ports_to_open(
-    snapshot: &Snapshot,
-    protocol: Protocol,
-    allowed: &AppPorts,
-    problems: &mut BTreeSet<Problem>,
-) -> BTreeSet<SocketAddr> {
-    let registry = &snapshot.registry;
-    let apps: BTreeSet<_> =
-        registry.addresses().filter_map(|address| Some((address.app, protocol.local_ip(address)?))).collect();
-    let (mut by_org, mut tenants) = (PortsByOrg::new(), BTreeMap::new());
-    for (view, ip) in apps.into_iter().filter_map(|(app, ip)| Some((snapshot.apps.get(&app)?, ip))) {
-        let org = view.app.org;
-        let is_tenant = *tenants.entry(org).or_insert_with(|| registry.is_tenant(org));
-        let configs = view.machines.values().filter_map(|machine| machine.last_config());
-        let services =
-            configs.flat_map(|config| &config.services).filter(|service| protocol.is_used_by(service));
-        // The Machines of an app usually have the same ports.
-        let ranges: BTreeSet<_> =
-            services.flat_map(|service| &service.ports).map(|port| port.range().into_inner()).collect();
-        let ports = || ranges.iter().flat_map(|(first, last)| *first..=*last);
-        if let Some(port) = ports().find(|port| !allowed.allows(*port, is_tenant)) {
-            problems.insert(Problem::NotAllowed(view.app.name.clone(), port));
-        }
-        let of_org = by_org.entry(org).or_default();
-        for port in ports().filter(|port| allowed.allows(*port, is_tenant)) {
-            of_org.insert((port, ip));
-            // One more than can be opened shows that there are too many.
-            if of_org.len() > MAX_PORTS + 1 {
-                of_org.pop_last();
-            }
-        }
-    }
-    let (open, first_closed) = share(&by_org);
-    problems.extend(first_closed.map(Problem::TooMany));
-    open
+/// What the choice of ports needs to know of this server. The methods add to `problems` why other ports stay closed.
+struct Server<'a> {
+    bind: IpAddr,
+    allowed: &'a AppPorts,
+    kept: &'a KeptPorts,
+    shared: Vec<SharedAddress>,
 }
 
-/// Chooses at most [`MAX_PORTS`] ports, and returns them with the first one that stays closed. The organizations take
+impl Server<'_> {
+    fn local_udp(&self, public: SocketAddr) -> SocketAddr {
+        let shared = self.shared.iter().find(|shared| shared.public == public.ip());
+        shared.map_or(public, |shared| shared.local(PublicPort::Udp(public.port())))
+    }
+
+    fn tcp_listeners(&self, snapshot: &Snapshot, problems: &mut BTreeSet<Problem>) -> BTreeSet<SocketAddr> {
+        let mut wanted = self.ports_to_open(snapshot, false, problems);
+        let at_bind = |port| SocketAddr::new(self.bind, port);
+        // A certificate authority connects to these ports also for an app that has only others.
+        if snapshot.registry.hostnames().any(|hostname| hostname.acme) {
+            wanted
+                .extend([80, 443].into_iter().filter(|port| self.allowed.allows(*port, false)).map(at_bind));
+        }
+        // A listener for all addresses also serves the claim of its port.
+        let is_needed =
+            |address: &SocketAddr| address.ip() == self.bind || !wanted.contains(&at_bind(address.port()));
+        wanted.iter().copied().filter(is_needed).collect()
+    }
+
+    /// The ports of one protocol that apps have and may have: for TCP with local addresses, and for UDP with public ones.
+    fn ports_to_open(
+        &self,
+        snapshot: &Snapshot,
+        is_udp: bool,
+        problems: &mut BTreeSet<Problem>,
+    ) -> BTreeSet<SocketAddr> {
+        let facts = &snapshot.registry;
+        let mut dedicated = BTreeMap::<_, BTreeSet<_>>::new();
+        for address in facts.addresses() {
+            if address.kind != AddressKind::SharedV4 && facts.is_reachable(address.ip) {
+                dedicated.entry(address.app).or_default().insert(if is_udp { address.ip } else { self.bind });
+            }
+        }
+        let mut by_org = PortsByOrg::new();
+        let mut tenants = BTreeMap::new();
+        for view in snapshot.apps.values() {
+            let org = view.app.org;
+            let is_tenant = *tenants.entry(org).or_insert_with(|| facts.is_tenant(org));
+            let own = dedicated.remove(&view.app.id).unwrap_or_default();
+            let ports = self.ports_of_app(snapshot, view, &own, is_udp, problems);
+            let (allowed, refused): (Vec<_>, _) =
+                ports.into_iter().partition(|(port, _)| self.allowed.allows(*port, is_tenant));
+            problems
+                .extend(refused.first().map(|(port, _)| Problem::NotAllowed(view.app.name.clone(), *port)));
+            let of_org = by_org.entry(org).or_default();
+            for port in allowed {
+                of_org.insert(port);
+                // One more than can be opened shows that there are too many.
+                if of_org.len() > MAX_PUBLIC_PORTS + 1 {
+                    of_org.pop_last();
+                }
+            }
+        }
+        let (open, first_closed) = share(&by_org);
+        problems.extend(first_closed.map(Problem::TooMany));
+        open
+    }
+
+    /// `own` are the addresses at which the app has all its ports.
+    fn ports_of_app(
+        &self,
+        snapshot: &Snapshot,
+        view: &AppView,
+        own: &BTreeSet<IpAddr>,
+        is_udp: bool,
+        problems: &mut BTreeSet<Problem>,
+    ) -> Vec<(u16, IpAddr)> {
+        let facts = &snapshot.registry;
+        let mut ports = Vec::new();
+        if own.is_empty() && !facts.uses_shared(view.app.id) {
+            return ports;
+        }
+        for range in view.ports().into_iter().filter(|range| range.is_udp == is_udp) {
+            for port in range.ports() {
+                ports.extend(own.iter().map(|ip| (port.number(), *ip)));
+                if facts.check_shared_port(view.app.id, port, range.chain).is_err() {
+                    continue;
+                }
+                if range.is_by_name() {
+                    ports.push((port.number(), self.bind));
+                } else if self.kept.check(port).is_err() {
+                    problems.insert(Problem::Kept(view.app.name.clone(), port));
+                } else {
+                    let ip =
+                        |shared: &SharedAddress| if is_udp { shared.public } else { shared.local(port).ip() };
+                    ports.extend(self.shared.iter().map(|shared| (port.number(), ip(shared))));
+                }
+            }
+        }
+        ports
+    }
+}
+
+/// Chooses at most [`MAX_PUBLIC_PORTS`] ports, and returns them with the first one that stays closed. The organizations take
 /// turns, each with its lowest port, so that one with many ports closes none of one with few.
 fn share(by_org: &PortsByOrg) -> (BTreeSet<SocketAddr>, Option<SocketAddr>) {
     let turns: BTreeSet<_> = by_org.values().flat_map(|ports| ports.iter().enumerate()).collect();
     let mut open = BTreeSet::new();
     for address in turns.into_iter().map(|(_, (port, ip))| SocketAddr::new(*ip, *port)) {
-        if open.len() == MAX_PORTS && !open.contains(&address) {
+        if open.len() == MAX_PUBLIC_PORTS && !open.contains(&address) {
             return (open, Some(address));
         }
         open.insert(address);
@@ -219,6 +275,6 @@ mod tests {
     #[test]
     fn no_port_is_closed_up_to_the_maximum() {
         let (open, first_closed) = shared(&[1..=1_000, 1..=1_000]);
-        assert_eq!((open.len(), first_closed), (MAX_PORTS, None));
+        assert_eq!((open.len(), first_closed), (MAX_PUBLIC_PORTS, None));
     }
 }

@@ -150,9 +150,9 @@ impl Client {
         self.post(&path!("/v1/apps/{}/ip_assignments", app), request)
     }
 
-    /// Releases a public or private address.
-    pub fn release_ip(&self, app: &AppName, ip: IpAddr) -> Call<()> {
-        self.send(Method::DELETE, &path!("/v1/apps/{}/ip_assignments/{}", app, ip), b"").done()
+    /// Releases a public or private address. `kind` can be empty unless the app has the address in two ways.
+    pub fn release_ip(&self, app: &AppName, ip: IpAddr, kind: &str) -> Call<()> {
+        self.send(Method::DELETE, &path!("/v1/apps/{}/ip_assignments/{}?type={}", app, ip, kind), b"").done()
     }
 
     /// Returns a page of an app's host names. The cursor of the first page is empty.

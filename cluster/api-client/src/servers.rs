@@ -1,14 +1,17 @@
-//! The calls for the operation of servers: checks, keys and backups.
+//! The calls for the operation of servers: checks, addresses, the wildcard, keys and backups.
 
 use std::net::SocketAddr;
 
 use http::Method;
+use ipnet::IpNet;
 use skein_api_types::backups::{
     BACKUP_TIMEOUT, BackupJson, BackupPlanJson, BackupStore, RestoreBackup, RestoredJson, SetBackupPlan,
     VerifiedJson, VerifyBackup,
 };
+use skein_api_types::certificates::{CertificateDetail, CustomCertificate};
+use skein_api_types::ips::{AddedPool, ChangePool, PoolList, ReachJson};
 use skein_api_types::servers::{LinkCheckJson, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
-use skein_model::{NodeName, VolumeId};
+use skein_model::{AppName, NodeName, VolumeId};
 
 use crate::call::Call;
 use crate::client::{Client, EMPTY};
@@ -23,6 +26,46 @@ impl Client {
     /// Has a node send probes to a UDP port.
     pub fn probe(&self, from: &NodeName, address: SocketAddr) -> Call<ProbeJson> {
         self.post(&path!("/skein/v1/nodes/{}/probe", from), &ProbePort { address })
+    }
+
+    /// A sentence for each key of a node's `node.toml` that has no effect.
+    pub fn ignored_settings(&self, node: &NodeName) -> Call<Vec<String>> {
+        self.get(&path!("/skein/v1/nodes/{}/ignored_settings", node))
+    }
+
+    /// Where clients reach the ports of an app. The list is empty in a testbed, and for a private app.
+    pub fn reach(&self, app: &AppName) -> Call<Vec<ReachJson>> {
+        self.get(&path!("/skein/v1/apps/{}/reach", app))
+    }
+
+    pub fn pools(&self) -> Call<PoolList> {
+        self.get("/skein/v1/address_pools")
+    }
+
+    pub fn add_pool(&self, network: IpNet) -> Call<AddedPool> {
+        self.post("/skein/v1/address_pools/add", &ChangePool { network })
+    }
+
+    pub fn remove_pool(&self, network: IpNet) -> Call<PoolList> {
+        self.post("/skein/v1/address_pools/remove", &ChangePool { network })
+    }
+
+    pub fn wildcard(&self) -> Call<CertificateDetail> {
+        self.get("/skein/v1/wildcard")
+    }
+
+    /// Orders the wildcard of the base domain, or retries that.
+    pub fn order_wildcard(&self) -> Call<CertificateDetail> {
+        self.send(Method::POST, "/skein/v1/wildcard/acme", EMPTY).json()
+    }
+
+    pub fn import_wildcard(&self, request: &CustomCertificate) -> Call<CertificateDetail> {
+        self.post("/skein/v1/wildcard/custom", request)
+    }
+
+    /// `source` is `custom`, `acme`, or empty for both certificates.
+    pub fn remove_wildcard(&self, source: &str) -> Call<()> {
+        self.send(Method::DELETE, &path!("/skein/v1/wildcard?source={}", source), b"").done()
     }
 
     pub fn server_settings(&self) -> Call<ServerSettingsJson> {

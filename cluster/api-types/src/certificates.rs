@@ -148,6 +148,9 @@ pub struct DnsRequirements {
     /// Whether the addresses are shared with other apps, and so do not prove ownership. An extension of Skein.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
+    /// Whether `cname` leads to the app only if the operator gives it records of its own. An extension of Skein.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_alias: bool,
 }
 
 /// The delegation for DNS-01: `name` has to be a CNAME of `target`. `target` is empty if the host name is too

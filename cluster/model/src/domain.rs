@@ -16,7 +16,7 @@ use std::net::IpAddr;
 pub use proof::{Configured, Proof};
 pub use reason::{Reason, Trouble};
 
-use crate::facts::{AddressKind, ChallengeKind, Facts, HostnameEntry};
+use crate::facts::{AddressKind, ChallengeKind, Facts, HostnameEntry, WILDCARD_OWNER};
 use crate::tls::is_local;
 
 /// The DNS records of a host name.
@@ -37,7 +37,7 @@ pub struct Records {
 }
 
 /// The DNS records that a host name of an app needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ExpectedRecords {
     /// The host name without its `*.`.
     pub bare: String,
@@ -48,7 +48,7 @@ pub struct ExpectedRecords {
     /// `<app>.<base domain>`.
     pub cname: String,
     /// The required CNAME target of `_acme-challenge.<host>`; `None` when the target would be too long for
-    /// DNS.
+    /// DNS, or the cluster has no name server.
     pub acme_challenge: Option<String>,
     /// The accepted TXT values at `_fly-ownership.<host>`: one for the app and one for its organization.
     pub ownership: [String; 2],
@@ -58,24 +58,60 @@ pub struct ExpectedRecords {
     /// Whether loopback addresses count as the app's own, because a testbed maps its public addresses to
     /// loopback.
     pub local: bool,
+    /// Whether the cluster answers DNS queries for its base domain, which DNS-01 needs.
+    pub has_name_server: bool,
+    /// Whether the name is `*.<base domain>`, which belongs to no app.
+    pub is_of_cluster: bool,
 }
 
 impl ExpectedRecords {
     /// The records for a host name; `None` when its app no longer exists.
     pub fn of(facts: &Facts, hostname: &HostnameEntry) -> Option<Self> {
-        let (app, settings) = (facts.app(hostname.app)?, facts.settings()?);
+        if hostname.app == WILDCARD_OWNER {
+            return Self::of_cluster(facts);
+        }
+        let app = facts.app(hostname.app)?;
+        let settings = facts.settings()?;
         let name = hostname.name.as_str();
         let bare = name.strip_prefix("*.");
         Some(Self {
             bare: bare.unwrap_or(name).to_owned(),
             wildcard: bare.is_some(),
-            addresses: facts.dns_addresses(app.id),
+            addresses: facts.public_addresses(app.id),
             cname: format!("{}.{}", app.name, settings.base_domain),
-            acme_challenge: facts.acme_target(hostname),
+            acme_challenge: if facts.has_name_server() { facts.acme_target(hostname) } else { None },
             ownership: [format!("app-{}", app.id), format!("org-{}", app.org)],
             needs_no_proof: facts.needs_no_proof(name),
             local: is_local(&settings.base_domain),
+            has_name_server: facts.has_name_server(),
+            is_of_cluster: false,
         })
+    }
+
+    fn of_cluster(facts: &Facts) -> Option<Self> {
+        let mark = facts.delegation_mark()?;
+        Some(Self {
+            bare: facts.settings()?.base_domain.clone(),
+            wildcard: true,
+            addresses: Vec::new(),
+            cname: String::new(),
+            acme_challenge: None,
+            ownership: [mark.clone(), mark],
+            needs_no_proof: true,
+            local: false,
+            has_name_server: facts.has_name_server(),
+            is_of_cluster: true,
+        })
+    }
+
+    fn has_address(&self, kind: AddressKind) -> bool {
+        self.addresses.iter().any(|(_, own)| *own == kind)
+    }
+
+    /// Whether a CNAME record of the app's own name leads to the app. Without a name server of the cluster, that name
+    /// usually has the shared addresses.
+    pub fn can_be_alias(&self) -> bool {
+        self.has_name_server || self.has_address(AddressKind::SharedV4)
     }
 
     /// The app's name, which is the first label of `cname`.
@@ -100,6 +136,9 @@ impl ExpectedRecords {
     }
 
     fn is_delegated(&self, records: &Records) -> bool {
+        if self.is_of_cluster {
+            return self.has_ownership_text(records);
+        }
         let targets = records.acme_challenge.as_deref().zip(self.acme_challenge.as_deref());
         targets.is_some_and(|(found, expected)| same_name(found, expected))
     }
@@ -122,9 +161,10 @@ impl ExpectedRecords {
         if self.has_ownership_text(records) {
             return Some(Proof::Text);
         }
-        // Without an IPv6 address of its own, the app is known only by its name.
+        // Without an IPv6 address of its own in DNS, the app is known only by its name.
+        let has_own_v6 = self.has_address(AddressKind::V6) && self.has_name_server;
         let is_alias = !self.wildcard
-            && self.addresses.iter().all(|(_, kind)| *kind != AddressKind::V6)
+            && !has_own_v6
             && records.cname.iter().any(|target| same_name(target, &self.cname));
         if is_alias || records.addresses.iter().any(|ip| self.proves_ownership(ip)) {
             return Some(Proof::Address);

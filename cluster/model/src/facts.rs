@@ -12,6 +12,7 @@ mod authority;
 mod backups;
 mod certificates;
 mod challenges;
+mod claims;
 mod command;
 mod deferred;
 mod domains;
@@ -23,6 +24,7 @@ mod images;
 mod keys;
 mod level;
 mod nodes;
+mod own_names;
 mod peers;
 mod policies;
 mod pools;
@@ -37,27 +39,30 @@ mod tokens;
 mod types;
 mod volumes;
 
+pub use claims::ClosedPort;
 pub use command::{Command, Outcome, Proposal, Refusal};
-pub use entrances::is_placeholder;
+pub use entrances::{Allocation, is_placeholder};
 pub use fact::{Fact, FactKey};
 pub use level::{
-    DISKS_LEVEL, IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL, RESTARTS_LEVEL,
-    ROLLOUTS_LEVEL, TENANCY_LEVEL,
+    ADDRESSES_LEVEL, DISKS_LEVEL, IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL,
+    RESTARTS_LEVEL, ROLLOUTS_LEVEL, TENANCY_LEVEL,
 };
+pub use own_names::WILDCARD_OWNER;
 pub use replay_settings::ReplayDenied;
 pub use tables::Facts;
 pub use types::addresses::{
     Address, AddressKind, AddressPair, EgressAssignment, EgressPair, FlycastAddress, InvalidPools,
-    MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS, MAX_FLYCAST, NewPeer, Peer, Pools,
+    MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS, MAX_FLYCAST, MAX_PUBLIC_PORTS, NewPeer, Peer, Pools, PortClaim,
 };
 pub use types::apps::{
-    Deferred, Image, KeyKind, MAX_DEFERRED_CONFIG, MAX_IMAGE_NAMES, MAX_IMAGES, MAX_REPLAY_SOURCES,
-    MAX_SECRET, MAX_SECRETS, MAX_VOLUMES, OperatorSecrets, ReplaySettings, Secret, Volume, Work,
+    AppChoice, Deferred, Image, KeyKind, MAX_DEFERRED_CONFIG, MAX_IMAGE_NAMES, MAX_IMAGES,
+    MAX_REPLAY_SOURCES, MAX_SECRET, MAX_SECRETS, MAX_VOLUMES, OperatorSecrets, ReplaySettings, Secret,
+    Volume, Work,
 };
 pub use types::cluster::{App, Counters, JoinToken, Network, Node, Org, Scope, Settings, Token};
 pub use types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, ChallengeKind, Duty, EXPIRY_WARNING_MS, HostnameEntry,
-    Issuance, Lease, MAX_HOSTNAMES, Ownership, Source,
+    Issuance, KeptCertificate, Lease, MAX_HOSTNAMES, Ownership, Source,
 };
 pub use types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
 pub use types::releases::{
@@ -65,5 +70,7 @@ pub use types::releases::{
     ReleasedMachine, ReplacedSecret, Rollout, RolloutPhase, SecretsChange,
 };
 
+#[cfg(test)]
+mod server_tests;
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,17 @@
 //! Services as the proxy uses them: the service of a public port, its handlers and its limits.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
 
 use crate::load::Limits;
 use crate::machine::{MachineConfig, Port, Service};
 
 /// A public port of an app. TCP and UDP services may have the same number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum PublicPort {
     Tcp(u16),
     Udp(u16),
@@ -16,6 +21,16 @@ impl PublicPort {
     pub fn number(self) -> u16 {
         match self {
             Self::Tcp(number) | Self::Udp(number) => number,
+        }
+    }
+}
+
+impl fmt::Display for PublicPort {
+    /// For example `5432/tcp`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(number) => write!(f, "{number}/tcp"),
+            Self::Udp(number) => write!(f, "{number}/udp"),
         }
     }
 }
@@ -136,13 +151,65 @@ impl HandlerChain {
     pub fn identified_by(self) -> Option<AppIdentifiedBy> {
         match self {
             Self::Http => Some(AppIdentifiedBy::Host),
-            Self::TlsHttp | Self::Tls | Self::TlsProxyProto => Some(AppIdentifiedBy::Sni),
-            Self::Raw | Self::PgTls | Self::ProxyProto => None,
+            Self::TlsHttp | Self::Tls | Self::TlsProxyProto | Self::PgTls => Some(AppIdentifiedBy::Sni),
+            Self::Raw | Self::ProxyProto => None,
         }
     }
 
     pub fn sends_proxy_header(self) -> bool {
         matches!(self, Self::ProxyProto | Self::TlsProxyProto)
+    }
+}
+
+/// A range of public ports of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServicePorts {
+    pub first: u16,
+    pub last: u16,
+    pub is_udp: bool,
+    /// [`HandlerChain::Raw`] for UDP.
+    pub chain: HandlerChain,
+}
+
+impl ServicePorts {
+    /// The ranges of these configurations. The Machines of an app usually have the same ones.
+    pub fn of<'a>(configs: impl IntoIterator<Item = &'a MachineConfig>) -> BTreeSet<Self> {
+        let mut ranges = BTreeSet::new();
+        for service in configs.into_iter().flat_map(|config| &config.services) {
+            for port in service.ports.iter().filter(|port| !port.range().is_empty()) {
+                let is_udp = service.is_udp();
+                let chain = if is_udp { Ok(HandlerChain::Raw) } else { HandlerChain::parse(&port.handlers) };
+                // The edge serves no port with invalid handlers.
+                let Ok(chain) = chain else { continue };
+                let (first, last) = port.range().into_inner();
+                ranges.insert(Self { first, last, is_udp, chain });
+            }
+        }
+        ranges
+    }
+
+    pub fn ports(self) -> impl Iterator<Item = PublicPort> {
+        (self.first..=self.last).map(if self.is_udp { PublicPort::Udp } else { PublicPort::Tcp })
+    }
+
+    /// Whether clients send a host name, so that apps can share these ports.
+    pub fn is_by_name(self) -> bool {
+        self.chain.identified_by().is_some()
+    }
+
+    /// Whether the edge needs a certificate for these ports.
+    pub fn has_tls(self) -> bool {
+        self.chain.identified_by() == Some(AppIdentifiedBy::Sni)
+    }
+}
+
+impl fmt::Display for ServicePorts {
+    /// For example `5000-5009/udp`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.first != self.last {
+            write!(f, "{}-", self.first)?;
+        }
+        write!(f, "{}/{}", self.last, if self.is_udp { "udp" } else { "tcp" })
     }
 }
 

@@ -23,7 +23,7 @@ use crate::key::NodeRecord;
 use crate::machine::{MachineConfig, MachineState};
 use crate::record::MachineRecord;
 use crate::region::RegionCode;
-use crate::service::PublicPort;
+use crate::service::{PublicPort, ServicePorts};
 
 /// The gossip state of a node at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,6 +125,11 @@ pub struct AppView {
 }
 
 impl AppView {
+    /// The public ports of all Machines of the app.
+    pub fn ports(&self) -> BTreeSet<ServicePorts> {
+        ServicePorts::of(self.machines.values().filter_map(|machine| machine.last_config()).map(Arc::as_ref))
+    }
+
     /// Whether any Machine of the app has a service at this public port.
     pub fn has_service(&self, port: PublicPort) -> bool {
         let mut configs = self.machines.values().filter_map(|machine| machine.last_config());

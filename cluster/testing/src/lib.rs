@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub use geo_database::geo_database;
 pub use ports::unused_address;
-use skein_model::facts::{Command, Facts, JoinToken, Proposal, Scope, Settings, Token};
+use skein_model::facts::{Command, Entrance, Fact, Facts, JoinToken, Proposal, Scope, Settings, Token};
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;
 use skein_model::machine::{MachineConfig, MachineJson, MachineState};
@@ -197,4 +197,12 @@ pub fn state(commands: impl IntoIterator<Item = Command>) -> Facts {
 /// A registry with apps of these numbers, each named `app-` and its number.
 pub fn apps(numbers: &[u128]) -> Facts {
     state(numbers.iter().map(|number| create_app(AppId(Ulid(*number)), &format!("app-{number}"))))
+}
+
+/// These facts, with a node whose server has these addresses for clients.
+pub fn with_server(facts: &Facts, node: u32, addresses: &[&str]) -> Facts {
+    let addresses = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
+    let entrance =
+        Entrance { node: NodeNumber(node), addresses, name_server: Vec::new(), api: None, wireguard: None };
+    Facts::from_facts(facts.facts().into_iter().chain([Fact::Entrance(entrance)]))
 }

@@ -169,6 +169,7 @@ fn first_deploy_allocates_ipv6_and_the_ipv4_address_that_the_ports_need() {
         created_at: String::new(),
         kind: "v6".into(),
         network: None,
+        on_servers: Default::default(),
     };
     assert_eq!(addresses(HTTP, std::slice::from_ref(&existing)), ["shared_v4"]);
     let udp = "app = \"shop\"\n[[services]]\ninternal_port = 53\nprotocol = \"udp\"\n[[services.ports]]\nport = 53\n";
@@ -272,6 +273,7 @@ fn port_that_no_address_leads_to_is_an_error() {
         created_at: String::new(),
         kind: kind.into(),
         network: None,
+        on_servers: Default::default(),
     };
     let raw = services("");
     assert!(check_addresses(&raw, &[], &["v6"]).is_ok());

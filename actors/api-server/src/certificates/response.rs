@@ -6,10 +6,10 @@ use skein_api_types::certificates::{
     AcmeChallenge, CertificateDetail, CertificateEntry, CertificateSummary, DnsRecords, DnsRequirements,
     Issued, Ownership, Validation, ValidationError,
 };
-use skein_cluster::certificates::{KeyKind, describe};
+use skein_cluster::certificates::{KeyKind, describe, missing_issuer};
 use skein_cluster::clock;
 use skein_model::domain::{Configured, ExpectedRecords, Records};
-use skein_model::facts::{AddressKind, App, Certificate, Facts, HostnameEntry, Issuance, Source};
+use skein_model::facts::{AddressKind, Certificate, Facts, HostnameEntry, Issuance, Source};
 
 /// The status of a host name. `certificates` may include some that must not be served.
 pub(super) fn status(facts: &Facts, certificates: &[&Certificate], now_ms: u64) -> &'static str {
@@ -25,14 +25,12 @@ pub(super) fn status(facts: &Facts, certificates: &[&Certificate], now_ms: u64) 
     }
 }
 
+/// The certificates of a host name. The own name of an app also has those of the wildcard.
 fn certificates_of<'f>(facts: &'f Facts, hostname: &HostnameEntry) -> Vec<&'f Certificate> {
     let name = hostname.name.as_str();
-    let sources = [Source::Custom, Source::Acme];
-    sources
-        .iter()
-        .filter_map(|source| facts.certificate(name, *source))
-        .map(|certificate| &**certificate)
-        .collect()
+    let own = [Source::Custom, Source::Acme].into_iter().filter_map(|source| facts.certificate(name, source));
+    let of_wildcard = facts.is_own_name(hostname.app, name).then(|| facts.wildcard_certificates());
+    own.chain(of_wildcard.into_iter().flatten()).map(|certificate| &**certificate).collect()
 }
 
 /// The entry of a host name in a list.
@@ -63,20 +61,19 @@ pub(super) fn summary(facts: &Facts, hostname: &HostnameEntry, now_ms: u64) -> C
 }
 
 /// The detailed view of a single host name.
-pub(super) fn detail(facts: &Facts, app: &App, hostname: &HostnameEntry, now_ms: u64) -> CertificateDetail {
+pub(super) fn detail(facts: &Facts, hostname: &HostnameEntry, now_ms: u64) -> CertificateDetail {
     let certificates = certificates_of(facts, hostname);
     let status = status(facts, &certificates, now_ms);
-    let addresses = facts.dns_addresses(app.id);
+    let addresses = facts.dns_addresses(hostname.app);
     let (a, aaaa) = addresses.iter().map(|(ip, _)| *ip).partition(IpAddr::is_ipv4);
     let is_proven = facts.needs_no_proof(hostname.name.as_str())
         || addresses.iter().any(|(_, kind)| *kind == AddressKind::V6);
-    let base = facts.settings().map(|settings| settings.base_domain.clone()).unwrap_or_default();
     let bare = hostname.name.as_str().trim_start_matches("*.");
     let issuance = facts.issuance(hostname.name.as_str());
     let Configured { alpn, dns, http, text } =
         issuance.map_or_else(Configured::default, |issuance| issuance.configured);
     let limited_ms = issuance.and_then(|issuance| issuance.limited_ms).filter(|until| *until > now_ms);
-    let expected = ExpectedRecords::of(facts, hostname);
+    let expected = ExpectedRecords::of(facts, hostname).unwrap_or_default();
     CertificateDetail {
         hostname: hostname.name.to_string(),
         status: status.to_owned(),
@@ -88,15 +85,16 @@ pub(super) fn detail(facts: &Facts, app: &App, hostname: &HostnameEntry, now_ms:
             a,
             aaaa,
             shared: !is_proven && !addresses.is_empty(),
-            cname: format!("{}.{base}", app.name),
+            cname: expected.cname.clone(),
+            no_alias: !expected.can_be_alias(),
             acme_challenge: AcmeChallenge {
                 name: format!("_acme-challenge.{bare}"),
-                target: facts.acme_target(hostname).unwrap_or_default(),
+                target: expected.acme_challenge.clone().unwrap_or_default(),
             },
             ownership: Ownership {
                 name: format!("_fly-ownership.{bare}"),
-                app_value: format!("app-{}", app.id),
-                org_value: format!("org-{}", app.org),
+                app_value: expected.ownership[0].clone(),
+                org_value: expected.ownership[1].clone(),
             },
         },
         rate_limited_until: limited_ms.map(clock::rfc3339),
@@ -107,8 +105,7 @@ pub(super) fn detail(facts: &Facts, app: &App, hostname: &HostnameEntry, now_ms:
             ownership_txt_configured: text,
         },
         validation_errors: issuance
-            .zip(expected)
-            .and_then(|(issuance, expected)| validation_error(issuance, &expected))
+            .and_then(|issuance| validation_error(issuance, &expected))
             .into_iter()
             .collect(),
         warning: None,
@@ -153,4 +150,20 @@ pub(super) fn dns_records(records: Records) -> DnsRecords {
         acme_challenge_cname: records.acme_challenge.unwrap_or_default(),
         ownership_txt: records.ownership.join("; "),
     }
+}
+
+/// Describes the problems that a custom certificate has although it is accepted.
+pub(super) fn warning(certificate: &Certificate, now_ms: u64) -> Option<String> {
+    let kind = certificate.chain.first().and_then(|leaf| describe(leaf)).map(|described| described.kind);
+    let rsa = (kind == Some(KeyKind::Rsa)).then_some(
+        "its key is RSA, which is served over TLS 1.3 only: clients of TLS 1.2 are refused; ECDSA serves both",
+    );
+    let missing = missing_issuer(&certificate.chain).map(|issuer| {
+        format!("the certificate of its issuer ({issuer}) is missing from fullchain: clients that do not know it refuse the chain")
+    });
+    let expiry = certificate
+        .expires_soon(now_ms)
+        .then(|| format!("it ends on {}", clock::rfc3339(certificate.not_after_ms)));
+    let warnings: Vec<String> = rsa.map(str::to_owned).into_iter().chain(missing).chain(expiry).collect();
+    (!warnings.is_empty()).then(|| warnings.join("; "))
 }

@@ -1,5 +1,6 @@
 use serde_json::json;
 use skein_model::domain::{Configured, Proof, Reason, Trouble};
+use skein_model::facts::Certificate;
 use skein_model::facts::{Address, AddressKind, Fact, Issuance, Ownership, Settings};
 use skein_model::{AppId, NetworkId, OrgId};
 use ulid::Ulid;
@@ -52,7 +53,7 @@ fn host_name_json_has_the_members_that_clients_read() {
     let imported = Fact::Certificate(certificate("*.example.org", Source::Custom, 9 * DAY));
     let facts = facts([hostname("*.example.org"), imported, owned("*.example.org", Proof::Text)]);
     let target = format!("example.org.{APP}._acme.apps.example.net").to_ascii_lowercase();
-    let response = detail(&facts, &app(), facts.hostname("*.example.org").unwrap(), DAY);
+    let response = detail(&facts, facts.hostname("*.example.org").unwrap(), DAY);
     assert_eq!(
         serde_json::to_value(response).unwrap(),
         json!({
@@ -113,13 +114,13 @@ fn missing_dns_records_are_named_in_the_response() {
         at_ms: 1000,
     };
     let facts = facts([hostname(name), Fact::Issuance(issuance)]);
-    let response = detail(&facts, &app(), facts.hostname(name).unwrap(), DAY - 1);
+    let response = detail(&facts, facts.hostname(name).unwrap(), DAY - 1);
     assert_eq!(response.rate_limited_until.as_deref(), Some("1970-01-02T00:00:00Z"));
     assert!(response.validation.ownership_txt_configured && !response.validation.dns_configured);
     let [error] = &response.validation_errors[..] else { panic!("{response:?}") };
     assert_eq!((error.code.as_str(), error.timestamp.as_str()), ("no_address", "1970-01-01T00:00:01Z"));
     assert!(error.remediation.contains("a.example.org CNAME web.apps.example.net"), "{}", error.remediation);
-    let later = detail(&facts, &app(), facts.hostname(name).unwrap(), DAY);
+    let later = detail(&facts, facts.hostname(name).unwrap(), DAY);
     assert_eq!(later.rate_limited_until, None);
 }
 

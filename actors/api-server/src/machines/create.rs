@@ -160,10 +160,13 @@ pub(super) fn check_public_ports(
 ) -> Result<(), ApiError> {
     let facts = state.facts();
     let addresses = facts.addresses_of(app);
-    if let Some(app) = facts.app(app).filter(|_| !addresses.is_empty()) {
+    if (!addresses.is_empty() || facts.uses_shared(app))
+        && let Some(app) = facts.app(app)
+    {
         check_app_ports(state, app, [config])?;
     }
-    if addresses.iter().all(|address| address.kind != AddressKind::SharedV4) {
+    if facts.claim_of(app).is_some() || addresses.iter().all(|address| address.kind != AddressKind::SharedV4)
+    {
         return Ok(());
     }
     let snapshot = state.node().reader.load();

@@ -197,7 +197,7 @@ pub(super) async fn check(
     let (host, port) = host_and_port(&to).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let addresses = resolve(&state, &target, host).await?;
     let facts = state.facts();
-    if addresses.iter().any(|ip| is_inside(&facts, *ip)) {
+    if addresses.iter().any(|ip| is_inside(&facts, state.node().number, *ip)) {
         return Err(ApiError::unprocessable(describe_inside(&facts, target.id, &to)));
     }
     let first = |is_wanted: fn(&IpAddr) -> bool| addresses.iter().copied().find(is_wanted);
@@ -276,9 +276,9 @@ async fn resolve(state: &ApiState, machine: &TargetMachine, host: &str) -> Resul
 }
 
 /// Whether connections of Machines to the address stay inside the cluster.
-fn is_inside(facts: &Facts, ip: IpAddr) -> bool {
+fn is_inside(facts: &Facts, node: NodeNumber, ip: IpAddr) -> bool {
     let is_private = matches!(ip, IpAddr::V6(ip) if PrivateAddress::of(ip).is_some());
-    is_private || facts.is_proxied(ip)
+    is_private || facts.is_proxied_at(node, ip)
 }
 
 /// Why a connection that stays inside the cluster can't be checked.

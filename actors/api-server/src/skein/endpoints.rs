@@ -32,7 +32,7 @@ pub(super) async fn endpoints(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, request.app.as_str())?;
-    let transport = requested_transport(&facts, app, &request)?;
+    let transport = requested_transport(&facts, state.node().number, app, &request)?;
     if forwarded {
         return Ok(ok(&local_endpoints(&state, app, request.port, transport).await?));
     }
@@ -43,7 +43,12 @@ pub(super) async fn endpoints(
 }
 
 /// Checks that the app can be reached with the request's protocol and port.
-fn requested_transport(facts: &Facts, app: &App, request: &EndpointRequest) -> Result<Transport, ApiError> {
+fn requested_transport(
+    facts: &Facts,
+    node: NodeNumber,
+    app: &App,
+    request: &EndpointRequest,
+) -> Result<Transport, ApiError> {
     let transport = match request.protocol.as_deref() {
         None | Some("tcp") => Transport::Tcp { with_proxy_header: request.with_proxy_header },
         Some("udp") => Transport::Udp,
@@ -55,12 +60,13 @@ fn requested_transport(facts: &Facts, app: &App, request: &EndpointRequest) -> R
         return Err(ApiError::bad_request("a port from 1 to 65535 is needed"));
     }
     let name = &app.name;
-    if facts.addresses_of(app.id).is_empty() {
+    if facts.addresses_of(app.id).is_empty() && !facts.uses_shared(app.id) {
+        let verb = if facts.is_on_servers() { "allocate-v4" } else { "allocate-v6" };
         return Err(ApiError::unprocessable(format!(
-            "app {name} has no public address; `skein ips allocate-v6 -a {name}` allocates one"
+            "app {name} has no public address; `skein ips {verb} -a {name}` allocates one"
         )));
     }
-    if matches!(transport, Transport::Udp) && udp_addresses(facts, app.id).is_empty() {
+    if matches!(transport, Transport::Udp) && udp_addresses(facts, node, app.id, request.port).is_empty() {
         return Err(ApiError::unprocessable(format!(
             "app {name} has only a shared address, and a datagram names no app; `skein ips allocate-v4 -a {name}` allocates \
              one of its own"
@@ -130,11 +136,23 @@ enum Transport {
     Udp,
 }
 
-/// The addresses of an app that serve UDP, IPv4 first.
-fn udp_addresses(facts: &Facts, app: AppId) -> Vec<IpAddr> {
-    let addresses = facts.addresses_of(app);
-    let own = addresses.iter().filter(|address| address.kind != AddressKind::SharedV4);
-    let mut addresses: Vec<IpAddr> = own.map(|address| address.ip).collect();
+/// The addresses at which a node serves an app. An app that has only placeholders gets these, since local ports can
+/// still stand for them.
+pub(super) fn addresses_at(facts: &Facts, node: NodeNumber, app: AppId) -> Vec<(IpAddr, AddressKind)> {
+    let shared = facts.shared_addresses_at(node);
+    let mut addresses = facts.public_addresses(app);
+    addresses.retain(|(ip, kind)| *kind != AddressKind::SharedV4 || shared.contains(ip));
+    if addresses.is_empty() {
+        addresses.extend(facts.addresses_of(app).iter().map(|stored| (stored.ip, stored.kind)));
+    }
+    addresses
+}
+
+/// Those of them that serve a UDP port, IPv4 first.
+fn udp_addresses(facts: &Facts, node: NodeNumber, app: AppId, port: u16) -> Vec<IpAddr> {
+    let all = addresses_at(facts, node, app).into_iter().map(|(ip, _)| ip);
+    let mut addresses: Vec<IpAddr> =
+        all.filter(|ip| facts.app_at(*ip, PublicPort::Udp(port)) == Some(app)).collect();
     addresses.sort();
     addresses
 }
@@ -157,8 +175,10 @@ async fn local_endpoints(
 async fn local_udp_endpoints(state: &ApiState, app: &App, port: u16) -> Result<Vec<EndpointJson>, ApiError> {
     let node = state.node();
     let mut endpoints = Vec::new();
-    for ip in udp_addresses(&state.facts(), app.id) {
-        let mapped = node.mappings.map_udp(SocketAddr::new(ip, port)).await;
+    let facts = state.facts();
+    for ip in udp_addresses(&facts, node.number, app.id, port) {
+        let public = SocketAddr::new(ip, port);
+        let mapped = if facts.is_shared(ip) { Ok(public) } else { node.mappings.map_udp(public).await };
         let connect = mapped.map_err(|error| {
             ApiError::unavailable(format!("{}: UDP port {port} of {ip}: {error:#}", node.name))
         })?;
@@ -178,9 +198,9 @@ async fn local_tcp_endpoints(
     let mut endpoints = Vec::new();
     let snapshot = node.reader.load();
     let redirects = snapshot.apps.get(&app.id).is_some_and(|app| redirects_to_https(app, port));
-    for address in state.facts().addresses_of(app.id) {
-        let public = SocketAddr::new(address.ip, port);
-        let owner = owner(address.kind, app);
+    for (ip, kind) in addresses_at(&state.facts(), node.number, app.id) {
+        let public = SocketAddr::new(ip, port);
+        let owner = owner(kind, app);
         let mapped = match with_proxy_header {
             true => node.mappings.map_with_proxy_header(public).await,
             false => node.mappings.map(public, owner).await,
@@ -188,17 +208,16 @@ async fn local_tcp_endpoints(
         if redirects && !with_proxy_header {
             // Port 443 needs a mapping too: clients that are redirected to HTTPS would otherwise reach a port without a
             // listener.
-            node.mappings.map(SocketAddr::new(address.ip, 443), owner).await.map_err(|error| {
-                ApiError::unavailable(format!("{}: port 443 of {}: {error:#}", node.name, address.ip))
+            node.mappings.map(SocketAddr::new(ip, 443), owner).await.map_err(|error| {
+                ApiError::unavailable(format!("{}: port 443 of {ip}: {error:#}", node.name))
             })?;
         }
         let connect = mapped.map_err(|error| {
-            ApiError::unavailable(format!("{}: port {port} of {}: {error:#}", node.name, address.ip))
+            ApiError::unavailable(format!("{}: port {port} of {ip}: {error:#}", node.name))
         })?;
-        let public_bind =
-            if address.kind == AddressKind::SharedV4 { node.edge.listening(port).await } else { None };
+        let public_bind = if kind == AddressKind::SharedV4 { node.edge.listening(port).await } else { None };
         let (node, region) = (node.name.clone(), node.region);
-        endpoints.push(EndpointJson { node, region, public: address.ip, port, connect, public_bind });
+        endpoints.push(EndpointJson { node, region, public: ip, port, connect, public_bind });
     }
     Ok(endpoints)
 }

@@ -75,6 +75,7 @@ pub(super) fn routes() -> Vec<Route> {
         get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
         get("/skein/v1/nodes/{node}/actors", Operator, nodes::actors).repairs(),
         post("/skein/v1/nodes/{node}/check", Operator, servers::check).reads().repairs(),
+        get("/skein/v1/nodes/{node}/ignored_settings", Operator, servers::ignored_settings).repairs(),
         post("/skein/v1/nodes/{node}/probe", Operator, servers::probe),
         post("/skein/v1/server_settings", Operator, servers::settings),
         post("/skein/v1/keys/rotate", Operator, servers::rotate_keys),

@@ -8,7 +8,7 @@ use axum::response::Response;
 use skein_api_types::servers::{ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
 use skein_cluster::echo;
 use skein_cluster::identity::certificate_pem;
-use skein_model::facts::{Command, Facts, OPERATIONS_LEVEL, Scope};
+use skein_model::facts::{Command, Facts, OPERATIONS_LEVEL, Scope, Source};
 use skein_node::{OPERATOR_TOKEN_NAME, keys, link_check};
 
 use super::nodes::number_of;
@@ -39,6 +39,17 @@ pub(super) async fn check(
         Some(response) => Ok(response),
         None => Ok(ok(&link_check::check_all(state.node()).await)),
     }
+}
+
+pub(super) async fn ignored_settings(
+    State(state): State<ApiState>,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    let node = state.node();
+    let forwarded =
+        unless_here(&state, Some(number_of(&state, &name)?), &parts, (&(), CHECK_TIMEOUT)).await?;
+    Ok(forwarded.unwrap_or_else(|| ok(&node.config.ignored_keys(&state.facts(), node.number))))
 }
 
 pub(super) async fn probe(
@@ -123,6 +134,13 @@ fn exposed(facts: &Facts, caller: Caller) -> RotatedJson {
         rotated
             .certificates
             .extend(app.map(|app| (app.name.clone(), certificate.host.clone(), certificate.source)));
+    }
+    for wildcard in facts.wildcard_certificates() {
+        let host = &wildcard.host;
+        rotated.notes.push(match wildcard.source {
+            Source::Custom => format!("revoke the certificate of {host}, and import a new one"),
+            Source::Acme => format!("`skein certs remove '{host}' --acme` has the wildcard ordered again"),
+        });
     }
     if let Some(plan) = facts.backup_plan().filter(|plan| plan.node.is_none()) {
         let store = &plan.location;

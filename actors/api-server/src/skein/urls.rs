@@ -8,7 +8,7 @@ use skein_api_types::{AppUrlsJson, UrlsJson};
 use skein_model::facts::{AddressKind, Facts};
 use skein_model::snapshot::AppView;
 
-use super::endpoints::{owner, redirects_to_https};
+use super::endpoints::{addresses_at, owner, redirects_to_https};
 use crate::ApiState;
 use crate::auth::Caller;
 use crate::body::complete::ok;
@@ -25,10 +25,11 @@ pub(super) async fn urls(State(state): State<ApiState>, caller: Caller) -> Resul
 }
 
 async fn of_app(state: &ApiState, facts: &Facts, view: &AppView) -> Result<Option<AppUrlsJson>, ApiError> {
-    let (node, addresses) = (state.node(), facts.addresses_of(view.app.id));
+    let node = state.node();
+    let addresses = addresses_at(facts, node.number, view.app.id);
     let is_shared = |kind| kind == AddressKind::SharedV4;
-    let address = addresses.iter().max_by_key(|address| is_shared(address.kind));
-    let (Some(address), Some(settings)) = (address, facts.settings()) else { return Ok(None) };
+    let address = addresses.iter().max_by_key(|(_, kind)| is_shared(*kind));
+    let (Some(&(ip, kind)), Some(settings)) = (address, facts.settings()) else { return Ok(None) };
     let mut urls = [None, None];
     for (url, (scheme, port)) in urls.iter_mut().zip([("http", 80), ("https", 443)]) {
         let services = view.machines.values().filter_map(|machine| machine.last_config()?.tcp_service(port));
@@ -40,8 +41,7 @@ async fn of_app(state: &ApiState, facts: &Facts, view: &AppView) -> Result<Optio
         }
         let mut suffix = String::new();
         if node.app_ports.is_none() {
-            let mapped =
-                node.mappings.map(SocketAddr::new(address.ip, port), owner(address.kind, &view.app)).await;
+            let mapped = node.mappings.map(SocketAddr::new(ip, port), owner(kind, &view.app)).await;
             let mapped = mapped
                 .map_err(|error| ApiError::unavailable(format!("{}: port {port}: {error:#}", node.name)))?;
             suffix = format!(":{}", mapped.port());
@@ -54,7 +54,6 @@ async fn of_app(state: &ApiState, facts: &Facts, view: &AppView) -> Result<Optio
     } else {
         http.clone().or(https.clone())
     };
-    let own_address =
-        addresses.iter().filter(|address| !is_shared(address.kind)).map(|address| address.ip).max();
+    let own_address = addresses.iter().filter(|(_, kind)| !is_shared(*kind)).map(|(ip, _)| *ip).max();
     Ok(url.map(|url| AppUrlsJson { url, http, https, direct: None, own_address }))
 }

@@ -33,11 +33,12 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
     let settings =
         facts.settings().map(|settings| (settings.cluster.to_string(), settings.base_domain.clone()));
     let (cluster, base_domain) = settings.unwrap_or_default();
-    let expiring =
-        facts.expiring_certificates(clock::unix_ms()).filter(|(app, _)| caller.can_access_app(app));
+    let expiring = facts
+        .expiring_certificates(clock::unix_ms())
+        .filter(|(app, _)| app.map_or(caller.is_operator(), |app| caller.can_access_app(app)));
     let expiring = expiring.map(|(app, certificate)| ExpiringJson {
         hostname: certificate.host.to_string(),
-        app: app.name.to_string(),
+        app: app.map(|app| app.name.to_string()).unwrap_or_default(),
         source: certificate.source,
         expires_at: clock::rfc3339(certificate.not_after_ms),
     });

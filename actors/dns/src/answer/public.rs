@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::str;
 
 use skein_model::edges::{EDGE_TTL, NameServer};
-use skein_model::facts::{AddressKind, Facts, is_placeholder};
+use skein_model::facts::{AddressKind, Facts};
 
 use super::{Answer, Data, Kind, Question, Zone};
 
@@ -27,7 +27,7 @@ pub struct PublicZone<'a> {
     pub servers: &'a [NameServer],
     /// The authorities in the CAA records.
     pub authorities: &'a [String],
-    /// Returns the IPv4 or else the IPv6 addresses of the edges for the client. They take the place of placeholders.
+    /// Chooses among the servers' IPv4 or else IPv6 addresses for the client. Without it, an answer has all.
     pub edges: Option<&'a dyn Fn(bool) -> Vec<IpAddr>>,
 }
 
@@ -75,6 +75,11 @@ pub fn answer_public(question: &Question<'_>, facts: &Facts, public: PublicZone<
     if let Some(server) = servers.iter().find(is_asked) {
         return Answer::of(address_records(&mut server.addresses.iter().copied()), SERVER_TTL, zone);
     }
+    if let Some(texts) = wildcard_texts(below, facts) {
+        let records =
+            if asks_for(Kind::Txt) { texts.into_iter().map(Data::Txt).collect() } else { Vec::new() };
+        return Answer::of(records, CHALLENGE_TTL, Zone { ttl: CHALLENGE_TTL, ..zone });
+    }
     if let [.., ACME] = below {
         // A negative answer must expire quickly too: a client may have asked before the order began.
         let zone = Zone { ttl: CHALLENGE_TTL, ..zone };
@@ -97,21 +102,34 @@ pub fn answer_public(question: &Question<'_>, facts: &Facts, public: PublicZone<
             servers.iter().any(|server| super::labels(&server.name).ends_with(question.name));
         return if has_names_below { Answer::NoData(zone) } else { Answer::NxDomain(zone) };
     };
-    let addresses = facts.addresses_of(app.id);
-    let mut ips: Vec<IpAddr> = addresses.iter().map(|address| address.ip).collect();
-    let Some(edges) = edges else {
-        return Answer::of(address_records(&mut ips.into_iter()), ADDRESS_TTL, zone);
-    };
-    ips.retain(|ip| !is_placeholder(*ip));
+    let addresses = facts.dns_addresses(app.id);
+    let mut ips = Vec::new();
     let mut ttl = ADDRESS_TTL;
-    // The address of a server stands for the shared one: requests find their app by the host name.
-    if addresses.iter().any(|address| address.kind == AddressKind::SharedV4 && is_placeholder(address.ip)) {
-        for (kind, is_ipv4) in [(Kind::A, true), (Kind::Aaaa, false)] {
-            if asks_for(kind) && !ips.iter().any(|ip| ip.is_ipv4() == is_ipv4) {
+    for (_, is_ipv4) in [(Kind::A, true), (Kind::Aaaa, false)].into_iter().filter(|(kind, _)| asks_for(*kind))
+    {
+        let of_version = || addresses.iter().filter(|(ip, _)| ip.is_ipv4() == is_ipv4);
+        match edges {
+            Some(edges)
+                if of_version()
+                    .any(|(ip, kind)| *kind == AddressKind::SharedV4 && facts.stands_for_shared(*ip)) =>
+            {
                 ips.extend(edges(is_ipv4));
                 ttl = EDGE_TTL;
             }
+            Some(_) | None => ips.extend(of_version().map(|(ip, _)| *ip)),
         }
     }
     Answer::of(address_records(&mut ips.into_iter()), ttl, zone)
+}
+
+/// The TXT records for the wildcard of the base domain at a name below it; `None` if that is not one of their names.
+fn wildcard_texts(below: &[&[u8]], facts: &Facts) -> Option<Vec<String>> {
+    let text = match below {
+        [b"_acme-challenge"] => {
+            facts.challenge(facts.wildcard()?.name.as_str()).map(|challenge| challenge.answer.clone())
+        }
+        [b"_fly-ownership"] => facts.delegation_mark(),
+        _ => return None,
+    };
+    Some(text.into_iter().collect())
 }

@@ -304,7 +304,8 @@ fn base_domain_serves_app_addresses_soa_and_name_servers() {
 
 #[test]
 fn edges_take_the_place_of_placeholders() {
-    let facts = registry_with_addresses();
+    let facts =
+        skein_testing::with_server(&registry_with_addresses(), 1, &["192.0.2.7", "192.0.2.8", "2001:db8::7"]);
     let servers = [NameServer { name: "iad-1.ns.localhost".into(), addresses: Vec::new() }];
     let edges = |is_ipv4| vec![if is_ipv4 { "192.0.2.7" } else { "2001:db8::7" }.parse().unwrap()];
     let authorities = ["ca.example".to_owned()];

@@ -25,6 +25,7 @@ async fn server(database: Option<&Path>) -> Dns {
         testing::create_app(app, "shop"),
         Command::Allocate { app, kind: AddressKind::SharedV4 },
     ]);
+    let facts = testing::with_server(&facts, 1, &["192.0.2.1"]);
     let (_, reader) =
         published_snapshot::channel(Snapshot { registry: Arc::new(facts), ..Snapshot::default() });
     let config = DnsConfig {

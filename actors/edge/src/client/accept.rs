@@ -15,9 +15,10 @@ use skein_model::service::HandlerChain;
 use skein_model::snapshot::Snapshot;
 use skein_splice::Stream;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::limit::{Permit, PortLimit};
 use crate::client::{config_wait, http, postgres, proxy_header, tls};
 use crate::proxy::hosts::{self, PortHandlers};
 use crate::proxy::state::ProxyState;
@@ -53,18 +54,22 @@ fn serve_later(state: Arc<ProxyState>, connections: Arc<Connections>, accepted: 
 
 /// Serves a connection in a new task.
 fn serve(state: Arc<ProxyState>, connections: &Arc<Connections>, accepted: Accepted, handlers: PortHandlers) {
-    let Accepted { addresses, stream, has_proxy_header, permit } = accepted;
+    let Accepted { addresses, stream, has_proxy_header, mut permit } = accepted;
+    let counted = Arc::clone(&permit.connection);
+    let of_task = Arc::clone(connections);
     // Both steps are boxed, so that an idle connection holds only the memory of the second.
-    let opening =
-        Box::pin(open(state, Arc::clone(connections), (addresses, has_proxy_header), stream, handlers));
-    let handshake = connections.drain.begin_work();
-    connections.tasks.spawn(async move {
-        let _permit = permit;
-        if let Some(serving) = opening.await {
-            drop(handshake);
-            serving.await;
-        }
+    let opening = Box::pin(async move {
+        let serving =
+            open(state, of_task, (addresses, has_proxy_header), stream, handlers, &mut permit).await?;
+        Some((serving, permit))
     });
+    let handshake = connections.drain.begin_work();
+    let task = connections.tasks.spawn(async move {
+        let Some((serving, permit)) = opening.await else { return };
+        drop(handshake);
+        permit.serve(serving).await;
+    });
+    counted.set_task(task.abort_handle());
 }
 
 /// Reads what precedes the protocol of the app, and returns the future that serves this protocol; `None` if the
@@ -75,6 +80,7 @@ async fn open(
     (mut addresses, has_proxy_header): (ClientAddresses, bool),
     mut stream: TcpStream,
     handlers: PortHandlers,
+    permit: &mut Permit,
 ) -> Option<BoxFuture<'static, ()>> {
     let force_close = &connections.force_close;
     if has_proxy_header || proxy_header::is_balancer(&state.config.proxy_protocol_from, addresses.client.ip())
@@ -82,6 +88,7 @@ async fn open(
         // Boxed: this future is large, and most connections do not need it.
         let resolving = Box::pin(proxy_header::read_client_address(&state, addresses, &mut stream));
         addresses = force_close.run_until_cancelled(resolving).await??;
+        permit.move_to(addresses.client.ip());
     }
     let chain = force_close.run_until_cancelled(choose_chain(&state, addresses, &stream, handlers)).await??;
     if !matches!(chain, HandlerChain::Raw | HandlerChain::ProxyProto | HandlerChain::PgTls) {
@@ -90,18 +97,20 @@ async fn open(
     }
     match chain {
         HandlerChain::Http => {
-            http::begin(state, addresses, BatchedWriter::new(stream), None, connections).await
+            http::begin(state, addresses, BatchedWriter::new(stream), None, connections, permit).await
         }
         HandlerChain::Raw | HandlerChain::ProxyProto => {
-            let app = state.reader.load().registry.app_of_address(addresses.public.ip())?;
+            let app =
+                state.reader.load().registry.app_at(addresses.public.ip(), addresses.public.port().into())?;
             Some(Box::pin(serve_raw(state, addresses, app, stream, connections)))
         }
         HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
             // Boxed: this future is large, and connections without TLS do not need it.
-            Box::pin(open_tls(state, addresses, BatchedWriter::new(stream), connections)).await
+            Box::pin(open_tls(state, addresses, BatchedWriter::new(stream), connections, permit)).await
         }
         HandlerChain::PgTls => {
-            Some(Box::pin(async move { postgres::serve(state, addresses, stream, &connections).await }))
+            let (stream, app) = Box::pin(postgres::accept(&state, addresses, stream, force_close)).await?;
+            Some(Box::pin(serve_raw(state, addresses, app, stream, connections)))
         }
     }
 }
@@ -115,8 +124,9 @@ async fn choose_chain(
 ) -> Option<HandlerChain> {
     let chain = match handlers {
         PortHandlers::Dedicated(chain) if chain != HandlerChain::TlsHttp => return Some(chain),
-        PortHandlers::Shared { http: true, tls: false } => return Some(HandlerChain::Http),
-        PortHandlers::Shared { http: true, tls: true } => HandlerChain::Http,
+        PortHandlers::Shared { http: true, tls: false, postgres: false } => return Some(HandlerChain::Http),
+        PortHandlers::Shared { http: false, tls: false, .. } => return Some(HandlerChain::PgTls),
+        PortHandlers::Shared { http: true, .. } => HandlerChain::Http,
         PortHandlers::Dedicated(_) | PortHandlers::Shared { http: false, .. } => HandlerChain::TlsHttp,
     };
     let expects_tls = chain == HandlerChain::TlsHttp;
@@ -125,6 +135,10 @@ async fn choose_chain(
         Ok(Some(tls::HANDSHAKE)) => Some(HandlerChain::TlsHttp),
         // Answer a plain HTTP request on a TLS port over HTTP: the client could not read a TLS alert.
         Ok(Some(b'A'..=b'Z')) => Some(HandlerChain::Http),
+        // The first message of a PostgreSQL client begins with its length.
+        Ok(Some(0)) if matches!(handlers, PortHandlers::Shared { postgres: true, .. }) => {
+            Some(HandlerChain::PgTls)
+        }
         Ok(Some(_)) => Some(chain),
         // The client disconnected. The TLS handshake reports the error.
         Ok(None) if expects_tls => Some(chain),
@@ -142,11 +156,15 @@ async fn open_tls(
     addresses: ClientAddresses,
     stream: BatchedWriter,
     connections: Arc<Connections>,
+    permit: &Permit,
 ) -> Option<BoxFuture<'static, ()>> {
-    let chains = [HandlerChain::TlsHttp, HandlerChain::Tls, HandlerChain::TlsProxyProto];
+    let chains = [HandlerChain::TlsHttp, HandlerChain::Tls, HandlerChain::TlsProxyProto, HandlerChain::PgTls];
     let (stream, session) = tls::accept(&state, addresses, stream, &chains, &connections.force_close).await?;
     if session.chain == HandlerChain::TlsHttp {
-        return http::begin(state, addresses, stream, Some(session), connections).await;
+        return http::begin(state, addresses, stream, Some(session), connections, permit).await;
+    }
+    if session.chain == HandlerChain::PgTls && !postgres::is_asked_for(&stream, addresses) {
+        return None;
     }
     Some(Box::pin(serve_raw(state, addresses, session.app, stream, connections)))
 }
@@ -185,7 +203,7 @@ pub(crate) struct AcceptTask {
     /// The connections of the handler of this thread. They are replaced when the handler is restarted.
     pub(crate) handler: watch::Receiver<Arc<Connections>>,
     /// Limits the number of open connections of the listener.
-    pub(crate) connection_limit: Arc<Semaphore>,
+    pub(crate) limit: PortLimit,
 }
 
 /// Accepts connections until `closing` is cancelled. While the thread's connection handler is restarted, they wait in
@@ -246,7 +264,7 @@ struct Accepted {
     stream: TcpStream,
     /// Whether the connection begins with a PROXY header.
     has_proxy_header: bool,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
 }
 
 /// Decides for each accepted connection whether it is served, and caches the last decision.
@@ -297,7 +315,7 @@ impl Acceptor {
     }
 
     fn handle(&mut self, stream: TcpStream, client: SocketAddr) {
-        let AcceptTask { state, public, has_proxy_header, connection_limit, .. } = &self.task;
+        let AcceptTask { state, public, has_proxy_header, limit, .. } = &self.task;
         let snapshot = state.reader.load();
         // With a PROXY header, the client connected to a port of the header's sender, not to a mapped port of
         // this edge.
@@ -308,7 +326,7 @@ impl Acceptor {
                 let resolved = stream
                     .local_addr()
                     .ok()
-                    .and_then(|local| hosts::public_address(&snapshot.registry, local));
+                    .and_then(|local| hosts::public_address(&snapshot.registry, state.config.node, local));
                 let Some(public) = resolved else { return state.metrics.count_closed_at_once() };
                 (SocketAddr::new(client.ip().to_canonical(), client.port()), public)
             }
@@ -326,12 +344,15 @@ impl Acceptor {
         if matches!(decision, Decision::Close) {
             return state.metrics.count_closed_at_once();
         }
-        if !DescriptorUse::Client.may_keep(&stream) {
+        let lacks_descriptors = !DescriptorUse::Client.may_keep(&stream);
+        if lacks_descriptors {
             DescriptorShortage::log("a client's connection was closed");
-            return state.metrics.count_closed_at_once();
+            // A displaced connection frees its descriptor a moment later. The new one borrows from the next share.
+            if !DescriptorUse::Machine.may_keep(&stream) {
+                return state.metrics.count_closed_at_once();
+            }
         }
-        let Ok(permit) = Arc::clone(connection_limit).try_acquire_owned() else {
-            tracing::warn!(%public, limit = state.config.max_connections, "too many connections; one was closed");
+        let Some(permit) = limit.admit(client.ip(), lacks_descriptors, state.now_ms()) else {
             return state.metrics.count_closed_at_once();
         };
         let accepted = Accepted {

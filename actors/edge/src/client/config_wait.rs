@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_model::facts::AddressKind;
 use skein_model::snapshot::{AppView, Snapshot};
 
 use crate::proxy::hosts;
@@ -34,13 +33,13 @@ pub(crate) fn is_service_pending(snapshot: &Snapshot, public: SocketAddr) -> boo
 
 /// The apps that have this public address.
 fn apps(snapshot: &Snapshot, public: IpAddr) -> impl Iterator<Item = &Arc<AppView>> {
-    let dedicated = snapshot.registry.app_of_address(public);
-    let shared = snapshot
-        .registry
-        .addresses()
-        .filter(move |address| address.ip == public && address.kind == AddressKind::SharedV4)
-        .map(|address| address.app);
-    dedicated.into_iter().chain(shared).filter_map(|app| snapshot.apps.get(&app))
+    let facts = &snapshot.registry;
+    let dedicated = facts.app_of_address(public);
+    let is_shared = facts.is_shared(public);
+    snapshot
+        .apps
+        .values()
+        .filter(move |view| dedicated == Some(view.app.id) || (is_shared && facts.uses_shared(view.app.id)))
 }
 
 /// The first snapshot for which `is_pending` is false, or the current one after [`TIMEOUT`].

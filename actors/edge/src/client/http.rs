@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::closing::{self, CloseReason, close_reason, forced_close};
 use crate::client::connection::Connection;
 use crate::client::http1;
+use crate::client::limit::Permit;
 use crate::client::metered_stream::MeteredStream;
 use crate::client::request::handle;
 use crate::client::tls::{self, TlsSession};
@@ -40,11 +41,13 @@ pub(crate) async fn begin<S>(
     stream: S,
     session: Option<TlsSession>,
     connections: Arc<Connections>,
+    permit: &Permit,
 ) -> Option<BoxFuture<'static, ()>>
 where
     S: Stream + 'static,
 {
     let connection = Connection::new(state, addresses, session, connections.drain.enter());
+    permit.connection.set_http(&connection);
     connection.apply_app_timeouts();
     let mut stream = Box::new(MeteredStream::new(stream, Arc::clone(&connection)));
     let version = match session.and_then(|session| session.http_version) {

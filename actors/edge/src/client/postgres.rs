@@ -1,21 +1,20 @@
-//! Serves PostgreSQL clients inside TLS. A client either asks for TLS in the PostgreSQL protocol or starts
+//! Starts TLS with PostgreSQL clients. A client either asks for TLS in the PostgreSQL protocol or starts
 //! the handshake directly; `crate::protocol::pg_tls` decides what to answer.
 
 use std::io;
-use std::sync::Arc;
 
+use skein_model::AppId;
 use skein_model::code::ErrorCode;
 use skein_model::service::HandlerChain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
 
-use crate::client::tls;
+use crate::client::tls::{self, ClientTlsStream};
 use crate::protocol::pg_tls::{MAX_DECISION_BYTES, Negotiation, NegotiationStep, tls_required_error};
 use crate::proxy::state::ProxyState;
 use crate::shared::batched_writer::BatchedWriter;
 use crate::shared::client_addresses::ClientAddresses;
-use crate::shared::connections::Connections;
-use crate::tcp::connection;
 
 /// The ALPN protocol that a direct client must offer, so that clients of other protocols cannot be redirected
 /// here.
@@ -43,18 +42,16 @@ enum NoTls {
     Io(#[from] io::Error),
 }
 
-/// Serves PostgreSQL inside TLS, until the client disconnects or fails to start TLS, or `connections` are
-/// closed.
-pub(crate) async fn serve(
-    state: Arc<ProxyState>,
+/// Starts TLS with a client, and returns the stream with its app. `None` if that fails, or `stopped` is cancelled.
+pub(crate) async fn accept(
+    state: &ProxyState,
     addresses: ClientAddresses,
     mut stream: TcpStream,
-    connections: &Connections,
-) {
-    let stopped = &connections.force_close;
+    stopped: &CancellationToken,
+) -> Option<(ClientTlsStream<BatchedWriter>, AppId)> {
     let start = tokio::select! {
         biased;
-        () = stopped.cancelled() => return,
+        () = stopped.cancelled() => return None,
         start = tokio::time::timeout(state.config.tls_handshake_timeout, start_tls(&mut stream)) => start,
     };
     let start = match start.unwrap_or(Err(NoTls::TimedOut)) {
@@ -68,22 +65,21 @@ pub(crate) async fn serve(
             state.metrics.tls.add(code, None);
             let ClientAddresses { client, public, .. } = addresses;
             tracing::info!(%client, %public, %code, %why, "a PostgreSQL client did not start TLS");
-            return;
+            return None;
         }
     };
-    let accepted =
-        tls::accept(&state, addresses, BatchedWriter::new(stream), &[HandlerChain::PgTls], stopped).await;
-    let Some((stream, session)) = accepted else { return };
-    if start == TlsStart::Direct && stream.alpn() != Some(ALPN) {
+    let (stream, session) =
+        tls::accept(state, addresses, BatchedWriter::new(stream), &[HandlerChain::PgTls], stopped).await?;
+    (start == TlsStart::Requested || is_asked_for(&stream, addresses)).then_some((stream, session.app))
+}
+
+/// Whether a client that began with the TLS handshake has asked for PostgreSQL.
+pub(crate) fn is_asked_for(stream: &ClientTlsStream<BatchedWriter>, addresses: ClientAddresses) -> bool {
+    let is_asked = stream.alpn() == Some(ALPN);
+    if !is_asked {
         tracing::info!(client = %addresses.client, "a direct TLS connection does not ask for PostgreSQL (ALPN)");
-        return;
     }
-    let guard = connections.drain.enter();
-    tokio::select! {
-        biased;
-        () = stopped.cancelled() => {}
-        () = connection::serve(&state, addresses, session.app, stream, &guard) => {}
-    }
+    is_asked
 }
 
 /// Negotiates with a client until its next byte belongs to TLS. Reads no bytes beyond the client's request:

@@ -243,7 +243,9 @@ fn choose(
     let server_name = name.as_deref().unwrap_or_default();
     let found = hosts::app(snapshot, addresses.public.ip(), server_name).ok().and_then(|app| {
         let (chain, port) = hosts::service(app, addresses.public.port())?;
-        chains.contains(&chain).then_some((app, chain, port))
+        let is_served =
+            chains.contains(&chain) && hosts::is_open(&snapshot.registry, app, addresses.public, chain);
+        is_served.then_some((app, chain, port))
     });
     let (Some((app, chain, port)), Some(certificates)) = (found, &state.config.certificates) else {
         return Err(HandshakeFailure::NoCertificate(name));

@@ -73,22 +73,36 @@ impl Edge {
         Ok(bound)
     }
 
-    /// Closes the sockets that are bound to their public address and for which `keep` is false, and returns these
+    /// Closes the sockets for other computers for whose public and local address `keep` is false, and returns their public
     /// addresses. Their flows end.
-    pub async fn retain_public_udp(&self, keep: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
+    pub async fn retain_public_udp(&self, keep: impl Fn(SocketAddr, SocketAddr) -> bool) -> Vec<SocketAddr> {
         let mut listeners = self.0.listeners.lock().await;
         let unused = listeners.open.extract_if(.., |key, listener| {
-            *key == ListenerKey::Udp(listener.bound) && !keep(listener.bound)
-        });
+matches!(*key, ListenerKey::Udp(public) if self.receives_at(public) && !keep(public, listener.bound))
+});
         let mut closed = Vec::new();
-        for (_, listener) in unused.collect::<Vec<_>>() {
-            let public = listener.bound;
+        for (key, listener) in unused.collect::<Vec<_>>() {
+            let ListenerKey::Udp(public) = key else { continue };
+            let bound = listener.bound;
             listener.close().await;
             self.0.udp.remove(public);
-            self.config().sockets.close(Transport::Udp, public);
+            self.config().sockets.close(Transport::Udp, bound);
             closed.push(public);
         }
         closed
+    }
+
+    /// As [`Self::try_listen`], for UDP.
+    pub async fn try_receive(&self, bind: SocketAddr) -> io::Result<()> {
+        let listeners = self.0.listeners.lock().await;
+        if listeners
+            .open
+            .iter()
+            .any(|(key, listener)| matches!(key, ListenerKey::Udp(_)) && listener.bound == bind)
+        {
+            return Ok(());
+        }
+        bind_address(bind).map(drop)
     }
 
     /// The local address that a program of this node uses to reach a public address and port.
@@ -97,8 +111,11 @@ impl Edge {
     /// [`io::ErrorKind::ConnectionRefused`] if no app has a UDP service there, and any error of the operating system.
     pub async fn local_udp_address(&self, public: SocketAddr) -> io::Result<SocketAddr> {
         let snapshot = self.0.state.reader.load();
-        let app = snapshot.registry.app_of_address(public.ip()).and_then(|app| snapshot.apps.get(&app));
-        if !app.is_some_and(|app| app.has_service(PublicPort::Udp(public.port()))) {
+        let port = PublicPort::Udp(public.port());
+        let app = snapshot.registry.app_at(public.ip(), port).and_then(|app| snapshot.apps.get(&app));
+        // A mapping to loopback would take the place of the server's socket, which is not open yet.
+        let is_closed = snapshot.registry.stands_for_shared(public.ip()) && !self.receives_at(public);
+        if is_closed || !app.is_some_and(|app| app.has_service(port)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         self.map_udp(public, None).await.map_err(io::Error::other)
@@ -109,7 +126,7 @@ impl Edge {
         self.0.udp.on_message(peer, message);
     }
 
-    /// Whether this edge has a socket that is bound to this public address and port itself.
+    /// Whether this edge receives datagrams from other computers at this public address and port.
     pub fn receives_at(&self, public: SocketAddr) -> bool {
         self.0.udp.is_bound_to(public)
     }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use skein_cluster::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::accept::{AcceptTask, accept};
+use crate::client::limit::PortLimit;
 use crate::edge::listener::Port;
 use crate::udp::UdpServices;
 
@@ -21,8 +21,7 @@ const BACKLOG: i32 = 4096;
 pub(super) struct TcpPort {
     pub(super) socket: std::net::TcpListener,
     pub(super) threads: Vec<(Handle, AcceptTask)>,
-    pub(super) connection_limit: Arc<Semaphore>,
-    pub(super) max_connections: usize,
+    pub(super) limit: PortLimit,
 }
 
 impl Port for TcpPort {
@@ -39,7 +38,7 @@ impl Port for TcpPort {
     }
 
     fn clients(&self) -> String {
-        format!("connections: {}", self.max_connections - self.connection_limit.available_permits())
+        format!("connections: {}", self.limit.open_count())
     }
 }
 

@@ -2,15 +2,17 @@
 //! the service at the app's port.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::HeaderMap;
 use http::header::HOST;
 use http::uri::{Authority, Uri};
-use skein_model::facts::{AddressKind, FactKey, Facts};
+use skein_model::NodeNumber;
+use skein_model::facts::Facts;
 use skein_model::machine::Port;
-use skein_model::service::{AppIdentifiedBy, HandlerChain};
+use skein_model::service::{HandlerChain, PublicPort};
 use skein_model::snapshot::{AppView, Snapshot};
 use skein_routing::replay::client_selection::ClientSelection;
 
@@ -69,7 +71,7 @@ pub(crate) fn app<'s>(snapshot: &'s Snapshot, public: IpAddr, host: &str) -> Res
         None => snapshot.registry.hostname_for(host).and_then(|hostname| snapshot.apps.get(&hostname.app)),
     };
     let app = app.ok_or_else(unknown)?;
-    let has_address = snapshot.registry.fact(&FactKey::Address(public, app.app.id)).is_some();
+    let has_address = snapshot.registry.is_shared(public) && snapshot.registry.uses_shared(app.app.id);
     has_address.then_some(app).ok_or_else(unknown)
 }
 
@@ -117,47 +119,57 @@ pub(crate) fn service(app: &AppView, port: u16) -> Option<(HandlerChain, &Port)>
     })
 }
 
-/// The public address of a connection to the local address `local`. An address of the cluster's pools is the
-/// public address itself. Any other address of this host is treated as the shared address, for example behind
-/// a router that translates addresses. `None` before the cluster is initialized.
-pub(crate) fn public_address(facts: &Facts, local: SocketAddr) -> Option<SocketAddr> {
-    let (ip, pools) = (local.ip().to_canonical(), facts.pools()?);
-    let is_pooled = match ip {
-        IpAddr::V4(ip) => pools.v4.iter().any(|net| net.contains(&ip)),
-        IpAddr::V6(ip) => pools.v6.contains(&ip),
-    };
-    let ip = if is_pooled { ip } else { facts.settings()?.shared_v4.into() };
+/// The address that a client has dialled to reach `local` on this node. An address that neither a pool nor the node
+/// lists is treated as a shared one, for example behind a router that translates addresses. `None` before the cluster
+/// is initialized.
+pub(crate) fn public_address(facts: &Facts, node: NodeNumber, local: SocketAddr) -> Option<SocketAddr> {
+    let mut ip = local.ip().to_canonical();
+    if !facts.is_shared(ip) && !facts.pools()?.networks().any(|pool| pool.contains(&ip)) {
+        ip = facts
+            .shared_addresses_at(node)
+            .into_iter()
+            .min_by_key(|shared| shared.is_ipv4() != ip.is_ipv4())?;
+    }
     Some(SocketAddr::new(ip, local.port()))
 }
 
 /// How connections to a public address and port are served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PortHandlers {
-    /// The address belongs to one app, whose port has these handlers.
+    /// The address or the port belongs to one app, whose port has these handlers.
     Dedicated(HandlerChain),
     /// Several apps share the address, and the host name selects the app. The fields tell whether there are
-    /// apps for plain HTTP (`Host`) and for TLS (SNI).
-    Shared { http: bool, tls: bool },
+    /// apps for plain HTTP (`Host`), and for TLS and PostgreSQL (SNI).
+    Shared { http: bool, tls: bool, postgres: bool },
 }
 
 /// How a public address and port is served; `None` if no service has it.
 pub(crate) fn port_handlers(snapshot: &Snapshot, public: SocketAddr) -> Option<PortHandlers> {
-    let chain = |app| {
-        let app = snapshot.apps.get(&app)?;
-        service(app, public.port()).map(|(chain, _)| chain)
-    };
-    if let Some(app) = snapshot.registry.app_of_address(public.ip()) {
-        return chain(app).map(PortHandlers::Dedicated);
-    }
-    let (mut http, mut tls) = (false, false);
-    for address in snapshot.registry.addresses() {
-        if address.ip == public.ip() && address.kind == AddressKind::SharedV4 {
-            let named_by = chain(address.app).and_then(HandlerChain::identified_by);
-            http |= named_by == Some(AppIdentifiedBy::Host);
-            tls |= named_by == Some(AppIdentifiedBy::Sni);
+    let facts = &snapshot.registry;
+    let port = PublicPort::Tcp(public.port());
+    let chain = |app: &AppView| service(app, public.port()).map(|(chain, _)| chain);
+    let mut chains = BTreeSet::new();
+    if let Some(app) = facts.app_at(public.ip(), port) {
+        if let Some(chain) = snapshot.apps.get(&app).and_then(|app| chain(app)) {
+            return Some(PortHandlers::Dedicated(chain));
+        }
+    } else if facts.is_shared(public.ip()) {
+        for (id, app) in &snapshot.apps {
+            chains.extend(chain(app).filter(|chain| facts.check_shared_port(*id, port, *chain).is_ok()));
         }
     }
-    (http || tls).then_some(PortHandlers::Shared { http, tls })
+    // A certificate authority connects to these ports also for an app that has only others.
+    let is_validating = facts.challenges().next().is_some();
+    let http = chains.remove(&HandlerChain::Http) || (is_validating && public.port() == 80);
+    let postgres = chains.remove(&HandlerChain::PgTls);
+    let tls = !chains.is_empty() || (is_validating && public.port() == 443);
+    (http || tls || postgres).then_some(PortHandlers::Shared { http, tls, postgres })
+}
+
+/// Whether a public address leads to a port of an app that [`app`] has found there.
+pub(crate) fn is_open(facts: &Facts, app: &AppView, public: SocketAddr, chain: HandlerChain) -> bool {
+    facts.app_of_address(public.ip()).is_some()
+        || facts.check_shared_port(app.app.id, PublicPort::Tcp(public.port()), chain).is_ok()
 }
 
 #[cfg(test)]
@@ -188,9 +200,17 @@ mod tests {
             (address("10.0.0.5"), shared),
             (address("::1"), shared),
         ] {
-            assert_eq!(public_address(&facts, (local, 80).into()), Some((expected, 80).into()), "{local}");
+            assert_eq!(
+                public_address(&facts, NodeNumber(1), (local, 80).into()),
+                Some((expected, 80).into()),
+                "{local}"
+            );
         }
-        assert_eq!(public_address(&Facts::default(), (shared, 80).into()), None, "not initialized");
+        assert_eq!(
+            public_address(&Facts::default(), NodeNumber(1), (shared, 80).into()),
+            None,
+            "not initialized"
+        );
     }
 
     #[test]
@@ -202,5 +222,14 @@ mod tests {
             assert_eq!(host_of("/", bad), Err(Reply::BadHost), "{bad:?}");
         }
         assert_eq!(host_of("http://u@a.localhost/", &["a.localhost"]), Err(Reply::BadHost));
+    }
+
+    #[test]
+    fn server_behind_nat_knows_the_address_that_the_client_has_dialled() {
+        let facts = testing::with_server(&testing::state([]), 1, &["192.0.2.1"]);
+        let facts = testing::with_server(&facts, 2, &["192.0.2.2", "2001:db8:2::2"]);
+        for (local, public) in [("10.0.0.5:80", "192.0.2.2:80"), ("[fd00::5]:80", "[2001:db8:2::2]:80")] {
+            assert_eq!(public_address(&facts, NodeNumber(2), local.parse().unwrap()), public.parse().ok());
+        }
     }
 }

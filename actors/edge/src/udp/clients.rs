@@ -12,7 +12,8 @@ use bytes::Bytes;
 use skein_cluster::backhaul::enlarge_buffers;
 use skein_cluster::clock;
 use skein_model::facts::OPERATIONS_LEVEL;
-use skein_model::id::{MachineId, RequestId};
+use skein_model::id::{AppId, MachineId, RequestId};
+use skein_model::service::PublicPort;
 use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity as _;
 use skein_model::udp::{Direction, FLOW_METHOD, FlowKey, MAX_PAYLOAD, ServiceDatagram};
@@ -122,6 +123,10 @@ impl Assignment {
             in_flight: None,
         }
     }
+}
+
+fn app_of(snapshot: &Snapshot, flow: FlowKey) -> Option<AppId> {
+    snapshot.registry.app_at(flow.public.ip(), PublicPort::Udp(flow.public.port()))
 }
 
 impl UdpServices {
@@ -257,7 +262,7 @@ impl UdpServices {
     /// Continues the session of another edge at its Machine, if that can still serve it.
     fn take_over(&self, flows: &mut Flows<Assignment>, flow: FlowKey, machine: MachineId, now_ms: u64) {
         let snapshot = self.state.reader.load();
-        let app = snapshot.registry.app_of_address(flow.public.ip());
+        let app = app_of(&snapshot, flow);
         let machine = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app);
         if let Some(machine) = machine.filter(|_| flows.peek(&flow).is_none()) {
             // No snapshot has this version, so the Machine is checked before the first datagram goes there.
@@ -271,7 +276,7 @@ impl UdpServices {
     fn on_response(&self, flows: &mut Flows<Assignment>, flow: FlowKey, machine: MachineId, now_ms: u64) {
         if flows.record_datagram(&flow, now_ms).is_none() {
             let snapshot = self.state.reader.load();
-            let app = snapshot.registry.app_of_address(flow.public.ip());
+            let app = app_of(&snapshot, flow);
             let Some(machine) = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app)
             else {
                 return;
@@ -316,7 +321,8 @@ impl UdpServices {
         }
         let MachineView { record, node, .. } = &*assignment.machine;
         let target = (record.app, record.id, *node);
-        let is_usable = choice::is_usable(&self.state, snapshot, target, flow.public.port(), &self.estimates);
+        let is_usable = app_of(snapshot, flow) == Some(record.app)
+            && choice::is_usable(&self.state, snapshot, target, flow.public.port(), &self.estimates);
         if is_usable {
             assignment.version = snapshot.version;
         }
@@ -325,7 +331,7 @@ impl UdpServices {
 
     /// Chooses the Machine of a flow; `None` if no Machine can serve it.
     fn assign(&self, snapshot: &Arc<Snapshot>, flow: FlowKey, now_ms: u64) -> Option<Assignment> {
-        let app = snapshot.registry.app_of_address(flow.public.ip())?;
+        let app = app_of(snapshot, flow)?;
         let app = snapshot.apps.get(&app)?;
         let choice = choice::choose(&self.state, snapshot, app, flow.public.port(), &self.estimates);
         Some(Assignment::new(self.record(app, flow, choice)?.machine, snapshot, now_ms))

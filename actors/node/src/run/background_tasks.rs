@@ -12,7 +12,9 @@ use tokio::sync::watch;
 use crate::disk::DiskWatch;
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
-use crate::{authority, edges, egress, expiry, format_level, keys, propagate, supervised_task};
+use crate::{
+    authority, edges, egress, expiry, format_level, keys, own_certificates, propagate, supervised_task,
+};
 
 /// Starts the tasks that react to changes of the registry, gossip and the Machines.
 pub(super) async fn start(
@@ -43,6 +45,14 @@ pub(super) async fn start(
         expiry::run(registry.clone(), Arc::clone(&identity), cancel)
     })
     .await?;
+    if node.config.acme.app_certificates {
+        let NodeHandle { registry, reader, .. } = node.clone();
+        supervised_task::add(root, "certificates of apps", move |cancel| {
+            own_certificates::run(registry.clone(), number, reader.clone(), cancel)
+        })
+        .await?;
+    }
+
     let keeper = node.key_keeper();
     supervised_task::add(root, "keys", move |cancel| keys::run(keeper.clone(), cancel)).await?;
     let NodeHandle { config, registry, gossip, edges, dns, thread_delays, .. } = node.clone();

@@ -113,9 +113,9 @@ pub(super) async fn serve(
     .await?;
     private.serve(root, &reader, edge.clone()).await?;
     if let Some(bind) = config.public_bind {
-        let (reader, allowed) = (reader.clone(), config.app_ports.clone());
+        let NodeHandle { reader, config, .. } = node.clone();
         supervised_task::add(root, "public ports", move |cancel| {
-            public::listen(bind, allowed.clone(), edge.clone(), reader.clone(), cancel)
+            public::listen(number, bind, Arc::clone(&config), edge.clone(), reader.clone(), cancel)
         })
         .await?;
     }
@@ -157,6 +157,9 @@ pub(super) async fn serve(
     .await?;
 
     wait_for_own_snapshot(&node).await?;
+    for line in config.ignored_keys(&registry.state(), number) {
+        tracing::warn!("node.toml: {line}");
+    }
     let startup = public::accept_clients_after_startup(
         number,
         node.reader.clone(),

@@ -19,17 +19,21 @@ use skein_wireguard::{UdpEvent, UdpFlow};
 use crate::outside_address;
 
 /// The public address from which a Machine's datagrams for `to` leave; `None` unless they come from the port of a
-/// service, and the app has an address of its own in that family.
+/// service, and the app has that port for itself in that family.
 pub(crate) fn public_source(
     facts: &Facts,
+    edge: NodeNumber,
     (app, config): (AppId, &MachineConfig),
     port: u16,
     to: SocketAddr,
 ) -> Option<SocketAddr> {
     config.service(PublicPort::Udp(port))?;
-    let kind = if to.is_ipv4() { AddressKind::V4 } else { AddressKind::V6 };
-    let address = facts.addresses_of(app).into_iter().find(|address| address.kind == kind)?;
-    Some(SocketAddr::new(address.ip, port))
+    let dedicated =
+        facts.public_addresses(app).into_iter().filter(|(_, kind)| *kind != AddressKind::SharedV4);
+    let mut addresses = dedicated.map(|(ip, _)| ip).chain(facts.shared_addresses_at(edge));
+    let ip = addresses
+        .find(|ip| ip.is_ipv4() == to.is_ipv4() && facts.app_at(*ip, PublicPort::Udp(port)) == Some(app))?;
+    Some(SocketAddr::new(ip, port))
 }
 
 struct ServiceFlow {
@@ -71,7 +75,8 @@ pub(crate) fn open_for_peer(
 ) -> io::Result<Box<dyn UdpFlow>> {
     let view = snapshot.nodes.get(&peer).and_then(|node| node.machines.get(&machine));
     let app = view.and_then(|view| Some((view.record.app, &**view.last_config()?)));
-    let public = app.and_then(|app| public_source(&snapshot.registry, app, from.port(), to));
+    let public =
+        app.and_then(|app| public_source(&snapshot.registry, edge.config().node, app, from.port(), to));
     open(edge, machine, public.ok_or(io::ErrorKind::PermissionDenied)?, to)
 }
 

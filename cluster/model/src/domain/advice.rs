@@ -2,6 +2,7 @@
 
 use super::ExpectedRecords;
 use super::reason::{Reason, Trouble};
+use crate::facts::AddressKind;
 use crate::id::quote_wildcard;
 
 impl Trouble {
@@ -25,6 +26,9 @@ impl Trouble {
                 format!(
                     "_fly-ownership.{host} holds {detail:?}, neither this app's value nor its organization's"
                 )
+            }
+            Reason::NotDelegated if expected.is_of_cluster => {
+                format!("{host} is not delegated to the cluster's name servers")
             }
             Reason::NotDelegated => {
                 format!("a wildcard needs the record _acme-challenge.{host}, which does not exist")
@@ -61,16 +65,17 @@ impl Trouble {
 
     /// What the user has to do next, with the required DNS record if one is missing.
     pub fn remedy(&self, expected: &ExpectedRecords) -> String {
-        let (host, app) = (&expected.bare, expected.app_name());
+        let host = &expected.bare;
+        let app = if expected.is_of_cluster { String::new() } else { format!(" -a {}", expected.app_name()) };
         let hostname = if expected.wildcard { format!("*.{host}") } else { host.clone() };
         let import = format!(
-            "import a certificate with `skein certs import {} -a {app} --fullchain FILE --private-key FILE`",
+            "import a certificate with `skein certs import {}{app} --fullchain FILE --private-key FILE`",
             quote_wildcard(&hostname)
         );
         let text = format!("_fly-ownership.{host} TXT \"{}\"", expected.ownership[0]);
         let addresses: Vec<String> = expected.addresses.iter().map(|(ip, _)| ip.to_string()).collect();
         let addresses = if addresses.is_empty() {
-            format!("addresses of the app (it has none: `skein ips allocate-v6 -a {app}`)")
+            format!("addresses of the app (it has none: `skein ips allocate-v4 --shared{app}`)")
         } else {
             addresses.join(" and ")
         };
@@ -86,14 +91,25 @@ impl Trouble {
                 "check that the name servers of the zone answer, and that the node can reach them (`resolvers` in the table `acme` of node.toml)"
                     .to_owned()
             }
+            Reason::NotDelegated | Reason::DelegatedElsewhere if !expected.has_name_server => {
+                format!("{import}: only a cluster with a name server can order a wildcard")
+            }
+            Reason::NotDelegated | Reason::DelegatedElsewhere | Reason::WrongAnswer if expected.is_of_cluster => {
+                format!("give {host} NS records with the cluster's name servers and no others, or {import}")
+            }
+            Reason::NoRecords if expected.wildcard && !expected.has_name_server => format!("add {text}"),
             Reason::NoRecords if expected.wildcard => format!("add {delegation}"),
             Reason::NoAddress if !self.detail.is_empty() => format!(
                 "remove the records with {}, or, if a proxy in front of the app has this address, add {text}",
                 self.detail
             ),
+            Reason::NoRecords | Reason::NoAddress if *host == expected.cname || !expected.can_be_alias() => {
+                format!("give {host} A and AAAA records with {addresses}")
+            }
             Reason::NoRecords | Reason::NoAddress => {
                 format!("add {host} CNAME {}, or A and AAAA records with {addresses}", expected.cname)
             }
+            Reason::NotOwned if !expected.has_address(AddressKind::V6) => format!("add {text}"),
             Reason::NotOwned => format!("add {text}, or AAAA records with an IPv6 address of the app"),
             Reason::OwnedElsewhere => format!(
                 "change it to {text}, or \"{}\"; several values are separated by semicolons",
@@ -121,6 +137,9 @@ impl Trouble {
             Reason::Unconnected => format!(
                 "check that ports 80 and 443 of {addresses} are open to the internet, and that {host} has no \
                  other AAAA records"
+            ),
+            Reason::WrongAnswer | Reason::TlsFailed if !expected.has_name_server => format!(
+                "point {host} only to {addresses}; if a proxy is in front of the app, forward /.well-known/acme-challenge/"
             ),
             Reason::WrongAnswer | Reason::TlsFailed => format!(
                 "point {host} only to {addresses}; if a proxy is in front of the app, forward /.well-known/acme-challenge/, or add {delegation}"

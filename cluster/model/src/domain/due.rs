@@ -1,7 +1,7 @@
 //! Decides what each host name needs next, and when: a check of ownership, a new certificate, or a renewal.
 
 use super::{Configured, Proof, Reason, Trouble};
-use crate::facts::{Certificate, Facts, HostnameEntry, Issuance, Source};
+use crate::facts::{Certificate, Facts, HostnameEntry, Issuance, Source, WILDCARD_OWNER};
 use crate::id::HostName;
 
 /// In milliseconds.
@@ -40,8 +40,8 @@ pub struct DueHost {
 /// The next action of every host name that needs one, the earliest first.
 ///
 /// `can_order` is whether this node has a certificate authority to order from. Without one, ownership is checked but no
-/// certificate is ordered. `suggested` returns the renewal time that the authority suggests for a certificate. The
-/// earlier of that time and [`renewal_ms`] applies.
+/// certificate is ordered. `suggested` returns the renewal time that the authority suggests for a certificate. Without
+/// one within the certificate's lifetime, [`renewal_ms`] applies.
 pub fn due(facts: &Facts, can_order: bool, suggested: &dyn Fn(&Certificate) -> Option<u64>) -> Vec<DueHost> {
     let next_action = |hostname| next_action(facts, hostname, can_order, suggested);
     let mut hosts: Vec<DueHost> = facts.hostnames().filter_map(|hostname| next_action(hostname)).collect();
@@ -65,10 +65,21 @@ fn next_action(
         let is_delayed = issuance.is_some_and(|issuance| {
             issuance.trouble.as_ref().is_some_and(|trouble| trouble.reason != Reason::NotConfigured)
         });
-        let renewal_ms = facts
-            .certificate(name, Source::Acme)
-            .map_or(0, |certificate| renewal_ms(certificate).min(suggested(certificate).unwrap_or(u64::MAX)));
-        return action(Need::Order, renewal_ms.max(if is_delayed { next_ms } else { 0 }));
+        let renewal_ms = facts.certificate(name, Source::Acme).map_or(0, |certificate| {
+            suggested(certificate)
+                .filter(|at_ms| *at_ms < certificate.not_after_ms)
+                .unwrap_or_else(|| renewal_ms(certificate))
+        });
+        let mut earliest_ms = if is_delayed { next_ms } else { 0 };
+        if hostname.app == WILDCARD_OWNER {
+            let waiting = facts.hostnames().filter(|other| waits_for_wildcard(facts, other));
+            earliest_ms = waiting.map(|other| other.created_ms).fold(earliest_ms, u64::min);
+        } else if waits_for_wildcard(facts, hostname) {
+            return None;
+        } else if facts.is_own_name(hostname.app, name) {
+            earliest_ms = earliest_ms.max(facts.wildcard_suffices_until_ms());
+        }
+        return action(Need::Order, renewal_ms.max(earliest_ms));
     }
     let custom = facts.certificate(name, Source::Custom).is_some();
     let proven = match facts.proof(name) {
@@ -80,6 +91,23 @@ fn next_action(
     // once.
     let is_reported = !hostname.acme || issuance.is_some();
     if proven && is_reported { None } else { action(Need::Proof, next_ms) }
+}
+
+/// Whether an app's own name waits for an attempt to order the first wildcard: none has failed yet, or the delegation
+/// was last looked for before the app needed a certificate.
+fn waits_for_wildcard(facts: &Facts, hostname: &HostnameEntry) -> bool {
+    if !facts.is_own_name(hostname.app, hostname.name.as_str()) {
+        return false;
+    }
+    let Some(wildcard) = facts.wildcard().filter(|wildcard| wildcard.acme) else { return false };
+    let may_succeed = |last: &Issuance| {
+        last.trouble
+            .as_ref()
+            .is_none_or(|trouble| trouble.reason.is_dns_problem() && last.at_ms < hostname.created_ms)
+    };
+    let name = wildcard.name.as_str();
+    facts.certificate(name, Source::Acme).is_none()
+        && facts.issuance(name).is_none_or(|last| may_succeed(last))
 }
 
 /// When a certificate is renewed: when a third of its lifetime is left, or up to a fifth of that third
@@ -122,7 +150,12 @@ pub fn after_failure(
     limited_ms: Option<u64>,
     (now_ms, random): (u64, u64),
 ) -> Issuance {
-    let failures = last.map_or(0, |issuance| issuance.failures).saturating_add(1);
+    // Short and long delays are counted apart, so that a wait for DNS does not lengthen the pause after a validation.
+    let is_alike = |last: &&Issuance| {
+        let was_quick = last.trouble.as_ref().is_none_or(|trouble| trouble.reason.allows_quick_retry());
+        was_quick == trouble.reason.allows_quick_retry()
+    };
+    let failures = last.filter(is_alike).map_or(0, |issuance| issuance.failures).saturating_add(1);
     // If the authority names the end of its rate limit, that time replaces the long delay.
     let wait_ms = match (trouble.reason, limited_ms) {
         (Reason::RateLimited, Some(_)) => backoff_ms(SHORT_DELAYS, failures, random),

@@ -22,6 +22,8 @@ fn expected_records() -> ExpectedRecords {
         ownership: ["app-01A".into(), "org-01B".into()],
         needs_no_proof: false,
         local: false,
+        has_name_server: true,
+        is_of_cluster: false,
     }
 }
 
@@ -250,10 +252,11 @@ fn actions_for_host_names_are_due_in_order() {
         due_host("held.example.org", Need::Order, DAY),
         "the authority suggests an earlier renewal"
     );
+    assert_eq!(last_due(renewed + DAY).at_ms, renewed + DAY, "it suggests a later one");
     assert_eq!(
-        last_due(renewed + 1),
+        last_due(1_000 * DAY),
         due_host("held.example.org", Need::Order, renewed),
-        "the usual renewal time still applies"
+        "it suggests one after the end"
     );
 }
 

@@ -6,6 +6,7 @@ use super::command::{Command, Outcome, Proposal, Refusal};
 use super::fact::{Fact, FactKey};
 use super::nodes::NewNode;
 use super::tables::Facts;
+use super::types::apps::AppChoice;
 use super::types::releases::RolloutPhase;
 
 /// The number of proposals whose outcomes are stored.
@@ -63,7 +64,10 @@ impl Facts {
             Command::CreateApp { id, name, org, network } => {
                 self.create_app(*id, name, *org, network, now_ms, changed)
             }
-            Command::DestroyApp { id } => self.destroy_app(*id, changed),
+            Command::DestroyApp { id } => {
+                self.keep_own_certificate(*id, now_ms, changed);
+                self.destroy_app(*id, changed)
+            }
             Command::Allocate { app, kind } => self.allocate(*app, *kind, now_ms, changed),
             Command::Release { app, ip } => self.release(*app, *ip, changed),
             Command::CreateToken { token } => self.create_token(token, changed),
@@ -91,7 +95,12 @@ impl Facts {
             Command::PutCertificate { app, certificate } => {
                 self.put_certificate(*app, certificate, now_ms, changed)
             }
-            Command::RemoveHostname { app, name } => self.remove_hostname(*app, name, changed),
+            Command::RemoveHostname { app, name } => {
+                if self.is_own_name(*app, name.as_str()) {
+                    self.record_choice(*app, AppChoice::DeclinesCertificate, changed);
+                }
+                self.remove_hostname(*app, name, changed)
+            }
             Command::RemoveCertificate { app, name, source } => {
                 self.remove_certificate(*app, name, *source, changed)
             }
@@ -148,6 +157,11 @@ impl Facts {
                 Ok(Outcome::Done)
             }
             Command::SetPools { pools } => self.set_pools(pools, changed),
+            Command::AddPool { network } => self.add_pool(*network, changed),
+            Command::RemovePool { network } => self.remove_pool(*network, changed),
+            Command::ClaimPorts { app, ports } => self.claim_ports(*app, ports, now_ms, changed),
+            Command::ReleasePorts { app } => self.release_ports(*app, changed),
+            Command::AddWildcard { acme } => self.add_wildcard(*acme, now_ms, changed),
             Command::PutImage { image } => self.put_image(image, now_ms, changed),
             Command::SetImageRoles { app, digest, node, holds, uses } => {
                 self.set_image_roles((*app, *digest), *node, (*holds, *uses), now_ms, changed)

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 
 use super::command::{Outcome, Refusal};
-use super::fact::FactKey;
+use super::fact::{Fact, FactKey};
+use super::level::ADDRESSES_LEVEL;
 use super::tables::Facts;
+use super::types::apps::AppChoice;
 use super::types::cluster::{App, Network, Org, Scope, Settings, Token};
 use crate::id::{AppId, AppName, NetworkId, NetworkName, OrgId, OrgSlug};
 
@@ -140,6 +142,7 @@ impl Facts {
             changed.insert(FactKey::Network(network.id));
         }
         changed.extend(self.replay_settings.remove(&id).map(|_| FactKey::ReplaySettings(id)));
+        self.discard_kept_certificates(|kept| kept.org == id, changed);
         changed.extend(self.former_tenants.remove(&id).map(FactKey::FormerTenant));
         self.orgs.remove(&id).ok_or_else(|| Refusal::NotFound("organization".into()))?;
         changed.insert(FactKey::Org(id));
@@ -183,6 +186,10 @@ impl Facts {
         self.remove_releases_of(id, changed);
         self.remove_hostnames_of(id, changed);
         self.release_flycast_of(id, changed);
+        changed.extend(self.remove_claim(id).map(|_| FactKey::PortClaim(id)));
+        for choice in [AppChoice::SharesPostgres, AppChoice::DeclinesCertificate] {
+            changed.extend(self.choices.remove(&(id, choice)).map(|_| FactKey::AppChoice(id, choice)));
+        }
         self.remove_policies_of(id, changed);
         self.release_egress_of(id, changed);
         self.revoke_tokens_of(id, changed)?;
@@ -193,6 +200,12 @@ impl Facts {
             changed.insert(FactKey::Address(key.0, key.1));
         }
         Ok(Outcome::Done)
+    }
+
+    pub(super) fn record_choice(&mut self, app: AppId, choice: AppChoice, changed: &mut BTreeSet<FactKey>) {
+        if self.level() >= ADDRESSES_LEVEL {
+            self.put(Fact::AppChoice(app, choice), changed);
+        }
     }
 
     /// Returns the organization's network of that name, and creates the network if there is none.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::command::Refusal;
 use super::fact::FactKey;
+use super::own_names::WILDCARD_OWNER;
 use super::types::cluster::App;
 use super::types::hostnames::{Certificate, HostnameEntry, MAX_HOSTNAMES, Source};
 use super::{Facts, Outcome};
@@ -48,12 +49,17 @@ impl Facts {
         self.certificates.iter()
     }
 
-    /// The certificates that have expired or expire soon, each with its app.
-    pub fn expiring_certificates(&self, now_ms: u64) -> impl Iterator<Item = (&Arc<App>, &Arc<Certificate>)> {
+    /// The certificates in use that have expired or expire soon, each with its app. The wildcard has none.
+    pub fn expiring_certificates(
+        &self,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (Option<&Arc<App>>, &Arc<Certificate>)> {
+        let has_wildcard = now_ms < self.wildcard_suffices_until_ms();
         let soon = self.certificates().filter(move |certificate| certificate.expires_soon(now_ms));
-        soon.filter_map(|certificate| {
+        soon.filter_map(move |certificate| {
             let hostname = self.hostname(certificate.host.as_str())?;
-            Some((self.app(hostname.app)?, certificate))
+            let is_replaced = has_wildcard && self.is_own_name(hostname.app, hostname.name.as_str());
+            (!is_replaced).then(|| (self.app(hostname.app), certificate))
         })
     }
 
@@ -75,7 +81,9 @@ impl Facts {
     pub fn certificate_for(&self, app: AppId, host: &str, now_ms: u64) -> Option<&Arc<Certificate>> {
         let wildcard = wildcard(host);
         let names = std::iter::once(host).chain(wildcard.as_deref());
-        let own_names = names.filter(|name| self.hostname(name).is_some_and(|hostname| hostname.app == app));
+        let is_usable = |owner| owner == app || (owner == WILDCARD_OWNER && self.is_own_name(app, host));
+        let own_names =
+            names.filter(|name| self.hostname(name).is_some_and(|hostname| is_usable(hostname.app)));
         let of_name = |name| [Source::Custom, Source::Acme].map(|source| self.certificate(name, source));
         let found: Vec<_> =
             own_names.flat_map(of_name).flatten().filter(|certificate| self.is_served(certificate)).collect();

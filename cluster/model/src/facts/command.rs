@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
@@ -29,6 +30,7 @@ use crate::id::{
 use crate::image::Digest;
 use crate::policy::{MAX_POLICIES, NetworkPolicy};
 use crate::region::RegionCode;
+use crate::service::PublicPort;
 
 /// A command with a request id, so that it can safely be proposed twice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -419,6 +421,26 @@ pub enum Command {
     ForgetLostVolume {
         id: VolumeId,
     },
+    /// Replaces the ports that an app has for itself at the shared addresses. It gets all of them or none.
+    ClaimPorts {
+        app: AppId,
+        ports: BTreeSet<PublicPort>,
+    },
+    ReleasePorts {
+        app: AppId,
+    },
+    /// Adds a pool of dedicated addresses. It replaces the placeholders of its IP version.
+    AddPool {
+        network: IpNet,
+    },
+    /// Removes a pool of which no app has an address.
+    RemovePool {
+        network: IpNet,
+    },
+    /// Makes `*.<base domain>` a host name of the cluster. `acme` is that of [`Self::ClaimHostname`].
+    AddWildcard {
+        acme: bool,
+    },
 }
 
 crate::formats! { Command: "command", }
@@ -551,4 +573,21 @@ pub enum Refusal {
     ClusterInUse(AppName),
     #[error("the nodes or the keys of the cluster have changed in the meantime; try again")]
     KeysOutdated,
+    #[error(
+        "another app has the port {0} of the servers; choose another port, have that app release it, or give this \
+         one an address of its own (`skein ips pool add`)"
+    )]
+    PortTaken(PublicPort),
+    #[error("{0} overlaps with the pool {1}; see `skein ips pool list`")]
+    PoolOverlaps(IpNet, IpNet),
+    #[error(
+        "the pool contains {0}, which a server uses for all apps or for outgoing connections; leave it out"
+    )]
+    PoolHasServer(IpAddr),
+    #[error("a cluster has one pool for IPv6, and this one has {0}; remove that first")]
+    SecondIpv6Pool(IpNet),
+    #[error(
+        "app {1} has the address {0} of this pool; release it first, with `skein ips release {0} -a {1}`"
+    )]
+    PoolInUse(IpAddr, AppName),
 }

@@ -80,6 +80,9 @@ impl Facts {
         let hostname = HostnameEntry { name: name.clone(), app, acme: acme || was_acme, created_ms };
         self.hostnames.insert(name.clone(), Arc::new(hostname));
         changed.insert(FactKey::Hostname(name.clone()));
+        if acme {
+            self.reuse_certificate(app, name, now_ms, changed);
+        }
         if let Some(proof) = proof {
             self.put_ownership(name, proof, now_ms, changed);
         }

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use super::command::{Outcome, Refusal};
-use super::types::addresses::{Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools};
-use super::types::apps::{Deferred, Image, OperatorSecrets, ReplaySettings, Secret, Volume};
+use super::types::addresses::{
+    Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools, PortClaim,
+};
+use super::types::apps::{AppChoice, Deferred, Image, OperatorSecrets, ReplaySettings, Secret, Volume};
 use super::types::cluster::{App, Counters, JoinToken, Network, Node, Org, Settings, Token};
 use super::types::hostnames::{
-    AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, Lease, Ownership,
-    Source,
+    AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, KeptCertificate, Lease,
+    Ownership, Source,
 };
 use super::types::operations::{BackupPlan, Entrance, TokenLimits};
 use super::types::releases::{DueRestart, Release, Rollout};
@@ -70,6 +72,9 @@ pub enum FactKey {
     Restoring,
     Rollout(AppId),
     LostVolume(VolumeId),
+    PortClaim(AppId),
+    AppChoice(AppId, AppChoice),
+    KeptCertificate(HostName),
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -128,6 +133,9 @@ pub enum Fact {
     Rollout(Rollout),
     /// A volume of a removed node that was neither restored nor given up.
     LostVolume(Volume),
+    PortClaim(PortClaim),
+    AppChoice(AppId, AppChoice),
+    KeptCertificate(KeptCertificate),
 }
 
 crate::formats! {
@@ -184,6 +192,9 @@ impl Fact {
             Self::BackupPlan(_) => FactKey::BackupPlan,
             Self::Restoring(_) => FactKey::Restoring,
             Self::LostVolume(volume) => FactKey::LostVolume(volume.id.clone()),
+            Self::PortClaim(claim) => FactKey::PortClaim(claim.app),
+            Self::AppChoice(app, choice) => FactKey::AppChoice(*app, *choice),
+            Self::KeptCertificate(kept) => FactKey::KeptCertificate(kept.certificate.host.clone()),
             Self::Rollout(rollout) => FactKey::Rollout(rollout.app),
         }
     }

@@ -26,6 +26,8 @@ impl Facts {
         self.put(Fact::Settings(Settings { authority, authority_key, ..settings.clone() }), changed);
         self.put(Fact::AppAuthority(new.apps.clone()), changed);
         self.put(Fact::PrivateAuthority(new.private.clone()), changed);
+        // A thief of the former data key knows their private keys.
+        self.discard_kept_certificates(|_| true, changed);
         changed.extend(std::mem::take(&mut self.join_tokens).keys().map(|id| FactKey::JoinToken(*id)));
         Ok(Outcome::Done)
     }

@@ -21,6 +21,8 @@ pub const ROLLOUTS_LEVEL: u32 = 4;
 /// The level from which backups of volumes are restic repositories, images share files, and nodes report their disks.
 pub const DISKS_LEVEL: u32 = 4;
 
+/// The level from which apps claim ports and share `pg_tls`, pools change, and the base domain has a wildcard.
+pub const ADDRESSES_LEVEL: u32 = 4;
 /// From this level on, nodes hold their requests for one that restarts.
 pub const RESTARTS_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
@@ -105,6 +107,11 @@ impl Command {
             | Self::EndRestore
             | Self::ReplaceAuthorities { .. }
             | Self::Reseal { .. } => OPERATIONS_LEVEL,
+            Self::ClaimPorts { .. }
+            | Self::ReleasePorts { .. }
+            | Self::AddPool { .. }
+            | Self::RemovePool { .. }
+            | Self::AddWildcard { .. } => ADDRESSES_LEVEL,
             Self::ForgetLostVolume { .. } => DISKS_LEVEL,
             Self::BeginRollout { .. } | Self::CommitRollout { .. } | Self::CancelRollout { .. } => {
                 ROLLOUTS_LEVEL

@@ -114,6 +114,7 @@ impl Facts {
         self.remove_due_restarts_if(|restart| restart.node == number, changed);
         self.unassign_egress_on_node(number, changed);
         changed.extend(self.entrances.remove(&number).map(|_| FactKey::Entrance(number)));
+        self.index_server_addresses();
         changed.extend([FactKey::Node(number), FactKey::Fenced(node.key)]);
         Ok(Outcome::Done)
     }

@@ -6,13 +6,16 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use ulid::Ulid;
 
 use super::command::{Outcome, Refusal};
+use super::entrances::is_placeholder;
 use super::fact::FactKey;
+use super::level::ADDRESSES_LEVEL;
 use super::tables::Facts;
 use super::types::addresses::{Address, AddressKind, Pools};
+use super::types::apps::AppChoice;
 use crate::id::AppId;
 
 impl Facts {
@@ -28,10 +31,24 @@ impl Facts {
         Some(Pools { v4: vec![v4], v6 })
     }
 
+    /// The pools whose addresses clients can use.
+    pub fn reachable_pools(&self) -> Vec<IpNet> {
+        self.pools().iter().flat_map(Pools::networks).filter(|pool| self.is_reachable(pool.addr())).collect()
+    }
+
+    /// The dedicated addresses that apps have in a network.
+    pub fn addresses_in(&self, network: IpNet) -> impl Iterator<Item = &Arc<Address>> {
+        self.addresses()
+            .filter(move |address| address.kind != AddressKind::SharedV4 && network.contains(&address.ip))
+    }
+
     /// The first dedicated IPv4 address of the pools that no app has.
     fn free_v4(&self, shared: Ipv4Addr) -> Result<Ipv4Addr, Refusal> {
         let pools = self.pools().ok_or(Refusal::NotInitialized)?;
-        let free = |ip: &Ipv4Addr| *ip != shared && self.dedicated_address((*ip).into()).is_none();
+        let is_of_server = |ip: Ipv4Addr| self.level() >= ADDRESSES_LEVEL && self.is_shared(ip.into());
+        let free = |ip: &Ipv4Addr| {
+            *ip != shared && !is_of_server(*ip) && self.dedicated_address((*ip).into()).is_none()
+        };
         let found = pools.v4.iter().flat_map(Ipv4Net::hosts).find(free);
         found.ok_or_else(|| Refusal::PoolEmpty("dedicated IPv4 address".into()))
     }
@@ -87,6 +104,7 @@ impl Facts {
         let settings = self.settings.clone().ok_or(Refusal::NotInitialized)?;
         let ip: IpAddr = match kind {
             AddressKind::SharedV4 => {
+                self.record_choice(app, AppChoice::SharesPostgres, changed);
                 let ip = IpAddr::V4(settings.shared_v4);
                 if let Some(address) = self.addresses.get(&(ip, app)) {
                     return Ok(Outcome::Address(Address::clone(address)));
@@ -114,6 +132,57 @@ impl Facts {
         self.addresses.remove(&(ip, app)).ok_or_else(|| Refusal::NotFound("address".into()))?;
         changed.insert(FactKey::Address(ip, app));
         Ok(Outcome::Done)
+    }
+
+    pub(super) fn add_pool(
+        &mut self,
+        network: IpNet,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        let mut pools = self.pools().ok_or(Refusal::NotInitialized)?;
+        if pools.networks().any(|pool| pool == network) {
+            return Ok(Outcome::Done);
+        }
+        if let Some(other) = pools.networks().find(|pool| pool.contains(&network) || network.contains(pool)) {
+            return Err(Refusal::PoolOverlaps(network, other));
+        }
+        let of_nodes =
+            self.nodes().map(|node| node.backhaul.ip()).chain(self.server_addresses.iter().copied());
+        let of_egress = self.egress().flat_map(|pair| [pair.addresses.v4.into(), pair.addresses.v6.into()]);
+        if let Some(ip) = of_nodes.chain(of_egress).find(|ip| network.contains(ip)) {
+            return Err(Refusal::PoolHasServer(ip));
+        }
+        match network {
+            IpNet::V4(network) => {
+                pools.v4.retain(|pool| !is_placeholder(pool.addr().into()));
+                pools.v4.push(network);
+            }
+            IpNet::V6(network) if is_placeholder(pools.v6.addr().into()) => pools.v6 = network,
+            IpNet::V6(_) => return Err(Refusal::SecondIpv6Pool(pools.v6.into())),
+        }
+        self.set_pools(&pools, changed)
+    }
+
+    pub(super) fn remove_pool(
+        &mut self,
+        network: IpNet,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        let mut pools = self.pools().ok_or(Refusal::NotInitialized)?;
+        if pools.networks().all(|pool| pool != network) {
+            return Err(Refusal::NotFound(format!("pool {network}")));
+        }
+        if let Some((ip, app)) =
+            self.addresses_in(network).find_map(|address| Some((address.ip, self.app(address.app)?)))
+        {
+            return Err(Refusal::PoolInUse(ip, app.name.clone()));
+        }
+        match network {
+            IpNet::V4(network) if pools.v4 == [network] => pools.v4 = vec![Pools::PLACEHOLDER_V4],
+            IpNet::V4(network) => pools.v4.retain(|pool| *pool != network),
+            IpNet::V6(_) => pools.v6 = Pools::PLACEHOLDER_V6,
+        }
+        self.set_pools(&pools, changed)
     }
 
     pub(super) fn set_pools(

@@ -56,6 +56,13 @@ impl Facts {
             }
             FactKey::Release(app, number) => Fact::Release(self.app_release(*app, *number)?.as_ref().clone()),
             FactKey::LostVolume(id) => Fact::LostVolume(self.lost_volume(id)?.as_ref().clone()),
+            FactKey::PortClaim(app) => Fact::PortClaim(self.claims.get(app)?.as_ref().clone()),
+            FactKey::AppChoice(app, choice) => {
+                self.choices.contains(&(*app, *choice)).then_some(Fact::AppChoice(*app, *choice))?
+            }
+            FactKey::KeptCertificate(name) => {
+                Fact::KeptCertificate(self.kept_certificates.get(name)?.as_ref().clone())
+            }
             FactKey::Rollout(app) => Fact::Rollout(self.rollout(*app)?.as_ref().clone()),
             FactKey::DueRestart(app, node) => Fact::DueRestart(*self.due_restarts.get(&(*app, *node))?),
             FactKey::Entrance(node) => Fact::Entrance(self.entrances.get(node)?.as_ref().clone()),
@@ -89,6 +96,9 @@ impl Facts {
         keys.extend(self.addresses.keys().map(|(ip, app)| FactKey::Address(*ip, *app)));
         keys.extend(self.hostnames.keys().map(|name| FactKey::Hostname(name.clone())));
         keys.extend(self.certificates.keys());
+        keys.extend(self.kept_certificates.keys().cloned().map(FactKey::KeptCertificate));
+        keys.extend(self.claims.keys().copied().map(FactKey::PortClaim));
+        keys.extend(self.choices.iter().map(|(app, choice)| FactKey::AppChoice(*app, *choice)));
         keys.extend(self.challenges.keys().map(|name| FactKey::Challenge(name.clone())));
         keys.extend(self.ownerships.keys().map(|name| FactKey::Ownership(name.clone())));
         keys.extend(self.issuances.keys().map(|name| FactKey::Issuance(name.clone())));
@@ -208,7 +218,15 @@ impl Facts {
             Fact::EgressAssignment(assignment) => {
                 self.egress_assignments.insert(assignment.machine, assignment);
             }
-            Fact::Entrance(entrance) => drop(self.entrances.insert(entrance.node, Arc::new(entrance))),
+            Fact::Entrance(entrance) => {
+                self.entrances.insert(entrance.node, Arc::new(entrance));
+                self.index_server_addresses();
+            }
+            Fact::PortClaim(claim) => self.insert_claim(claim),
+            Fact::AppChoice(app, choice) => drop(self.choices.insert((app, choice))),
+            Fact::KeptCertificate(kept) => {
+                self.kept_certificates.insert(kept.certificate.host.clone(), Arc::new(kept));
+            }
             Fact::TokenLimits(limits) => drop(self.token_limits.insert(limits.token, limits)),
             Fact::BackupPlan(plan) => self.backup_plan = Some(Arc::new(plan)),
             Fact::Restoring(backup) => self.restoring = Some(backup),

@@ -8,12 +8,14 @@ use ulid::Ulid;
 
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
-use super::types::addresses::{Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools};
-use super::types::apps::{Deferred, Image, OperatorSecrets, ReplaySettings, Secret, Volume};
+use super::types::addresses::{
+    Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools, PortClaim,
+};
+use super::types::apps::{AppChoice, Deferred, Image, OperatorSecrets, ReplaySettings, Secret, Volume};
 use super::types::cluster::{App, Counters, JoinToken, Network, Node, Org, Settings, Token};
 use super::types::hostnames::{
-    AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, Lease, Ownership,
-    Source,
+    AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, KeptCertificate, Lease,
+    Ownership, Source,
 };
 use super::types::operations::{BackupPlan, Entrance, TokenLimits};
 use super::types::releases::{DueRestart, Release, Rollout};
@@ -23,6 +25,7 @@ use crate::id::{
 };
 use crate::image::Digest;
 use crate::policy::NetworkPolicy;
+use crate::service::PublicPort;
 
 /// All facts. Cloning is cheap, because clones share the maps.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -46,6 +49,10 @@ pub struct Facts {
     pub(super) apps: OrdMap<AppId, Arc<App>>,
     pub(super) apps_by_name: OrdMap<AppName, AppId>,
     pub(super) addresses: OrdMap<(IpAddr, AppId), Arc<Address>>,
+    pub(super) claims: OrdMap<AppId, Arc<PortClaim>>,
+    /// An index of `claims`.
+    pub(super) claimed_ports: OrdMap<PublicPort, AppId>,
+    pub(super) choices: OrdSet<(AppId, AppChoice)>,
     pub(super) flycast: OrdMap<(NetworkId, u32), Arc<FlycastAddress>>,
     /// The last number given to a Flycast address.
     pub(super) last_flycast: u32,
@@ -55,6 +62,7 @@ pub struct Facts {
     pub(super) egress_assignments: OrdMap<MachineId, EgressAssignment>,
     pub(super) hostnames: OrdMap<HostName, Arc<HostnameEntry>>,
     pub(super) certificates: Certificates,
+    pub(super) kept_certificates: OrdMap<HostName, Arc<KeptCertificate>>,
     pub(super) challenges: OrdMap<HostName, Arc<Challenge>>,
     pub(super) ownerships: OrdMap<HostName, Arc<Ownership>>,
     pub(super) issuances: OrdMap<HostName, Arc<Issuance>>,
@@ -80,6 +88,8 @@ pub struct Facts {
     pub(super) tokens: OrdMap<TokenId, Arc<Token>>,
     pub(super) token_limits: OrdMap<TokenId, TokenLimits>,
     pub(super) entrances: OrdMap<NodeNumber, Arc<Entrance>>,
+    /// The addresses of all `entrances`, in ascending order.
+    pub(super) server_addresses: Arc<[IpAddr]>,
     pub(super) backup_plan: Option<Arc<BackupPlan>>,
     pub(super) restoring: Option<String>,
     pub(super) join_tokens: OrdMap<TokenId, Arc<JoinToken>>,

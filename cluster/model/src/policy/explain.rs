@@ -78,7 +78,7 @@ pub fn explain(
         explanation.deny(format!("{ip} is in another private network{name}"));
         return Some(explanation);
     }
-    if registry.is_proxied(ip) {
+    if registry.is_proxied_at(machine.node, ip) {
         explain_proxy(&mut explanation, snapshot, ip, port);
         return Some(explanation);
     }
@@ -111,10 +111,11 @@ fn explain_proxy(
     (protocol, port): (Transport, u16),
 ) {
     let registry = &snapshot.registry;
-    let app = registry.app_of_address(ip).and_then(|app| registry.app(app));
+    let public = if protocol == Transport::Udp { PublicPort::Udp(port) } else { PublicPort::Tcp(port) };
+    let app = registry.app_at(ip, public).and_then(|app| registry.app(app));
     let name = app.map_or_else(|| "several apps".to_owned(), |app| format!("app {}", app.name));
     explanation.step(format!("{ip} is an address of {name}: the proxy serves it, and policies don't apply"));
-    // Flycast addresses and the shared address serve only TCP.
+    // Flycast addresses and shared ports serve only TCP.
     let udp_app =
         app.filter(|_| registry.flycast_at(ip).is_none()).and_then(|app| snapshot.apps.get(&app.id));
     let has_udp_service = udp_app.is_some_and(|app| app.has_service(PublicPort::Udp(port)));

@@ -18,7 +18,7 @@ pub(crate) fn render(facts: &Facts, now_ms: u64, region: &str, host: &str) -> St
         let seconds_left = i128::from(certificate.not_after_ms / 1000) - i128::from(now_ms / 1000);
         let source = if certificate.source == Source::Custom { "custom" } else { "acme" };
         let labels = [
-            ("app", app.name.to_string()),
+            ("app", app.map(|app| app.name.to_string()).unwrap_or_default()),
             ("hostname", certificate.host.to_string()),
             ("source", source.to_owned()),
         ];

@@ -178,7 +178,7 @@ fn certificate_is_reported_from_two_weeks_before_its_expiry() {
     fixture.put(2, "late.example.org", Source::Acme, 40 * DAY).unwrap();
     let expiring = |now_ms| -> Vec<String> {
         let expiring = fixture.state.expiring_certificates(now_ms);
-        expiring.map(|(app, certificate)| format!("{} {}", app.name, certificate.host)).collect()
+        expiring.map(|(app, certificate)| format!("{} {}", app.unwrap().name, certificate.host)).collect()
     };
     assert!(expiring(6 * DAY - 1).is_empty());
     assert_eq!(expiring(6 * DAY), ["web soon.example.org"]);

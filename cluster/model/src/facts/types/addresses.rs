@@ -1,12 +1,14 @@
 //! The addresses of apps and of WireGuard peers.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{AppId, MachineId, NetworkId, NetworkName, NodeNumber, OrgId, PeerName};
 use crate::region::RegionCode;
+use crate::service::PublicPort;
 use crate::sixpn;
 
 /// The kind of a public address.
@@ -27,6 +29,19 @@ pub struct Address {
     pub ip: IpAddr,
     pub app: AppId,
     pub kind: AddressKind,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+/// The maximum number of ports that a node opens for TCP, and as many for UDP. No app can claim more.
+pub const MAX_PUBLIC_PORTS: usize = 1_000;
+
+/// The ports that one app has for itself at the shared addresses. A claim takes the place of a dedicated address, so
+/// the app's other ports are served there too, by host name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortClaim {
+    pub app: AppId,
+    pub ports: BTreeSet<PublicPort>,
     /// Milliseconds since 1970.
     pub created_ms: u64,
 }
@@ -61,6 +76,16 @@ pub struct Pools {
 }
 
 impl Pools {
+    /// The addresses of testbeds, which are reserved for documentation (RFC 5737).
+    pub const PLACEHOLDER_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(203, 0, 113, 0), 24);
+    /// The same for IPv6 (RFC 3849).
+    pub const PLACEHOLDER_V6: Ipv6Net =
+        Ipv6Net::new_assert(Ipv6Addr::new(0x2001, 0xdb8, 0x5ce1, 0, 0, 0, 0, 0), 64);
+
+    pub fn networks(&self) -> impl Iterator<Item = IpNet> {
+        self.v4.iter().copied().map(IpNet::V4).chain([self.v6.into()])
+    }
+
     /// Checks that all addresses of the pools can be public, and that the IPv6 pool is large enough.
     pub fn check(&self) -> Result<(), InvalidPools> {
         let Self { v4, v6 } = self;
@@ -90,7 +115,7 @@ pub enum InvalidPools {
     #[error(
         "{0} is not a range of public addresses: it overlaps with loopback, multicast or the private network"
     )]
-    NotPublic(ipnet::IpNet),
+    NotPublic(IpNet),
 }
 
 /// The maximum number of Machines that can share a pair.

@@ -168,3 +168,13 @@ impl Image {
         self.blobs.iter().map(|blob| blob.size).sum()
     }
 }
+
+/// A decision of an app's owner that other facts do not show. A new variant is the last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum AppChoice {
+    /// The shared address was asked for at a format level at which it also serves `pg_tls`. Without this, an upgrade
+    /// would make databases public.
+    SharesPostgres,
+    /// The host name `<app>.<base domain>` was removed, so the cluster does not add it again.
+    DeclinesCertificate,
+}

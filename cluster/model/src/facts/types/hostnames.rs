@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{Configured, Proof, Trouble};
-use crate::id::{AppId, HostName, NodeNumber, quote_wildcard};
+use crate::id::{AppId, HostName, NodeNumber, OrgId, quote_wildcard};
 
 /// A certificate authority whose certificates clients trust: the one for the apps' own names, or the one for private
 /// names. Each is created once and never replaced.
@@ -47,12 +47,14 @@ impl Source {
     /// What the user can do about a certificate of an app's host name that expires soon.
     pub fn remedy(self, hostname: &str, app: &str) -> String {
         let hostname = quote_wildcard(hostname);
+        // The wildcard of the base domain has no app.
+        let app = if app.is_empty() { String::new() } else { format!(" -a {app}") };
         match self {
             Self::Custom => format!(
-                "import a new one with `skein certs import {hostname} -a {app} --fullchain FILE --private-key FILE`"
+                "import a new one with `skein certs import {hostname}{app} --fullchain FILE --private-key FILE`"
             ),
             Self::Acme => {
-                format!("`skein certs check {hostname} -a {app}` says why the cluster has no new one yet")
+                format!("`skein certs check {hostname}{app}` says why the cluster has no new one yet")
             }
         }
     }
@@ -80,6 +82,14 @@ impl Certificate {
     pub fn expires_soon(&self, now_ms: u64) -> bool {
         self.not_after_ms <= now_ms.saturating_add(EXPIRY_WARNING_MS)
     }
+}
+
+/// The ordered certificate for the own name of a destroyed app.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptCertificate {
+    /// The only organization whose next app of that name gets it.
+    pub org: OrgId,
+    pub certificate: Certificate,
 }
 
 /// The type of an ACME challenge.

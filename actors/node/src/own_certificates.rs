@@ -1,0 +1,58 @@
+//! With `acme.app_certificates`, adds the host names for which the cluster orders certificates by itself: the own name
+//! of each app with a public port for TLS, and the wildcard of the base domain if the cluster has a name server.
+
+use std::time::Duration;
+
+use skein_cluster::SnapshotReader;
+use skein_model::NodeNumber;
+use skein_model::facts::{ADDRESSES_LEVEL, Command, Facts};
+use skein_model::snapshot::Snapshot;
+use skein_storage::registry::RaftRegistry;
+use skein_supervise::progress;
+use tokio_util::sync::CancellationToken;
+
+/// The least time between two looks at all apps.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+fn missing_names(snapshot: &Snapshot, facts: &Facts) -> Vec<Command> {
+    if facts.level() < ADDRESSES_LEVEL || facts.restoring().is_some() {
+        return Vec::new();
+    }
+    let lacks_wildcard = facts.is_on_servers()
+        && facts.has_name_server()
+        && !facts.wildcard().is_some_and(|wildcard| wildcard.acme);
+    let with_tls = snapshot.apps.values().filter(|view| view.ports().iter().any(|ports| ports.has_tls()));
+    let own_names = with_tls.filter_map(|view| facts.own_name_claim(view.app.id));
+    lacks_wildcard.then_some(Command::AddWildcard { acme: true }).into_iter().chain(own_names).collect()
+}
+
+/// Adds the names whenever this node is the registry's leader, until cancelled.
+pub(super) async fn run(
+    registry: RaftRegistry,
+    own: NodeNumber,
+    reader: SnapshotReader,
+    cancel: CancellationToken,
+) {
+    let adding = async {
+        let mut versions = reader.watch();
+        loop {
+            versions.mark_unchanged();
+            let commands = missing_names(&reader.load(), &registry.state());
+            if commands.is_empty() {
+                progress::succeeded();
+                if versions.changed().await.is_err() {
+                    return;
+                }
+            } else if registry.status().leader == Some(own) {
+                for command in commands {
+                    if let Err(error) = progress::attempt("add a host name", registry.propose(command)).await
+                    {
+                        tracing::warn!(%error, "a certificate can't be ordered yet");
+                    }
+                }
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    };
+    cancel.run_until_cancelled(adding).await;
+}
