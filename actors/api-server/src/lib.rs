@@ -21,6 +21,7 @@ mod org_queue;
 mod placement;
 mod platform;
 mod policies;
+mod release_target;
 mod release_token;
 mod releases;
 mod route;

@@ -23,7 +23,6 @@ use skein_model::machine::FOLDER_KEY;
 use skein_model::service::ServicePorts;
 use skein_model::{NodeName, TokenId};
 use skein_node::ApiTask;
-use skein_releases::history::Entry;
 use skein_releases::record::{Request, Survey, next_number};
 use skein_releases::{TargetError, controller, driver};
 use skein_storage::registry::Registry as _;
@@ -34,6 +33,7 @@ use crate::auth::Caller;
 use crate::body::{JsonBody, Params, ok, ok_true};
 use crate::certificates::add_own_name;
 use crate::error::ApiError;
+use crate::release_target::read_target;
 use crate::route::{Access, Route, get, post};
 use crate::{ApiState, secrets, silence};
 
@@ -58,10 +58,6 @@ pub(super) fn tasks(state: &ApiState) -> Vec<(&'static str, ApiTask)> {
         ("releases", Arc::new(move || Box::pin(driver::run(driving.clone())))),
         ("controller", Arc::new(move || Box::pin(controller::run(controlling.clone())))),
     ]
-}
-
-pub(crate) fn read_target(release: &Arc<Release>) -> Result<Target, ApiError> {
-    Ok(Entry::of(release).map_err(|error| ApiError::internal(error.to_string()))?.target)
 }
 
 fn json(facts: &Facts, release: &Arc<Release>) -> Result<ReleaseJson, ApiError> {

@@ -12,7 +12,7 @@ use skein_model::snapshot::Snapshot;
 use super::servers::{self, Trial};
 use crate::ApiState;
 use crate::error::ApiError;
-use crate::releases::read_target;
+use crate::release_target::read_target;
 
 const WAYS_OUT: &str = "choose another port, or give the app an address of its own (`skein ips pool add`)";
 
