@@ -80,7 +80,7 @@ pub(crate) enum IpsCommand {
     },
     /// Releases addresses
     Release(release::ReleaseArgs),
-    /// Manages the addresses from which apps get dedicated ones
+    /// Addresses from which apps get dedicated ones: list, add, remove
     #[command(subcommand)]
     Pool(pools::PoolCommand),
 }

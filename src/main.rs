@@ -186,7 +186,7 @@ enum Verb {
     /// API tokens: create, list, revoke
     #[command(subcommand, visible_alias = "token")]
     Tokens(tokens::TokensCommand),
-    /// Addresses of an app: list, allocate-v4, allocate-v6, allocate-egress, release, release-egress
+    /// Addresses of an app: list, allocate-v4, allocate-v6, allocate-egress, release, release-egress, pool
     #[command(subcommand, visible_alias = "ip")]
     Ips(ips::IpsCommand),
     /// Static addresses of outgoing connections: check
@@ -212,7 +212,7 @@ enum Verb {
     Config(config::ConfigCommand),
     /// Lists the regions
     Regions,
-    /// Has `regions`, as on Fly.io
+    /// Facts about the cluster, as on Fly.io: regions
     #[command(subcommand)]
     Platform(regions::PlatformCommand),
     /// Shows which features for Machines this computer supports, and what is missing
