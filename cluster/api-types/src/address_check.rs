@@ -135,12 +135,13 @@ mod tests {
 
     #[test]
     fn shared_address_needs_a_port_that_identifies_the_app() {
-        for handlers in [r#""http""#, r#""tls","http""#, r#""tls""#, r#""tls","proxy_proto""#] {
+        for handlers in [r#""http""#, r#""tls","http""#, r#""tls""#, r#""tls","proxy_proto""#, r#""pg_tls""#]
+        {
             let identified = tcp(&format!(r#"{{"port":9000,"handlers":[{handlers}]}}"#));
             assert_eq!(check_ports_for_shared_address([&identified]), Ok(()), "{handlers}");
             assert_eq!(check(&[SharedV4], [&identified]), Ok(()), "{handlers}");
         }
-        for handlers in ["", r#""proxy_proto""#, r#""pg_tls""#] {
+        for handlers in ["", r#""proxy_proto""#] {
             let unidentified =
                 tcp(&format!(r#"{{"start_port":5000,"end_port":5009,"handlers":[{handlers}]}}"#));
             let mismatch = check_ports_for_shared_address([&unidentified, &unidentified]).unwrap_err();
