@@ -20,6 +20,7 @@ fn missing_names(snapshot: &Snapshot, facts: &Facts) -> Vec<Command> {
     }
     let lacks_wildcard = facts.is_on_servers()
         && facts.has_name_server()
+        && facts.wildcard_name().is_some()
         && !facts.wildcard().is_some_and(|wildcard| wildcard.acme);
     let with_tls = snapshot.apps.values().filter(|view| view.ports().iter().any(|ports| ports.has_tls()));
     let own_names = with_tls.filter_map(|view| facts.own_name_claim(view.app.id));

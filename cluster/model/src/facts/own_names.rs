@@ -79,7 +79,9 @@ impl Facts {
         now_ms: u64,
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
-        let name = self.wildcard_name().ok_or(Refusal::NotInitialized)?;
+        let name = self
+            .wildcard_name()
+            .ok_or_else(|| Refusal::NotFound("base domain of two or more labels".into()))?;
         let acme = acme || self.wildcard().is_some_and(|known| known.acme);
         let created_ms = self.wildcard().map_or(now_ms, |known| known.created_ms);
         Ok(self.put(Fact::Hostname(HostnameEntry { name, app: WILDCARD_OWNER, acme, created_ms }), changed))

@@ -189,19 +189,27 @@ fn private_app_and_app_that_has_removed_its_name_get_no_certificate() {
 #[test]
 fn apps_order_their_own_certificates_only_while_the_wildcard_fails() {
     let mut servers = Servers::at_level(4);
+    let refusal = servers.apply(Command::AddWildcard { acme: true }).unwrap_err();
+    assert!(refusal.to_string().contains("two or more labels"), "`localhost` has one: {refusal}");
+    servers.facts = Facts::from_facts(servers.facts.facts().into_iter().map(|mut fact| {
+        if let Fact::Settings(settings) = &mut fact {
+            settings.base_domain = "apps.test".into();
+        }
+        fact
+    }));
     servers.apply(Command::AddWildcard { acme: true }).unwrap();
-    servers.fail("*.localhost", Reason::NotDelegated);
+    servers.fail("*.apps.test", Reason::NotDelegated);
     assert!(servers.due_now().is_empty());
     servers.publish(WEB);
-    assert_eq!(servers.due_now(), ["*.localhost"], "the delegation may exist by now");
-    servers.fail("*.localhost", Reason::NotDelegated);
-    assert_eq!(servers.due_now(), ["web.localhost"]);
-    servers.certify(WILDCARD_OWNER, "*.localhost");
+    assert_eq!(servers.due_now(), ["*.apps.test"], "the delegation may exist by now");
+    servers.fail("*.apps.test", Reason::NotDelegated);
+    assert_eq!(servers.due_now(), ["web.apps.test"]);
+    servers.certify(WILDCARD_OWNER, "*.apps.test");
     assert!(servers.due_now().is_empty());
-    assert!(servers.facts.certificate_for(WEB, "web.localhost", 0).is_some());
-    assert!(servers.facts.certificate_for(DB, "web.localhost", 0).is_none());
+    assert!(servers.facts.certificate_for(WEB, "web.apps.test", 0).is_some());
+    assert!(servers.facts.certificate_for(DB, "web.apps.test", 0).is_none());
     servers.now_ms = LIFETIME_MS - 1;
-    assert_eq!(servers.due_now(), ["*.localhost", "web.localhost"]);
+    assert_eq!(servers.due_now(), ["*.apps.test", "web.apps.test"]);
 }
 
 #[test]
