@@ -300,7 +300,7 @@ async fn plan_addresses(
         false => Vec::new(),
     };
     let pools = client.pools().optional().await?.unwrap_or_default();
-    if pools.has_claims {
+    if pools.allows_claims {
         // Only the user opens a port of the servers. The end of the deploy names the ports that stay closed.
         let has_pool = |is_ipv4| pools.pools.iter().any(|pool| pool.network.addr().is_ipv4() == is_ipv4);
         new_addresses.retain(|kind| !matches!(*kind, "v4" | "v6") || has_pool(*kind == "v4"));
@@ -335,8 +335,8 @@ async fn report(client: &Client, deployed: &Deployed) -> anyhow::Result<()> {
     let machines_with_app: Vec<_> = listed.iter().map(|machine| (app.clone(), machine.clone())).collect();
     machines::table(&machines_with_app).print()?;
     if ips.is_empty() {
-        let has_claims = client.pools().optional().await?.is_some_and(|pools| pools.has_claims);
-        let verb = if has_claims { "allocate-v4" } else { "allocate-v6" };
+        let allows_claims = client.pools().optional().await?.is_some_and(|pools| pools.allows_claims);
+        let verb = if allows_claims { "allocate-v4" } else { "allocate-v6" };
         out::note(&format!("{app} has no public address; `skein ips {verb} -a {app}` allocates one"));
         return Ok(());
     }

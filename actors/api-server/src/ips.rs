@@ -196,7 +196,7 @@ async fn allocate(
         claims::check_unclaimed(&facts, app.id, ports.iter().filter(|range| range.is_by_name()))?;
     }
     let lacks_pool =
-        claims::has_claims(&facts) && !facts.reachable_pools().iter().any(|pool| pool.addr().is_ipv4());
+        claims::allows_claims(&facts) && !facts.reachable_pools().iter().any(|pool| pool.addr().is_ipv4());
     let allocation = if kind == AddressKind::V4 && (request.claim || lacks_pool) {
         claims::claim(&state, &headers, app, &ports).await?
     } else {
@@ -213,7 +213,7 @@ async fn allocate_public(state: &ApiState, app: &App, kind: AddressKind) -> Resu
     let facts = state.facts();
     let outcome = state.propose(Command::Allocate { app: app.id, kind }).await.map_err(|mut error| {
         if kind == AddressKind::V4
-            && claims::has_claims(&facts)
+            && claims::allows_claims(&facts)
             && error.status == StatusCode::UNPROCESSABLE_ENTITY
         {
             error.message += "; add one with `skein ips pool add`, or use ports of the servers with --claim";

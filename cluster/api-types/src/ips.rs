@@ -104,7 +104,7 @@ pub struct ReachJson {
 pub struct PoolList {
     pub pools: Vec<PoolJson>,
     /// Whether apps without an address of a pool can claim ports. They can't in a testbed, or during an upgrade.
-    pub has_claims: bool,
+    pub allows_claims: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

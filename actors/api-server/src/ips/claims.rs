@@ -16,7 +16,7 @@ use crate::release_target::read_target;
 
 const WAYS_OUT: &str = "choose another port, or give the app an address of its own (`skein ips pool add`)";
 
-pub(super) fn has_claims(facts: &Facts) -> bool {
+pub(super) fn allows_claims(facts: &Facts) -> bool {
     facts.is_on_servers() && facts.level() >= ADDRESSES_LEVEL
 }
 

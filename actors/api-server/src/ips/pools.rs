@@ -10,7 +10,7 @@ use skein_api_types::ips::{AddedPool, ChangePool, PoolJson, PoolList};
 use skein_cluster::clock;
 use skein_model::facts::{Command, Pools, is_placeholder};
 
-use super::claims::has_claims;
+use super::claims::allows_claims;
 use super::servers::ask_others;
 use crate::ApiState;
 use crate::body::{JsonBody, ok};
@@ -23,7 +23,7 @@ pub(super) async fn list(State(state): State<ApiState>) -> Response {
         .reachable_pools()
         .into_iter()
         .map(|network| PoolJson { network, used: facts.addresses_in(network).count() });
-    ok(&PoolList { pools: pools.collect(), has_claims: has_claims(&facts) })
+    ok(&PoolList { pools: pools.collect(), allows_claims: allows_claims(&facts) })
 }
 
 /// The network of a request without its host bits, if its addresses can be public.
@@ -61,7 +61,7 @@ pub(super) async fn add(
     let command = Command::AddPool { network };
     facts.preview(&command, clock::unix_ms())?;
     let mut accepted_by = Vec::from_iter(is_accepted.then(|| node.name.clone()));
-    if has_claims(&facts) {
+    if allows_claims(&facts) {
         let mut unasked = String::new();
         for (name, answer) in ask_others::<bool>(&state, &headers, uri.path(), &request).await? {
             match answer {

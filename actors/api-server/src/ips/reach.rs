@@ -9,7 +9,7 @@ use skein_api_types::ips::ReachJson;
 use skein_model::facts::{AddressKind, App, ClosedPort, Facts, MAX_PUBLIC_PORTS, Refusal};
 use skein_model::service::ServicePorts;
 
-use super::claims::{has_claims, ports_of};
+use super::claims::{allows_claims, ports_of};
 use super::servers::{Trial, try_everywhere};
 use crate::ApiState;
 use crate::auth::Caller;
@@ -42,7 +42,7 @@ pub(super) async fn reach(
         });
         rows.push(row);
     }
-    if has_claims(&facts) && !rows.is_empty() {
+    if allows_claims(&facts) && !rows.is_empty() {
         let findings = try_everywhere(&state, &headers, app, &trials).await?;
         for ((row, trial), obstacles) in rows.iter_mut().zip(trials).zip(findings.obstacles) {
             row.problems.extend(obstacles);
