@@ -148,7 +148,7 @@ pub(super) fn addresses_at(facts: &Facts, node: NodeNumber, app: AppId) -> Vec<(
     addresses
 }
 
-/// Those of them that serve a UDP port, IPv4 first.
+/// The addresses at which a node serves a UDP port of an app, IPv4 first.
 fn udp_addresses(facts: &Facts, node: NodeNumber, app: AppId, port: u16) -> Vec<IpAddr> {
     let all = addresses_at(facts, node, app).into_iter().map(|(ip, _)| ip);
     let mut addresses: Vec<IpAddr> =

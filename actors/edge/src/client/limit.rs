@@ -1,4 +1,4 @@
-//! Limits the connections of clients. Nobody is limited while there is room. When a port is full or file descriptors
+//! Limits the connections of clients. No client is limited while there is room. When a port is full or file descriptors
 //! run short, a new connection displaces one of the client that holds most.
 
 use std::collections::BTreeMap;

@@ -80,7 +80,7 @@ impl Facts {
             .map_or_else(|| self.server_addresses.to_vec(), |ip| vec![ip])
     }
 
-    /// Those of them that lead to a node, or the first one if none does.
+    /// The shared addresses that lead to a node, or the first one if none does.
     pub fn shared_addresses_at(&self, node: NodeNumber) -> Vec<IpAddr> {
         let all = self.shared_addresses();
         let own: Vec<IpAddr> =
@@ -108,7 +108,7 @@ impl Facts {
         claim.into_iter().chain(stored).collect()
     }
 
-    /// Each address at which clients reach an app. Those of servers count as shared, whatever their IP version.
+    /// The addresses at which clients reach an app. A server's address counts as shared, whatever its IP version.
     pub fn public_addresses(&self, app: AppId) -> Vec<(IpAddr, AddressKind)> {
         let mut allocations = self.allocations(app);
         if allocations.iter().any(|allocation| allocation.kind == AddressKind::SharedV4) {
@@ -120,7 +120,7 @@ impl Facts {
         rows.collect()
     }
 
-    /// Those of them that belong into DNS. A dedicated address serves all ports, so it displaces the servers' addresses
+    /// An app's addresses in DNS. A dedicated address serves all ports, so it displaces the servers' addresses
     /// of its IP version.
     pub fn dns_addresses(&self, app: AppId) -> Vec<(IpAddr, AddressKind)> {
         let all = self.public_addresses(app);
