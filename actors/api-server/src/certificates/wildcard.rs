@@ -6,7 +6,7 @@ use skein_api_types::certificates::{CertificateDetail, CustomCertificate};
 use skein_cluster::certificates::import;
 use skein_cluster::clock;
 use skein_model::HostName;
-use skein_model::facts::{Command, Facts, Refusal, Source, WILDCARD_OWNER};
+use skein_model::facts::{Command, Facts, Source, WILDCARD_OWNER};
 
 use super::claim::look_up_records;
 use super::response::{detail, warning};
@@ -24,8 +24,11 @@ pub(super) fn check_name_server(facts: &Facts) -> Result<(), ApiError> {
     ))
 }
 
-fn name(state: &ApiState) -> Result<HostName, Refusal> {
-    state.facts().wildcard_name().ok_or(Refusal::NotInitialized)
+fn name(state: &ApiState) -> Result<HostName, ApiError> {
+    state
+        .facts()
+        .wildcard_name()
+        .ok_or_else(|| ApiError::unprocessable("a wildcard needs a base domain of two or more labels"))
 }
 
 fn current(state: &ApiState) -> Result<CertificateDetail, ApiError> {
