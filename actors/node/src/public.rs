@@ -67,9 +67,12 @@ pub(super) async fn listen(
         let snapshot = reader.load();
         let mut server = Server { bind, allowed: &config.app_ports, kept: &kept, shared: Vec::new() };
         if snapshot.apps.keys().any(|app| snapshot.registry.claim_of(*app).is_some()) {
-            match SharedAddress::all(&snapshot.registry, own, bind) {
-                Ok(shared) => server.shared = shared,
-                Err(error) => _ = problems.insert(Problem::NoRoute(error.to_string())),
+            // A server that loses its IPv6 route keeps the ports of its IPv4 address.
+            for shared in SharedAddress::all(&snapshot.registry, own, bind) {
+                match shared {
+                    Ok(shared) => server.shared.push(shared),
+                    Err(error) => _ = problems.insert(Problem::NoRoute(error.to_string())),
+                }
             }
         }
         let tcp = server.tcp_listeners(&snapshot, &mut problems);
@@ -121,7 +124,9 @@ enum Problem {
     NotAllowed(AppName, u16),
     #[error("port {1} of app {0} stays closed: this server keeps it for itself")]
     Kept(AppName, PublicPort),
-    #[error("claimed ports stay closed: {0}; are the `public_addresses` of node.toml those of this server?")]
+    #[error(
+        "claimed ports stay closed at {0}; are the `public_addresses` of node.toml those of this server?"
+    )]
     NoRoute(String),
     #[error(
         "apps have more than {MAX_PUBLIC_PORTS} public ports of one protocol; {0} and further ones stay closed"

@@ -94,21 +94,20 @@ pub(crate) struct SharedAddress {
 }
 
 impl SharedAddress {
-    /// Those of a node with this `public_bind`.
-    ///
-    /// # Errors
-    /// When the server has no route to one of them.
-    pub(crate) fn all(facts: &Facts, own: NodeNumber, bind: IpAddr) -> io::Result<Vec<Self>> {
+    /// The shared addresses of a node with this `public_bind`, and an error for each to which the server has no route.
+    pub(crate) fn all(facts: &Facts, own: NodeNumber, bind: IpAddr) -> Vec<io::Result<Self>> {
         let mut all = Vec::new();
         for public in facts.shared_addresses_at(own) {
             if !facts.stands_for_shared(public) {
-                all.push(Self { public, tcp: bind, udp: public });
+                all.push(Ok(Self { public, tcp: bind, udp: public }));
             } else if facts.addresses_of_node(own).contains(&public) {
-                let local = local_address(public, bind)?;
-                all.push(Self { public, tcp: local, udp: local });
+                all.push(match local_address(public, bind) {
+                    Ok(local) => Ok(Self { public, tcp: local, udp: local }),
+                    Err(error) => Err(io::Error::new(error.kind(), format!("{public}: {error}"))),
+                });
             }
         }
-        Ok(all)
+        all
     }
 
     pub(crate) fn local(self, port: PublicPort) -> SocketAddr {
@@ -160,7 +159,8 @@ impl NodeHandle {
 
     async fn try_port(&self, port: PublicPort, bind: IpAddr, is_claimed: bool) -> io::Result<()> {
         if is_claimed {
-            for shared in SharedAddress::all(&self.registry.state(), self.number, bind)? {
+            for shared in SharedAddress::all(&self.registry.state(), self.number, bind) {
+                let shared = shared?;
                 match port {
                     PublicPort::Tcp(_) => self.edge.try_listen(shared.local(port)).await?,
                     PublicPort::Udp(_) => self.edge.try_receive(shared.local(port)).await?,
