@@ -363,16 +363,18 @@ pub fn host_name(bytes: &[u8]) {
         ownership: lines.map(str::to_owned).collect(),
         ..Records::default()
     };
-    for wildcard in [false, true] {
+    for (wildcard, has_name_server) in [(false, false), (false, true), (true, false), (true, true)] {
         let expected = ExpectedRecords {
             bare: "www.example.org".into(),
             wildcard,
             addresses: vec![([203, 0, 113, 1].into(), AddressKind::SharedV4)],
             cname: "web.example.net".into(),
-            acme_challenge: Some("target.example.net".into()),
+            acme_challenge: has_name_server.then(|| "target.example.net".into()),
             ownership: ["app-01A".into(), "org-01B".into()],
             needs_no_proof: false,
             local: false,
+            has_name_server,
+            is_of_cluster: false,
         };
         let proof = expected.proof(&records);
         let lower = text.to_ascii_lowercase();
