@@ -219,8 +219,8 @@ impl MachineStarter for NoStarts {
 #[tokio::test]
 async fn replay_timeout_includes_waiting_for_capacity_or_a_start() {
     for (instruction, statuses, codes) in [
-        ("app=worker;timeout=200ms", [503, 504], ["PR04", "PM03"]),
-        ("app=worker;timeout=200ms;fallback=prefer_self", [418, 418], ["", ""]),
+        ("app=worker;timeout=2s", [503, 504], ["PR04", "PM03"]),
+        ("app=worker;timeout=2s;fallback=prefer_self", [418, 418], ["", ""]),
     ] {
         for ((full, status), code) in [true, false].into_iter().zip(statuses).zip(codes) {
             let source = replaying_source(instruction).await;
