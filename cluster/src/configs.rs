@@ -18,7 +18,7 @@ use skein_model::snapshot::Snapshot;
 use skein_model::{ConfigHash, NodeNumber, Random};
 use skein_supervise::progress;
 use tokio::sync::mpsc;
-use tokio::task::{self, JoinSet};
+use tokio::task::{self, AbortHandle, JoinSet};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -149,6 +149,12 @@ impl ConfigRetry {
         alive_first().nth(turn).filter(|_| !paused).map(|(node, _)| *node)
     }
 
+    /// Whether to give up the request to `asked`: it is no live owner any more, and one that is has not been tried.
+    fn has_better_owner(&self, asked: NodeNumber, owners: &[(NodeNumber, bool)]) -> bool {
+        !owners.contains(&(asked, true))
+            && owners.iter().any(|(node, alive)| *alive && !self.failed_owners.contains(node))
+    }
+
     /// Records that an owner did not have the configuration or did not answer. Returns the number
     /// of consecutive failures.
     pub fn record_failure(&mut self, node: NodeNumber) -> u32 {
@@ -167,7 +173,8 @@ impl ConfigRetry {
 #[derive(Debug)]
 struct MissingConfig {
     retry: ConfigRetry,
-    in_flight: bool,
+    /// The node that is being asked, and the request.
+    in_flight: Option<(NodeNumber, AbortHandle)>,
     not_before: Instant,
     asked_at: Instant,
     /// Doubles whenever a request takes this long: the size of the configuration is not known in advance.
@@ -204,21 +211,26 @@ pub async fn run(
         if missing.is_empty() {
             progress::succeeded();
         }
-        states.retain(|hash, state| state.in_flight || missing.contains_key(hash));
+        states.retain(|hash, state| state.in_flight.is_some() || missing.contains_key(hash));
         for (hash, owners) in &missing {
             let new = || MissingConfig {
                 retry: ConfigRetry::default(),
-                in_flight: false,
+                in_flight: None,
                 not_before: now,
                 asked_at: now,
                 timeout: FIRST_TIMEOUT,
             };
             let state = states.entry(*hash).or_insert_with(new);
-            if state.in_flight || in_flight.len() >= MAX_IN_FLIGHT {
+            if let Some((asked, request)) = &state.in_flight {
+                if state.retry.has_better_owner(*asked, owners) {
+                    request.abort();
+                }
+                continue;
+            }
+            if in_flight.len() >= MAX_IN_FLIGHT {
                 continue;
             }
             let Some(node) = state.retry.next(owners, state.not_before > now) else { continue };
-            state.in_flight = true;
             let hash = *hash;
             let source = Arc::clone(&source);
             let is_alive = owners.contains(&(node, true));
@@ -227,46 +239,49 @@ pub async fn run(
             let request = async move {
                 (node, time::timeout(timeout, source.fetch(node, hash, timeout)).await.ok().flatten())
             };
-            requests.insert(in_flight.spawn(request).id(), (hash, node));
+            let request = in_flight.spawn(request);
+            requests.insert(request.id(), (hash, node));
+            state.in_flight = Some((node, request));
         }
-        let next_retry = states.values().filter(|state| !state.in_flight && state.not_before > now);
+        let next_retry = states.values().filter(|state| state.in_flight.is_none() && state.not_before > now);
         let next_retry = next_retry.map(|state| state.not_before).min();
         tokio::select! {
-                    () = cancel.cancelled() => return,
-                    changed = versions.changed() => if changed.is_err() { return },
-                    () = time::sleep_until(next_retry.unwrap_or(now)), if next_retry.is_some() => {}
-                    Some(finished) = in_flight.join_next_with_id() => {
-                        let (id, answer) = match finished {
-                            Ok((id, answer)) => (id, Some(answer)),
-                            // The source panicked. This counts as no answer.
-                            Err(error) => (error.id(), None),
-                        };
-                        let Some((hash, node)) = requests.remove(&id) else { continue };
-                        let config = check_answer(hash, answer, &counters);
-                        if let Some(state) = states.get_mut(&hash) {
-                            state.in_flight = false;
-                            if state.asked_at.elapsed() >= state.timeout {
-                                state.timeout = (state.timeout * 2).min(LONGEST_TIMEOUT);
-                            }
-                            let failures = if config.is_some() {
-                                state.retry.record_arrival();
-                                0
-                            } else {
-        progress::failed(format_args!("{} has not sent a configuration", reader.load().registry.node_label(node)));
-                                state.retry.record_failure(node)
-                            };
-                            state.not_before = Instant::now() + pause(failures, &mut rng);
-                        }
-                        if let Some((config, json)) = config {
-                            tokio::select! {
-                                () = cancel.cancelled() => return,
-                                sent = outputs.snapshot.send((hash, Arc::new(config))) => if sent.is_err() { return },
-                            }
-                            // Configurations must not wait for a slow disk.
-                            let _ = outputs.cache.try_send((hash, json));
-                        }
+            () = cancel.cancelled() => return,
+            changed = versions.changed() => if changed.is_err() { return },
+            () = time::sleep_until(next_retry.unwrap_or(now)), if next_retry.is_some() => {}
+            Some(finished) = in_flight.join_next_with_id() => {
+                let (id, answer) = match finished {
+                    Ok((id, answer)) => (id, Some(answer)),
+                    // The request was given up, or the source panicked. This counts as no answer.
+                    Err(error) => (error.id(), None),
+                };
+                let Some((hash, node)) = requests.remove(&id) else { continue };
+                let config = check_answer(hash, answer, &counters);
+                if let Some(state) = states.get_mut(&hash) {
+                    state.in_flight = None;
+                    if state.asked_at.elapsed() >= state.timeout {
+                        state.timeout = (state.timeout * 2).min(LONGEST_TIMEOUT);
                     }
+                    let failures = if config.is_some() {
+                        state.retry.record_arrival();
+                        0
+                    } else {
+                        let owner = reader.load().registry.node_label(node);
+                        progress::failed(format_args!("{owner} has not sent a configuration"));
+                        state.retry.record_failure(node)
+                    };
+                    state.not_before = Instant::now() + pause(failures, &mut rng);
                 }
+                if let Some((config, json)) = config {
+                    tokio::select! {
+                        () = cancel.cancelled() => return,
+                        sent = outputs.snapshot.send((hash, Arc::new(config))) => if sent.is_err() { return },
+                    }
+                    // Configurations must not wait for a slow disk.
+                    let _ = outputs.cache.try_send((hash, json));
+                }
+            }
+        }
     }
 }
 

@@ -159,6 +159,26 @@ async fn new_or_returning_owner_is_asked_without_a_pause() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn request_to_an_owner_that_has_died_does_not_delay_a_live_one() {
+    struct OnlySecondAnswers;
+    impl ConfigSource for OnlySecondAnswers {
+        fn fetch(&self, node: NodeNumber, _: ConfigHash, _: Duration) -> BoxFuture<'static, Option<Bytes>> {
+            Box::pin(async move {
+                if node.0 == 2 { Some(json("skein/hello")) } else { std::future::pending().await }
+            })
+        }
+    }
+    let hash = hash_of(&json("skein/hello"));
+    let (_tasks, publisher, mut fetched, _) =
+        start(snapshot_using(&[(1, true)], hash), &Arc::new(OnlySecondAnswers));
+    time::sleep(FIRST_TIMEOUT / 2).await;
+    let before = Instant::now();
+    publisher.publish(snapshot_using(&[(1, false), (2, true)], hash));
+    assert_eq!(fetched.recv().await.unwrap().0, hash);
+    assert_eq!(before.elapsed(), Duration::ZERO);
+}
+
 #[test]
 fn hash_is_the_first_half_of_sha_256() {
     assert_eq!(hash_of(b"abc").to_string(), "ba7816bf8f01cfea414140de5dae2223");
