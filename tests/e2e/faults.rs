@@ -190,17 +190,16 @@ fn apps_and_machines_survive_a_kill_of_all_nodes() {
 /// The second value of `has_effect` is printed if that takes too long.
 #[track_caller]
 pub(crate) fn inject_and_heal(cluster: &Cluster, fault: &str, has_effect: impl Fn() -> (bool, Value)) {
-    let (before, state) = has_effect();
-    assert!(!before, "before {fault}: {state}");
-    cluster
-        .skein(&[&["chaos", "inject"][..], &fault.split(' ').collect::<Vec<_>>()].concat())
-        .expect_success();
     let wait_for = |expected: bool, description: &str| {
         eventually(&format!("{fault}: {description}"), TIMEOUT, || match has_effect() {
             (actual, _) if actual == expected => Ok(()),
             (_, state) => Err(state),
         });
     };
+    wait_for(false, "no effect before it is injected");
+    cluster
+        .skein(&[&["chaos", "inject"][..], &fault.split(' ').collect::<Vec<_>>()].concat())
+        .expect_success();
     wait_for(true, "an effect");
     cluster.skein(&["chaos", "heal"]).expect_success();
     wait_for(false, "no effect after it was healed");
