@@ -159,11 +159,18 @@ pub(crate) async fn run(mut args: CurlArgs, ctx: &Ctx) -> anyhow::Result<ExitCod
         curl.args(["--connect-to", &format!("{host}::{edge}:")]);
     }
     let trace = args.explain.then(|| args.trace()).transpose()?;
+    // An app may pass the trace on to other requests, so only the id in the response names this one for sure.
+    let head = tempfile::NamedTempFile::new().context("create a temporary file")?;
+    if args.explain {
+        // An option `--dump-header` of the user comes later, and replaces this one.
+        curl.arg("--dump-header").arg(head.path());
+    }
     let scheme = if urls.is_secure() { "https" } else { "http" };
     curl.args(&args.words).args(paths.iter().map(|path| format!("{scheme}://{host}{path}")));
     let exit = curl.status().await.context(NO_CURL)?;
     let code = exit.code().or(exit.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8;
-    match trace {
+    let answered = request_id(&std::fs::read(head.path()).context("read the head of the response")?);
+    match answered.or(trace) {
         Some(trace) if code == 0 => explain(&client, &trace).await?,
         // The code of curl says more than that of a request that may not have arrived.
         Some(trace) => explain(&client, &trace).await.unwrap_or_else(|error| out::error(&error)),
@@ -172,13 +179,24 @@ pub(crate) async fn run(mut args: CurlArgs, ctx: &Ctx) -> anyhow::Result<ExitCod
     Ok(code.into())
 }
 
+/// The id in the last of the heads that curl has received.
+fn request_id(heads: &[u8]) -> Option<RequestRef> {
+    String::from_utf8_lossy(heads).lines().rev().find_map(|line| {
+        let (name, value) = line.split_once(':')?;
+        name.eq_ignore_ascii_case("fly-request-id").then(|| value.trim().parse().ok())?
+    })
+}
+
 /// Writes to standard error, so that standard output has only the response.
 async fn explain(client: &Client, trace: &RequestRef) -> anyhow::Result<()> {
     let record = client.explain(trace, WAIT_MS).await?;
-    out::note(&format!("\n{}", lines(&record, &clock::rfc3339(record.begun_ms)).join("\n")));
+    let steps = lines(&record, &clock::rfc3339(record.begun_ms));
+    out::note(&format!("\n{}", steps.join("\n")));
     // Only a testbed has a collector.
-    if let Some(spans) = client.trace(trace, Some(WAIT_MS)).optional().await? {
-        out::note(&format!("\n{}", skein_testbed::trace::render(&spans).join("\n")));
+    if let Some(spans) = client.trace(&record.request_id, Some(WAIT_MS)).optional().await? {
+        let mut tree = skein_testbed::trace::render(&spans);
+        tree.retain(|line| !steps.contains(line));
+        out::note(&format!("\n{}", tree.join("\n")));
     }
     Ok(())
 }

@@ -88,7 +88,7 @@ impl Fleet for ApiFleet {
         node: &NodeName,
         after: u64,
     ) -> Result<Vec<(u64, String)>, FleetError> {
-        let lines = self.client.logs(&self.app, Some(id), None, &[(node.clone(), after)].into()).await;
+        let lines = self.client.logs(&self.app, Some(id), None, &[(node.clone(), after)].into(), false).await;
         Ok(lines.map_err(failure)?.into_iter().map(|line| (line.number, line.message)).collect())
     }
 

@@ -1,4 +1,4 @@
-//! `skein logs`: shows the output of an app's Machines.
+//! `skein logs`: shows the output of an app's Machines, and what has happened to them and to its requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,11 +32,21 @@ pub(crate) struct LogsArgs {
     /// Exits after the existing lines, which is the default
     #[arg(short, long, conflicts_with = "follow")]
     no_tail: bool,
+    /// Adds starts, exits, checks and the proxy's errors, which is the default without --json
+    #[arg(long)]
+    events: bool,
+    /// Shows only what the app has written
+    #[arg(long, conflicts_with = "events")]
+    no_events: bool,
 }
 
 pub(crate) async fn run(args: LogsArgs, ctx: &Ctx) -> anyhow::Result<()> {
-    let LogsArgs { app, machine, region, follow, no_tail: _ } = args;
+    let LogsArgs { app, machine, region, follow, no_tail: _, events, no_events } = args;
     let mut reader = LogReader::new(ctx.client()?, &app.name()?, machine, region.as_deref());
+    // Programs that read the JSON expect only lines of the app.
+    if no_events || (ctx.json && !events) {
+        reader = reader.without_events();
+    }
     loop {
         for line in reader.next().await? {
             let is_open =
@@ -58,6 +68,7 @@ pub(crate) struct LogReader {
     app: AppName,
     machine: Option<MachineId>,
     region: Option<String>,
+    with_events: bool,
     /// The number of the last line that was read from each node.
     last_numbers: BTreeMap<NodeName, u64>,
 }
@@ -75,14 +86,21 @@ impl LogReader {
             app: app.clone(),
             machine,
             region: region.map(str::to_owned),
+            with_events: true,
             last_numbers: BTreeMap::new(),
         }
     }
 
+    pub(crate) fn without_events(self) -> Self {
+        Self { with_events: false, ..self }
+    }
+
     /// Returns the lines since the last call, in order of time.
     pub(crate) async fn next(&mut self) -> Result<Vec<LogLineJson>, CallError> {
-        let lines =
-            self.client.logs(&self.app, self.machine, self.region.as_deref(), &self.last_numbers).await?;
+        let lines = self
+            .client
+            .logs(&self.app, self.machine, self.region.as_deref(), &self.last_numbers, self.with_events)
+            .await?;
         for line in &lines {
             let last_number = self.last_numbers.entry(line.node.clone()).or_default();
             *last_number = line.number.max(*last_number);
@@ -104,6 +122,6 @@ impl LogReader {
 
 /// Formats a line as `fly logs` does.
 fn format_line(line: &LogLineJson) -> String {
-    let LogLineJson { timestamp, instance, region, message, .. } = line;
-    format!("{timestamp} app[{instance}] {region} {message}")
+    let LogLineJson { timestamp, region, message, .. } = line;
+    format!("{timestamp} {} {region} {message}", line.author())
 }

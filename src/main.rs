@@ -69,6 +69,7 @@ mod text;
 mod tokens;
 mod top;
 mod trace;
+mod traces;
 mod up;
 mod version;
 mod volumes;
@@ -217,7 +218,9 @@ enum Verb {
     Platform(regions::PlatformCommand),
     /// Shows which features for Machines this computer supports, and what is missing
     Doctor,
-    /// Shows a request's trace
+    /// Lists the recent traces of requests, faults and what the cluster did
+    Traces(traces::TracesArgs),
+    /// Shows a trace, and its causes
     Trace(trace::TraceArgs),
     /// Explains the routing decisions for a request
     Explain(explain::ExplainArgs),
@@ -327,6 +330,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
             runtime::single_thread()?.block_on(node::recover(args)).map(success)
         }
         Verb::Trace(args) => runtime::single_thread()?.block_on(trace::run(args, ctx)),
+        Verb::Traces(args) => runtime::single_thread()?.block_on(traces::run(args, ctx)),
         Verb::Explain(args) => runtime::single_thread()?.block_on(explain::run(args, ctx)),
         Verb::Top(args) => runtime::single_thread()?.block_on(top::run(args, ctx)),
         Verb::Machines(machines::MachinesCommand::Exec(args)) => {
@@ -453,6 +457,7 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         | Verb::Platform(_)
         | Verb::Doctor
         | Verb::Trace(_)
+        | Verb::Traces(_)
         | Verb::Explain(_)
         | Verb::Top(_)
         | Verb::Ssh(_)

@@ -126,9 +126,8 @@ async fn add_testbed(
         snapshot.responses.insert(path, response);
     };
     add(path, select(testbed, &json!({ "name": null })));
-    for call in [client.faults().untyped(), client.fault_history()] {
-        add(call.path().to_owned(), call.await?);
-    }
+    let call = client.faults().untyped();
+    add(call.path().to_owned(), call.await?);
     let mut ids = Vec::new();
     for request in
         snapshot.responses.get("/skein/v1/requests").and_then(Value::as_array).into_iter().flatten()
@@ -166,7 +165,11 @@ fn trace_shape() -> Value {
             "start_unix_ns": null,
             "end_unix_ns": null,
             "error": null,
+            "sent_by": null,
             "attributes": {
+                "skein.request.unsampled": null,
+                "skein.route.candidates": null,
+                "skein.error.code": null,
                 "http.response.status_code": null,
                 "skein.machine.id": null,
                 "skein.region": null,

@@ -68,6 +68,7 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
         | Verb::Platform(_)
         | Verb::Doctor
         | Verb::Trace(_)
+        | Verb::Traces(_)
         | Verb::Explain(_)
         | Verb::Top(_)
         | Verb::Completions(_)

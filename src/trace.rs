@@ -1,4 +1,4 @@
-//! `skein trace`: shows the trace of a request as a tree with times.
+//! `skein trace`: shows a trace as a tree with times.
 
 use std::process::ExitCode;
 
@@ -17,16 +17,17 @@ const WAIT_MS: u64 = 5_000;
 /// The arguments of `skein trace`.
 #[derive(Debug, Args)]
 pub(crate) struct TraceArgs {
-    /// A request's id (the response's Fly-Request-Id) or a trace's id
+    /// A request's id (the response's Fly-Request-Id), a trace's id from `skein traces`, or the address and port of a UDP client
     id: String,
 }
 
 pub(crate) async fn run(args: TraceArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
-    let id = parse_request_ref(&args.id)?;
-    if let RequestRef::Flow(client) = id {
-        bail!("UDP flows have no traces; `skein explain {client}` shows where the client's datagrams go");
+    let mut id = parse_request_ref(&args.id)?;
+    let client = ctx.client()?;
+    if let RequestRef::Flow(_) = id {
+        id = RequestRef::Request(client.explain(&id, 0).await?.request_id);
     }
-    let trace = match ctx.client()?.trace(&id, Some(WAIT_MS)).await {
+    let trace = match client.trace(&id, Some(WAIT_MS)).await {
         Ok(trace) => trace,
         Err(CallError::Refused { status: 404, error, .. }) => bail!("{error}"),
         Err(error) => return Err(error.into()),
@@ -42,7 +43,7 @@ pub(crate) async fn run(args: TraceArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> 
 /// Parses the id of a request or a trace, or the address and port of a UDP client.
 ///
 /// # Errors
-/// When the text is none of them. The message names only the ids, because UDP flows have no traces.
+/// When the text is none of them.
 pub(super) fn parse_request_ref(id: &str) -> anyhow::Result<RequestRef> {
     let id = id.trim();
     id.parse().map_err(|_| {

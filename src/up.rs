@@ -11,6 +11,7 @@ mod descriptors;
 mod embedded;
 mod report;
 mod run;
+mod traced_faults;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -224,10 +225,12 @@ impl Up {
     }
 
     async fn serve(&self, testbed: &Testbed, signals: &mut Signals) -> anyhow::Result<End> {
-        let faults = skein_chaos::Faults::new(testbed.clone());
-        let routes = skein_chaos::router(faults)
-            .merge(snapshot::router(testbed.clone()))
-            .merge(chaos::run::api::router(testbed.clone(), self.environment.clone(), self.interpreter));
+        let faults = traced_faults::TracedFaults::new(testbed, &self.order.options.otlp)?;
+        let routes = faults.router().merge(snapshot::router(testbed.clone())).merge(chaos::run::api::router(
+            testbed.clone(),
+            self.environment.clone(),
+            self.interpreter,
+        ));
         let _front = Front::serve(testbed, routes)?;
         let ready = async {
             let deployed = self.deploy(testbed).await;

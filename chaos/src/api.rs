@@ -4,10 +4,11 @@
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get};
+use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use http::StatusCode;
 use skein_api_client::ErrorChain;
+use skein_events::Event;
 use skein_testbed::refusal;
 
 use crate::engine::Faults;
@@ -17,7 +18,7 @@ use crate::lease;
 use crate::parse::FORMS;
 
 /// `GET`, `POST` and `DELETE /faults`, `DELETE /faults/{id}`, `GET /faults/history`, the forms of all faults at
-/// `GET /faults/forms`, and the leases of scenarios below `/runs`.
+/// `GET /faults/forms`, the leases of scenarios below `/runs`, and `POST /events` for their traces.
 pub fn router(faults: Faults) -> Router {
     let runs = lease::router(faults.clone());
     Router::new()
@@ -25,6 +26,7 @@ pub fn router(faults: Faults) -> Router {
         .route("/faults/history", get(history))
         .route("/faults/forms", get(async || Json(FORMS)))
         .route("/faults/{id}", delete(heal))
+        .route("/events", post(add_events))
         .with_state(faults)
         .merge(runs)
 }
@@ -42,6 +44,16 @@ async fn list(State(faults): State<Faults>) -> Response {
 
 async fn history(State(faults): State<Faults>) -> Response {
     Json(faults.history()).into_response()
+}
+
+async fn add_events(State(faults): State<Faults>, body: Result<Json<Vec<Event>>, JsonRejection>) -> Response {
+    match body {
+        Ok(Json(events)) => {
+            faults.add_events(events);
+            Json(serde_json::json!({ "ok": true })).into_response()
+        }
+        Err(error) => refusal(StatusCode::BAD_REQUEST, &error.body_text()),
+    }
 }
 
 async fn inject(State(faults): State<Faults>, body: Result<Json<InjectJson>, JsonRejection>) -> Response {

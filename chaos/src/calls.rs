@@ -1,6 +1,5 @@
 //! The client's calls for the faults of a testbed.
 
-use serde_json::Value;
 use skein_api_client::{Call, Client, path};
 
 use crate::fault::{ActiveJson, InjectJson};
@@ -11,8 +10,6 @@ const FAULTS: &str = "/skein/v1/testbed/faults";
 pub trait FaultCalls {
     /// Lists the active faults.
     fn faults(&self) -> Call<Vec<ActiveJson>>;
-    /// Lists when faults were injected and healed, for the dashboard.
-    fn fault_history(&self) -> Call<Value>;
     /// Injects a fault, and returns when it is in effect.
     fn inject(&self, request: &InjectJson) -> Call<ActiveJson>;
     fn heal(&self, id: &str) -> Call<ActiveJson>;
@@ -23,10 +20,6 @@ pub trait FaultCalls {
 impl FaultCalls for Client {
     fn faults(&self) -> Call<Vec<ActiveJson>> {
         self.get(FAULTS)
-    }
-
-    fn fault_history(&self) -> Call<Value> {
-        self.get(&format!("{FAULTS}/history"))
     }
 
     fn inject(&self, request: &InjectJson) -> Call<ActiveJson> {

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use skein_api_client::ErrorChain;
+use skein_events::{Event, SpanRef, now_us};
+use skein_model::AppName;
 use skein_testbed::{NodeSpec, NodeView, ProcessState, Testbed, TestbedError};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -12,10 +15,11 @@ use tokio::time::Instant;
 use crate::apply::AppliedFaults;
 use crate::error::ChaosError;
 use crate::fault::{ActiveJson, Fault, InjectJson, LEADER, MachineFault, NodeFault};
-use crate::history::{FaultEventJson, History};
+use crate::history::{Export, FaultEventJson, History};
 use crate::lookup;
 use crate::node_faults::AffectedMachine;
 use crate::rules::rules;
+use crate::told::Told;
 
 /// The pause before faults that could not be set are sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,17 +34,27 @@ struct Inner {
     table: Mutex<Table>,
     /// The faults that were last sent to each node. The lock serializes changes.
     applied: tokio::sync::Mutex<AppliedFaults>,
+    told: tokio::sync::Mutex<Told>,
     tasks: Mutex<JoinSet<()>>,
     /// Each change of [`Faults::uninterrupted`] holds a receiver until it is complete.
     changes_in_progress: watch::Sender<()>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Table {
     /// The number of the last fault.
     last: u64,
     active: BTreeMap<u64, Active>,
     history: History,
+}
+
+impl Table {
+    /// Removes the faults that have ended without healing, such as `kill` after a restart of its node.
+    fn remove_ended(&mut self, nodes: &[NodeView]) {
+        for (id, _) in self.active.extract_if(.., |_, active| !is_active(active, nodes)) {
+            self.history.on_ended(id, now_us());
+        }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -55,15 +69,18 @@ struct Active {
     /// Whether the fault is being removed from the nodes. It stays listed until all running nodes have accepted
     /// this.
     is_ending: bool,
+    /// The span of its injection.
+    span: SpanRef,
 }
 
 impl Faults {
     /// Returns an engine without faults. It also sends the active faults to nodes that start later.
-    pub fn new(testbed: Testbed) -> Self {
+    pub fn new(testbed: Testbed, export: Export) -> Self {
         let mut changes = testbed.changes();
         let inner = Arc::new(Inner {
             testbed,
-            table: Mutex::default(),
+            table: Mutex::new(Table { last: 0, active: BTreeMap::new(), history: History::new(export) }),
+            told: tokio::sync::Mutex::default(),
             applied: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
             changes_in_progress: watch::Sender::new(()),
@@ -76,6 +93,7 @@ impl Faults {
                 loop {
                     changes.borrow_and_update();
                     let Some(faults) = Self::upgrade(&weak) else { return };
+                    faults.tell_nodes().await;
                     let Err(error) = faults.apply().await else { break };
                     drop(faults);
                     tracing::warn!(%error, "faults could not be applied");
@@ -107,14 +125,35 @@ impl Faults {
     pub fn list(&self) -> Vec<ActiveJson> {
         let nodes = self.0.testbed.nodes();
         self.with(|table| {
-            table.active.retain(|_, active| is_active(active, &nodes));
+            table.remove_ended(&nodes);
             table.active.iter().map(|(id, active)| describe(*id, active, true)).collect()
         })
     }
 
     /// Returns when faults were injected and healed.
     pub(crate) fn history(&self) -> Vec<FaultEventJson> {
-        self.with(|table| table.history.list(Instant::now()))
+        self.with(|table| table.history.list(now_us()))
+    }
+
+    /// Exports the events of a scenario.
+    pub(crate) fn add_events(&self, events: Vec<Event>) {
+        self.with(|table| events.into_iter().for_each(|event| table.history.add(event)));
+    }
+
+    /// Ends the traces of the active faults, which end with the testbed.
+    pub fn close(&self) {
+        self.with(|table| table.active.keys().for_each(|id| table.history.on_ended(*id, now_us())));
+    }
+
+    /// Tells the nodes what they do not know yet about the faults.
+    async fn tell_nodes(&self) {
+        let mut told = self.0.told.lock().await;
+        let nodes = self.0.testbed.nodes();
+        let news = self.with(|table| {
+            table.remove_ended(&nodes);
+            table.history.news(&specs(&nodes))
+        });
+        told.update(&self.0.testbed, &nodes, news).await;
     }
 
     /// Injects a fault. Returns when the node is dead, paused, drained or restarted, or when all running
@@ -132,56 +171,79 @@ impl Faults {
         if fault.node() == Some(LEADER) {
             fault.set_node(lookup::leader(testbed).await?);
         }
-        let mut targets = Vec::new();
-        match &mut fault {
+        let mut machines = Vec::new();
+        if let Fault::Machine { machine, place, effect } = &fault {
+            machines = lookup::machines(testbed, machine, place.as_deref(), *effect).await?;
+        }
+        if let Some(node) = fault.node() {
+            check_node(&testbed.nodes(), node)?;
+        }
+        rules([&fault], &specs(&testbed.nodes()))?;
+        let id = self.next_id();
+        let ids = machines.iter().map(|(target, _)| target.machine).collect();
+        let span = self.with(|table| table.history.begin(id, fault.clone(), ids, now_us()));
+        // The nodes must know the fault before they see its first effect.
+        self.tell_nodes().await;
+        let injected = async {
+            self.cause(&mut fault, &machines).await?;
+            let incarnation =
+                fault.node().and_then(|node| find(&testbed.nodes(), node).map(|n| n.incarnation));
+            let active = Active {
+                heals_at: for_ms
+                    .filter(|_| !fault.is_momentary())
+                    .map(|ms| Instant::now() + Duration::from_millis(ms)),
+                fault: fault.clone(),
+                targets: machines.iter().map(|(target, _)| target.clone()).collect(),
+                incarnation: incarnation.unwrap_or_default(),
+                is_ending: false,
+                span,
+            };
+            self.activate(id, active).await
+        };
+        let injected = injected.await;
+        let error = injected.as_ref().err().map(|error| ErrorChain(error).to_string());
+        self.with(|table| table.history.on_injected(id, &fault, error, now_us()));
+        self.tell_nodes().await;
+        injected
+    }
+
+    /// Does the part of a fault that no node imitates.
+    async fn cause(
+        &self,
+        fault: &mut Fault,
+        machines: &[(AffectedMachine, AppName)],
+    ) -> Result<(), ChaosError> {
+        let testbed = &self.0.testbed;
+        match fault {
             Fault::Kill { node } => testbed.kill(node).await?,
             Fault::Pause { node } => testbed.pause(node).await?,
             Fault::Drain { node } => drain(testbed, node).await?,
             Fault::Restart { node } => drop(testbed.restart(node).await?),
             Fault::Restore { node } => testbed.restore_registry(node).await?,
             Fault::Clone { node } => testbed.start_copy(node).await?,
-            Fault::CrashActor { node, actor } => {
-                check_node(&testbed.nodes(), node)?;
-                *actor = lookup::crash_actor(testbed, node, actor).await?;
-            }
-            Fault::Link { .. } => drop(rules([&fault], &specs(&testbed.nodes()))?),
-            Fault::Machine { machine, place, effect } => {
-                let found = lookup::machines(testbed, machine, place.as_deref(), *effect).await?;
-                if *effect == MachineFault::Crash {
-                    for (target, app) in &found {
-                        lookup::crash(testbed, target, app).await?;
-                    }
+            Fault::CrashActor { node, actor } => *actor = lookup::crash_actor(testbed, node, actor).await?,
+            Fault::Machine { effect: MachineFault::Crash, .. } => {
+                for (target, app) in machines {
+                    lookup::crash(testbed, target, app).await?;
                 }
-                targets = found.into_iter().map(|(target, _)| target).collect();
             }
-            Fault::Inside { node, .. } => check_node(&testbed.nodes(), node)?,
             Fault::Expire { host } => lookup::check_host(testbed, host).await?,
+            Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } => {}
         }
-        let incarnation = fault.node().and_then(|node| find(&testbed.nodes(), node).map(|n| n.incarnation));
-        let is_momentary = fault.is_momentary();
-        let heals_at = for_ms.filter(|_| !is_momentary).map(|ms| Instant::now() + Duration::from_millis(ms));
-        let active = Active {
-            fault,
-            targets,
-            incarnation: incarnation.unwrap_or_default(),
-            heals_at,
-            is_ending: false,
-        };
-        let text = active.fault.to_string();
-        if is_momentary {
-            self.with(|table| table.history.add(Instant::now(), text, false));
-            return Ok(describe(self.next_id(), &active, false));
+        Ok(())
+    }
+
+    /// Lists a fault that lasts, and sends it to the nodes that imitate it.
+    async fn activate(&self, id: u64, active: Active) -> Result<ActiveJson, ChaosError> {
+        if active.fault.is_momentary() {
+            return Ok(describe(id, &active, false));
         }
-        let id = self.next_id();
         self.with(|table| table.active.insert(id, active.clone()));
         // Any other fault has already changed its node. It has to be listed, although another node may refuse earlier
         // changes of its own faults.
         let applied = if active.fault.is_imitated() { self.apply().await } else { Ok(()) };
-        if applied.is_ok() {
-            self.with(|table| table.history.add(Instant::now(), text, false));
-        }
         // This is also needed after an error, because the fault may stay listed.
-        if let Some(at) = heals_at {
+        if let Some(at) = active.heals_at {
             self.heal_at(id, at);
         }
         if let Err(error) = applied {
@@ -249,7 +311,7 @@ impl Faults {
         let number: u64 = id.strip_prefix('f').and_then(|id| id.parse().ok()).ok_or_else(unknown)?;
         let nodes = self.0.testbed.nodes();
         let active = self.with(|table| {
-            table.active.retain(|_, active| is_active(active, &nodes));
+            table.remove_ended(&nodes);
             table.active.get(&number).cloned()
         });
         let active = active.ok_or_else(unknown)?;
@@ -268,7 +330,8 @@ impl Faults {
             | Fault::Expire { .. } => {}
         }
         self.remove(number).await?;
-        self.with(|table| table.history.add(Instant::now(), active.fault.to_string(), true));
+        self.with(|table| table.history.on_ended(number, now_us()));
+        self.tell_nodes().await;
         if let Fault::Inside { node, effect: NodeFault::Stall } = &active.fault {
             self.start_if_ended_by_watchdog(node).await?;
         }
@@ -408,5 +471,6 @@ fn describe(id: u64, active: &Active, is_ongoing: bool) -> ActiveJson {
         heals_in_ms: remaining_ms.filter(|_| is_ongoing),
         active: is_ongoing,
         machines: active.targets.iter().map(|target| target.machine).collect(),
+        span: Some(active.span),
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+use skein_events::SpanRef;
 use skein_model::MachineId;
 use skein_model::fault::LinkRule;
 
@@ -349,6 +350,9 @@ pub struct ActiveJson {
     /// The affected Machines, for a fault of Machines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub machines: Vec<MachineId>,
+    /// The span of its injection; `None` from a testbed of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub span: Option<SpanRef>,
 }
 
 #[cfg(test)]

@@ -1,22 +1,48 @@
-//! Keeps the times at which faults were injected and healed, for `skein snapshot`.
+//! The events of a testbed's faults and scenarios. They are exported, and the nodes are told about them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use serde::Serialize;
-use tokio::time::Instant;
+use skein_events::{Event, EventKind, SpanRef};
+use skein_model::event::{FaultNews, KnownFault, Link};
+use skein_model::{MachineId, NodeName};
+use skein_testbed::NodeSpec;
 
-/// The maximum number of events that are kept.
+use crate::fault::{Fault, NodeFault};
+use crate::rules::rules;
+
+/// The events that are kept.
 const MAX_EVENTS: usize = 200;
+/// The latest events, and the latest faults that are over, which the nodes are told about.
+const MAX_NEWS: usize = 50;
+const INJECTED: &str = "Injected: ";
+const HEALED: &str = "Healed: ";
 
-/// The latest events. Each is the injection or the healing of a fault.
-#[derive(Debug, Default)]
-pub(crate) struct History(VecDeque<FaultEvent>);
+/// Sends an event to the collectors, without waiting.
+pub type Export = Arc<dyn Fn(&Event) + Send + Sync>;
+
+pub(crate) struct History {
+    export: Export,
+    events: VecDeque<Event>,
+    /// By the numbers of the faults.
+    faults: BTreeMap<u64, TracedFault>,
+}
+
+impl std::fmt::Debug for History {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("History").field("faults", &self.faults).finish_non_exhaustive()
+    }
+}
 
 #[derive(Debug)]
-struct FaultEvent {
-    at: Instant,
-    text: String,
-    healed: bool,
+struct TracedFault {
+    fault: Fault,
+    machines: Vec<MachineId>,
+    /// The event of its injection.
+    id: SpanRef,
+    start_us: u64,
+    end_us: Option<u64>,
 }
 
 /// A fault that was injected or healed.
@@ -31,44 +57,179 @@ pub(crate) struct FaultEventJson {
 }
 
 impl History {
-    pub(crate) fn add(&mut self, at: Instant, text: String, healed: bool) {
-        if self.0.len() == MAX_EVENTS {
-            self.0.pop_front();
-        }
-        self.0.push_back(FaultEvent { at, text, healed });
+    pub(crate) fn new(export: Export) -> Self {
+        Self { export, events: VecDeque::new(), faults: BTreeMap::new() }
     }
 
-    /// Returns the events, the oldest first.
-    pub(crate) fn list(&self, now: Instant) -> Vec<FaultEventJson> {
-        let json = |event: &FaultEvent| FaultEventJson {
-            ago_ms: now.saturating_duration_since(event.at).as_millis() as u64,
-            text: event.text.clone(),
-            healed: event.healed,
+    pub(crate) fn add(&mut self, event: Event) {
+        (self.export)(&event);
+        if self.events.len() == MAX_EVENTS {
+            self.events.pop_front();
+        }
+        self.events.push_back(event);
+    }
+
+    /// A fault is about to be injected. Returns the span of that.
+    pub(crate) fn begin(
+        &mut self,
+        number: u64,
+        fault: Fault,
+        machines: Vec<MachineId>,
+        now_us: u64,
+    ) -> SpanRef {
+        let over: Vec<u64> = self
+            .faults
+            .iter()
+            .filter(|(_, fault)| fault.end_us.is_some())
+            .map(|(number, _)| *number)
+            .collect();
+        over.iter().rev().skip(MAX_NEWS).for_each(|number| drop(self.faults.remove(number)));
+        let id = skein_events::new_id();
+        self.faults.insert(number, TracedFault { fault, machines, id, start_us: now_us, end_us: None });
+        id
+    }
+
+    /// The fault is in effect, or else could not be injected. The injection may have completed a name in it.
+    pub(crate) fn on_injected(&mut self, number: u64, fault: &Fault, error: Option<String>, now_us: u64) {
+        let Some(traced) = self.faults.get_mut(&number) else { return };
+        traced.fault.clone_from(fault);
+        let prefix = if error.is_some() { "Not injected: " } else { INJECTED };
+        let event = Event::new(
+            traced.id,
+            EventKind::FaultInjection,
+            format_args!("{prefix}{}", traced.fault),
+            now_us,
+        );
+        let event = event.since(traced.start_us).with_error(error);
+        if event.error.is_some() || traced.fault.is_momentary() {
+            traced.end_us = Some(now_us);
+        }
+        self.add(event);
+    }
+
+    /// The fault is over, by healing or in another way.
+    pub(crate) fn on_ended(&mut self, number: u64, now_us: u64) {
+        let Some(traced) = self.faults.get_mut(&number).filter(|traced| traced.end_us.is_none()) else {
+            return;
         };
-        self.0.iter().map(json).collect()
+        traced.end_us = Some(now_us);
+        let event = Event::new(
+            skein_events::new_id(),
+            EventKind::Fault,
+            format_args!("{HEALED}{}", traced.fault),
+            now_us,
+        );
+        let event = event.child_of(traced.id).since(traced.start_us);
+        self.add(event);
+    }
+
+    /// What each of the nodes has to know.
+    pub(crate) fn news(&self, nodes: &[NodeSpec]) -> Vec<FaultNews> {
+        let listed = self.events.iter().rev().filter(|event| event.kind.is_listed()).take(MAX_NEWS);
+        let mut news = vec![FaultNews { faults: Vec::new(), events: listed.cloned().collect() }; nodes.len()];
+        for traced in self.faults.values() {
+            for (news, nodes) in news.iter_mut().zip(affected_nodes(&traced.fault, nodes)) {
+                news.faults.push(KnownFault {
+                    link: Link { to: traced.id, text: format!("the fault `{}`", traced.fault) },
+                    nodes,
+                    machines: traced.machines.clone(),
+                    affects_requests: affects_requests(&traced.fault),
+                    start_us: traced.start_us,
+                    end_us: traced.end_us,
+                });
+            }
+        }
+        news
+    }
+
+    /// When faults were injected and healed, the oldest first.
+    pub(crate) fn list(&self, now_us: u64) -> Vec<FaultEventJson> {
+        let json = |event: &Event| {
+            let healed = event.kind == EventKind::Fault;
+            let text = event.text.strip_prefix(if healed { HEALED } else { INJECTED })?.to_owned();
+            Some(FaultEventJson { ago_ms: now_us.saturating_sub(event.end_us) / 1_000, text, healed })
+        };
+        self.events.iter().filter_map(json).collect()
+    }
+}
+
+/// For each node: the node that has the fault, or the peers to which its links have it, in either direction.
+fn affected_nodes(fault: &Fault, nodes: &[NodeSpec]) -> Vec<Vec<NodeName>> {
+    let mut fault = fault.clone();
+    if let Fault::Link { one_way, .. } = &mut fault {
+        *one_way = false;
+        // The places of a fault are checked before it is injected.
+        let tables = rules([&fault], nodes).unwrap_or_default();
+        return tables.into_iter().map(|links| links.into_iter().map(|link| link.peer).collect()).collect();
+    }
+    let own = nodes.iter().filter(|node| fault.node() == Some(node.name.as_str()));
+    vec![own.map(|node| node.name.clone()).collect(); nodes.len()]
+}
+
+fn affects_requests(fault: &Fault) -> bool {
+    match fault {
+        Fault::Kill { .. }
+        | Fault::Pause { .. }
+        | Fault::Restart { .. }
+        | Fault::Restore { .. }
+        | Fault::CrashActor { .. }
+        | Fault::Drain { .. }
+        | Fault::Link { .. }
+        | Fault::Machine { .. } => true,
+        Fault::Inside { effect, .. } => {
+            matches!(effect, NodeFault::Stall | NodeFault::Overload { .. } | NodeFault::Freeze)
+        }
+        Fault::Clone { .. } | Fault::Expire { .. } => false,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use skein_model::region::Regions;
 
     use super::*;
 
+    fn history() -> History {
+        History::new(Arc::new(|_| {}))
+    }
+
     #[test]
-    fn latest_changes_are_kept_with_their_age() {
-        let (mut history, start) = (History::default(), Instant::now());
-        for number in 0..=MAX_EVENTS {
-            history.add(start, format!("pause iad-{number}"), false);
+    fn fault_is_one_trace_and_each_node_learns_its_part() {
+        let nodes = skein_testbed::by_regions("iad,lhr,nrt", &Regions::default()).unwrap();
+        let mut history = history();
+        let fault: Fault = "partition iad nrt --one-way".parse().unwrap();
+        let id = history.begin(1, fault.clone(), Vec::new(), 1_000);
+        let peers =
+            |news: FaultNews| news.faults[0].nodes.iter().map(ToString::to_string).collect::<String>();
+        assert_eq!(history.news(&nodes).into_iter().map(peers).collect::<Vec<_>>(), ["nrt-1", "", "iad-1"]);
+
+        history.on_injected(1, &fault, None, 2_000);
+        history.on_ended(1, 9_000);
+        history.on_ended(1, 10_000);
+
+        let spans: Vec<_> =
+            history.events.iter().map(|event| (event.id.trace_id, event.start_us, event.end_us)).collect();
+        assert_eq!(spans, [(id.trace_id, 1_000, 2_000), (id.trace_id, 1_000, 9_000)]);
+        let listed: Vec<_> =
+            history.list(12_000).into_iter().map(|event| (event.ago_ms, event.healed)).collect();
+        assert_eq!(listed, [(10, false), (3, true)]);
+    }
+
+    #[test]
+    fn history_keeps_the_active_faults_and_the_latest_of_the_others() {
+        let nodes = skein_testbed::by_regions("iad", &Regions::default()).unwrap();
+        let mut history = history();
+        history.begin(0, "pause iad-1".parse().unwrap(), Vec::new(), 0);
+        for number in 1..500 {
+            let fault: Fault = "restart iad-1".parse().unwrap();
+            history.begin(number, fault.clone(), Vec::new(), number);
+            history.on_injected(number, &fault, None, number);
         }
-        let end = start + Duration::from_millis(1_500);
-        history.add(end, "pause iad-1".to_owned(), true);
-        let events = history.list(end);
-        assert_eq!((events.len(), events[0].text.as_str()), (MAX_EVENTS, "pause iad-2"));
-        assert_eq!((events[0].ago_ms, events[0].healed), (1_500, false));
+        let news = history.news(&nodes).remove(0);
         assert_eq!(
-            events.last(),
-            Some(&FaultEventJson { ago_ms: 0, text: "pause iad-1".into(), healed: true })
+            (news.faults.len(), news.faults[0].end_us, news.events.len()),
+            (MAX_NEWS + 2, None, MAX_NEWS)
         );
+        assert_eq!(history.list(500).len(), MAX_EVENTS);
     }
 }

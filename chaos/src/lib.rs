@@ -30,6 +30,7 @@ pub mod report;
 mod rules;
 mod run;
 mod scenario;
+mod told;
 mod units;
 mod verdict;
 
@@ -38,12 +39,13 @@ pub use calls::FaultCalls;
 pub use engine::Faults;
 pub use error::ChaosError;
 pub use fault::{ActiveJson, Fault, InjectJson, LEADER, LinkFault, MachineFault, NodeFault};
+pub use history::Export;
 pub use lease::Lease;
 pub use parse::{FORMS, ParseFaultError};
 pub use place::{Place, UnknownPlace};
 pub use record::{
-    Agreement, Confirmation, Failure, FailureKind, FaultRecord, Outage, RunRecord, Second, StartRecord,
-    StepRecord, TimelineEntry, TimelineEntryKind, Traffic, ViolationRecord, Writes,
+    Agreement, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Outage, RunRecord, RunTraces,
+    Second, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, Traffic, ViolationRecord, Writes,
 };
 pub use rules::rules;
 pub use run::{RunError, RunOptions, RunProgress, Runner, run};

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skein_model::{AppName, MachineId, NodeName, RegionCode};
+use skein_events::SpanRef;
+use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
 use crate::scenario::Expect;
 use crate::verdict::Verdicts;
@@ -39,7 +40,29 @@ pub struct RunRecord {
     pub counts: Vec<Option<u64>>,
     /// The invariants that did not hold.
     pub violations: Vec<ViolationRecord>,
+    #[serde(default)]
+    pub traces: RunTraces,
     pub verdicts: Verdicts,
+}
+
+/// The traces of a run.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RunTraces {
+    /// The id of the scenario's own trace; `None` if the testbed did not take it.
+    pub scenario: Option<TraceId>,
+    /// Looked up only if an expectation has failed: a request that has failed, and the slowest one.
+    pub failed: Option<ExampleTrace>,
+    pub slowest: Option<ExampleTrace>,
+}
+
+/// The trace of a request. A scenario's own cluster ends with the run, so the record has its text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExampleTrace {
+    /// Its first span.
+    #[serde(flatten)]
+    pub span: SpanRef,
+    /// As `skein trace` prints it.
+    pub lines: Vec<String>,
 }
 
 /// An entry of the time line.
@@ -85,6 +108,9 @@ pub struct FaultRecord {
     /// Whether it was injected, and could not be healed.
     #[serde(default)]
     pub healing_failed: bool,
+    /// The span of its injection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub span: Option<SpanRef>,
 }
 
 /// What confirmed a fault.

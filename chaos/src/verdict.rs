@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
+use crate::record::{ExampleTrace, RunTraces};
 use crate::record::{FailureKind, RunRecord, ViolationRecord};
 use crate::scenario::ExpectedCount;
 
@@ -25,6 +26,9 @@ pub struct Finding {
     pub observed: String,
     /// Further lines that lead to the cause. Empty if it held.
     pub evidence: Vec<String>,
+    /// The trace of a request that shows the cause, if the expectation has not held.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub example: Option<ExampleTrace>,
 }
 
 /// The result of a run, from which the exit code follows.
@@ -110,6 +114,10 @@ fn check_expectations(record: &RunRecord) -> Vec<Finding> {
     findings.extend(check_healings(record));
     findings.extend(check_agreement(record));
     findings.extend(check_invariants(record));
+    let RunTraces { failed, slowest, .. } = &record.traces;
+    for finding in findings.iter_mut().filter(|finding| !finding.held && finding.example.is_none()) {
+        finding.example = failed.clone().or_else(|| slowest.clone());
+    }
     findings
 }
 
@@ -189,7 +197,7 @@ fn check_recovery(record: &RunRecord) -> Option<Finding> {
             format!("after `{}` at {}: {failed} failed, for {lasted}", outage.after, seconds(outage.at_ms))
         })
         .collect();
-    Some(Finding { expected, held: evidence.is_empty(), observed, evidence })
+    Some(Finding { expected, held: evidence.is_empty(), observed, evidence, example: None })
 }
 
 fn check_latency(record: &RunRecord) -> Option<Finding> {
@@ -201,7 +209,7 @@ fn check_latency(record: &RunRecord) -> Option<Finding> {
     }
     let slow = record.traffic.seconds.iter().enumerate().filter(|(_, second)| second.p99_ms > limit);
     let evidence = slow.take(10).map(|(at, second)| format!("at {at} s: {:.0} ms", second.p99_ms)).collect();
-    Some(Finding::failed(expected, observed, evidence))
+    Some(Finding { example: record.traces.slowest.clone(), ..Finding::failed(expected, observed, evidence) })
 }
 
 fn check_regions(record: &RunRecord) -> Option<Finding> {
@@ -216,7 +224,7 @@ fn check_regions(record: &RunRecord) -> Option<Finding> {
     let observed = observed.join(", ");
     let elsewhere = answers.iter().any(|(region, _)| !allowed.contains(&region.as_str()));
     let expected = format!("only Machines in {} answer", allowed.join(", "));
-    Some(Finding { expected, held: !elsewhere, observed, evidence: Vec::new() })
+    Some(Finding { expected, held: !elsewhere, observed, evidence: Vec::new(), example: None })
 }
 
 fn check_starts(record: &RunRecord) -> Option<Finding> {
@@ -285,6 +293,7 @@ fn check_count(limits: &ExpectedCount, seen: Option<u64>) -> Finding {
         held: (least..=most).contains(&seen),
         observed: seen.to_string(),
         evidence: Vec::new(),
+        example: None,
     }
 }
 
@@ -305,6 +314,7 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
                     held,
                     observed: format!("after {}", seconds(took_ms)),
                     evidence: Vec::new(),
+                    example: None,
                 }
             }
             (None, None) => Finding::failed(expected, "it did not end before the run".into(), Vec::new()),
@@ -356,11 +366,11 @@ fn check_invariants(record: &RunRecord) -> Vec<Finding> {
 
 impl Finding {
     fn held(expected: String, observed: String) -> Self {
-        Self { expected, held: true, observed, evidence: Vec::new() }
+        Self { expected, held: true, observed, evidence: Vec::new(), example: None }
     }
 
     fn failed(expected: String, observed: String, evidence: Vec<String>) -> Self {
-        Self { expected, held: false, observed, evidence }
+        Self { expected, held: false, observed, evidence, example: None }
     }
 }
 

@@ -25,7 +25,7 @@ async fn testbed(dir: &tempfile::TempDir) -> (Testbed, Faults) {
 async fn testbed_in(dir: &tempfile::TempDir, regions: &str) -> (Testbed, Faults) {
     let program = fake::program(dir.path(), "fake_node");
     let testbed = fake::launch(dir.path(), &program, regions).await.unwrap();
-    (testbed.clone(), Faults::new(testbed))
+    (testbed.clone(), Faults::new(testbed, std::sync::Arc::new(|_| {})))
 }
 
 async fn inject(faults: &Faults, text: &str, for_ms: Option<u64>) -> Result<ActiveJson, ChaosError> {

@@ -128,8 +128,14 @@ impl Drop for MachineConnection {
 }
 
 /// Metrics, each with its help text and samples. A metric without samples is left out.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Families(Vec<MetricFamily>);
+
+impl FromIterator<Self> for Families {
+    fn from_iter<T: IntoIterator<Item = Self>>(parts: T) -> Self {
+        Self(parts.into_iter().flat_map(|part| part.0).collect())
+    }
+}
 
 impl Families {
     /// Adds a metric whose value only increases.
@@ -191,6 +197,10 @@ impl Families {
         family.set_field_type(kind);
         family.set_metric(metrics);
         self.0.push(family);
+    }
+
+    pub fn all(&self) -> &[MetricFamily] {
+        &self.0
     }
 
     /// Returns the metrics in Prometheus' text format.

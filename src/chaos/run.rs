@@ -63,6 +63,9 @@ pub(crate) struct RunArgs {
     /// Starts the nodes with this earlier release of Skein; a node that is restarted runs the current one
     #[arg(long, value_name = "PROGRAM")]
     upgrade_from: Option<PathBuf>,
+    /// Also sends the traces and logs of the run to this collector, such as http://127.0.0.1:4317; may be repeated
+    #[arg(long, value_name = "URL", value_parser = skein_telemetry::collector_url)]
+    otlp: Vec<String>,
     /// The command that the app's Machines run
     #[arg(last = true, requires = "config")]
     command: Vec<String>,
@@ -133,6 +136,11 @@ async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::
         }
         Some(_) if args.upgrade_from.is_some() => {
             bail!("--upgrade-from needs a cluster of its own; leave out --cluster")
+        }
+        Some(_) if !args.otlp.is_empty() => {
+            bail!(
+                "--otlp needs a cluster of its own; a running cluster sends to the collectors of its `skein up --otlp`"
+            )
         }
         None => prepare_process()?,
         Some(_) => {}

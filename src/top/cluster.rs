@@ -127,6 +127,7 @@ impl Cluster {
             machines: present(self.machines),
             links: present(self.links),
             requests: self.requests.into(),
+            events: Vec::new(),
             traffic: self.traffic.into_iter().next_back(),
         }
     }

@@ -79,7 +79,9 @@ pub(super) fn machine_log<'a>(
 /// The log of an app. Each line names its Machine.
 pub(super) fn app_log<'a>(log: impl IntoIterator<Item = &'a LogLineJson>) -> Details {
     let line = |line: &LogLineJson| {
-        (line.timestamp.clone(), format!("{} {} {}", line.instance, line.region, single_line(&line.message)))
+        let author = line.author();
+        let author = author.strip_prefix("app[").and_then(|rest| rest.strip_suffix(']')).unwrap_or(&author);
+        (line.timestamp.clone(), format!("{author} {} {}", line.region, single_line(&line.message)))
     };
     Details { lines: with_times(log.into_iter().map(line).collect()), grows: true, ..Details::default() }
 }
@@ -140,7 +142,7 @@ mod tests {
         let line = |timestamp: &str, message: &str| LogLineJson {
             timestamp: timestamp.into(),
             app: "hello".into(),
-            instance: MachineId::from_bits(1),
+            instance: Some(MachineId::from_bits(1)),
             region: "iad".parse().unwrap(),
             node: "iad-1".parse().unwrap(),
             stream: "stdout".into(),

@@ -83,7 +83,11 @@ struct Log {
 
 impl Log {
     fn new(client: Client, app: &AppName, machine: Option<MachineId>) -> Self {
-        let reader = LogReader::new(client.clone(), app, machine, None);
+        let mut reader = LogReader::new(client.clone(), app, machine, None);
+        // The view of a Machine has the events of the Machines API.
+        if machine.is_some() {
+            reader = reader.without_events();
+        }
         Self { client, reader, lines: VecDeque::new() }
     }
 

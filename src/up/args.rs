@@ -39,9 +39,12 @@ pub(crate) struct ClusterArgs {
     /// Share of requests that are traced, 0 to 1 [default: all up to 50 a second and node, 1 % of the rest]
     #[arg(long, value_name = "RATIO", value_parser = ratio)]
     pub(super) trace_sample: Option<f64>,
-    /// Also sends spans to this collector, such as http://127.0.0.1:4317 (OTLP over gRPC) or https://collector.example:4318 (over HTTP); may be repeated
+    /// Also sends traces and logs, and the metrics of apps, to this collector, such as http://127.0.0.1:4317 (OTLP over gRPC) or https://collector.example:4318 (over HTTP); may be repeated
     #[arg(long, value_name = "URL", value_parser = collector_url)]
     pub(super) otlp: Vec<String>,
+    /// Writes a line for each request to the log of its edge
+    #[arg(long)]
+    pub(super) access_log: bool,
     /// The ACME directory of the authority from which `skein certs add` orders certificates, such as your own Pebble
     #[arg(long, value_name = "URL", value_parser = directory)]
     pub(super) acme_directory: Option<String>,
@@ -160,6 +163,7 @@ impl ClusterArgs {
         let keys = [
             ("latency", self.latency.is_some()),
             ("trace_sample", self.trace_sample.is_some()),
+            ("access_log", self.access_log),
             ("acme", self.acme_directory.is_some() || !self.acme_resolver.is_empty()),
             ("registry_mirrors", !self.registry_mirror.is_empty()),
             ("egress_addresses", !self.egress_addresses.is_empty()),
@@ -191,6 +195,7 @@ impl ClusterArgs {
             isolation,
             trace_sample: self.trace_sample,
             otlp: self.otlp.clone(),
+            access_log: self.access_log,
             acme: AcmeOptions {
                 directory: self.acme_directory.clone(),
                 eab_kid: self.acme_eab_kid.clone(),

@@ -12,6 +12,7 @@ use skein_testbed::{
     AcmeOptions, ClusterName, Front, Home, Latency, LaunchOptions, NodeSpec, Progress, Testbed, TestbedError,
 };
 
+use super::traced_faults::TracedFaults;
 use super::{demo, descriptors};
 use crate::deploy::Deploy;
 
@@ -23,6 +24,7 @@ const NO_RESOLVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9);
 /// A running testbed.
 pub(crate) struct EmbeddedCluster {
     testbed: Testbed,
+    faults: TracedFaults,
     _front: Front,
 }
 
@@ -35,6 +37,8 @@ pub(crate) struct EmbeddedOptions {
     pub(crate) isolation: IsolationChoice,
     /// The program that each node runs until its first restart; `None` for this program.
     pub(crate) upgrade_from: Option<PathBuf>,
+    /// The collectors besides the testbed's own.
+    pub(crate) otlp: Vec<String>,
     pub(crate) progress: Progress,
 }
 
@@ -47,7 +51,7 @@ pub(crate) fn prepare_process() -> anyhow::Result<()> {
 impl EmbeddedCluster {
     /// Launches a testbed without apps. Returns when every node sees all nodes.
     pub(crate) async fn launch(home: &Home, options: EmbeddedOptions) -> anyhow::Result<Self> {
-        let EmbeddedOptions { name, nodes, latency, isolation, upgrade_from, progress } = options;
+        let EmbeddedOptions { name, nodes, latency, isolation, upgrade_from, otlp, progress } = options;
         let chosen = choose(isolation, OWN_PROGRAM.as_ref()).await;
         let isolation = chosen.map_err(|error| anyhow::anyhow!("{error}; {}", error.remedy()))?.isolation;
         for number in 1..=MAX_CLUSTERS {
@@ -65,7 +69,8 @@ impl EmbeddedCluster {
                 latency,
                 isolation,
                 trace_sample: None,
-                otlp: Vec::new(),
+                otlp: otlp.clone(),
+                access_log: false,
                 acme: AcmeOptions { resolvers: vec![NO_RESOLVER.into()], ..AcmeOptions::default() },
                 registry_mirrors: Default::default(),
                 egress_addresses: Vec::new(),
@@ -80,9 +85,9 @@ impl EmbeddedCluster {
                 Err(TestbedError::Lock(skein_testbed::LockError::Held { .. })) => {}
                 Err(error) => return Err(error.into()),
                 Ok(testbed) => {
-                    let faults = skein_chaos::Faults::new(testbed.clone());
-                    let front = Front::serve(&testbed, skein_chaos::router(faults))?;
-                    return Ok(Self { testbed, _front: front });
+                    let faults = TracedFaults::new(&testbed, &otlp)?;
+                    let front = Front::serve(&testbed, faults.router())?;
+                    return Ok(Self { testbed, faults, _front: front });
                 }
             }
         }
@@ -101,6 +106,7 @@ impl EmbeddedCluster {
 
     /// Ends all processes in order, and removes the directory.
     pub(crate) async fn down(self) -> anyhow::Result<()> {
+        drop(self.faults);
         Ok(self.testbed.down().await?)
     }
 }

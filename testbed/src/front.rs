@@ -4,11 +4,9 @@
 //! address of an app. All other requests are streamed to a live node. Usually that is the first one that is
 //! ready, and not another one for each request, so that a read sees the previous write.
 
-use std::time::Duration;
-
 use axum::body::Body;
 use axum::extract::rejection::JsonRejection;
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -17,7 +15,6 @@ use axum::{Json, Router};
 use http_body_util::Empty;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use serde::Deserialize;
 use skein_api_client::ErrorChain;
 use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson, UrlsJson};
 use skein_http::Exchange;
@@ -39,8 +36,6 @@ use crate::testbed::Testbed;
 const MAX_ENDPOINT_BODY: usize = 1 << 20;
 /// The number of apps that get a port of their own without `skein endpoint`.
 const MAX_DIRECT_PORTS: usize = 200;
-/// The longest time that a caller can wait for a trace.
-const MAX_TRACE_WAIT: Duration = Duration::from_secs(60);
 
 /// The running API front. Dropping it stops the server.
 #[derive(Debug)]
@@ -78,7 +73,6 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
         .route("/down", post(down))
         .route("/stop", post(stop))
         .route("/nodes/{name}/{verb}", post(change_node))
-        .route("/traces/{id}", get(trace))
         .route("/requests", post(send_request))
         .with_state(shared.clone())
         .merge(extra_routes)
@@ -88,7 +82,8 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
         .route("/skein/v1/endpoints", post(endpoints))
         .route("/skein/v1/urls", get(urls))
         .fallback(forward)
-        .with_state(shared)
+        .with_state(shared.clone())
+        .merge(crate::trace_routes::router(shared.testbed))
         .merge(skein_dashboard::router())
         .nest("/skein/v1/testbed", testbed_routes)
 }
@@ -112,7 +107,7 @@ async fn operator_only(State(shared): State<FrontParts>, request: Request, next:
     refusal(StatusCode::UNAUTHORIZED, "this needs the operator's token: `api.token` of cluster.json")
 }
 
-fn is_operator(headers: &HeaderMap, token: &str) -> bool {
+pub(crate) fn is_operator(headers: &HeaderMap, token: &str) -> bool {
     let presented =
         headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let presented = presented.strip_prefix("Bearer ").unwrap_or_default().as_bytes();
@@ -158,32 +153,6 @@ async fn change_node(
             Json(node.and_then(|node| node.bound)).into_response()
         }
         Err(error) => error.into_response(),
-    }
-}
-
-#[derive(Deserialize)]
-struct TraceQuery {
-    #[serde(default)]
-    wait_ms: u64,
-}
-
-async fn trace(
-    State(shared): State<FrontParts>,
-    Path(id): Path<String>,
-    Query(TraceQuery { wait_ms }): Query<TraceQuery>,
-) -> Response {
-    let timeout = Duration::from_millis(wait_ms).min(MAX_TRACE_WAIT);
-    match shared.testbed.traces().wait_until_complete(&id, timeout).await {
-        Some(trace) => Json(trace).into_response(),
-        None => refusal(
-            StatusCode::NOT_FOUND,
-            &format!(
-                "no trace of {} has been collected: it was not sampled (see `skein up --trace-sample 1`), \
-                 is older than the newest {} traces, or never reached an edge",
-                id.chars().take(80).collect::<String>(),
-                shared.testbed.traces().limits().traces,
-            ),
-        ),
     }
 }
 

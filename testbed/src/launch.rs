@@ -76,6 +76,8 @@ pub struct LaunchOptions {
     pub trace_sample: Option<f64>,
     /// Additional trace collectors, besides the testbed's own.
     pub otlp: Vec<String>,
+    /// Whether the log of each node has a line for each request.
+    pub access_log: bool,
     /// The certificate authority for host names.
     pub acme: AcmeOptions,
     /// The URLs that are asked instead of registries, by the names of the registries.
@@ -293,6 +295,7 @@ fn node_toml(
         app_authority: options.authority.clone().filter(|_| index == 0),
         otlp: std::iter::once(otlp.to_owned()).chain(options.otlp.iter().cloned()).collect(),
         trace_sample: options.trace_sample,
+        access_log: options.access_log,
         adopt_grace_ms: 0,
         drain_ms: DRAIN_MS,
         autostop_interval_ms: AUTOSTOP_INTERVAL_MS,

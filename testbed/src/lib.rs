@@ -25,6 +25,7 @@ mod target;
 mod task;
 mod testbed;
 pub mod trace;
+mod trace_routes;
 
 pub use down::{DownResult, end, stop};
 pub use error::TestbedError;
@@ -33,7 +34,7 @@ pub use home::{ClusterDir, ClusterName, Home, InvalidName, Lock, LockError, REMO
 pub use kept::Kept;
 pub use launch::{Latency, LaunchOptions};
 pub use node::{AcmeOptions, NODE_LOG, NodeView, ProcessState};
-pub use otlp::{Collector, CollectorError, Store, StoreLimits};
+pub use otlp::{Collector, CollectorError, Store, StoreLimits, Viewer};
 pub use process::adopt_orphans;
 pub use spec::{MAX_NODES, NodeSpec, SpecError, by_count, by_regions, default_nodes};
 pub use starter::Progress;

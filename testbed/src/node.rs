@@ -76,6 +76,8 @@ pub(crate) struct NodeToml {
     pub(crate) otlp: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) trace_sample: Option<f64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) access_log: bool,
     pub(crate) adopt_grace_ms: u64,
     pub(crate) drain_ms: u64,
     pub(crate) autostop_interval_ms: u64,

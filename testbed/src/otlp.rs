@@ -5,9 +5,9 @@
 //! delay the nodes on the same computer.
 
 mod convert;
-mod grpc;
-mod http;
+mod serve;
 mod store;
+mod view;
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -15,6 +15,7 @@ use std::sync::{Mutex, PoisonError};
 pub use store::{Store, StoreLimits};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
+pub use view::Viewer;
 
 /// The lowest priority of a thread, as a nice value.
 const LOWEST_PRIORITY: i32 = 19;
@@ -68,7 +69,7 @@ impl Collector {
                 let (Ok(grpc), Ok(http)) = (TcpListener::from_std(grpc), TcpListener::from_std(http)) else {
                     return;
                 };
-                tokio::join!(grpc::serve(grpc, receiver_store.clone()), http::serve(http, receiver_store));
+                tokio::join!(serve::serve(grpc, receiver_store.clone()), serve::serve(http, receiver_store));
             };
             runtime.block_on(async {
                 tokio::select! {

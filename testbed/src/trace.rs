@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use skein_api_types::trace::{EventJson, SpanJson, TraceJson};
+pub use skein_api_types::trace::{EventJson, LinkJson, SpanJson, TraceJson};
 use skein_model::attr;
 
 /// The width of the duration bars, in characters.
@@ -15,7 +15,6 @@ pub fn render(trace: &TraceJson) -> Vec<String> {
     let end = trace.spans.iter().map(|span| span.end_unix_ns).max().unwrap_or_default().max(begin);
     let rows = rows(&trace.spans);
     let label = |row: &Row<'_>| format!("{}{}", row.branch, describe(row.span));
-    let location = |span: &SpanJson| span.instance.clone().unwrap_or_else(|| span.service.clone());
     let max_width =
         |texts: &mut dyn Iterator<Item = String>| texts.map(|t| t.chars().count()).max().unwrap_or(0);
     let location_width = max_width(&mut trace.spans.iter().map(location)).max(5);
@@ -35,7 +34,23 @@ pub fn render(trace: &TraceJson) -> Vec<String> {
         for event in &span.events {
             let at = millis(event.unix_ns.saturating_sub(begin));
             let prefix = row.below.clone();
-            lines.push(format!("{at:>10}  {:>10}  {:<location_width$}  {prefix}· {}", "", "", event.name));
+            lines.push(format!(
+                "{at:>10}  {:>10}  {:<location_width$}  {prefix}· {}",
+                "",
+                "",
+                printable(&event.name, 80)
+            ));
+        }
+    }
+    for link in trace.spans.iter().flat_map(|span| &span.links) {
+        let line = link
+            .cause
+            .as_ref()
+            .map(|cause| format!("cause: {} (trace {})", printable(cause, 600), link.trace_id));
+        if let Some(line) = line
+            && !lines.contains(&line)
+        {
+            lines.push(line);
         }
     }
     if trace.dropped_spans > 0 {
@@ -45,6 +60,40 @@ pub fn render(trace: &TraceJson) -> Vec<String> {
         lines.push("some spans of this trace are missing: their parents did not arrive".into());
     }
     lines.into_iter().map(|line| line.trim_end().to_owned()).collect()
+}
+
+/// The node of a span of Skein, and the service of any other.
+fn location(span: &SpanJson) -> String {
+    match (&span.sent_by, &span.instance) {
+        (None, Some(instance)) => printable(instance, 40),
+        _ => printable(&span.service, 40),
+    }
+}
+
+/// Received text must not contain control characters, which could move the cursor of a terminal.
+fn printable(text: &str, max_chars: usize) -> String {
+    text.chars().take(max_chars).map(|letter| if letter.is_control() { '\u{fffd}' } else { letter }).collect()
+}
+
+/// What a span is about, in a few words.
+pub(crate) fn title(span: &SpanJson) -> String {
+    if let Some(event) = span.text(attr::EVENT) {
+        return printable(event, 200);
+    }
+    let mut keys = vec![
+        attr::PATH,
+        attr::STATUS,
+        attr::DNS_QUESTION_NAME,
+        attr::DNS_TYPE,
+        attr::DNS_RESULT,
+        attr::ERROR_CODE,
+    ];
+    if !span.attributes.contains_key(attr::PATH) {
+        keys.insert(0, attr::SERVER_PORT);
+    }
+    let values = keys.into_iter().filter_map(|key| span.attributes.get(key));
+    let words = values.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    printable(&[span.name.clone()].into_iter().chain(words).collect::<Vec<_>>().join(" "), 200)
 }
 
 fn heading(trace: &TraceJson, duration: u64) -> String {
@@ -106,10 +155,13 @@ fn rows(spans: &[SpanJson]) -> Vec<Row<'_>> {
 }
 
 /// The attributes that are shown, in this order.
-const SHOWN_ATTRIBUTES: [(&str, &str); 17] = [
+const SHOWN_ATTRIBUTES: [(&str, &str); 20] = [
     (attr::METHOD, ""),
     (attr::PATH, ""),
     (attr::STATUS, ""),
+    (attr::DNS_QUESTION_NAME, ""),
+    (attr::DNS_TYPE, ""),
+    (attr::DNS_RESULT, ""),
     (attr::APP, "app"),
     (attr::ROUTE_REASON, "reason"),
     (attr::ROUTE_CANDIDATES, "candidates"),
@@ -127,9 +179,14 @@ const SHOWN_ATTRIBUTES: [(&str, &str); 17] = [
 ];
 
 fn describe(span: &SpanJson) -> String {
-    let mut text = span.name.clone();
+    let mut text = printable(&span.name, 120);
     let mut error = span.error.as_deref();
-    for (key, short) in SHOWN_ATTRIBUTES {
+    let mut shown = &SHOWN_ATTRIBUTES[..];
+    if let Some(event) = span.text(attr::EVENT) {
+        text = format!("{text}: {event}");
+        shown = &[];
+    }
+    for &(key, short) in shown {
         let Some(value) = span.attributes.get(key) else { continue };
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         // The name of a request's span is its method.
@@ -151,8 +208,7 @@ fn describe(span: &SpanJson) -> String {
         text.push_str(if message.is_empty() { " failed" } else { " failed: " });
         text.push_str(&message);
     }
-    // Received text must not contain control characters, which could move the cursor of a terminal.
-    text.chars().map(|letter| if letter.is_control() { '\u{fffd}' } else { letter }).collect()
+    printable(&text, usize::MAX)
 }
 
 fn millis(ns: u64) -> String {

@@ -67,7 +67,7 @@ fn flood_of_log_lines_is_bounded_on_disk_and_in_the_answer() {
     let script = r"yes 0123456789012345678901234567890123456789 | head -c 40000000; printf '\377\000 odd\r\nlast\n'; exec sleep 1000";
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}}}).to_string();
     let machine = cluster.api("POST", "/v1/apps/hello/machines").body(body).expect_success().json();
-    let logs = ["logs", "-a", "hello", "-m", &json_string(&machine["id"])];
+    let logs = ["logs", "--no-events", "-a", "hello", "-m", &json_string(&machine["id"])];
     let log =
         eventually("the whole log is read", TIMEOUT * 3, || match cluster.skein(&logs).expect_success() {
             log if log.trim_end().ends_with(" last") => Ok(log),

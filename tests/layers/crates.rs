@@ -11,9 +11,9 @@ use serde_json::Value;
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and snapshots.
 const LAYERS: &[&[&str]] = &[
-    &["fly-toml", "skein-dashboard", "skein-splice", "socket-keeper"],
+    &["fly-toml", "skein-dashboard", "skein-otlp", "skein-splice", "socket-keeper"],
     &["skein-http", "skein-model"],
-    &["skein-testing"],
+    &["skein-events", "skein-testing"],
     &["folder-tree", "skein-routing", "skein-supervise"],
     &["skein-api-types", "skein-app-config", "skein-cluster"],
     &["skein-api-client", "skein-hello", "skein-storage"],
@@ -50,13 +50,17 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
     ("skein-api-client", &[CLIENTS], "it knows a node only by its API"),
     (
         "skein-testbed",
-        &[CLIENTS, &["folder-tree", "skein-dashboard", "skein-splice"]],
+        &[CLIENTS, &["folder-tree", "skein-dashboard", "skein-otlp", "skein-splice"]],
         "it starts the built program and uses only its API; the dashboard must load while no node lives",
     ),
-    ("skein-chaos", &[CLIENTS, &["skein-testbed"]], "its checks must use only what a user can observe"),
+    (
+        "skein-chaos",
+        &[CLIENTS, &["skein-events", "skein-testbed"]],
+        "its checks must use only what a user can observe",
+    ),
     (
         "skein-releases",
-        &[&["skein-api-types", "skein-cluster", "skein-model", "skein-supervise"]],
+        &[&["skein-api-types", "skein-cluster", "skein-events", "skein-model", "skein-supervise"]],
         "nodes, the simulator and the command line run the same steps",
     ),
     ("skein-hello", &[], "it is an app like any other"),

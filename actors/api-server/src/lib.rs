@@ -57,7 +57,8 @@ pub fn api(node: NodeHandle) -> Api {
         .layer(middleware::map_request(forward::ignore_headers_of_clients))
         .layer(middleware::from_fn_with_state(state.clone(), add_request_id))
         .with_state(state.clone());
-    let tasks = releases::tasks(&state);
+    let mut tasks = releases::tasks(&state);
+    tasks.extend(skein::export_task(state.node()));
     Api { router, tasks }
 }
 
@@ -83,7 +84,7 @@ fn missing_route(method: &Method, path: &str) -> ApiError {
     let Some(route) = testbed_route.filter(|route| route.is_empty() || route.starts_with('/')) else {
         return ApiError::not_found(&format!("{method} {path}"));
     };
-    let traces = if route.starts_with("/traces/") {
+    let traces = if route.starts_with("/traces") {
         "; this node sends its spans to the collectors in `otlp` of its node.toml"
     } else {
         ""

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_api_types::backups::BackupJson;
 use skein_cluster::clock;
+use skein_events::EventKind;
 use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{NodeNumber, codec};
 
@@ -52,6 +53,7 @@ impl Backups {
     pub(crate) async fn create_on(&self, occasion: Occasion) -> Result<Summary, BackupError> {
         let _busy = self.busy.lock().await;
         let (plan, destination) = self.destination()?;
+        let event = skein_events::event(EventKind::Backup, "a backup of the cluster is made");
         let result = self.write(&plan, destination, occasion).await;
         let failure = match result.as_ref().map(|summary| &summary.backup) {
             Ok(backup) if backup.gaps.is_empty() => None,
@@ -62,6 +64,7 @@ impl Backups {
             None => tracing::info!(store = plan.location, "a backup was made"),
             Some(reason) => tracing::error!(reason, "a backup has failed"),
         }
+        skein_events::finish(event.with_error(failure.as_ref()));
         let failure = failure.map(|reason| reason.chars().take(MAX_REASON).collect());
         if let Err(error) = self.config.registry.propose(Command::RecordBackup { failure }).await {
             tracing::warn!(%error, "the result of a backup is not recorded");

@@ -14,6 +14,7 @@ use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::DataKey;
 use skein_cluster::sealed::acme_account_context as context;
 use skein_cluster::{BoxFuture, clock};
+use skein_events::EventKind;
 use skein_model::domain::due::{DueHost, Need};
 use skein_model::domain::{Configured, ExpectedRecords, Reason, Records, Trouble, due};
 use skein_model::facts::{
@@ -294,7 +295,16 @@ impl Orderer {
         if let Some(trouble) = pending.expected.trouble(records) {
             return Err(retry_later(trouble));
         }
+        let mut event = skein_events::event(
+            EventKind::CertificateOrder,
+            format!("a certificate for {} is ordered", pending.host),
+        );
+        if !pending.expected.is_of_cluster {
+            event = event.of_app(pending.app);
+        }
         let ordered = self.try_challenge_types(pending, &pending.expected.possible_challenges(records)).await;
+        let error = ordered.as_ref().err().map(|failure| failure.trouble.message(&pending.expected));
+        skein_events::finish(event.with_error(error));
         if ordered.is_err() {
             self.propose_or_log(Command::EndChallenge { host: pending.host.clone() }).await;
         }

@@ -59,7 +59,7 @@ impl Counters {
         self.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn render(&self) -> String {
+    pub(crate) fn render(&self) -> Families {
         let mut families = Families::default();
         families.counters(
             "skein_dns_queries",
@@ -73,6 +73,6 @@ impl Counters {
             "Time until an upstream server answered, the node's cache did, or the query failed.",
             [(vec![], &self.forwarded)],
         );
-        families.text()
+        families
     }
 }

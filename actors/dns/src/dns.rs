@@ -11,9 +11,12 @@ use futures_util::FutureExt as _;
 use hickory_proto::op::{LowerQuery, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::ClientSubnet;
 use hickory_proto::rr::{LowerName, Name};
+use skein_cluster::entropy::Entropy;
+use skein_cluster::metrics::Families;
 use skein_cluster::{BoxFuture, SnapshotReader, clock};
 use skein_model::RegionCode;
 use skein_model::edges::Edges;
+use skein_model::sampling::{Sampler, Sampling};
 use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::tls::is_local;
@@ -23,6 +26,7 @@ use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
 use crate::request::{ClientRequest, InvalidRequest};
 use crate::steering::{Origin, Steering};
+use crate::trace::QuerySpan;
 use crate::upstream::{Forwarder, Reply};
 use crate::waiting::WaitingQueries;
 use crate::{Upstream, address_response, answer as dns, records, response, zones};
@@ -46,6 +50,8 @@ pub struct DnsConfig {
     pub geo_database: Option<PathBuf>,
     /// The limit of public responses over UDP to one network.
     pub responses_per_second: Option<NonZeroU32>,
+    /// Which queries are traced; `None` on a node without a collector.
+    pub sampling: Option<Sampling>,
 }
 
 impl Default for DnsConfig {
@@ -58,6 +64,7 @@ impl Default for DnsConfig {
             region: None,
             geo_database: None,
             responses_per_second: None,
+            sampling: None,
         }
     }
 }
@@ -76,6 +83,7 @@ struct Inner {
     waiting: WaitingQueries,
     counters: Counters,
     steering: Steering,
+    sampler: Option<Sampler>,
 }
 
 impl std::fmt::Debug for Dns {
@@ -102,7 +110,8 @@ impl Dns {
         let waiting = WaitingQueries::new(config.max_waiting_per_client);
         let (forwarder, counters) = (ArcSwap::default(), Counters::default());
         let steering = Steering::new(config.region);
-        Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters, steering }))
+        let sampler = config.sampling.map(Sampler::new);
+        Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters, steering, sampler }))
     }
 
     /// Replaces the edges with which public clients are answered.
@@ -149,9 +158,9 @@ impl Dns {
         self.0.forwarder.store(Arc::new(Arc::downgrade(forwarder)));
     }
 
-    /// Returns the number of queries by outcome, in the Prometheus text format.
-    pub fn metrics(&self) -> String {
-        self.0.counters.render() + &self.0.steering.places.metrics()
+    /// Returns the number of queries by outcome.
+    pub fn metrics(&self) -> Families {
+        [self.0.counters.render(), self.0.steering.places.metrics()].into_iter().collect()
     }
 
     /// Answers a query as far as that is possible without waiting.
@@ -167,6 +176,21 @@ impl Dns {
                 return QueryStep::Done(response::header_only(&asked, code));
             }
         };
+        let is_sampled =
+            |sampler: &Sampler| sampler.decide(None, clock::monotonic_ms(), &mut Entropy::default());
+        if !self.0.sampler.as_ref().is_some_and(is_sampled) {
+            return self.respond(request);
+        }
+        let span = QuerySpan::begin(&request, transport, &self.0.reader.load());
+        match self.respond(request) {
+            QueryStep::Done(response) => QueryStep::Done(span.end(response)),
+            QueryStep::Forward(responding) => {
+                QueryStep::Forward(responding.map(|response| span.end(response)).boxed())
+            }
+        }
+    }
+
+    fn respond(&self, request: ClientRequest) -> QueryStep {
         if let Some(response) = self.short_way(&request) {
             self.count(Outcome::Answered);
             return QueryStep::Done(Some(response));

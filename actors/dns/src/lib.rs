@@ -22,6 +22,7 @@ mod request;
 mod response;
 mod socket;
 mod steering;
+mod trace;
 mod upstream;
 mod waiting;
 mod zones;

@@ -126,7 +126,7 @@ impl Places {
         }
     }
 
-    pub(crate) fn metrics(&self) -> String {
+    pub(crate) fn metrics(&self) -> Families {
         let mut families = Families::default();
         let help = "1 while the file of `dns.geo_database` is missing or damaged.";
         families.gauges(
@@ -140,7 +140,7 @@ impl Places {
             help,
             [(vec![], self.failed_lookups.load(Ordering::Relaxed))],
         );
-        families.text()
+        families
     }
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use ractor::ActorRef;
 use skein_cluster::backhaul::{Backhaul, FrameStream, Peers};
+use skein_cluster::metrics::Families;
 use skein_cluster::{LocalReader, SnapshotReader, clock};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
@@ -488,30 +489,26 @@ impl Edge {
         self.0.state.estimates.load().get(machine).map_or(0, |estimate| estimate.own_requests())
     }
 
-    /// All metrics of the edge and worker as Prometheus text.
-    pub fn metrics(&self) -> String {
+    /// All metrics of the edge and worker.
+    pub fn metrics(&self) -> Families {
         let state = &self.0.state;
-        let (region, host, worker) = (state.config.region, &state.config.node_name, &state.worker);
-        let (snapshot, waiting) = (state.reader.load(), state.queue.len());
-        let mut text = state.metrics.report(
-            &snapshot,
-            worker.local(),
-            worker.hints(),
-            waiting,
-            region.as_str(),
-            host.as_str(),
-        );
-        let now_ms = clock::unix_ms();
-        text +=
-            &crate::client::tls::expiry::render(&snapshot.registry, now_ms, region.as_str(), host.as_str());
-        text += &state.replay_cache.render(
-            state.now_ms(),
-            state.edges.undelivered(),
-            region.as_str(),
-            host.as_str(),
-        );
-        text += &self.0.udp.metrics();
-        text
+        let region = state.config.region.as_str();
+        let host = state.config.node_name.as_str();
+        let snapshot = state.reader.load();
+        let parts = [
+            state.metrics.report(
+                &snapshot,
+                state.worker.local(),
+                state.worker.hints(),
+                state.queue.len(),
+                region,
+                host,
+            ),
+            crate::client::tls::expiry::render(&snapshot.registry, clock::unix_ms(), region, host),
+            state.replay_cache.render(state.now_ms(), state.edges.undelivered(), region, host),
+            self.0.udp.metrics(),
+        ];
+        parts.into_iter().collect()
     }
 }
 

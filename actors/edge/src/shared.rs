@@ -10,6 +10,7 @@ pub(crate) mod connections;
 pub(crate) mod drain;
 pub(crate) mod estimates;
 pub(crate) mod flush_signal;
+pub(crate) mod follow_ups;
 pub(crate) mod handshake_limits;
 pub(crate) mod http2;
 pub(crate) mod http_version;

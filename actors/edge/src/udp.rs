@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use skein_cluster::metrics::Families;
 use skein_cluster::{LocalMachine, Upstream};
 use skein_model::NodeNumber;
 use skein_model::service::PublicPort;
@@ -181,9 +182,8 @@ impl UdpServices {
         self.sockets.load().get(&public).map_or(0, |socket| socket.flow_count())
     }
 
-    /// The metrics as Prometheus text.
-    pub(crate) fn metrics(&self) -> String {
+    pub(crate) fn metrics(&self) -> Families {
         let flows = self.sockets.load().values().map(|socket| socket.flow_count()).sum();
-        self.counters.text(flows)
+        self.counters.metrics(flows)
     }
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use folder_tree::{IdShift, Owner};
+use skein_events::EventKind;
 use skein_model::facts::{Command, DISKS_LEVEL, Image};
 use skein_model::image::{Blob, Digest, PinnedImage};
 use skein_model::{AppId, MachineId};
@@ -95,8 +96,13 @@ impl Images {
         let lock = match found {
             Some(lock) => lock,
             None => {
-                self.fetch((app, digest), &layers, None).await?;
-                self.unpack(&image, layers, tree.clone(), ownership).await?
+                let event = |kind, text| {
+                    skein_events::event(kind, format!("the image {:.12} is {text}", digest.hex())).of_app(app)
+                };
+                let pull = event(EventKind::ImagePull, "fetched from the cluster");
+                skein_events::traced(pull, self.fetch((app, digest), &layers, None)).await?;
+                let unpacking = self.unpack(&image, layers, tree.clone(), ownership);
+                skein_events::traced(event(EventKind::ImageUnpack, "unpacked"), unpacking).await?
             }
         };
         let spec = user.or_else(|| process.user.clone()).unwrap_or_default();

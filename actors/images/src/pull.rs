@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_events::EventKind;
 use skein_model::image::{Blob, Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
@@ -96,7 +97,16 @@ impl Images {
         let lock = self.0.pull_locks.lock(org).await;
         self.detached(async move {
             let _lock = lock;
+            let event = skein_events::event(
+                EventKind::ImagePull,
+                format!("{} is pulled from its registry", pull.name),
+            );
             let pulled = timeout(TRANSFER_TIMEOUT, this.download(org, &pull)).await;
+            let error = match &pulled {
+                Ok(result) => result.as_ref().err().map(ToString::to_string),
+                Err(elapsed) => Some(elapsed.to_string()),
+            };
+            skein_events::finish(event.of_app(pull.app).with_error(error));
             pulled.unwrap_or_else(|_| {
                 Err(ImageError::Unavailable(format!("the pull of {} took over an hour", pull.name)))
             })

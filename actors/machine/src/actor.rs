@@ -25,6 +25,7 @@ mod metadata;
 mod pauses;
 mod publish;
 mod save;
+mod story;
 
 /// The actor. Its argument is the id of a Machine that is in the table.
 pub(crate) struct MachineActor(pub(crate) Arc<MachineHost>);

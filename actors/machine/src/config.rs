@@ -7,6 +7,7 @@ pub(crate) mod influence;
 pub mod limits;
 pub mod plan;
 pub mod privileged;
+pub(crate) mod telemetry;
 pub mod validate;
 
 mod node;

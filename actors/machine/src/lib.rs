@@ -41,6 +41,7 @@ mod run;
 mod state;
 mod volumes;
 
+pub use config::telemetry::TelemetryReceiver;
 pub use config::{
     ApiSocketFolder, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
     OWN_PROGRAM, ProxyUrls, StartError, Update, VolumeApps, files, limits, plan, privileged, validate,

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use serde::{Deserialize, Serialize};
 use skein_cluster::clock;
@@ -97,15 +97,6 @@ impl Lines {
     }
 }
 
-/// The number of the next line. It is at least the wall clock's microseconds, so that it keeps growing after
-/// a restart.
-fn next_number() -> u64 {
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    let now = clock::unix_ms() * 1_000;
-    let before = LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(now.max(last + 1)));
-    now.max(before.unwrap_or(0) + 1)
-}
-
 impl MachineLog {
     pub(crate) fn new(app: AppName, machine: MachineId, region: RegionCode) -> Self {
         Self { app, machine, region, lines: Mutex::default(), saved: AtomicU64::new(0) }
@@ -139,7 +130,7 @@ impl MachineLog {
             LogAction::Skip => {}
         }
         self.with(|lines| {
-            let number = next_number();
+            let number = skein_events::next_number();
             lines.push(LogLine { number, at_ms, stream: stream.to_owned(), line });
         });
     }

@@ -7,6 +7,7 @@ mod disk;
 mod export;
 mod handle;
 mod images;
+mod metrics;
 mod origin;
 mod queries;
 mod random_name;

@@ -18,5 +18,6 @@ pub(crate) mod ports;
 pub(crate) mod spawner;
 pub(crate) mod supervise;
 pub(crate) mod unnamed_files;
+pub(crate) mod usage;
 
 mod namespace_error;

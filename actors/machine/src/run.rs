@@ -248,6 +248,11 @@ impl Run {
         self.open.send_replace(true);
     }
 
+    /// The name and the status of a check.
+    pub(crate) fn check(&self, index: usize) -> Option<(&str, Status)> {
+        self.checks.get(index).map(|check| (check.spec.name.as_str(), check.status))
+    }
+
     pub(crate) fn set_check(&mut self, index: usize, status: Status, output: String) {
         if let Some(check) = self.checks.get_mut(index) {
             (check.status, check.output, check.updated_ms) = (status, output, clock::unix_ms());

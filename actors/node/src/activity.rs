@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use skein_api_types::activity::{Activity, NodeReport, PeerState, Reporter, Tables, Traffic};
+use skein_api_types::activity::{
+    Activity, MAX_REPORTED_EVENTS, NodeReport, PeerState, RecentEvents, Reporter, Tables, Traffic,
+};
+use skein_api_types::events::EventRow;
 use skein_cluster::backhaul::{Backhaul, PeerReport, Peers};
 use skein_cluster::{SnapshotReader, clock};
 use skein_edge::Edge;
@@ -22,7 +25,10 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::edge_state::EdgeState;
+use crate::events::Events;
 
+/// How long an event is in each report, in microseconds. Reports get lost just when a link fails.
+const REPEAT_EVENTS_US: u64 = 15_000_000;
 /// The shortest interval between two states.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The length of the periods whose traffic is summed up.
@@ -45,6 +51,7 @@ pub(crate) struct ActivitySources {
     pub(crate) peers: Arc<Peers>,
     pub(crate) registry: RaftRegistry,
     pub(crate) regions: Arc<Regions>,
+    pub(crate) events: Events,
 }
 
 /// The collected activity, and this node's reports to others. Clones share their state.
@@ -68,6 +75,8 @@ struct FeedChannels {
 struct NodeReporter {
     reporter: Reporter,
     requests: Option<Cursor>,
+    /// The number of the last event that is not reported again.
+    last_event: u64,
 }
 
 /// A client that watches. Nothing is collected once all of them are dropped.
@@ -108,10 +117,17 @@ impl ActivityFeed {
         let now_ms = clock::monotonic_ms();
         let mut reporters = self.0.reporters.lock().unwrap_or_else(PoisonError::into_inner);
         reporters.retain(|_, known| !known.reporter.is_idle(now_ms));
-        let NodeReporter { reporter, requests } = reporters.entry(to).or_default();
+        let NodeReporter { reporter, requests, last_event } = reporters.entry(to).or_default();
         let mut observed = node.edge.observe(requests);
         observed.peers = peers(node);
-        reporter.report(now_ms, observed)
+        let entries = node.events.read(|journal| journal.after(*last_event));
+        let settled_us = skein_events::now_us().saturating_sub(REPEAT_EVENTS_US);
+        let settled = entries.iter().take_while(|entry| entry.event.end_us < settled_us).last();
+        *last_event = settled.map_or(*last_event, |entry| entry.number);
+        let listed =
+            entries.iter().rev().filter(|entry| entry.event.kind.is_listed()).take(MAX_REPORTED_EVENTS);
+        let events = listed.map(|entry| EventRow::new(&entry.event, entry.app.as_ref())).collect();
+        NodeReport { events, ..reporter.report(now_ms, observed) }
     }
 
     async fn run(&self, node: &ActivitySources) {
@@ -159,6 +175,7 @@ struct Collection {
     node: ActivitySources,
     feed: ActivityFeed,
     traffic: Traffic,
+    recent_events: RecentEvents,
     queries: Queries,
     /// The number of rounds so far.
     round: usize,
@@ -219,6 +236,7 @@ impl Collection {
             node,
             feed,
             traffic: Traffic::default(),
+            recent_events: RecentEvents::default(),
             queries: Queries::default(),
             round: 0,
             tables: Tables::default(),
@@ -247,7 +265,7 @@ impl Collection {
     /// Asks one group of nodes. Each round asks the next group.
     fn ask_nodes(&mut self, snapshot: &Snapshot) {
         let own = self.node.number;
-        self.traffic.add(own, self.feed.report(&self.node, own));
+        self.add_report(own, self.feed.report(&self.node, own));
         let others = snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != own);
         let groups = snapshot.nodes.len().div_ceil(NODES_PER_ROUND).max(1);
         for (number, _) in others.skip(self.round % groups).step_by(groups) {
@@ -264,9 +282,14 @@ impl Collection {
     fn add(&mut self, node: NodeNumber, report: Result<NodeReport, String>) {
         progress::record(&report);
         match report {
-            Ok(report) => self.traffic.add(node, report),
+            Ok(report) => self.add_report(node, report),
             Err(error) => tracing::debug!(%node, error, "a node did not report its activity"),
         }
+    }
+
+    fn add_report(&mut self, node: NodeNumber, mut report: NodeReport) {
+        self.recent_events.add(std::mem::take(&mut report.events));
+        self.traffic.add(node, report);
     }
 
     /// Makes the current state known to all clients.
@@ -300,6 +323,7 @@ impl Collection {
             at_ms: clock::unix_ms(),
             tables: self.tables.clone(),
             recent: self.traffic.recent(),
+            events: self.recent_events.clone(),
             period,
             periods: self.periods,
         })));

@@ -62,8 +62,8 @@ impl ActorTree {
         Ok(name.clone())
     }
 
-    /// The restarts of actors, as Prometheus text.
-    pub async fn metrics(&self) -> String {
+    /// The restarts of actors.
+    pub async fn metrics(&self) -> Families {
         // Each kind of actor has one supervisor.
         let mut restarts = BTreeMap::new();
         for (_, supervisor) in self.0.iter() {
@@ -75,7 +75,7 @@ impl ActorTree {
             "Actors that their supervisor has restarted, by kind.",
             restarts.into_iter().map(|(kind, count)| (vec![("kind", kind.to_owned())], count)),
         );
-        families.text()
+        families
     }
 }
 

@@ -125,9 +125,12 @@ pub struct NodeConfig {
     /// or over HTTP when the path is `/v1/traces`. Each collector gets every span. When absent, no spans are exported.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "one_or_more")]
     pub otlp: Vec<String>,
-    /// Whether the collectors also get the output of Machines. Default `true`.
+    /// Whether the collectors also get log records: the output of Machines, and events. Default `true`.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub otlp_logs: bool,
+    /// Whether the node's log has a line for each request. Default `false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub access_log: bool,
     /// The share of requests that are traced, 0 to 1. When absent, up to 50 requests a second are all traced, and 1 %
     /// of the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]

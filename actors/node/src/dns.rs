@@ -8,6 +8,7 @@ use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Peers;
 use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Sockets, Upstream};
 use skein_model::facts::Facts;
+use skein_model::sampling::Sampling;
 use skein_model::{NetworkId, RegionCode};
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use socket_keeper::KeptSockets;
@@ -67,6 +68,7 @@ fn bind(at: SocketAddr, key: &str, kept: &KeptSockets) -> anyhow::Result<Sockets
 pub(super) fn server(
     settings: &DnsSettings,
     region: RegionCode,
+    sampling: Option<Sampling>,
     reader: SnapshotReader,
     peers: Arc<Peers>,
 ) -> anyhow::Result<Dns> {
@@ -87,6 +89,7 @@ pub(super) fn server(
         responses_per_second: std::num::NonZeroU32::new(
             settings.responses_per_second.unwrap_or(RESPONSES_PER_SECOND),
         ),
+        sampling,
         ..DnsConfig::default()
     };
     Ok(Dns::new(config, reader, peers))

@@ -9,6 +9,7 @@ use skein_cluster::descriptors::DescriptorUse;
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::metrics::Durations;
 use skein_dns::Dns;
+use skein_events::EventKind;
 use skein_model::NodeNumber;
 use skein_model::edge_tracker::EdgeTracker;
 use skein_model::edges::{EdgeReport, Route, Unready};
@@ -54,6 +55,7 @@ impl Overload {
 /// The parts of a node by which edges are judged, and those that get the result.
 #[derive(Clone)]
 pub(crate) struct EdgeParts {
+    pub(crate) name: skein_model::NodeName,
     pub(crate) number: NodeNumber,
     pub(crate) config: Arc<NodeConfig>,
     pub(crate) readiness: Readiness,
@@ -87,6 +89,7 @@ async fn judge(
     route: &watch::Sender<Option<Route>>,
 ) -> Infallible {
     let (mut tracker, mut members) = (EdgeTracker::default(), node.gossip.members());
+    let mut last_standing = None;
     let (mut leaving, mut route) = (node.edges.leaving.subscribe(), route.subscribe());
     loop {
         let unready = node.readiness.unready().or(overloaded.borrow().then_some(Unready::Overloaded));
@@ -104,6 +107,15 @@ async fn judge(
         }
         let known = members.borrow_and_update().clone();
         let edges = Arc::new(tracker.observe((node.number, report), &facts, &known, clock::monotonic_ms()));
+        let standing = edges.standing(node.number).unwrap_or_default().to_string();
+        if last_standing.replace(standing.clone()).is_some_and(|last| last != standing)
+            && !standing.is_empty()
+        {
+            skein_events::emit(skein_events::event(
+                EventKind::NodeChange,
+                format!("{} is {standing}", node.name),
+            ));
+        }
         if edges != node.edges.current() {
             node.dns.set_edges(Arc::clone(&edges));
             node.edges.edges.send_replace(edges);

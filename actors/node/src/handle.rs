@@ -12,6 +12,7 @@ use skein_cluster::publish::PublishStatus;
 use skein_cluster::{SnapshotReader, barrier};
 use skein_dns::Dns;
 use skein_edge::Edge;
+use skein_events::EventKind;
 use skein_images::Images;
 use skein_machine::Machines;
 use skein_model::edges::Unready;
@@ -20,6 +21,7 @@ use skein_model::key::NodeRecord;
 use skein_model::region::Regions;
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
+use skein_routing::explain::{RequestRecord, RequestRef};
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use skein_wireguard::PacketRouter;
 use tokio::sync::watch;
@@ -32,6 +34,8 @@ use super::config::{AppPorts, NodeConfig};
 use super::convergence::Convergence;
 use super::edge_state::EdgeState;
 use super::egress::Egress;
+use super::events::Events;
+use super::events::causes::CauseFinder;
 use super::faults::InjectedFaults;
 use super::keys::KeyKeeper;
 use super::links::LinkRules;
@@ -92,6 +96,9 @@ pub struct NodeHandle {
     pub record: watch::Sender<NodeRecord>,
     /// The activity of the cluster, for live views.
     pub activity: ActivityFeed,
+    pub events: Events,
+    /// The receiver for the telemetry of Machines; `None` if the node has no collector.
+    pub receiver: Option<skein_telemetry::Receiver>,
     pub actors: ActorTree,
 }
 
@@ -130,6 +137,21 @@ impl NodeHandle {
         }
     }
 
+    pub(crate) fn cause_finder(&self) -> CauseFinder {
+        CauseFinder {
+            events: self.events.clone(),
+            number: self.number,
+            reader: self.reader.clone(),
+            backhaul: self.backhaul.clone(),
+            machines: self.machines.clone(),
+        }
+    }
+
+    /// The record of a request that came to this node's edge, with its causes.
+    pub async fn explain(&self, request: RequestRef) -> Option<RequestRecord> {
+        Some(self.cause_finder().explain(self.edge.explain(request)?).await)
+    }
+
     pub(crate) fn activity_sources(&self) -> ActivitySources {
         ActivitySources {
             number: self.number,
@@ -140,6 +162,7 @@ impl NodeHandle {
             peers: self.peers.clone(),
             registry: self.registry.clone(),
             regions: self.regions.clone(),
+            events: self.events.clone(),
         }
     }
 
@@ -218,6 +241,12 @@ impl NodeHandle {
     }
 
     fn set_draining(&self, draining: bool) {
-        self.record.send_if_modified(|record| std::mem::replace(&mut record.draining, draining) != draining);
+        if self
+            .record
+            .send_if_modified(|record| std::mem::replace(&mut record.draining, draining) != draining)
+        {
+            let news = if draining { "drains" } else { "takes requests again" };
+            skein_events::emit(skein_events::event(EventKind::NodeChange, format!("{} {news}", self.name)));
+        }
     }
 }

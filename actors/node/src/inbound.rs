@@ -74,8 +74,12 @@ impl Inbound for NodeInbound {
                 Query::SlotFree(slot) => Ok(codec::encode(&this.node.edge.on_free_slot(&slot)).into()),
                 Query::Explain(id) => {
                     let request: RequestRef = id.parse().map_err(|error: InvalidId| error.to_string())?;
-                    let Some(record) = this.node.edge.explain(request) else { return Ok(Bytes::new()) };
+                    let Some(record) = this.node.explain(request).await else { return Ok(Bytes::new()) };
                     serde_json::to_vec(&record).map(Bytes::from).map_err(|error| error.to_string())
+                }
+                Query::MachineEvents(machines) => {
+                    let events = this.node.cause_finder().own_events(&machines);
+                    serde_json::to_vec(&events).map(Bytes::from).map_err(|error| error.to_string())
                 }
                 Query::Demand { app, port, region, waiting, in_flight } => {
                     let demand = Demand { waiting, in_flight };

@@ -61,8 +61,8 @@ impl LinkRules {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).chaos.clone()
     }
 
-    /// What the rules did to the packets for each peer, in the format of `/metrics`. Empty without rules.
-    pub fn metrics(&self) -> String {
+    /// What the rules did to the packets for each peer. Empty without rules.
+    pub fn metrics(&self) -> Families {
         let counts = self.table.counts();
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let named =
@@ -83,7 +83,7 @@ impl LinkRules {
         let mut families = Families::default();
         let help = "Packets to other nodes that simulated latency or an injected fault affected.";
         families.counters("skein_link_packets", help, samples);
-        families.text()
+        families
     }
 
     fn change(&self, change: impl FnOnce(&mut Inner)) {

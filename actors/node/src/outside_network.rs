@@ -1,4 +1,4 @@
-//! Connections from Machines that the router of the private network does not carry itself: to this node's DNS and API,
+//! Connections from Machines that the router of the private network does not carry itself: to this node's own servers,
 //! to public and Flycast addresses of apps (served by this node's edge), to Machines of this node without a network of
 //! their own, and to other computers.
 
@@ -54,6 +54,8 @@ pub(super) struct OutsideConnector {
     pub(super) servers: Arc<OnceLock<NodeServers>>,
     /// Whether the node has `public_bind`.
     pub(super) has_public_ports: bool,
+    /// `None` if the node has no collector.
+    pub(super) telemetry: Option<skein_telemetry::Receiver>,
 }
 
 #[derive(Debug)]
@@ -186,6 +188,7 @@ impl OutsideConnector {
             return match to.port() {
                 DNS_PORT => Ok(Box::new(self.serve_dns(caller))),
                 sixpn::API_PORT => Ok(Box::new(serve_api(&self.tasks, self.servers()?.api.clone(), from))),
+                port if sixpn::OTLP_PORTS.contains(&port) => Ok(Box::new(self.serve_telemetry(caller)?)),
                 _ => Err(io::ErrorKind::ConnectionRefused.into()),
             };
         }
@@ -274,6 +277,18 @@ impl OutsideConnector {
             Some((machine, at))
         });
         Some(found.ok_or_else(|| io::ErrorKind::ConnectionRefused.into()))
+    }
+
+    /// Receives the telemetry of a Machine of this node over an in-process connection.
+    fn serve_telemetry(&self, caller: PrivateAddress) -> io::Result<DuplexStream> {
+        let machine = self.machine_with_network(caller).or_else(|| self.machine(caller));
+        let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);
+        let is_served = self
+            .telemetry
+            .as_ref()
+            .zip(machine)
+            .is_some_and(|(receiver, machine)| receiver.serve(server_end, Some(machine.id)));
+        if is_served { Ok(client_end) } else { Err(io::ErrorKind::ConnectionRefused.into()) }
     }
 
     /// Serves DNS over an in-process connection.

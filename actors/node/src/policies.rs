@@ -142,8 +142,8 @@ fn closed_policy(app: AppId) -> NetworkPolicy {
     }
 }
 
-/// `denied`, the number of packets that each rule has denied, as Prometheus text.
-pub fn metrics(denied: Vec<((RuleRef, Direction), u64)>, registry: &Facts) -> String {
+/// `denied`, the number of packets that each rule has denied.
+pub fn metrics(denied: Vec<((RuleRef, Direction), u64)>, registry: &Facts) -> Families {
     let policies: BTreeMap<PolicyId, &NetworkPolicy> = registry
         .apps()
         .flat_map(|app| registry.policies_of(app.id))
@@ -168,7 +168,7 @@ pub fn metrics(denied: Vec<((RuleRef, Direction), u64)>, registry: &Facts) -> St
     let mut families = Families::default();
     let help = "Packets that a network policy denied, by the rule that closes the direction.";
     families.counters("skein_policy_denied_packets", help, counts);
-    families.text()
+    families
 }
 
 #[cfg(test)]
@@ -234,7 +234,7 @@ mod tests {
             registry.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
         }
         let rule = |id| (RuleRef { policy: PolicyId(Ulid(id)), rule: 0 }, Direction::Egress);
-        let text = metrics(vec![(rule(1), 3), (rule(2), 4)], &registry);
+        let text = metrics(vec![(rule(1), 3), (rule(2), 4)], &registry).text();
         let labels = "app=\"till\",policy=\"web\",rule=\"0\",direction=\"egress\"";
         for (id, count) in [(1, 3), (2, 4)] {
             let id = PolicyId(Ulid(id));

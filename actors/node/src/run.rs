@@ -21,8 +21,10 @@ mod sockets;
 
 use anyhow::Context as _;
 use skein_cluster::{descriptors, published_snapshot};
+use skein_events::EventKind;
 use skein_model::build::Build;
 use skein_model::snapshot::Snapshot;
+use skein_storage::registry::Registry as _;
 use skein_supervise::TaskGroup;
 use skein_telemetry::Telemetry;
 use tokio::runtime::{Builder, Runtime};
@@ -39,6 +41,7 @@ use self::shutdown::{ShutdownCause, Signals, stop};
 use self::sockets::Sockets;
 use super::api_calls::ApiCalls;
 use super::config::NodeConfig;
+use super::events::Events;
 use super::handle::NodeHandle;
 use super::keeper::Keeper;
 use super::{bootstrap, cores, files};
@@ -73,7 +76,7 @@ impl Node {
         let raised = descriptors::raise_limit();
         let prepared = Prepared::new(config)?;
         let sockets = Sockets::bind(&prepared.config, prepared.last_ports, &prepared.sockets)?;
-        let ports = sockets.ports()?;
+        let mut ports = sockets.ports()?;
 
         let address = prepared.config.advertised(sockets.backhaul.local_addr()?);
         let found = bootstrap::obtain_identity(&prepared.config, address).await?;
@@ -83,7 +86,15 @@ impl Node {
         }
         let store = prepared.open_machines(found.fresh)?;
         let Sockets { api, api_tls, backhaul, dns, wireguard, socks } = sockets;
+        let exporter = telemetry.exporter().cloned();
+        let otlp =
+            exporter.as_ref().map(|_| ports.bind_otlp(prepared.last_ports, &prepared.sockets)).transpose()?;
+        let is_new = found.fresh;
         let cluster = Cluster::join(&prepared, found, backhaul).await?;
+        let name = cluster.identity.name();
+        let events = Events::start(name.clone(), cluster.registry.watch(), exporter, &prepared.data_dir);
+        let news = if is_new { "has joined the cluster" } else { "has started" };
+        skein_events::emit(skein_events::event(EventKind::NodeChange, format!("{name} {news}")));
         files::write(&prepared.data_dir.join("ports.json"), &ports)?;
 
         // Until here a signal ends the process at once, also while a join waits for other nodes. From here on the node has
@@ -99,9 +110,8 @@ impl Node {
             backhaul: cluster.backhaul.clone(),
             reader: reader.clone(),
         };
-        let services =
-            Services::start(&prepared, &cluster, (store, wireguard, socks_port), cgroups, &reader, &tasks)
-                .await?;
+        let inputs = services::Inputs { store, wireguard, socks_port, otlp, cgroups, events };
+        let services = Services::start(&prepared, &cluster, inputs, &reader, &tasks).await?;
 
         let assembled =
             assemble(&prepared, &cluster, services, build, api.local_addr()?, (publisher, reader), &tasks)
@@ -132,6 +142,9 @@ impl Node {
 
         let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
         stop(cause, &node, &handover, &cluster.root, &tasks).await;
+        if let Err(error) = skein_cluster::disk::blocking(|| node.events.save()) {
+            tracing::warn!(%error, "the last events are not saved");
+        }
         if cause == ShutdownCause::Restart {
             telemetry.shutdown_within(restart::FLUSH_TIMEOUT);
         } else {

@@ -7,11 +7,9 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
 use fast_socks5::server::{Socks5ServerProtocol, SocksServerError};
 use fast_socks5::util::target_addr::TargetAddr;
 use fast_socks5::{ReplyError, Socks5Command};
-use ring::hmac;
 use skein_cluster::SnapshotReader;
 use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse, Holder, Share};
 use skein_cluster::identity::DataKey;
@@ -25,32 +23,27 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::machine_secrets::MachineSecrets;
+
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Derives and checks the SOCKS secrets of Machines.
 #[derive(Debug, Clone)]
-pub(super) struct SocksSecrets(hmac::Key);
+pub(super) struct SocksSecrets(MachineSecrets);
 
 impl SocksSecrets {
     pub(super) fn new(data_key: &DataKey) -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, &data_key.derive("skein SOCKS")))
-    }
-
-    fn password(&self, machine: MachineId) -> String {
-        HEXLOWER.encode(hmac::sign(&self.0, machine.to_string().as_bytes()).as_ref())
+        Self(MachineSecrets::new(data_key, "skein SOCKS"))
     }
 
     /// The proxy URL with the Machine's credentials, for its environment.
     pub(super) fn url(&self, machine: MachineId, port: u16) -> String {
-        format!("socks5h://{machine}:{}@127.0.0.1:{port}", self.password(machine))
+        format!("socks5h://{machine}:{}@127.0.0.1:{port}", self.0.password(machine))
     }
 
     /// The Machine to which the credentials belong.
     fn check(&self, user: &str, password: &str) -> Option<MachineId> {
-        let machine: MachineId = user.parse().ok()?;
-        let signature = HEXLOWER.decode(password.as_bytes()).ok()?;
-        hmac::verify(&self.0, machine.to_string().as_bytes(), &signature).ok()?;
-        Some(machine)
+        self.0.check(user, password)
     }
 }
 
@@ -170,7 +163,7 @@ mod tests {
     fn machine_is_identified_by_its_secret() {
         let secrets = SocksSecrets::new(&DataKey::from_bytes([1; 32]));
         let [one, two] = [1, 2].map(MachineId::from_bits);
-        let (name, secret) = (one.to_string(), secrets.password(one));
+        let (name, secret) = (one.to_string(), secrets.0.password(one));
         assert!(secrets.url(one, 7).contains(&format!("{name}:{secret}@")));
         assert_eq!(secrets.check(&name, &secret), Some(one));
         assert_eq!(secrets.check(&two.to_string(), &secret), None);

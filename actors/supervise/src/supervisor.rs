@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use ractor::{
     Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SpawnErr, SupervisionEvent,
 };
+use skein_events::{Event, EventKind};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -60,6 +61,8 @@ struct ChildState {
     restarts: Restarts,
     restart_count: u64,
     cell: Option<ActorCell>,
+    /// Begins with a failure, and is emitted when the actor runs again or is given up.
+    restart: Option<Event>,
     /// Answered after the first start.
     add_reply: Option<RpcReplyPort<Result<(), AddError>>>,
     /// Answered when the child is removed.
@@ -285,6 +288,7 @@ impl SupervisorState {
             restart_count: 0,
             order: self.next_order,
             cell: None,
+            restart: None,
             add_reply: Some(reply),
             removal_replies: Vec::new(),
             child,
@@ -328,6 +332,7 @@ impl SupervisorState {
                     entry.restart_count += 1;
                     *self.restarts_by_kind.entry(entry.child.kind).or_default() += 1;
                     tracing::info!("the actor {name} was restarted");
+                    entry.restart.take().into_iter().for_each(skein_events::finish);
                 }
                 match self.early_exits.remove(&id) {
                     Some(error) => self.on_ended(myself, id, error),
@@ -363,6 +368,11 @@ impl SupervisorState {
                     return self.restart_or_remove(myself, &name, ExitReason::Finished);
                 };
                 tracing::error!(actor = name, %error, "an actor failed");
+                let restart = skein_events::event(
+                    EventKind::ActorRestart,
+                    format!("the actor {name} has failed, and is restarted"),
+                );
+                entry.restart = Some(restart.with_error(Some(error)));
                 self.restart_or_remove(myself, &name, ExitReason::Failed)
             }
             None => {
@@ -398,6 +408,12 @@ impl SupervisorState {
             }
             RestartDecision::LimitReached => {
                 tracing::error!(child = name, "an actor failed too often and is not restarted");
+                if let Some(restart) = entry.restart.take() {
+                    skein_events::finish(Event {
+                        text: format!("the actor {name} has failed too often"),
+                        ..restart
+                    });
+                }
                 let on_restart_limit = entry.child.on_restart_limit;
                 self.abandoned.insert(name.to_owned(), entry.report(ChildStatus::Abandoned));
                 self.remove(name);

@@ -255,8 +255,8 @@ impl PacketRouter {
         }
     }
 
-    /// The metrics of the private network, as Prometheus text.
-    pub fn metrics(&self) -> String {
+    /// The metrics of the private network.
+    pub fn metrics(&self) -> Families {
         let Inner { delivery, probes, outcomes, .. } = &*self.0;
         let mut families = Families::default();
         families.counters(
@@ -282,7 +282,7 @@ impl PacketRouter {
             "Datagrams that were refused: from unknown senders, not decryptable, or with IPv4 packets.",
             [(vec![], delivery.mesh.refused_count())],
         );
-        families.text()
+        families
     }
 
     /// Registers the interface of a Machine, until its last owner drops it.

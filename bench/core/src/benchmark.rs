@@ -120,6 +120,7 @@ fn decision_with_record() -> Box<dyn FnMut()> {
             path: bounded("/a/path/as/many", 256),
             steps,
             steps_left_out,
+            causes: Vec::new(),
             ended,
         });
     })

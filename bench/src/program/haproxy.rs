@@ -76,7 +76,6 @@ const HTTP: &str = "  mode http
   http-request set-header X-Forwarded-Ssl off
   http-request set-header Via \"1.1 haproxy\"
   http-request set-header X-Request-Start t=%[date(0,ms)]
-  http-request set-header Traceparent 00-0123456789abcdef0123456789abcdef-0123456789abcdef-00
   http-response set-header Server haproxy
   http-response set-header Via \"1.1 haproxy\"
   http-response set-header Fly-Request-Id %[unique-id]

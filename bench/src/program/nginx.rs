@@ -117,7 +117,6 @@ const HEADERS: &str = "      proxy_set_header Fly-Client-IP $remote_addr;
       proxy_set_header X-Forwarded-Ssl off;
       proxy_set_header Via \"1.1 nginx\";
       proxy_set_header X-Request-Start t=$msec;
-      proxy_set_header Traceparent 00-$request_id-0123456789abcdef-00;
       add_header Via \"1.1 nginx\";
       add_header Fly-Request-Id $request_id;
 ";

@@ -99,7 +99,7 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
     html! {
         h3 { (question) " " @if all_held { span.held { "Yes" } } @else { span.broken { "No" } } }
         ul {
-            @for Finding { expected, held, observed, evidence } in findings {
+            @for Finding { expected, held, observed, evidence, example } in findings {
                 li.held[*held].broken[!*held] {
                     (expected) ": " strong { (observed) }
                     @if !evidence.is_empty() {
@@ -108,6 +108,9 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
                         } @else {
                             pre { (evidence.join("\n")) }
                         }
+                    }
+                    @if let Some(example) = example {
+                        details { summary { "An example: trace " (example.span.trace_id) } pre { (example.lines.join("\n")) } }
                     }
                 }
             }

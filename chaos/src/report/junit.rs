@@ -35,6 +35,7 @@ fn suite(run: &RunRecord) -> Markup {
                     @if !finding.held {
                         failure message=(finding.observed) {
                             @for line in &finding.evidence { (line) "\n" }
+                            @for line in finding.example.iter().flat_map(|example| &example.lines) { (line) "\n" }
                             "repeat it: " (run.repeat)
                         }
                     }

@@ -32,6 +32,7 @@ fn record() -> RunRecord {
         expect: Default::default(),
         timeline: Vec::new(),
         faults: vec![FaultRecord {
+            span: None,
             text: "kill iad-1".into(),
             at_ms: 500,
             healed_ms: Some(1_500),
@@ -52,6 +53,7 @@ fn record() -> RunRecord {
         agreements: Vec::new(),
         writes: None,
         violations: Vec::new(),
+        traces: Default::default(),
         verdicts: Default::default(),
     };
     record.verdicts = judge(&record);

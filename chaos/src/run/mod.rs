@@ -20,6 +20,7 @@ mod state;
 mod step;
 mod target;
 mod timeline;
+mod traces;
 mod traffic;
 mod writes;
 
@@ -69,6 +70,7 @@ pub async fn run(
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
 
     let context = Context { client, cluster, scenario, options, targets, began: Instant::now() };
+    let began_us = skein_events::now_us();
     let mut registry_writer = JoinSet::new();
     registry_writer.spawn(registry::write(
         context.client.clone(),
@@ -87,7 +89,10 @@ pub async fn run(
     let writes = checks::check_writes(&mut state, at, scenario, &context.targets, explain).await;
     checks::check_registry(&context, &mut state, at, registry_writer).await?;
     checks::check_resources(&context, &mut state, at, &resources_before).await?;
-    Ok(record(context, state, writes, counts))
+    let client = context.client.clone();
+    let mut record = record(context, state, writes, counts);
+    traces::complete(&client, &mut record, began_us).await;
+    Ok(record)
 }
 
 /// The state before the first observation.
@@ -126,6 +131,7 @@ fn record(
         writes,
         counts,
         violations: state.violations,
+        traces: Default::default(),
         verdicts: Verdicts::default(),
     };
     record.verdicts = judge(&record);

@@ -234,6 +234,7 @@ impl RunState {
         let lasts = lasts.map(|lasts| format!(", for {}", seconds(millis(lasts)))).unwrap_or_default();
         let entry = self.note(at, TimelineEntryKind::Fault, format!("{text}{lasts}"));
         self.faults.push(FaultRecord {
+            span: None,
             text,
             at_ms: millis(at),
             healed_ms: None,

@@ -163,6 +163,7 @@ impl Observed {
             writes: None,
             counts,
             violations: self.state.violations,
+            traces: Default::default(),
             verdicts: Verdicts::default(),
         };
         record.verdicts = judge(&record);

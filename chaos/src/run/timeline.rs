@@ -171,6 +171,9 @@ impl<'a> Timeline<'a> {
                     let healed = inject::heal(client, active.id.clone(), active.active.then_some(heals_at));
                     self.tasks.spawn(async move { Event::Healed(index, healed.await) });
                 }
+                if let (Ok(active), Some(record)) = (&result, state.faults.get_mut(index)) {
+                    record.span = active.span;
+                }
                 state.on_injected(index, at, result.map(|active| active.fault))
             }
             Event::Healed(index, result) => state.on_healed(index, at, result),

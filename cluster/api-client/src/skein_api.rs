@@ -10,12 +10,13 @@ use hyper::body::Incoming;
 use skein_api_types::actors::{ActorTreeJson, CrashActorJson};
 use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
 use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
-use skein_api_types::trace::TraceJson;
+use skein_api_types::trace::{TraceFilter, TraceJson, TraceSummary};
 use skein_api_types::{
     AuthorityJson, ClusterJson, CreateJoinToken, CreateOrg, CreateToken, CrossNetworkReplays, DigJson,
     EndpointJson, EndpointRequest, FRAMED_HEADER, JoinTokenJson, LinksJson, ListedJoinTokenJson, LogLineJson,
     NodeJson, OrgJson, ReplaySources, SeenMachineJson, SnapshotJson, StatusJson, TokenJson,
 };
+use skein_model::event::FaultNews;
 use skein_model::node_faults::NodeFaults;
 use skein_model::policy::explain::ConnectionExplanation;
 use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug, PeerName, TokenId};
@@ -303,6 +304,20 @@ impl Client {
         self.get(&path)
     }
 
+    /// Lists the newest traces of a testbed.
+    pub fn traces(&self, filter: &TraceFilter) -> Call<Vec<TraceSummary>> {
+        let mut path = path!("/skein/v1/testbed/traces?failed={}&min_ms={}", filter.failed, filter.min_ms);
+        path.extend(filter.app.as_ref().map(|app| path!("&app={}", app)));
+        path.extend(filter.kind.as_ref().map(|kind| path!("&kind={}", kind)));
+        path.extend(filter.limit.map(|limit| path!("&limit={}", limit)));
+        self.get(&path)
+    }
+
+    /// Tells the answering node about the faults of its testbed.
+    pub fn tell_of_faults(&self, news: &FaultNews) -> Call<()> {
+        self.send(Method::PUT, "/skein/v1/faults/events", &json(news)).done()
+    }
+
     /// Returns the metrics of the answering node, in the Prometheus text format.
     pub fn metrics(&self) -> Call<String> {
         self.send(Method::GET, "/metrics", b"")
@@ -316,8 +331,10 @@ impl Client {
         machine: Option<MachineId>,
         region: Option<&str>,
         after: &BTreeMap<NodeName, u64>,
+        with_events: bool,
     ) -> Call<Vec<LogLineJson>> {
         let mut path = path!("/skein/v1/logs?app={}", app);
+        path.extend(with_events.then_some("&events"));
         path.extend(machine.map(|machine| path!("&machine={}", machine)));
         path.extend(region.map(|region| path!("&region={}", region)));
         path.extend(after.iter().map(|(node, number)| path!("&after={}:{}", node, number)));

@@ -8,6 +8,7 @@
 
 mod filter;
 mod links;
+mod recent_events;
 mod report;
 mod request;
 mod sums;
@@ -17,6 +18,7 @@ mod view;
 
 pub use filter::{InvalidFilter, RequestFilter, StatusFilter};
 pub use links::{LinkReport, PeerState};
+pub use recent_events::RecentEvents;
 pub use report::{MAX_REPORTED_APPS, MAX_REPORTED_MACHINES, NodeReport, ObservedActivity, Reporter};
 pub use request::{Hop, HopEnd, MAX_HOPS, RequestSummary};
 pub use sums::Sums;
@@ -29,3 +31,5 @@ pub use view::{Activity, Scope, View};
 pub const MAX_REPORTED_REQUESTS: usize = 16;
 /// The maximum number of requests in this first report. They may have ended before the view was opened.
 pub const MAX_EARLIER_REQUESTS: usize = 50;
+/// The maximum number of events in a node's report; the newest ones.
+pub const MAX_REPORTED_EVENTS: usize = 100;

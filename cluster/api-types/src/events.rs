@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skein_model::id::{AppName, MachineId, NodeName, NodeNumber, OrgSlug};
+use skein_model::event::{AppLabel, Event, EventKind, SpanRef, TraceKind};
+use skein_model::id::{AppName, MachineId, NodeName, NodeNumber, OrgId, OrgSlug};
 use skein_model::machine::MachineState;
 use skein_model::region::RegionCode;
 
@@ -37,9 +38,49 @@ pub struct EventJson {
     /// message has the most recent requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub requests: Vec<RequestSummary>,
+    /// What has happened since the last message. The first message has the most recent events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub events: Vec<EventRow>,
     /// The traffic of the last period. A new period begins about once a second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traffic: Option<TrafficJson>,
+}
+
+/// An event of a node, without its error, which may quote an app's output.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventRow {
+    #[serde(flatten)]
+    pub id: SpanRef,
+    pub kind: EventKind,
+    /// When it ended, in milliseconds since 1970.
+    pub at_ms: u64,
+    pub text: String,
+    pub failed: bool,
+    /// The other nodes that it is about.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeName>,
+    /// The app's organization, in the reports between nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub org_id: Option<OrgId>,
+}
+
+impl EventRow {
+    pub fn new(event: &Event, app: Option<&AppLabel>) -> Self {
+        Self {
+            id: event.id,
+            kind: event.kind,
+            at_ms: event.end_us / 1_000,
+            text: event.text.clone(),
+            failed: event.error.is_some(),
+            nodes: event.nodes.clone(),
+            org_id: app.map(|app| app.org_id),
+        }
+    }
+
+    /// Whether every organization may see it. They all see the nodes.
+    pub fn is_public(&self) -> bool {
+        matches!(self.kind.trace_kind(), TraceKind::Node | TraceKind::Election)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -226,21 +226,30 @@ pub struct SeenMachineJson {
     pub configured: bool,
 }
 
-/// A line of output of a Machine.
+/// A line of an app's log: output of a Machine, or an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLineJson {
     /// When the line was written (RFC 3339).
     pub timestamp: String,
     pub app: String,
-    pub instance: MachineId,
+    /// `None` only for an error of the proxy that no Machine was involved in.
+    pub instance: Option<MachineId>,
     pub region: RegionCode,
     pub node: NodeName,
-    /// `stdout` or `stderr`.
+    /// `stdout` or `stderr`; for an event `runner`, `health` or `proxy`.
     pub stream: String,
     /// The line without its line ending.
     pub message: String,
     /// A sequence number that grows with each line of the node.
     pub number: u64,
+}
+
+impl LogLineJson {
+    /// Who wrote the line, as `fly logs` shows it, such as `app[1234]` or `proxy[1234]`.
+    pub fn author(&self) -> String {
+        let source = if matches!(self.stream.as_str(), "stdout" | "stderr") { "app" } else { &self.stream };
+        format!("{source}[{}]", self.instance.map(|machine| machine.to_string()).unwrap_or_default())
+    }
 }
 
 /// A request for the local address at which an app can be reached (`skein endpoint`).

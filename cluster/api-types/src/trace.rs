@@ -43,6 +43,59 @@ pub struct SpanJson {
     pub attributes: BTreeMap<String, Value>,
     #[serde(default)]
     pub events: Vec<EventJson>,
+    /// The organization that may see the span, as far as it says so itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub org: Option<String>,
+    /// The app that has sent the span; `None` for the spans of Skein.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent_by: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<LinkJson>,
+}
+
+impl SpanJson {
+    /// The value of an attribute, if that is a text.
+    pub fn text(&self, key: &str) -> Option<&str> {
+        self.attributes.get(key)?.as_str()
+    }
+}
+
+/// A link from a span to another one.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LinkJson {
+    pub trace_id: String,
+    pub span_id: String,
+    /// What the other span has to do with this one, if Skein has made the link.
+    pub cause: Option<String>,
+}
+
+/// A trace in a list.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TraceSummary {
+    pub trace_id: String,
+    /// A [`TraceKind`](skein_model::event::TraceKind).
+    pub kind: String,
+    pub app: Option<String>,
+    /// What its first span is about, such as `GET /cart 200`.
+    pub title: String,
+    pub start_unix_ns: u64,
+    pub duration_ns: u64,
+    /// Whether one of its spans has failed.
+    pub failed: bool,
+    /// The causes that its first span links to.
+    pub causes: Vec<String>,
+}
+
+/// The parameters of `GET /skein/v1/testbed/traces`, which returns the newest traces that match all of them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TraceFilter {
+    pub app: Option<String>,
+    pub kind: Option<String>,
+    /// Only traces with a span that has failed.
+    pub failed: bool,
+    pub min_ms: u64,
+    pub limit: Option<usize>,
 }
 
 /// An event during a span.

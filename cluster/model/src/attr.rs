@@ -2,6 +2,19 @@
 //!
 //! These attributes are set on spans only, never on metrics, so ids are allowed as values.
 
+pub use opentelemetry_semantic_conventions::attribute::{
+    CLIENT_ADDRESS as CLIENT, CLOUD_REGION, DNS_QUESTION_NAME, ERROR_TYPE, HTTP_REQUEST_METHOD as METHOD,
+    HTTP_REQUEST_METHOD_ORIGINAL as METHOD_ORIGINAL, HTTP_REQUEST_RESEND_COUNT as RESEND,
+    HTTP_RESPONSE_STATUS_CODE as STATUS, LOG_IOSTREAM, NETWORK_LOCAL_ADDRESS as LOCAL_ADDRESS,
+    NETWORK_PEER_ADDRESS as PEER_ADDRESS, NETWORK_PEER_PORT as PEER_PORT,
+    NETWORK_PROTOCOL_VERSION as PROTOCOL_VERSION, NETWORK_TRANSPORT as TRANSPORT, SERVER_ADDRESS,
+    SERVER_PORT, SERVICE_INSTANCE_ID, SERVICE_NAME, SERVICE_VERSION, URL_FULL, URL_PATH as PATH,
+    URL_SCHEME as SCHEME, USER_AGENT_ORIGINAL as USER_AGENT,
+};
+
+/// The prefix of the attributes that only Skein sets.
+pub const PREFIX: &str = "skein.";
+
 /// The target of spans that are exported. Only sampled requests create such spans.
 pub const SPAN_TARGET: &str = "skein::trace";
 
@@ -11,6 +24,26 @@ macro_rules! keys {
 
 keys! {
     APP = "skein.app.name";
+    /// The organization of the app.
+    ORG = "skein.org";
+    /// On the first span of a request or event: its [`TraceKind`](crate::event::TraceKind).
+    KIND = "skein.kind";
+    /// An event as a sentence.
+    EVENT = "skein.event";
+    /// The nodes that an event is about.
+    EVENT_NODES = "skein.event.nodes";
+    /// On a link: what the linked event has to do with the span, as a sentence.
+    CAUSE = "skein.cause";
+    /// Set on a request that was not sampled, and whose spans were made from its record.
+    UNSAMPLED = "skein.request.unsampled";
+    /// The type of a DNS query, such as AAAA.
+    DNS_TYPE = "skein.dns.type";
+    /// The response code of a DNS query.
+    DNS_RESULT = "skein.dns.result";
+    /// The bytes that the client of a TCP connection has sent.
+    RECEIVED_BYTES = "skein.bytes.received";
+    /// The bytes that were sent to that client.
+    SENT_BYTES = "skein.bytes.sent";
     MACHINE = "skein.machine.id";
     REGION = "skein.region";
     NODE = "skein.node.name";
@@ -53,43 +86,4 @@ keys! {
     SNAPSHOT_VERSION = "skein.snapshot.version";
     /// The code of the proxy's error response, or of the reason why a Machine's node refused the request.
     ERROR_CODE = "skein.error.code";
-    /// OpenTelemetry: request method.
-    METHOD = "http.request.method";
-    /// OpenTelemetry: response status.
-    STATUS = "http.response.status_code";
-    /// OpenTelemetry: path.
-    PATH = "url.path";
-    /// OpenTelemetry: scheme.
-    SCHEME = "url.scheme";
-    /// OpenTelemetry: the client's address.
-    CLIENT = "client.address";
-    /// OpenTelemetry: the address to which the client, or the proxy, connected.
-    SERVER_ADDRESS = "server.address";
-    /// OpenTelemetry: the port to which the client, or the proxy, connected.
-    SERVER_PORT = "server.port";
-    /// OpenTelemetry: HTTP version.
-    PROTOCOL_VERSION = "network.protocol.version";
-    /// OpenTelemetry: transport.
-    TRANSPORT = "network.transport";
-    /// OpenTelemetry: the ordinal number of this resend, from 1.
-    RESEND = "http.request.resend_count";
-    /// OpenTelemetry: class of error.
-    ERROR_TYPE = "error.type";
-}
-
-/// Which requests are traced: all up to a rate, and a share of the rest.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Sampling {
-    /// The number of requests per second that are all traced.
-    pub per_second: u32,
-    /// The share of the remaining requests that is traced, from 0.0 to 1.0.
-    pub ratio: f64,
-    /// Whether the trace context of a client, if it is valid, decides for its request instead.
-    pub follows_client: bool,
-}
-
-impl Default for Sampling {
-    fn default() -> Self {
-        Self { per_second: 50, ratio: 0.01, follows_client: true }
-    }
 }

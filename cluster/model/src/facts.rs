@@ -22,6 +22,7 @@ mod fact;
 mod flycast;
 mod images;
 mod keys;
+mod labels;
 mod level;
 mod nodes;
 mod own_names;
@@ -44,7 +45,7 @@ pub use command::{Command, Outcome, Proposal, Refusal};
 pub use entrances::{Allocation, is_placeholder};
 pub use fact::{Fact, FactKey};
 pub use level::{
-    ADDRESSES_LEVEL, DISKS_LEVEL, IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL,
+    ADDRESSES_LEVEL, DISKS_LEVEL, EVENTS_LEVEL, IMAGES_LEVEL, NEWEST_LEVEL, OPERATIONS_LEVEL, RELEASES_LEVEL,
     RESTARTS_LEVEL, ROLLOUTS_LEVEL, TENANCY_LEVEL,
 };
 pub use own_names::WILDCARD_OWNER;

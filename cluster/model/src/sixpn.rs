@@ -34,6 +34,8 @@ pub const FIRST_PEER: u32 = 1 << 31;
 pub const PEER_BITS: u8 = 120;
 /// The port of the Machines API on the private network.
 pub const API_PORT: u16 = 4280;
+/// The ports of OTLP over gRPC and over HTTP. A node with a collector serves both protocols at each.
+pub const OTLP_PORTS: [u16; 2] = [4317, 4318];
 
 /// The node number in Flycast addresses. No node has it, since the registry assigns numbers from 1. Each node
 /// serves these addresses for its own Machines and peers.

@@ -8,6 +8,7 @@
 //! Every request is recorded, so a decision costs at most one allocation and a few comparisons per Machine.
 //! The size of a record is bounded by [`MAX_BYTES`], however often the request is retried.
 
+mod causes;
 mod compare;
 mod decision_log;
 mod decision_record;
@@ -18,6 +19,7 @@ mod step;
 mod store;
 mod text;
 
+pub use causes::{Evidence, Obstacles};
 pub use decision_log::{DecisionLog, Steps};
 pub use decision_record::{
     CachedReplay, DecisionRecord, MachineFacts, MachineVerdict, NotChosenReason, Verdict,

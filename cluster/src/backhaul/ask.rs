@@ -273,6 +273,7 @@ fn priority(query: &Query) -> Priority {
         | Query::Challenge(_)
         | Query::StopIdle { .. } => Priority::Control,
         Query::Api(_)
+        | Query::MachineEvents(_)
         | Query::Config(_)
         | Query::Explain(_)
         | Query::InvalidateReplays(_)

@@ -192,6 +192,21 @@ impl RaftRegistry {
         self.0.published.borrow().0
     }
 
+    /// Waits until this node knows another leader than `known`, or none, and returns it.
+    pub async fn next_leader(&self, known: Option<NodeNumber>) -> Option<NodeNumber> {
+        let mut states = self.0.raft.server_metrics();
+        loop {
+            let leader = states.borrow_and_update().current_leader.map(NodeNumber);
+            if leader != known {
+                return leader;
+            }
+            if states.changed().await.is_err() {
+                // Raft has stopped.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
     /// Returns the state of this registry.
     pub fn status(&self) -> RegistryStatus {
         let view = self.view();

@@ -7,6 +7,7 @@ use http::{HeaderMap, Uri};
 use rustls::pki_types::TrustAnchor;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
+use skein_otlp::Signal;
 
 /// The path of traces below an address of OTLP over HTTP.
 const TRACES: &str = "/v1/traces";
@@ -72,10 +73,11 @@ impl Collector {
         })
     }
 
-    /// The same collector, with the path for logs instead of that for traces.
-    pub(super) fn for_logs(&self) -> Self {
+    /// The same collector, with the path for another signal instead of that for traces.
+    pub(super) fn for_signal(&self, signal: Signal) -> Self {
+        let base = self.url.to_string();
         let url =
-            self.url.to_string().strip_suffix(TRACES).and_then(|base| format!("{base}/v1/logs").parse().ok());
+            base.strip_suffix(TRACES).and_then(|base| format!("{base}{}", signal.http_path()).parse().ok());
         Self { url: url.unwrap_or_else(|| self.url.clone()), ..self.clone() }
     }
 

@@ -1,6 +1,6 @@
-//! The connections over which `opentelemetry-otlp` reaches one collector.
+//! The connections to one collector.
 //!
-//! That crate sends the headers of `OTEL_EXPORTER_OTLP_HEADERS` to every collector. They usually hold the credentials of
+//! `opentelemetry-otlp` sends the headers of `OTEL_EXPORTER_OTLP_HEADERS` to every collector. They usually hold the credentials of
 //! one, so a connection replaces them with those of its own collector.
 
 use std::error::Error;
@@ -16,17 +16,17 @@ use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{Compression, Protocol, WithExportConfig, WithHttpConfig, WithTonicConfig};
 use skein_http::{Body, Client, ClientOptions, Proxies, TcpConnector};
 use tonic::metadata::MetadataMap;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::collector::{Collector, Transport};
 
 /// The longest body of a response that is read.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
+pub(super) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Connection {
     pub(super) collector: Collector,
-    uses_gzip: bool,
+    pub(super) uses_gzip: bool,
     /// Why the last request over HTTP got no response. The exporter's error leaves that out.
     network_error: Arc<Mutex<Option<String>>>,
 }
@@ -36,8 +36,8 @@ impl Connection {
         Self { collector, uses_gzip, network_error: Arc::default() }
     }
 
-    /// Configures an exporter for gRPC. It connects with its first batch.
-    pub(super) fn grpc<B: WithExportConfig + WithTonicConfig>(&self, builder: B) -> B {
+    /// A channel for gRPC. It connects with its first batch.
+    pub(super) fn channel(&self) -> Channel {
         let connector = HttpsConnectorBuilder::new()
             .with_tls_config(self.collector.tls())
             .https_or_http()
@@ -45,9 +45,19 @@ impl Connection {
             .wrap_connector(TcpConnector::new(Proxies::from_environment(), None));
         // The channel keeps an attempt to connect beyond its batch, so a handshake that hangs would hold up all later ones.
         let endpoint = Endpoint::from(self.collector.url.clone()).connect_timeout(self.collector.timeout);
+        endpoint.connect_with_connector_lazy(connector)
+    }
+
+    pub(super) fn client(&self) -> Client {
+        let options = ClientOptions { proxies: Proxies::from_environment(), ..ClientOptions::default() };
+        Client::new(self.collector.tls(), options)
+    }
+
+    /// Configures an exporter for gRPC.
+    pub(super) fn grpc<B: WithExportConfig + WithTonicConfig>(&self, builder: B) -> B {
         let this = self.clone();
         let builder = builder
-            .with_channel(endpoint.connect_with_connector_lazy(connector))
+            .with_channel(self.channel())
             .with_timeout(self.collector.timeout)
             .with_interceptor(move |mut request: tonic::Request<()>| {
                 *request.metadata_mut() =
@@ -59,8 +69,7 @@ impl Connection {
 
     /// Configures an exporter for HTTP.
     pub(super) fn http<B: WithExportConfig + WithHttpConfig>(&self, builder: B) -> B {
-        let options = ClientOptions { proxies: Proxies::from_environment(), ..ClientOptions::default() };
-        let client = Client::new(self.collector.tls(), options);
+        let client = self.client();
         let is_json = self.collector.transport == Transport::HttpJson;
         let builder = builder
             .with_http_client(CollectorClient { client, connection: self.clone() })
@@ -107,6 +116,6 @@ impl HttpClient for CollectorClient {
 }
 
 /// The text of an error of hyper leaves its cause out.
-fn innermost_cause(error: &dyn Error) -> &dyn Error {
+pub(super) fn innermost_cause(error: &dyn Error) -> &dyn Error {
     error.source().map_or(error, innermost_cause)
 }

@@ -10,7 +10,9 @@ mod variables;
 use std::time::Duration;
 
 use opentelemetry_sdk::trace::SpanLimits;
-use skein_model::attr::Sampling;
+use skein_model::attr;
+use skein_model::sampling::Sampling;
+use skein_otlp::Signal;
 
 use self::variables::{MAX_NUMBER, Variables};
 use super::collector::Collector;
@@ -22,6 +24,8 @@ const BATCH_DELAY_MS: u32 = 200;
 const QUEUE_SIZE: usize = 4_096;
 /// A queue is allocated at once, and takes about 360 bytes per span.
 const MAX_QUEUE_SIZE: usize = 1 << 20;
+/// The specification's default for the time between two exports of metrics.
+const METRICS_INTERVAL_MS: u32 = 60_000;
 /// The specification's default for the numbers of attributes, events and links.
 const COUNT_LIMIT: u32 = 128;
 
@@ -37,13 +41,18 @@ struct SignalKind {
 const TRACES: SignalKind = SignalKind { name: "TRACES", processor: "BSP", item: "SPAN", batch_size: 64 };
 /// With the longest lines, a batch is half of the 4 MiB that a server of gRPC accepts by default.
 const LOGS: SignalKind = SignalKind { name: "LOGS", processor: "BLRP", item: "LOGRECORD", batch_size: 256 };
+/// Metrics have no variables for batches, and share those of spans.
+const METRICS: SignalKind = SignalKind { name: "METRICS", processor: "BSP", item: "SPAN", batch_size: 64 };
 
 /// The settings from the variables.
 #[derive(Debug, Clone)]
 pub(super) struct Environment {
-    pub(super) traces: Signal,
-    /// The output of Machines.
-    pub(super) logs: Signal,
+    pub(super) traces: SignalSettings,
+    pub(super) logs: SignalSettings,
+    /// Apps' metrics go to these collectors in any case.
+    pub(super) metrics: SignalSettings,
+    /// How often the node exports its own metrics; `None` if it does not.
+    pub(super) metrics_interval: Option<Duration>,
     pub(super) span_limits: SpanLimits,
     /// Resource attributes, `service.name` included.
     pub(super) resource: Vec<(String, String)>,
@@ -53,9 +62,9 @@ pub(super) struct Environment {
     pub(super) warnings: Vec<String>,
 }
 
-/// How spans or log records are exported.
+/// How a signal is exported.
 #[derive(Debug, Clone)]
-pub(super) struct Signal {
+pub(super) struct SignalSettings {
     /// Empty if the signal is turned off.
     pub(super) collectors: Vec<Collector>,
     pub(super) uses_gzip: bool,
@@ -78,8 +87,14 @@ impl Environment {
     /// `configured` are the collectors of the node's own settings.
     pub(super) fn read(configured: &[Collector], source: impl Fn(&str) -> Option<String>) -> Self {
         let mut variables = Variables { source: &source, warnings: Vec::new() };
-        let traces = signal(&mut variables, &TRACES, configured.to_vec());
-        let logs = signal(&mut variables, &LOGS, configured.iter().map(Collector::for_logs).collect());
+        let collectors = |signal| configured.iter().map(|collector| collector.for_signal(signal)).collect();
+        let traces = signal(&mut variables, &TRACES, collectors(Signal::Traces));
+        let logs = signal(&mut variables, &LOGS, collectors(Signal::Logs));
+        let metrics = signal(&mut variables, &METRICS, collectors(Signal::Metrics));
+        let interval_ms = variables.number("OTEL_METRIC_EXPORT_INTERVAL", 100..=MAX_NUMBER);
+        let metrics_interval = exporters(&mut variables, METRICS.name)
+            .contains(&Exporter::Otlp)
+            .then(|| Duration::from_millis(interval_ms.unwrap_or(METRICS_INTERVAL_MS).into()));
         let span_limits = SpanLimits {
             max_attributes_per_span: traces.max_attributes,
             max_attributes_per_event: attribute_limit(&mut variables, "EVENT", "COUNT")
@@ -94,14 +109,22 @@ impl Environment {
         };
         let mut resource = variables.pairs("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
         if let Some(name) = variables.text("OTEL_SERVICE_NAME") {
-            resource.retain(|(key, _)| key != "service.name");
-            resource.push(("service.name".to_owned(), name));
+            resource.retain(|(key, _)| key != attr::SERVICE_NAME);
+            resource.push((attr::SERVICE_NAME.to_owned(), name));
         }
         let sampling = sampling(&mut variables);
         // A node has no alternatives to these values, so others only cause a warning.
         variables.list("OTEL_PROPAGATORS", &[("tracecontext", ()), ("baggage", ())]);
-        variables.list("OTEL_METRICS_EXPORTER", &[("prometheus", ()), ("none", ())]);
-        Self { traces, logs, span_limits, resource, sampling, warnings: variables.warnings }
+        let warnings = variables.warnings;
+        Self { traces, logs, metrics, metrics_interval, span_limits, resource, sampling, warnings }
+    }
+
+    pub(super) fn of(&self, signal: Signal) -> &SignalSettings {
+        match signal {
+            Signal::Traces => &self.traces,
+            Signal::Logs => &self.logs,
+            Signal::Metrics => &self.metrics,
+        }
     }
 }
 
@@ -110,12 +133,32 @@ pub fn sampling_of_environment() -> Option<Sampling> {
     Environment::of_process(&[]).sampling
 }
 
-fn signal(variables: &mut Variables<'_>, kind: &SignalKind, mut collectors: Vec<Collector>) -> Signal {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Exporter {
+    Otlp,
+    None,
+    /// A node always serves `/metrics`.
+    Prometheus,
+}
+
+fn exporters(variables: &mut Variables<'_>, signal: &str) -> Vec<Exporter> {
+    let mut choices = vec![("otlp", Exporter::Otlp), ("none", Exporter::None)];
+    if signal == METRICS.name {
+        choices.push(("prometheus", Exporter::Prometheus));
+    }
+    variables.list(&format!("OTEL_{signal}_EXPORTER"), &choices)
+}
+
+fn signal(
+    variables: &mut Variables<'_>,
+    kind: &SignalKind,
+    mut collectors: Vec<Collector>,
+) -> SignalSettings {
     let SignalKind { name, processor, item, batch_size } = *kind;
-    let exporters = variables.list(&format!("OTEL_{name}_EXPORTER"), &[("otlp", true), ("none", false)]);
-    let has_default = exporters.contains(&true) && collectors.is_empty();
+    let exporters = exporters(variables, name);
+    let has_default = exporters.contains(&Exporter::Otlp) && collectors.is_empty();
     collectors.extend(endpoint::collector(variables, name, has_default));
-    if variables.flag("OTEL_SDK_DISABLED") == Some(true) || exporters.contains(&false) {
+    if variables.flag("OTEL_SDK_DISABLED") == Some(true) || exporters.contains(&Exporter::None) {
         collectors.clear();
     }
     let uses_gzip = variables.otlp(name, "COMPRESSION", |variables, name| {
@@ -124,7 +167,7 @@ fn signal(variables: &mut Variables<'_>, kind: &SignalKind, mut collectors: Vec<
     let of_processor = |setting: &str| format!("OTEL_{processor}_{setting}");
     let delay_ms =
         variables.number(&of_processor("SCHEDULE_DELAY"), 0..=MAX_NUMBER).unwrap_or(BATCH_DELAY_MS);
-    Signal {
+    SignalSettings {
         collectors,
         uses_gzip: uses_gzip.unwrap_or(false),
         // Without any delay, the SDK's thread would never sleep.

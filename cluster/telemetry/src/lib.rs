@@ -1,20 +1,20 @@
-//! Logs and traces of a node.
+//! Logs, traces and exported metrics of a node.
 //!
 //! Logs go to standard error, as text or JSON. Spans with the target [`skein_model::attr::SPAN_TARGET`] go to OTLP
 //! collectors. The proxy creates such spans only for sampled requests, so other requests have no tracing overhead.
-//! The output of Machines goes to the same collectors.
+//! Events, the output of Machines and the telemetry of apps go to the same collectors, through an [`Exporter`].
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde::{Deserialize, Serialize};
-use skein_model::attr::SPAN_TARGET;
+use skein_model::attr::{self, SPAN_TARGET};
+pub use skein_otlp::Signal;
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, Targets};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -25,20 +25,28 @@ use tracing_subscriber::{Layer, fmt};
 mod collector;
 mod connection;
 mod environment;
-mod export;
 mod exporter;
 mod failure_log;
+mod forward;
 pub mod journal;
 mod log_queue;
+mod losses;
 mod machine_logs;
+mod metrics;
+mod receiver;
+mod records;
+mod span_export;
+mod tracer;
 
 use collector::Collector;
 pub use collector::collector_url;
 use environment::Environment;
 pub use environment::sampling_of_environment;
-use export::Export;
+pub use exporter::Exporter;
 use log_queue::LogQueue;
 use machine_logs::MachineLogs;
+pub use receiver::{MACHINE_HEADER, Receiver, Sender, Senders};
+pub use records::{Span, SpanKind};
 
 /// How long the shutdown of a node waits for the last spans, and again for the last log lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,14 +80,17 @@ pub struct TelemetryConfig {
     /// Addresses of collectors, in addition to the one from OpenTelemetry's environment variables. OTLP over HTTP at
     /// port 4318 and for paths that end in `/v1/traces`, otherwise over gRPC.
     pub otlp: Vec<String>,
-    /// Whether the collectors get the output of Machines.
+    /// Whether the collectors get log records.
     pub otlp_logs: bool,
+    /// Whether the log has a line for each request.
+    pub access_log: bool,
 }
 
 /// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans, and dropping it writes the remaining log lines.
 #[derive(Debug)]
 pub struct Telemetry {
-    export: Option<Export>,
+    exporter: Option<Exporter>,
+    tracer: Option<SdkTracerProvider>,
     log: Arc<LogQueue>,
 }
 
@@ -91,24 +102,34 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     let on_loss = |lines| tracing::warn!(lines, "log lines were dropped, because standard error took none");
     let log = LogQueue::start(std::io::stderr(), on_loss).context("start the thread for the log")?;
     let logs = logs(config, Arc::clone(&log))?;
-    let environment = environment(config)?;
-    let export = export(config, &environment)?;
-    let spans = match &export {
-        Some(export) if !environment.traces.collectors.is_empty() => Some(spans(&export.traces)),
-        Some(_) | None => None,
-    };
+    let mut environment = environment(&config.otlp)?;
+    if !config.otlp_logs {
+        environment.logs.collectors.clear();
+    }
+    let warnings = std::mem::take(&mut environment.warnings);
+    let exporter = start_exporter(environment, &config.node, Some(&config.region))?;
+    let exporter_of = |signal| exporter.as_ref().filter(|exporter| exporter.takes(signal));
+    let tracer = exporter_of(Signal::Traces).map(tracer::provider).transpose()?;
     let of_machines = Targets::new().with_target(machine_logs::TARGET, tracing::Level::INFO);
-    let output = export
-        .as_ref()
-        .map(|export| MachineLogs::new(&export.logs, &environment.logs).with_filter(of_machines));
+    let output =
+        exporter_of(Signal::Logs).map(|exporter| MachineLogs(exporter.clone()).with_filter(of_machines));
     tracing_subscriber::registry()
         .with(logs)
-        .with(spans)
+        .with(tracer.as_ref().map(spans))
         .with(output)
         .try_init()
         .context("install the subscriber")?;
-    environment.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    Ok(Telemetry { export, log })
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    Ok(Telemetry { exporter, tracer, log })
+}
+
+/// Starts the export of a process that is no node, to these collectors and that of the environment. `None` if there is
+/// none.
+///
+/// # Errors
+/// When the address of a collector is not valid, or no thread can be started.
+pub fn exporter(instance: &str, otlp: &[String]) -> anyhow::Result<Option<Exporter>> {
+    start_exporter(environment(otlp)?, instance, None)
 }
 
 /// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the crate.
@@ -134,7 +155,10 @@ fn logs<S>(config: &TelemetryConfig, queue: Arc<LogQueue>) -> anyhow::Result<imp
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
 {
-    let filter = log_filter(&config.log)?;
+    let mut filter = log_filter(&config.log)?;
+    if config.access_log {
+        filter = filter.add_directive("skein::access=debug".parse()?);
+    }
     // Exported spans are left out of the log: they would repeat the access log.
     let no_spans = Targets::new()
         .with_default(tracing::Level::TRACE)
@@ -168,52 +192,48 @@ where
         .with_filter(Targets::new().with_target(SPAN_TARGET, tracing::Level::TRACE))
 }
 
-/// The resource of all spans: the attributes of the environment and of the node. Those of the node take precedence,
-/// except for the service name.
-fn resource(config: &TelemetryConfig, environment: &Environment) -> Resource {
-    let attributes =
-        environment.resource.iter().map(|(name, value)| KeyValue::new(name.clone(), value.clone()));
-    Resource::builder_empty()
-        .with_attribute(KeyValue::new("service.name", "skein"))
-        .with_attributes(attributes)
-        .with_attributes([
-            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-            KeyValue::new("service.instance.id", config.node.clone()),
-            KeyValue::new("cloud.region", config.region.clone()),
-        ])
-        .build()
+/// The resource has the attributes of the environment and of the process. Those of the process take precedence, except
+/// for the service name.
+fn start_exporter(
+    environment: Environment,
+    instance: &str,
+    region: Option<&str>,
+) -> anyhow::Result<Option<Exporter>> {
+    let mut resource = BTreeMap::from([(attr::SERVICE_NAME, "skein")]);
+    resource.extend(environment.resource.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+    resource
+        .extend([(attr::SERVICE_VERSION, env!("CARGO_PKG_VERSION")), (attr::SERVICE_INSTANCE_ID, instance)]);
+    resource.extend(region.map(|region| (attr::CLOUD_REGION, region)));
+    let resource = resource.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    Exporter::start(environment, resource)
 }
 
-/// Reads the variables of this process, and adds the node's own settings.
-fn environment(config: &TelemetryConfig) -> anyhow::Result<Environment> {
-    let configured = config.otlp.iter().map(|url| Collector::parse(url));
+/// Reads the variables of this process, and adds the configured collectors.
+fn environment(otlp: &[String]) -> anyhow::Result<Environment> {
+    let configured = otlp.iter().map(|url| Collector::parse(url));
     let configured =
         configured.collect::<Result<Vec<_>, _>>().map_err(|error| anyhow::anyhow!("`otlp`: {error}"))?;
-    let mut environment = Environment::of_process(&configured);
-    if !config.otlp_logs {
-        environment.logs.collectors.clear();
-    }
-    Ok(environment)
-}
-
-/// Starts the export to all collectors; `None` if there are none.
-fn export(config: &TelemetryConfig, environment: &Environment) -> anyhow::Result<Option<Export>> {
-    if environment.traces.collectors.is_empty() && environment.logs.collectors.is_empty() {
-        return Ok(None);
-    }
-    Export::start(environment.clone(), resource(config, environment)).map(Some)
+    Ok(Environment::of_process(&configured))
 }
 
 impl Telemetry {
-    /// Sends the remaining spans and log records, for at most two seconds each.
+    /// `None` if the node has no collector.
+    pub fn exporter(&self) -> Option<&Exporter> {
+        self.exporter.as_ref()
+    }
+
+    /// Sends the remaining spans of the proxy and then everything else, for at most two seconds each.
     pub fn shutdown(self) {
         self.shutdown_within(FLUSH_TIMEOUT);
     }
 
     /// For a process whose end others wait for.
     pub fn shutdown_within(self, timeout: Duration) {
-        if let Some(export) = &self.export {
-            export.shutdown(timeout);
+        if let Some(Err(error)) = self.tracer.as_ref().map(|tracer| tracer.shutdown_with_timeout(timeout)) {
+            tracing::warn!(%error, "the last spans were not sent");
+        }
+        if let Some(exporter) = &self.exporter {
+            exporter.flush(timeout);
         }
     }
 }

@@ -1,5 +1,5 @@
 use serde_json::Value;
-use skein_model::attr;
+use skein_model::event::EventKind;
 use skein_testbed::{Collector, Store, StoreLimits};
 
 use super::*;
@@ -11,10 +11,22 @@ fn config(log: &str) -> TelemetryConfig {
         log: log.into(),
         log_format: LogFormat::Text,
         otlp_logs: true,
+        access_log: false,
         node: "iad-1".into(),
         region: "iad".into(),
         otlp: Vec::new(),
     }
+}
+
+fn start(environment: &Environment) -> (Exporter, SdkTracerProvider) {
+    let exporter = start_exporter(environment.clone(), "iad-1", Some("iad")).unwrap().unwrap();
+    let tracer = tracer::provider(&exporter).unwrap();
+    (exporter, tracer)
+}
+
+fn stop(exporter: Exporter, tracer: SdkTracerProvider) {
+    Telemetry { exporter: Some(exporter), tracer: Some(tracer), log: Arc::default() }
+        .shutdown_within(Duration::from_secs(60));
 }
 
 #[test]
@@ -27,17 +39,16 @@ fn error_about_an_invalid_filter_shows_the_filter() {
 fn spans_that_are_neither_logged_nor_exported_are_disabled() {
     let config = config("info");
     let collector = TestCollector::start([]);
-    let export = super::export(&config, &environment(&[&collector.url], &[])).unwrap().unwrap();
-    let subscriber = tracing_subscriber::registry()
-        .with(logs(&config, Arc::default()).unwrap())
-        .with(spans(&export.traces));
+    let (exporter, tracer) = start(&environment(&[&collector.url], &[]));
+    let subscriber =
+        tracing_subscriber::registry().with(logs(&config, Arc::default()).unwrap()).with(spans(&tracer));
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::trace_span!(target: "quinn_proto::connection", "recv").is_disabled());
         assert!(tracing::debug_span!(target: "skein::node", "fold").is_disabled());
         assert!(!tracing::info_span!(target: "skein::node", "start").is_disabled());
         assert!(!tracing::trace_span!(target: "skein::trace", "GET").is_disabled());
     });
-    Telemetry { export: Some(export), log: Arc::default() }.shutdown();
+    stop(exporter, tracer);
 }
 
 #[test]
@@ -68,8 +79,7 @@ fn warnings_about_dns_queries_are_logged_only_on_request() {
 
 #[test]
 fn invalid_collector_address_is_shown_in_the_error() {
-    let config = TelemetryConfig { otlp: vec!["not an address".into()], ..config("info") };
-    let error = super::environment(&config).unwrap_err();
+    let error = super::environment(&["not an address".into()]).unwrap_err();
     assert!(format!("{error:#}").contains("not an address"), "{error:#}");
 }
 
@@ -81,10 +91,8 @@ async fn export(endpoints: Vec<String>) {
 
 /// Exports a line of a Machine, and two of three spans.
 fn export_with(environment: &Environment) {
-    let export = super::export(&config("info"), environment).unwrap().unwrap();
-    let subscriber = tracing_subscriber::registry()
-        .with(spans(&export.traces))
-        .with(MachineLogs::new(&export.logs, &environment.logs));
+    let (exporter, tracer) = start(environment);
+    let subscriber = tracing_subscriber::registry().with(spans(&tracer)).with(MachineLogs(exporter.clone()));
     tracing::subscriber::with_default(subscriber, || {
         let request = tracing::info_span!(
             target: "skein::trace", "GET", otel.kind = "server",
@@ -98,7 +106,7 @@ fn export_with(environment: &Environment) {
         });
         tracing::info!(target: "machine", app = %"shop", machine = %"3d8d", region = %"iad", stream = "stderr", "a \"line\"");
     });
-    export.shutdown(Duration::from_secs(60));
+    stop(exporter, tracer);
 }
 
 fn assert_received(store: &Store) {
@@ -190,7 +198,15 @@ fn attributes(item: &Value) -> Vec<[&str; 2]> {
 #[test]
 fn output_of_machines_reaches_a_collector_with_its_origin() {
     let logs = &batches("/v1/logs", &[("OTEL_SERVICE_NAME", "edge-of-mine")])[0]["resourceLogs"][0];
-    assert!(attributes(&logs["resource"]).contains(&["service.name", "edge-of-mine"]), "{logs}");
+    assert_eq!(
+        attributes(&logs["resource"]),
+        [
+            ["cloud.region", "iad"],
+            ["service.name", "shop"],
+            ["service.instance.id", "3d8d"],
+            [attr::NODE, "iad-1"]
+        ]
+    );
     let record = &logs["scopeLogs"][0]["logRecords"][0];
     assert_eq!(record["body"]["stringValue"], "a \"line\"");
     assert_eq!(
@@ -215,4 +231,34 @@ fn limits_of_attributes_apply_to_spans_and_log_records() {
         |limits| batches("/v1/traces", limits)[0]["resourceSpans"][0]["scopeSpans"][0]["spans"][0].clone();
     assert_eq!(attributes(&span(&limits)), [[attr::ROUTE_REASON, "ne"]]);
     assert_eq!(span(&[("OTEL_ATTRIBUTE_COUNT_LIMIT", "0")])["droppedAttributesCount"], 1);
+}
+
+#[test]
+fn event_is_a_span_with_its_links_and_a_log_record_of_that_span() {
+    let collector = TestCollector::start([]);
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url.as_str()),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
+    ];
+    let (exporter, tracer) = start(&environment(&[], &variables));
+    let cause = skein_events::event(EventKind::FaultInjection, "kill lhr-1");
+    let mut event = skein_events::event(EventKind::Backup, "a backup has failed").with_error(Some("no room"));
+    event.links.push(cause.link());
+
+    exporter.event(&event, None);
+    stop(exporter, tracer);
+
+    let sent = |path| -> Value {
+        serde_json::from_slice(
+            collector.requests().iter().find(|request| request.uri() == path).unwrap().body(),
+        )
+        .unwrap()
+    };
+    let span = &sent("/v1/traces")["resourceSpans"][0]["scopeSpans"][0]["spans"][0];
+    assert_eq!((&span["name"], &span["status"]["message"]), (&"backup".into(), &"no room".into()));
+    assert_eq!(span["links"][0]["spanId"], cause.id.span_id.to_string());
+    assert_eq!(attributes(&span["links"][0]), [[attr::CAUSE, "kill lhr-1"]]);
+    let record = &sent("/v1/logs")["resourceLogs"][0]["scopeLogs"][0]["logRecords"][0];
+    assert_eq!(record["body"]["stringValue"], "a backup has failed: no room");
+    assert_eq!((&record["traceId"], &record["spanId"]), (&span["traceId"], &span["spanId"]));
 }

@@ -89,10 +89,18 @@ pub(super) fn verdicts(record: &RunRecord) -> anyhow::Result<()> {
 fn section(question: &str, findings: &[Finding]) -> anyhow::Result<()> {
     let answer = if findings.iter().all(|finding| finding.held) { "yes" } else { "NO" };
     out::data(&format!("{question} {answer}"))?;
-    for Finding { expected, held, observed, evidence } in findings {
+    let mut shown = Vec::new();
+    for Finding { expected, held, observed, evidence, example } in findings {
         let sign = if *held { "✓" } else { "✗" };
         out::data(&format!("  {sign} {expected}: {observed}"))?;
         evidence.iter().try_for_each(|line| out::data(&format!("      {line}")))?;
+        let Some(example) = example else { continue };
+        if shown.contains(&example.span) {
+            out::data(&format!("      see trace {} above", example.span.trace_id))?;
+        } else {
+            shown.push(example.span);
+            example.lines.iter().try_for_each(|line| out::data(&format!("      {line}")))?;
+        }
     }
     Ok(())
 }

@@ -156,6 +156,7 @@ impl RunContext<'_> {
             latency: if scenario.cluster.real_latency { Latency::Real } else { Latency::None },
             isolation,
             upgrade_from: self.upgrade_from.map(Path::to_owned),
+            otlp: self.args.otlp.clone(),
             // The time line of the run shows the faults of nodes instead.
             progress: Progress::new(|_| {}),
         };

@@ -3,29 +3,27 @@
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
-use opentelemetry_proto::tonic::collector::trace::v1::{
-    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
-};
-use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
-use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
-use opentelemetry_proto::tonic::trace::v1::{Span, Status};
 use serde_json::json;
+use skein_model::attr;
+use skein_otlp::proto::collector::trace::v1::ExportTraceServiceRequest;
+use skein_otlp::proto::common::v1::any_value::Value;
+use skein_otlp::proto::common::v1::{AnyValue, KeyValue};
+use skein_otlp::proto::trace::v1::span::SpanKind;
+use skein_otlp::proto::trace::v1::status::StatusCode;
+use skein_otlp::proto::trace::v1::{Span, Status};
 
-use crate::trace::{EventJson, SpanJson};
-
-/// The maximum size of a message after decompression, in bytes.
-pub(super) const MAX_MESSAGE: usize = 16 << 20;
+use crate::trace::{EventJson, LinkJson, SpanJson};
 
 /// A span with its trace id.
 pub(super) struct Received {
     pub(super) trace_id: String,
     pub(super) span: SpanJson,
+    /// The length of its encoding.
+    pub(super) bytes: usize,
 }
 
 /// Returns the valid spans of a message, and the number of invalid ones.
-pub(super) fn spans(request: ExportTraceServiceRequest) -> (Vec<Received>, i64) {
+pub(super) fn spans(request: ExportTraceServiceRequest) -> (Vec<Received>, usize) {
     let (mut accepted, mut rejected) = (Vec::new(), 0);
     for group in request.resource_spans {
         let resource = attributes(group.resource.map(|resource| resource.attributes).unwrap_or_default());
@@ -39,17 +37,9 @@ pub(super) fn spans(request: ExportTraceServiceRequest) -> (Vec<Received>, i64) 
     (accepted, rejected)
 }
 
-/// Returns the response, which reports the number of rejected spans, if any.
-pub(super) fn response(rejected: i64) -> ExportTraceServiceResponse {
-    let partial_success = (rejected > 0).then(|| ExportTracePartialSuccess {
-        rejected_spans: rejected,
-        error_message: "a trace id has 16 bytes, a span id 8, and neither is zero".into(),
-    });
-    ExportTraceServiceResponse { partial_success }
-}
-
 fn convert(span: Span, resource: &BTreeMap<String, serde_json::Value>) -> Option<Received> {
     let trace_id = id(&span.trace_id, 16)?;
+    let bytes = prost::Message::encoded_len(&span);
     let text = |name: &str| resource.get(name).and_then(|value| value.as_str()).map(str::to_owned);
     let events = span.events.into_iter().map(|event| EventJson {
         name: event.name,
@@ -63,21 +53,32 @@ fn convert(span: Span, resource: &BTreeMap<String, serde_json::Value>) -> Option
         SpanKind::Producer => "producer",
         SpanKind::Consumer => "consumer",
     };
-    let span = SpanJson {
+    let links = span.links.into_iter().filter_map(|link| {
+        let cause =
+            attributes(link.attributes).get(attr::CAUSE).and_then(|cause| cause.as_str()).map(str::to_owned);
+        Some(LinkJson { trace_id: id(&link.trace_id, 16)?, span_id: id(&link.span_id, 8)?, cause })
+    });
+    let mut span = SpanJson {
         span_id: id(&span.span_id, 8)?,
         parent_span_id: id(&span.parent_span_id, 8),
         name: span.name,
         kind: kind.into(),
-        service: text("service.name").unwrap_or_default(),
-        instance: text("service.instance.id"),
-        region: text("cloud.region"),
+        service: text(attr::SERVICE_NAME).unwrap_or_default(),
+        instance: text(attr::SERVICE_INSTANCE_ID),
+        region: text(attr::CLOUD_REGION),
         start_unix_ns: span.start_time_unix_nano,
         end_unix_ns: span.end_time_unix_nano,
         error: error(span.status),
         attributes: attributes(span.attributes),
         events: events.collect(),
+        org: text(attr::ORG),
+        sent_by: text(attr::APP),
+        links: links.collect(),
     };
-    Some(Received { trace_id, span })
+    if span.sent_by.is_none() {
+        span.org = span.text(attr::ORG).map(str::to_owned);
+    }
+    Some(Received { trace_id, span, bytes })
 }
 
 fn id(bytes: &[u8], length: usize) -> Option<String> {

@@ -1,27 +1,37 @@
 //! A bounded store of the newest traces, with lookup by trace id and request id.
+//!
+//! An app can send spans with any ids. They never replace other spans, and the limits hold for each organization apart.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skein_api_types::trace::{TraceFilter, TraceSummary};
 use skein_model::attr;
+use skein_model::event::TraceKind;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::convert::Received;
-use crate::trace::TraceJson;
+use super::view::{Viewer, has_all_requests};
+use crate::trace::{SpanJson, TraceJson};
 
 /// A trace counts as complete when its spans form one tree ([`TraceJson::is_connected`]) and no span was added for this
-/// time. Each node exports its spans every 200 ms.
+/// time. Each node exports its spans every 200 ms, and those of apps take twice that.
 const COMPLETE_AFTER: Duration = Duration::from_millis(500);
+/// A span counts once more for each of so many bytes.
+const BYTES_PER_SPAN: usize = 2 << 10;
+/// The traces in a list, unless the caller names a number.
+const DEFAULT_LISTED: usize = 20;
 
-/// The limits of the store. The oldest traces are removed first.
+/// The limits of the store. The oldest traces of the largest group are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreLimits {
     pub traces: usize,
     /// The maximum number of spans of all traces.
     pub spans: usize,
-    /// The maximum number of spans of one trace. Further spans are counted and dropped.
+    /// The maximum number of spans that Skein, or the apps of one organization, have in a trace. Further spans are
+    /// counted and dropped.
     pub spans_per_trace: usize,
 }
 
@@ -39,19 +49,50 @@ pub struct Store {
     added: Arc<watch::Sender<u64>>,
 }
 
+/// Whose spans they are. A flood of one group does not displace the few traces of another.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    Events,
+    Queries,
+    Requests,
+    /// The spans that the apps of an organization have sent.
+    Apps(Option<String>),
+}
+
+impl Group {
+    fn of(span: &SpanJson) -> Self {
+        if span.sent_by.is_some() {
+            Self::Apps(span.org.clone())
+        } else if span.attributes.contains_key(attr::EVENT) {
+            Self::Events
+        } else if span.text(attr::KIND) == Some(TraceKind::Dns.as_str()) {
+            Self::Queries
+        } else {
+            Self::Requests
+        }
+    }
+}
+
+/// The traces in which a group has spans.
+#[derive(Debug, Default)]
+struct Holdings {
+    oldest_first: VecDeque<String>,
+    weight: usize,
+}
+
 #[derive(Debug, Default)]
 struct Traces {
     by_id: BTreeMap<String, StoredTrace>,
     /// The trace id for each request id.
     by_request: BTreeMap<String, String>,
-    /// The ids of the traces, the oldest first.
-    oldest_first: VecDeque<String>,
-    spans: usize,
+    groups: BTreeMap<Group, Holdings>,
 }
 
 #[derive(Debug)]
 struct StoredTrace {
     trace: TraceJson,
+    /// The weight of each group's spans.
+    weights: BTreeMap<Group, usize>,
     changed: Instant,
 }
 
@@ -89,6 +130,16 @@ impl Store {
         self.with(|traces| traces.find(id).map(|stored| stored.trace.clone()))
     }
 
+    /// The newest traces that match, the newest first.
+    pub fn list(&self, viewer: &Viewer, filter: &TraceFilter) -> Vec<TraceSummary> {
+        let mut listed: Vec<TraceSummary> = self.with(|traces| {
+            traces.by_id.values().filter_map(|stored| viewer.summary(&stored.trace, filter)).collect()
+        });
+        listed.sort_by_key(|summary| std::cmp::Reverse(summary.start_unix_ns));
+        listed.truncate(filter.limit.unwrap_or(DEFAULT_LISTED));
+        listed
+    }
+
     /// Waits until the trace is complete and returns it. After `timeout`, returns the spans collected so
     /// far, if any.
     pub async fn wait_until_complete(&self, id: &str, timeout: Duration) -> Option<TraceJson> {
@@ -98,7 +149,8 @@ impl Store {
             added.borrow_and_update();
             let complete_at = self.with(|traces| {
                 let stored = traces.find(id)?;
-                stored.trace.is_connected().then(|| stored.changed + COMPLETE_AFTER)
+                (stored.trace.is_connected() && has_all_requests(&stored.trace))
+                    .then(|| stored.changed + COMPLETE_AFTER)
             });
             let next = complete_at.unwrap_or(deadline).min(deadline);
             if Instant::now() >= next {
@@ -117,40 +169,66 @@ impl Traces {
     }
 
     fn add(&mut self, received: Received, limits: &StoreLimits, now: Instant) {
-        let Received { trace_id: id, span } = received;
-        let stored = self.by_id.entry(id.clone()).or_insert_with(|| {
-            self.oldest_first.push_back(id.clone());
-            StoredTrace { trace: TraceJson { trace_id: id.clone(), ..TraceJson::default() }, changed: now }
+        let Received { trace_id: id, span, bytes } = received;
+        let group = Group::of(&span);
+        let stored = self.by_id.entry(id.clone()).or_insert_with(|| StoredTrace {
+            trace: TraceJson { trace_id: id.clone(), ..TraceJson::default() },
+            weights: BTreeMap::new(),
+            changed: now,
         });
         stored.changed = now;
-        if let Some(request) = span.attributes.get(attr::REQUEST_ID).and_then(|value| value.as_str())
+        let holdings = self.groups.entry(group.clone()).or_default();
+        let weight = stored.weights.entry(group.clone()).or_insert_with(|| {
+            holdings.oldest_first.push_back(id.clone());
+            0
+        });
+        // An exporter repeats a batch if it received no response.
+        if stored.trace.spans.iter().any(|known| known.span_id == span.span_id && Group::of(known) == group) {
+            return;
+        }
+        if *weight >= limits.spans_per_trace {
+            stored.trace.dropped_spans += 1;
+            return;
+        }
+        *weight += 1 + bytes / BYTES_PER_SPAN;
+        holdings.weight += 1 + bytes / BYTES_PER_SPAN;
+        if let Some(request) = span.text(attr::REQUEST_ID)
             && !stored.trace.request_ids.iter().any(|known| known == request)
-            && stored.trace.request_ids.len() < limits.spans_per_trace
         {
             stored.trace.request_ids.push(request.to_owned());
             self.by_request.insert(request.to_owned(), id);
         }
-        let spans = &mut stored.trace.spans;
-        // An exporter repeats a batch if it received no response.
-        if let Some(existing) = spans.iter_mut().find(|known| known.span_id == span.span_id) {
-            *existing = span;
-        } else if spans.len() < limits.spans_per_trace {
-            spans.push(span);
-            self.spans += 1;
-        } else {
-            stored.trace.dropped_spans += 1;
-        }
+        stored.trace.spans.push(span);
     }
 
     fn shrink(&mut self, limits: &StoreLimits) {
-        while self.by_id.len() > limits.traces || self.spans > limits.spans {
-            let Some(id) = self.oldest_first.pop_front() else { return };
-            let Some(StoredTrace { trace, .. }) = self.by_id.remove(&id) else { continue };
-            self.spans -= trace.spans.len();
-            for request in trace.request_ids {
-                if self.by_request.get(&request) == Some(&id) {
-                    self.by_request.remove(&request);
+        loop {
+            let has_too_many_traces = self.by_id.len() > limits.traces;
+            if !has_too_many_traces
+                && self.groups.values().map(|holdings| holdings.weight).sum::<usize>() <= limits.spans
+            {
+                return;
+            }
+            let size = |holdings: &Holdings| {
+                if has_too_many_traces { holdings.oldest_first.len() } else { holdings.weight }
+            };
+            let Some((group, holdings)) = self.groups.iter_mut().max_by_key(|(_, holdings)| size(holdings))
+            else {
+                return;
+            };
+            let Some(id) = holdings.oldest_first.pop_front() else { return };
+            let Some(stored) = self.by_id.get_mut(&id) else { continue };
+            holdings.weight -= stored.weights.remove(group).unwrap_or(0);
+            stored.trace.spans.retain(|span| Group::of(span) != *group);
+            if *group == Group::Requests || stored.weights.is_empty() {
+                for request in stored.trace.request_ids.drain(..) {
+                    if self.by_request.get(&request) == Some(&id) {
+                        self.by_request.remove(&request);
+                    }
                 }
+            }
+            if stored.weights.is_empty() {
+                self.by_id.remove(&id);
             }
         }
     }

@@ -20,7 +20,7 @@ use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
 use prost::Message as _;
 
-use super::{Collector, StoreLimits};
+use super::{Collector, StoreLimits, Viewer};
 
 const REQUEST: &str = "01JNRQ9VVKJ7HZFMJWJB3M3RYN-iad";
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -151,4 +151,40 @@ async fn trace_is_complete_when_the_missing_parent_arrives() {
     let trace = trace.unwrap();
     assert_eq!(trace.spans.len(), 4);
     assert_eq!(collector.store().wait_until_complete("unknown", Duration::ZERO).await, None);
+}
+
+/// A message with these spans, as a node forwards it for an app of `org`.
+fn of_app(org: &str, trace: u8, spans: &[(u8, Option<u8>)]) -> ExportTraceServiceRequest {
+    let mut message = message(trace, spans);
+    let group = &mut message.resource_spans[0];
+    group.resource.as_mut().unwrap().attributes = vec![text("skein.app.name", org), text("skein.org", org)];
+    group.scope_spans[0].spans.iter_mut().for_each(|span| span.attributes.clear());
+    message
+}
+
+#[tokio::test]
+async fn organization_sees_only_its_own_spans_and_cannot_displace_others() {
+    let collector = collector(StoreLimits { traces: 4, spans: 100, spans_per_trace: 3 }).await;
+    let mut request = message(1, &[(1, None), (2, Some(1))]);
+    request.resource_spans[0].scope_spans[0].spans[0].attributes.push(text("skein.org", "acme"));
+    add(&collector, &of_app("evil", 1, &[(1, None), (7, Some(1)), (8, Some(1)), (9, Some(1))])).await;
+    add(&collector, &request).await;
+    add(&collector, &of_app("acme", 1, &[(3, Some(2))])).await;
+    let senders = |org: &str| {
+        let trace =
+            Viewer::Orgs([org.to_owned()].into()).restrict(collector.store().get(&format!("{REQUEST}1"))?)?;
+        let senders = trace.spans.iter().map(|span| span.sent_by.as_deref().unwrap_or("skein"));
+        Some((senders.collect::<Vec<_>>().join(" "), trace.request_ids.len()))
+    };
+    assert_eq!(senders("acme"), Some(("skein skein acme".into(), 1)));
+    assert_eq!(senders("evil"), Some(("evil evil evil".into(), 0)));
+    assert_eq!(senders("other"), None);
+
+    for trace in 2..50 {
+        add(&collector, &of_app("evil", trace, &[(1, None)])).await;
+    }
+
+    assert_eq!(senders("acme"), Some(("skein skein acme".into(), 1)));
+    let listed = |viewer| collector.store().list(&viewer, &Default::default()).len();
+    assert_eq!([listed(Viewer::Operator), listed(Viewer::Orgs(["acme".to_owned()].into()))], [4, 1]);
 }

@@ -60,6 +60,7 @@ pub(crate) fn options(program: &Path, regions: &str) -> LaunchOptions {
         isolation: skein_model::isolation::Isolation::Portable,
         trace_sample: None,
         otlp: Vec::new(),
+        access_log: false,
         acme: skein_testbed::AcmeOptions::default(),
         registry_mirrors: Default::default(),
         egress_addresses: Vec::new(),

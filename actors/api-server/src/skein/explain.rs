@@ -47,9 +47,9 @@ pub(super) async fn explain(
     loop {
         let snapshot = state.node().reader.load();
         let edges = Edges::of(&snapshot, request);
-        let mut answers = edges.ask(&state, request).await;
-        let visible = answers.records.iter_mut().filter(|record| can_see_record(&caller, record));
-        if let Some(record) = visible.max_by_key(|record| record.request_id) {
+        let answers = edges.ask(&state, request).await;
+        let visible = answers.records.iter().filter(|record| can_see_record(&caller, record));
+        if let Some(record) = &mut RequestRecord::outermost(visible.cloned().collect()) {
             remove_hidden_machines(record, |machine| is_hidden(&caller, &snapshot, machine));
             let lines = lines(record, &clock::rfc3339(record.begun_ms));
             return Ok(ok(&Explained { record, lines }));
@@ -229,7 +229,7 @@ async fn ask_edge(
 ) -> Result<Option<RequestRecord>, EdgeError> {
     let node = state.node();
     if number == node.number {
-        return Ok(node.edge.explain(request));
+        return Ok(node.explain(request).await);
     }
     let query = Query::Explain(request.to_string());
     let answer = node.backhaul.ask(number, query, forward::READ_TIMEOUT).await?;
@@ -331,6 +331,7 @@ mod tests {
             path: "/".into(),
             steps: Default::default(),
             steps_left_out: 0,
+            causes: Vec::new(),
             ended: skein_routing::explain::RequestOutcome::default(),
         }
     }
@@ -359,6 +360,7 @@ mod tests {
     fn machines_of_another_organization_are_counted_and_not_listed() {
         let [own, other] = [1, 2].map(MachineId::from_bits);
         let judged = |machine| MachineVerdict {
+            is_preferred: false,
             machine,
             node: NodeNumber(1),
             region: "iad".parse().unwrap(),

@@ -7,7 +7,8 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use skein_api_types::LogLineJson;
 use skein_cluster::clock;
-use skein_model::{MachineId, RegionCode};
+use skein_model::{AppId, MachineId, RegionCode};
+use skein_node::NodeHandle;
 
 use crate::auth::Caller;
 use crate::body::Params;
@@ -20,7 +21,8 @@ use crate::{ApiState, forward};
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Returns the log lines of an app's Machines in order of time. The parameter `after=NODE:NUMBER`, which can be
-/// repeated, leaves out lines that the caller has already received.
+/// repeated, leaves out lines that the caller has already received. With `events`, the log also has the starts, exits
+/// and checks of Machines, and the proxy's errors.
 pub(super) async fn logs(
     State(state): State<ApiState>,
     caller: Caller,
@@ -43,20 +45,12 @@ pub(super) async fn logs(
     let node = state.node();
     let after = received.get(node.name.as_str()).copied().unwrap_or(0);
     let is_selected_region = region.is_none_or(|region| region == node.region);
-    let own = if is_selected_region { node.machines.logs_of(app, after) } else { Vec::new() };
-    let own = own.into_iter().filter(|(id, _)| machine.is_none_or(|machine| machine == *id));
-    let mut lines: Vec<LogLineJson> = own
-        .map(|(instance, line)| LogLineJson {
-            timestamp: clock::rfc3339(line.at_ms),
-            app: name.to_owned(),
-            instance,
-            region: node.region,
-            node: node.name.clone(),
-            stream: line.stream,
-            message: line.line,
-            number: line.number,
-        })
-        .collect();
+    let mut lines = if is_selected_region {
+        own_lines(node, app, name, after, params.flag("events"))
+    } else {
+        Vec::new()
+    };
+    lines.retain(|line| machine.is_none() || line.instance == machine);
     if !forwarded {
         let target = forward::target(&uri);
         let snapshot = node.reader.load();
@@ -75,6 +69,41 @@ pub(super) async fn logs(
         !fits
     });
     Ok(ok(&lines.split_off(last_omitted.map_or(0, |index| index + 1))))
+}
+
+fn own_lines(node: &NodeHandle, app: AppId, name: &str, after: u64, with_events: bool) -> Vec<LogLineJson> {
+    // Logs are read one after the other. A later line of one must not move the caller past an earlier line of another.
+    let end = skein_events::next_number();
+    let line = |number, at_ms, instance, stream, message| LogLineJson {
+        timestamp: clock::rfc3339(at_ms),
+        app: name.to_owned(),
+        instance,
+        region: node.region,
+        node: node.name.clone(),
+        stream,
+        message,
+        number,
+    };
+    let output = node.machines.logs_of(app, after).into_iter();
+    let mut lines: Vec<LogLineJson> = output
+        .map(|(machine, own)| line(own.number, own.at_ms, Some(machine), own.stream, own.line))
+        .collect();
+    if with_events {
+        let entries = node.events.read(|journal| journal.of_app(app, after));
+        lines.extend(entries.iter().filter_map(|entry| {
+            let event = &entry.event;
+            let source = event.kind.log_source()?.to_owned();
+            Some(line(
+                entry.number,
+                event.end_us / 1_000,
+                event.machine,
+                source,
+                event.message().replace(['\n', '\r'], " "),
+            ))
+        }));
+    }
+    lines.retain(|line| line.number < end);
+    lines
 }
 
 fn bad_request(error: impl std::fmt::Display) -> ApiError {

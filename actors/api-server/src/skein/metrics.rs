@@ -1,5 +1,7 @@
 //! `/metrics`: the metrics of the node's parts, and those of the node as a whole.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
@@ -9,15 +11,41 @@ use skein_cluster::identity::expires_at_ms;
 use skein_cluster::metrics::Families;
 use skein_cluster::{clock, descriptors};
 use skein_model::build::Build;
-use skein_node::{NodeHandle, policies};
+use skein_node::{ApiTask, NodeHandle, policies};
 use skein_storage::registry::Outdated;
 
 use crate::ApiState;
 
 /// Returns the node's metrics in the Prometheus text format.
 pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
-    let node = state.node();
+    let mut response = collect(state.node()).await.text().into_response();
+    let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, text);
+    response
+}
+
+/// The task that sends the node's metrics to its collectors, if the environment asks for that.
+pub(crate) fn export_task(node: &NodeHandle) -> Option<(&'static str, ApiTask)> {
+    let exporter = node.events.exporter()?.clone();
+    let interval = exporter.metrics_interval()?;
+    let node = node.clone();
+    let task = move || -> skein_cluster::BoxFuture<'static, ()> {
+        let node = node.clone();
+        let exporter = exporter.clone();
+        Box::pin(async move {
+            loop {
+                exporter.send_metrics(&collect(&node).await);
+                skein_supervise::progress::succeeded();
+                tokio::time::sleep(interval).await;
+            }
+        })
+    };
+    Some(("export of metrics", Arc::new(task)))
+}
+
+async fn collect(node: &NodeHandle) -> Families {
     let restarts = node.actors.metrics().await;
+    let usage = node.machines.metrics().await;
     let mut families = Families::default();
     add_process(&mut families, node);
     add_disk(&mut families, node);
@@ -25,19 +53,19 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
     add_cluster_state(&mut families, node);
     add_backhaul(&mut families, node);
     add_edges(&mut families, node);
-    let metrics = [
+    let parts = [
         node.edge.metrics(),
+        usage,
         node.dns.metrics(),
         node.packet_router.metrics(),
-        policies::metrics(node.packet_router.denied(), &state.facts()),
+        policies::metrics(node.packet_router.denied(), &node.registry.state()),
         node.links.metrics(),
+        node.events.metrics(),
+        node.receiver.as_ref().map(|receiver| receiver.metrics()).unwrap_or_default(),
         restarts,
-        families.text(),
+        families,
     ];
-    let mut response = metrics.concat().into_response();
-    let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, text);
-    response
+    parts.into_iter().collect()
 }
 
 fn add_disk(families: &mut Families, node: &NodeHandle) {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use skein_api_types::actors::ActorTreeJson;
 use skein_cluster::clock;
+use skein_events::EventKind;
 use skein_model::NodeNumber;
 use skein_model::facts::Command;
 use skein_model::wire::ApiAnswer;
@@ -140,6 +141,10 @@ pub(super) async fn remove(
         // The other nodes may close their connections to this removed node before the registry's response arrives.
         () = this_node.until_removed(), if number == this_node.number => return Ok(ok_true()),
     }
+    skein_events::emit(skein_events::event(
+        EventKind::NodeChange,
+        format!("{name} was removed from the cluster"),
+    ));
     if let Err(error) = this_node.convergence().barrier(BARRIER_TIMEOUT).await {
         tracing::warn!(
             name,

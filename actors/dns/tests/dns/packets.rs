@@ -112,7 +112,7 @@ async fn invalid_query_is_counted_and_gets_a_matching_code() {
             (code, &good[..2])
         );
     }
-    let metrics = dns.metrics();
+    let metrics = dns.metrics().text();
     assert!(
         metrics.contains("{outcome=\"malformed\"} 7\n") && metrics.contains("{outcome=\"refused\"} 1\n"),
         "{metrics}"

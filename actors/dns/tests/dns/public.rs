@@ -112,7 +112,8 @@ async fn database_can_be_missing_damaged_and_replaced() {
     let expect = async |address: &str, unusable: u8| {
         let metric = format!("skein_dns_geo_database_unusable {unusable}");
         until(async || {
-            ask(&dns, "shop.localhost.", "81.2.0.1", &[]).await == address && dns.metrics().contains(&metric)
+            ask(&dns, "shop.localhost.", "81.2.0.1", &[]).await == address
+                && dns.metrics().text().contains(&metric)
         })
         .await;
     };

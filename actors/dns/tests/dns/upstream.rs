@@ -409,7 +409,7 @@ async fn private_names_are_answered_while_upstream_queries_wait() {
     );
     assert_eq!(code(&dns, PRIVATE_CLIENT, "hello.internal.").await, ResponseCode::NoError);
     assert!(first.try_join_next().is_none(), "the first query still waits");
-    assert!(dns.metrics().contains("{outcome=\"busy\"} 1\n"), "{}", dns.metrics());
+    assert!(dns.metrics().text().contains("{outcome=\"busy\"} 1\n"), "{}", dns.metrics().text());
     assert_eq!(
         first.join_next().await.unwrap().unwrap(),
         ResponseCode::ServFail,
@@ -429,5 +429,5 @@ async fn waiting_queries_do_not_count_for_other_machines() {
         waiting.spawn(async move { code(&dns, DnsClient::Member(machine), &queried_name).await });
         wait_for_query(&silent, &name).await;
     }
-    assert!(dns.metrics().contains("{outcome=\"busy\"} 0\n"), "{}", dns.metrics());
+    assert!(dns.metrics().text().contains("{outcome=\"busy\"} 0\n"), "{}", dns.metrics().text());
 }

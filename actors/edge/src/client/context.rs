@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use http::{Method, Uri};
+use http::header::{HOST, USER_AGENT};
+use http::{HeaderValue, Method, Uri, request};
 use skein_cluster::clock;
 use skein_model::code::ErrorCode;
+use skein_model::event::TraceKind;
 use skein_model::{AppName, OrgId, RequestId, attr};
 use skein_routing::explain::{MAX_PATH, MAX_TEXT, RequestOutcome, RequestRecord, bounded, method};
 use skein_routing::routing::Routing;
@@ -21,6 +23,30 @@ use crate::shared::trace::Trace;
 
 pub(crate) const TARGET: &str = "skein::access";
 
+/// What only the access log shows of a request.
+#[derive(Debug)]
+pub(crate) struct ClientHeaders {
+    host: Option<String>,
+    user_agent: Option<String>,
+}
+
+impl ClientHeaders {
+    /// `None` while the access log is off.
+    pub(crate) fn for_access_log(parts: &request::Parts) -> Option<Box<Self>> {
+        if !tracing::event_enabled!(target: TARGET, tracing::Level::DEBUG) {
+            return None;
+        }
+        let authority = parts.uri.authority().map(|authority| bounded(authority.as_str(), MAX_TEXT).into());
+        let host = authority.or_else(|| parts.headers.get(HOST).map(header_text));
+        Some(Box::new(Self { host, user_agent: parts.headers.get(USER_AGENT).map(header_text) }))
+    }
+}
+
+/// The beginning of a value, which need not be UTF-8.
+pub(crate) fn header_text(value: &HeaderValue) -> String {
+    bounded(&String::from_utf8_lossy(value.as_bytes()), MAX_TEXT).into()
+}
+
 /// The data of one request for the access log, the metrics and `skein explain`.
 #[derive(Debug)]
 pub(crate) struct RequestContext {
@@ -28,6 +54,7 @@ pub(crate) struct RequestContext {
     pub(crate) connection: Arc<Connection>,
     pub(crate) method: Method,
     pub(crate) uri: Uri,
+    pub(crate) client_headers: Option<Box<ClientHeaders>>,
     pub(crate) id: RequestId,
     pub(crate) app: Option<(AppName, Arc<AppCounters>)>,
     /// The app's organization.
@@ -80,6 +107,7 @@ impl RequestContext {
             path: bounded(self.uri.path(), MAX_PATH),
             steps,
             steps_left_out,
+            causes: Vec::new(),
             ended: RequestOutcome {
                 status: self.status,
                 code: self.code.map(Cow::Borrowed),
@@ -119,10 +147,13 @@ impl Drop for RequestContext {
             self.trace.set(attr::ERROR_CODE, || code);
         }
         match (self.status, self.complete) {
-            (Some(status), _) if status >= 500 => self.trace.fail(self.code.unwrap_or("5xx")),
+            (Some(status), _) if status >= 500 && self.trace.is_sampled() => {
+                self.trace.fail(self.code.unwrap_or(&status.to_string()));
+            }
             (Some(_), true) => {}
             (Some(_) | None, _) => self.trace.fail("cut_off"),
         }
+        let headers = self.client_headers.as_deref();
         // Errors of the proxy and incomplete responses are logged at INFO, all other requests at DEBUG.
         macro_rules! line {
             ($level:ident) => {
@@ -131,6 +162,7 @@ impl Drop for RequestContext {
                     request = &*self.id.to_string(),
                     app = self.app.as_ref().map(|(name, _)| name.as_str()),
                     method = self.method.as_str(),
+                    host = headers.and_then(|headers| headers.host.as_deref()),
                     path = self.uri.path(),
                     status = self.status,
                     code = self.code,
@@ -145,6 +177,7 @@ impl Drop for RequestContext {
                     ms = took.as_secs_f64() * 1e3,
                     client = %self.connection.addresses.client,
                     public = %self.connection.addresses.public,
+                    user_agent = headers.and_then(|headers| headers.user_agent.as_deref()),
                     "request"
                 )
             };
@@ -154,7 +187,8 @@ impl Drop for RequestContext {
         } else {
             line!(debug)
         }
-        let record = self.take_record(took);
+        let mut record = self.take_record(took);
+        self.connection.state.follow_up(TraceKind::Request, &mut record, &self.trace);
         self.connection.state.request_records.insert(record);
     }
 }

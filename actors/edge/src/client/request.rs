@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, UPGRADE};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, UPGRADE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, request};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -17,8 +17,9 @@ use skein_model::machine::{HttpOptions, Port};
 use skein_model::service::HandlerChain;
 use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{Random, RequestId, attr};
+use skein_routing::explain::{MAX_TEXT, bounded};
 use skein_routing::headers;
-use skein_routing::headers::{Forward, SharedHeaders, TRACESTATE};
+use skein_routing::headers::{Forward, SharedHeaders, TRACEPARENT, TRACESTATE};
 use skein_routing::replay::cache::cache_fields::CacheKey;
 use skein_routing::replay::client_selection::read_selection;
 use skein_routing::routing::{ReplayCacheState, Routing};
@@ -28,7 +29,7 @@ use crate::body::buffered::BufferedBody;
 use crate::body::incoming_body::IncomingBody;
 use crate::client::body::{ClientProtocol, ResponseBody};
 use crate::client::connection::Connection;
-use crate::client::context::RequestContext;
+use crate::client::context::{ClientHeaders, RequestContext, header_text};
 use crate::client::tunnel::Tunnel;
 use crate::client::{challenge, config_wait};
 use crate::protocol::{grpc, http_validation, validators};
@@ -191,6 +192,7 @@ fn begin_context(
         connection: Arc::clone(connection),
         method: parts.method.clone(),
         uri: parts.uri.clone(),
+        client_headers: ClientHeaders::for_access_log(parts),
         id,
         app: None,
         org: None,
@@ -250,13 +252,21 @@ fn begin_trace(
     rng: &mut Entropy,
 ) -> Trace {
     let (state, addresses) = (&connection.state, connection.addresses);
-    let method = parts.method.as_str();
-    let trace = Trace::begin(&parts.headers, method, &state.sampler, now_ms, rng);
-    trace.set(attr::METHOD, || method.to_owned());
+    let trace = Trace::begin(&parts.headers, &parts.method, &state.sampler, now_ms, rng);
+    if !trace.is_sampled() {
+        return trace;
+    }
+    if let Some(agent) = parts.headers.get(USER_AGENT) {
+        trace.set(attr::USER_AGENT, || header_text(agent));
+    }
     trace.set(attr::SCHEME, || if connection.session.is_some() { "https" } else { "http" });
     trace.set(attr::PATH, || parts.uri.path().to_owned());
     trace.set(attr::CLIENT, || addresses.client.ip().to_string());
-    trace.set(attr::SERVER_ADDRESS, || addresses.public.ip().to_string());
+    let host = hosts::host(&parts.uri, &parts.headers).ok().filter(|host| !host.is_empty());
+    trace.set(attr::SERVER_ADDRESS, || {
+        host.map_or_else(|| addresses.public.ip().to_string(), |host| bounded(&host, MAX_TEXT).into())
+    });
+    trace.set(attr::LOCAL_ADDRESS, || addresses.public.ip().to_string());
     trace.set(attr::SERVER_PORT, || i64::from(addresses.public.port()));
     trace.set(attr::PROTOCOL_VERSION, || match parts.version {
         Version::HTTP_10 => "1.0",
@@ -325,14 +335,14 @@ fn prepare<'c>(
 ) -> Result<ProxiedRequest<'c>, (Reply, HeaderMap)> {
     let addresses = connection.addresses;
     let request::Parts { method, uri, version, mut headers, mut extensions, .. } = parts;
-    record_app(connection, destination.app, context);
+    record_app(connection, snapshot, destination.app, context);
     let target = uri.path_and_query().map_or(Uri::from_static("/"), |target| Uri::from(target.clone()));
     let settings = match port_settings(connection, &destination, &uri, &headers, &target) {
         Ok(settings) => settings,
         Err(reply) => return Err((reply, headers)),
     };
     connection.timeouts.set_app_limits(settings.http_options.as_ref());
-    normalize_headers(&mut headers, &uri, version);
+    normalize_headers(&mut headers, &uri, version, &context.trace);
     // hyper adds `OnUpgrade` to requests for an upgrade. With a body the upgrade is ignored, because the body
     // would have to be sent before the protocol changes.
     let upgrade = extensions.remove::<OnUpgrade>().filter(|_| body.is_none());
@@ -383,13 +393,13 @@ fn prepare<'c>(
 }
 
 /// Records the app of the request in the metrics, the log and the trace.
-fn record_app(connection: &Connection, app: &AppView, context: &mut RequestContext) {
+fn record_app(connection: &Connection, snapshot: &Snapshot, app: &AppView, context: &mut RequestContext) {
     let counters = connection.state.metrics.app(app.app.id);
     connection.set_app(&counters);
     counters.retry_budget.record_request(clock::monotonic_ms_at(context.started));
     context.app = Some((app.app.name.clone(), counters));
     context.org = Some(app.app.org);
-    context.trace.set(attr::APP, || app.app.name.to_string());
+    context.trace.set_app(&snapshot.registry, app.app.id);
 }
 
 /// Returns the settings of the app's port.
@@ -424,7 +434,7 @@ fn port_settings<'s>(
 }
 
 /// Changes the client's headers to those of an HTTP/1.1 request whose target has no authority.
-fn normalize_headers(headers: &mut HeaderMap, uri: &Uri, version: Version) {
+fn normalize_headers(headers: &mut HeaderMap, uri: &Uri, version: Version, trace: &Trace) {
     if let Some(authority) = uri.authority() {
         // The authority of the target replaces `Host` (RFC 9112 section 3.2.2, RFC 9113 section 8.3.1).
         if let Ok(value) = HeaderValue::from_str(authority.as_str()) {
@@ -434,8 +444,10 @@ fn normalize_headers(headers: &mut HeaderMap, uri: &Uri, version: Version) {
     if version == Version::HTTP_2 {
         headers::join_cookies(headers);
     }
-    if headers.contains_key(TRACESTATE) && !trace::has_traceparent(headers) {
-        // Without a valid `traceparent`, the state belongs to no trace (W3C Trace Context, section 4.3).
+    let has_context = trace.forwards_context() || (trace.is_sampled() && trace::has_traceparent(headers));
+    if !has_context {
+        // An invalid `traceparent` is not passed on, and the state then belongs to no trace (W3C Trace Context, section 4.3).
+        headers.remove(TRACEPARENT);
         headers.remove(TRACESTATE);
     }
 }

@@ -20,7 +20,7 @@ use crate::body::frames::{FrameBody, SendBodyError, send_body};
 use crate::peer::interim_frames::InterimFrames;
 use crate::peer::relay_stream::relay_stream;
 use crate::peer::{admission_request, tcp};
-use crate::proxy::attempt::{has_body, machine_span, note_status};
+use crate::proxy::attempt::{has_body, machine_span, note_refusal, note_status, note_target};
 use crate::proxy::state::ProxyState;
 use crate::shared::drain::{DrainGuard, is_lasting};
 use crate::shared::trace::Trace;
@@ -86,7 +86,7 @@ async fn http(
         Err(refused) => {
             log_refusal(&preamble.request_id, admission_request(preamble), &refused);
             if let Some(trace) = &trace {
-                trace.fail("refused");
+                note_refusal(trace, &refused);
             }
             sender.send(Frame::Refused(refused)).await.map_err(SendBodyError::Stream)?;
             // An error means that the peer has closed the stream already.
@@ -100,12 +100,13 @@ async fn http(
     let Some(Frame::RequestHead(head)) = first else {
         return reset(sender, ErrorCode::PU02, false).await.map(|()| None);
     };
-    let span = trace.as_ref().map(|trace| machine_span(trace, head.method.as_str(), &admitted));
+    let span = trace.as_ref().map(|trace| machine_span(trace, &head.method, &admitted));
     // An edge forwards an upgrade only if the request has no body.
     let wants_upgrade = head.headers.contains_key(UPGRADE);
     let mut receiver = Some(receiver);
     let body_receiver = if wants_upgrade { &mut None } else { &mut receiver };
     let request = request(head, preamble, span.as_ref(), body_receiver);
+    span.iter().for_each(|span| note_target(span, &request));
     if !request.body().is_end_stream()
         && let Some(admitted_frame) = admitted_frame.take()
     {

@@ -5,13 +5,15 @@ mod remote;
 
 use std::time::Instant;
 
-use http::header::TRANSFER_ENCODING;
+use http::header::{HOST, TRANSFER_ENCODING};
+use http::uri::Authority;
 use http::{HeaderMap, Method, Request, StatusCode, Uri, response};
 use hyper::upgrade::OnUpgrade;
 use skein_cluster::admission::AdmissionRequest;
 use skein_model::attr;
 use skein_model::code::ErrorCode;
 use skein_model::wire::{Refused, Target};
+use skein_routing::explain::{MAX_TEXT, bounded};
 use skein_routing::headers::{FLY_PREFERRED_INSTANCE_UNAVAILABLE, FLY_REPLAY_CACHE_STATUS, TRACEPARENT};
 use skein_routing::retry;
 use skein_routing::retry::Failure;
@@ -177,7 +179,10 @@ impl ProxiedRequest<'_> {
                 }
             }
         };
-        let span = machine_span(trace, self.method.as_str(), &admitted);
+        let span = machine_span(trace, &self.method, &admitted);
+        if span.is_sampled() {
+            span.set_app(&state.reader.load().registry, target.app);
+        }
         note_attempt(&span, routing);
         let body = self.reader().map_or_else(RequestBody::empty, RequestBody::buffered);
         self.on_admitted(routing);
@@ -185,6 +190,7 @@ impl ProxiedRequest<'_> {
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.target(routing).clone();
         *request.headers_mut() = self.headers(routing, Some(&span));
+        note_target(&span, &request);
         let machine = admitted.machine();
         let waiting_body = self.body_awaiting_continue();
         let expectation = waiting_body.map(|body| expect::forward(body, &mut request, state.worker.tasks()));
@@ -260,13 +266,32 @@ fn note_attempt(span: &Trace, routing: &Routing<ProxyState>) {
     }
 }
 
-pub(crate) fn machine_span(trace: &Trace, method: &str, admitted: &AdmittedRequest) -> Trace {
+pub(crate) fn machine_span(trace: &Trace, method: &Method, admitted: &AdmittedRequest) -> Trace {
     let span = trace.machine(method);
-    span.set(attr::METHOD, || method.to_owned());
     span.set(attr::MACHINE, || admitted.machine().to_string());
-    span.set(attr::SERVER_ADDRESS, || admitted.address().ip().to_string());
-    span.set(attr::SERVER_PORT, || i64::from(admitted.address().port()));
+    span.set(attr::PEER_ADDRESS, || admitted.address().ip().to_string());
+    span.set(attr::PEER_PORT, || i64::from(admitted.address().port()));
     span
+}
+
+/// Records in the span of an attempt the URL that the Machine gets, without its query, which may hold a secret.
+pub(crate) fn note_target(span: &Trace, request: &Request<RequestBody>) {
+    if !span.is_sampled() {
+        return;
+    }
+    let host = request.headers().get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let Some(host) = host else { return };
+    span.set(attr::SERVER_ADDRESS, || String::from(bounded(host.host(), MAX_TEXT)).to_ascii_lowercase());
+    span.set(attr::SERVER_PORT, || i64::from(host.port_u16().unwrap_or(80)));
+    span.set(attr::URL_FULL, || {
+        String::from(bounded(&format!("http://{host}{}", request.uri().path()), 2 * MAX_TEXT))
+    });
+}
+
+/// Records that a worker has refused an attempt. That is no failure of the span, because the edge waits or tries another
+/// Machine (the conventions' page "Recording errors").
+pub(crate) fn note_refusal(span: &Trace, refused: &Refused) {
+    span.set(attr::ERROR_CODE, || retry::refused_code(refused).as_str());
 }
 
 /// Records the response's status in a client span. The span fails from status 400 on, unless the response is
@@ -275,7 +300,7 @@ pub(crate) fn note_status(span: &Trace, head: &response::Parts) {
     let status = head.status.as_u16();
     span.set(attr::STATUS, || i64::from(status));
     if status >= 400 && instruction::form(&head.headers).is_none() {
-        span.fail(if status >= 500 { "5xx" } else { "4xx" });
+        span.fail(head.status.as_str());
     }
 }
 

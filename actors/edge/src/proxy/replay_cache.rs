@@ -146,8 +146,8 @@ impl ReplayCache {
         self.change(|table| table.drop_entry(app, entry));
     }
 
-    /// The cache's metrics as Prometheus text.
-    pub(crate) fn render(&self, now_ms: u64, undelivered: &AtomicU64, region: &str, host: &str) -> String {
+    /// The cache's metrics.
+    pub(crate) fn render(&self, now_ms: u64, undelivered: &AtomicU64, region: &str, host: &str) -> Families {
         if self.entries.load(Ordering::Relaxed) > 0 {
             self.change(|table| table.sweep(now_ms));
         }
@@ -192,6 +192,6 @@ impl ReplayCache {
         ] {
             families.gauges(&format!("skein_edge_replay_cache_{name}"), help, [(node(), value as f64)]);
         }
-        families.text()
+        families
     }
 }

@@ -175,7 +175,7 @@ pub(crate) fn note_failure(
 }
 
 /// Decides the next step, and records the decision in the trace.
-fn decide(
+pub(crate) fn decide(
     state: &ProxyState,
     snapshot: &Snapshot,
     routing: &mut Routing<ProxyState>,
@@ -201,8 +201,15 @@ fn decide(
     span.set(attr::ROUTE_PASSED_OVER, || routing.steps().passed_over());
     if let Some(code) = code {
         span.set(attr::ROUTE_CANDIDATES, || 0i64);
-        span.fail(code.as_str());
+        span.set(attr::ERROR_CODE, || code.as_str());
+        // A request that waits has not failed.
+        if matches!(step, Step::Fail(_)) {
+            span.fail(code.as_str());
+        }
         return step;
+    }
+    if let Step::Attempt(target) = &step {
+        span.set_app(&snapshot.registry, target.app);
     }
     if let Some(decided) = routing.steps().last_decision() {
         span.set(attr::ROUTE_CANDIDATES, || i64::from(decided.candidates));

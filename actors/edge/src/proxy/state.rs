@@ -10,11 +10,16 @@ use std::time::Instant;
 use arc_swap::ArcSwap;
 use http::HeaderValue;
 use skein_cluster::backhaul::{Backhaul, Peers};
+use skein_cluster::entropy::Entropy;
 use skein_cluster::{LocalReader, SnapshotReader, clock};
+use skein_model::event::TraceKind;
 use skein_model::region::Regions;
+use skein_model::sampling::Sampler;
+use skein_model::sixpn::FlowAddresses;
 use skein_model::snapshot::Snapshot;
+use skein_model::{AppId, attr};
 use skein_routing::estimate::Estimates;
-use skein_routing::explain::RequestRecords;
+use skein_routing::explain::{RequestRecord, RequestRecords};
 use skein_routing::routing::{RoutingInputs, Timeouts};
 use tokio::sync::{Semaphore, watch};
 
@@ -27,7 +32,7 @@ use crate::shared::drain::Drain;
 use crate::shared::estimates::SharedEstimates;
 use crate::shared::handshake_limits::HandshakeLimits;
 use crate::shared::metrics::Metrics;
-use crate::shared::trace::Sampler;
+use crate::shared::trace::Trace;
 use crate::worker::admission::Worker;
 use crate::worker::queue::Queue;
 
@@ -52,6 +57,8 @@ pub(crate) struct ProxyState {
     /// The rate limits for TLS handshakes.
     pub(crate) handshakes: HandshakeLimits,
     pub(crate) sampler: Sampler,
+    /// The same for TCP connections and UDP flows, so that they do not use up the traces of requests.
+    pub(crate) raw_sampler: Sampler,
     /// The routing decisions for recent requests.
     pub(crate) request_records: RequestRecords,
     pub(crate) server: HeaderValue,
@@ -114,6 +121,7 @@ impl ProxyState {
                 config.tls_handshakes_per_name,
             ),
             sampler: Sampler::new(config.sampling),
+            raw_sampler: Sampler::new(config.sampling),
             request_records: RequestRecords::new(config.explained),
             server: HeaderValue::from_static(concat!("Skein/", env!("CARGO_PKG_VERSION"))),
             drain: Drain::default(),
@@ -143,6 +151,37 @@ impl ProxyState {
             is_draining: self.worker.is_draining(),
             now,
             now_ms: clock::monotonic_ms_at(now),
+        }
+    }
+
+    /// Starts the trace of a TCP connection or a UDP flow. `name` is its transport, in capitals.
+    pub(crate) fn begin_raw_trace(
+        &self,
+        name: &str,
+        kind: TraceKind,
+        app: AppId,
+        addresses: FlowAddresses,
+    ) -> Trace {
+        let trace =
+            Trace::begin_raw(name, kind, &self.raw_sampler, clock::unix_ms(), &mut Entropy::default());
+        if trace.is_sampled() {
+            trace.set_app(&self.reader.load().registry, app);
+            trace.set(attr::TRANSPORT, || name.to_lowercase());
+            trace.set(attr::CLIENT, || addresses.from.ip().to_string());
+            trace.set(attr::SERVER_ADDRESS, || addresses.to.ip().to_string());
+            trace.set(attr::SERVER_PORT, || i64::from(addresses.to.port()));
+            trace.set(attr::NODE, || self.config.node_name.to_string());
+            trace.set(attr::REGION, || self.config.region.to_string());
+        }
+        trace
+    }
+
+    /// Passes on a request, connection or flow that has ended, if more is to be said about it.
+    pub(crate) fn follow_up(&self, kind: TraceKind, record: &mut RequestRecord, trace: &Trace) {
+        if let Some(follow_ups) = &self.config.follow_ups
+            && (trace.is_sampled() || record.has_failed_attempt())
+        {
+            follow_ups.offer(kind, record, trace);
         }
     }
 

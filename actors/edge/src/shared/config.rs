@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use skein_model::attr::Sampling;
+use skein_model::sampling::Sampling;
 use skein_model::{NodeName, NodeNumber, RegionCode};
 use skein_routing::queue::Bounds;
 use skein_routing::replay::cache::table as replay_cache;
 use socket_keeper::KeptSockets;
 
 use crate::shared::certificates::Certificates;
+use crate::shared::follow_ups::FollowUps;
 use crate::shared::http2::Http2Limits;
 use crate::shared::machine_network::MachineNetwork;
 use crate::shared::starts::MachineStarter;
@@ -96,6 +97,8 @@ pub struct EdgeConfig {
     pub explained: usize,
     /// Which requests are traced.
     pub sampling: Sampling,
+    /// Gets the requests that have met an obstacle. If `None`, their traces have no links, and no app's log has errors.
+    pub follow_ups: Option<FollowUps>,
     /// Runtimes that serve the connections, one per core and each with a single thread. If empty, the runtime
     /// that opens a listener serves its connections.
     pub cores: Vec<tokio::runtime::Handle>,
@@ -148,6 +151,7 @@ impl EdgeConfig {
             max_compressions: 128,
             explained: 4_096,
             sampling: Sampling::default(),
+            follow_ups: None,
             cores: Vec::new(),
             starts: None,
             certificates: None,

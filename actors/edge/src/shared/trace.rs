@@ -2,99 +2,76 @@
 //! decision, each wait in the queue and each attempt, but never one for a frame. For an untraced request, setting an
 //! attribute costs one comparison.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderValue, Method};
 use opentelemetry::trace::{SpanContext, SpanId, Status, TraceContextExt, TraceFlags, TraceId, TraceState};
-use opentelemetry::{Context, Value};
-use skein_model::Random;
-use skein_model::attr::{SPAN_TARGET, Sampling};
+use opentelemetry::{Context, KeyValue, Value};
+use skein_model::attr::{self, SPAN_TARGET};
+use skein_model::event::{self, Link, SpanRef, TraceKind};
+use skein_model::facts::Facts;
+use skein_model::sampling::Sampler;
+use skein_model::{AppId, Random};
 use skein_routing::headers::TRACEPARENT;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// Decides which requests are traced.
-#[derive(Debug)]
-pub(crate) struct Sampler {
-    sampling: Sampling,
-    /// The current second (upper 31 bits), [`SPREADS`], and the number of requests that were sampled in that second
-    /// (lower 32 bits).
-    window: AtomicU64,
-}
-
-/// Set if the second before has used up its traces. They are then spread over the second: all at its beginning, they
-/// would keep the thread from other requests for milliseconds.
-const SPREADS: u64 = 1 << 32;
-
-impl Sampler {
-    pub(crate) fn new(sampling: Sampling) -> Self {
-        Self { sampling, window: AtomicU64::new(0) }
-    }
-
-    /// Whether a request is traced whose client sent this trace context.
-    fn decide(&self, client_context: Option<&SpanContext>, now_ms: u64, rng: &mut impl Random) -> bool {
-        match client_context {
-            Some(context) if self.sampling.follows_client => context.is_sampled(),
-            Some(_) | None => self.sample(now_ms, rng),
-        }
-    }
-
-    fn sample(&self, now_ms: u64, rng: &mut impl Random) -> bool {
-        let (second, limit) = ((now_ms / 1000) & 0x7fff_ffff, u64::from(self.sampling.per_second));
-        let rate_slot = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |window| {
-            let (taken, spreads) = match (second.wrapping_sub(window >> 33), window & 0xffff_ffff) {
-                (0, taken) => (taken, window & SPREADS),
-                (1, taken) if taken == limit => (0, SPREADS),
-                _ => (0, 0),
-            };
-            let allowed = if spreads == 0 { limit } else { (limit * (now_ms % 1000 + 1)).div_ceil(1000) };
-            (taken < allowed).then_some((second << 33) | spreads | (taken + 1))
-        });
-        rate_slot.is_ok() || (self.sampling.ratio > 0.0 && rng.fraction() < self.sampling.ratio)
-    }
-}
-
 /// The trace of a request or of one attempt.
 #[derive(Debug, Clone)]
 pub(crate) enum Trace {
-    /// The request is not traced here. The Machine gets this context.
-    Untraced(UntracedContext),
+    /// The request is not traced here. The Machine gets the context that the client sent. Without one it gets none: an
+    /// SDK would follow a context that says "not sampled", and record nothing.
+    Untraced(Option<HeaderValue>),
     /// The request is traced. Further spans are children of this one.
     Sampled(Span),
 }
 
-/// The context of a request that is not traced here.
-#[derive(Debug, Clone)]
-pub(crate) enum UntracedContext {
-    /// The context that the client sent.
-    Given(HeaderValue),
-    /// A new context without the sampled flag. The random numbers are formatted only when the context is
-    /// sent.
-    Unsampled([u64; 3]),
+/// The name of a request's span, and its attribute for the method. The conventions limit both to the known methods.
+pub fn method_names(method: &str) -> (&str, &str) {
+    let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT", "TRACE", "QUERY"];
+    if known.contains(&method) { (method, method) } else { ("HTTP", "_OTHER") }
 }
 
 impl Trace {
     /// Starts the trace of a client's request.
     pub(crate) fn begin(
         headers: &HeaderMap,
-        method: &str,
+        method: &Method,
         sampler: &Sampler,
         now_ms: u64,
         rng: &mut impl Random,
     ) -> Self {
         let header = single_traceparent(headers);
         let client_context = header.and_then(parse);
-        if sampler.decide(client_context.as_ref(), now_ms, rng) {
-            let span = tracing::info_span!(target: SPAN_TARGET, parent: None, "request", otel.name = method, otel.kind = "server");
-            if start_span(&span, client_context.clone()) {
-                return Self::Sampled(span);
-            }
+        let forwarded = client_context.as_ref().and(header);
+        if sampler.decide(client_context.as_ref().map(SpanContext::is_sampled), now_ms, rng)
+            && let Some(trace) =
+                Self::root(method_names(method.as_str()).0, TraceKind::Request, client_context)
+        {
+            trace.set_method(method);
+            return trace;
         }
-        let forwarded = header.filter(|_| client_context.is_some());
-        Self::Untraced(match forwarded {
-            Some(header) => UntracedContext::Given(header.clone()),
-            None => UntracedContext::Unsampled([rng.next_u64(), rng.next_u64(), rng.next_u64()]),
-        })
+        Self::Untraced(forwarded.cloned())
+    }
+
+    /// Starts the trace of a TCP connection or a UDP flow, whose clients send no context.
+    pub(crate) fn begin_raw(
+        name: &str,
+        kind: TraceKind,
+        sampler: &Sampler,
+        now_ms: u64,
+        rng: &mut impl Random,
+    ) -> Self {
+        let trace = sampler.decide(None, now_ms, rng).then(|| Self::root(name, kind, None));
+        trace.flatten().unwrap_or(Self::Untraced(None))
+    }
+
+    /// `None` if the node has no collector.
+    fn root(name: &str, kind: TraceKind, parent: Option<SpanContext>) -> Option<Self> {
+        let span = tracing::info_span!(target: SPAN_TARGET, parent: None, "request", otel.name = name, otel.kind = "server");
+        let trace = start_span(&span, parent).then_some(Self::Sampled(span))?;
+        trace.set(attr::KIND, || kind.as_str());
+        Some(trace)
     }
 
     /// Continues a trace that another node has started. `None` if tracing is disabled on this node or the
@@ -105,13 +82,19 @@ impl Trace {
         start_span(&span, Some(context)).then_some(Self::Sampled(span))
     }
 
-    /// The trace for raw TCP connections, which are never traced.
-    pub(crate) fn none() -> Self {
-        Self::Untraced(UntracedContext::Unsampled([0; 3]))
-    }
-
     pub(crate) fn is_sampled(&self) -> bool {
         matches!(self, Self::Sampled(_))
+    }
+
+    /// Whether the request is not traced, and its client has sent a valid context.
+    pub(crate) fn forwards_context(&self) -> bool {
+        matches!(self, Self::Untraced(Some(_)))
+    }
+
+    /// The client's span, for a request that is not traced.
+    pub(crate) fn client_span(&self) -> Option<SpanRef> {
+        let Self::Untraced(Some(header)) = self else { return None };
+        parse(header).as_ref().map(span_ref)
     }
 
     /// The span of a routing decision.
@@ -129,10 +112,13 @@ impl Trace {
         self.child(|parent| tracing::info_span!(target: SPAN_TARGET, parent: parent, "backhaul", otel.kind = "client"))
     }
 
-    pub(crate) fn machine(&self, method: &str) -> Self {
-        self.child(|parent| {
-            tracing::info_span!(target: SPAN_TARGET, parent: parent, "machine", otel.name = method, otel.kind = "client")
-        })
+    pub(crate) fn machine(&self, method: &Method) -> Self {
+        let span = self.child(|parent| {
+            let name = method_names(method.as_str()).0;
+            tracing::info_span!(target: SPAN_TARGET, parent: parent, "machine", otel.name = name, otel.kind = "client")
+        });
+        span.set_method(method);
+        span
     }
 
     fn child(&self, make: impl FnOnce(&Span) -> Span) -> Self {
@@ -149,19 +135,37 @@ impl Trace {
         }
     }
 
+    fn set_method(&self, method: &Method) {
+        let Self::Sampled(span) = self else { return };
+        let value = method_names(method.as_str()).1;
+        span.set_attribute(attr::METHOD, value.to_owned());
+        if value != method.as_str() {
+            span.set_attribute(attr::METHOD_ORIGINAL, skein_routing::explain::method(method));
+        }
+    }
+
+    /// Names the app of the span, and its organization, which may see the span and those below it.
+    pub(crate) fn set_app(&self, facts: &Facts, app: AppId) {
+        if let Self::Sampled(span) = self
+            && let Some(label) = facts.app_label(app)
+        {
+            span.set_attribute(attr::APP, label.name.to_string());
+            span.set_attribute(attr::ORG, label.org.to_string());
+        }
+    }
+
     /// Marks the span as failed.
-    pub(crate) fn fail(&self, why: &'static str) {
+    pub(crate) fn fail(&self, why: &str) {
         if let Self::Sampled(span) = self {
-            span.set_status(Status::error(why));
-            span.set_attribute(skein_model::attr::ERROR_TYPE, why);
+            span.set_status(Status::error(why.to_owned()));
+            span.set_attribute(attr::ERROR_TYPE, why.to_owned());
         }
     }
 
     /// The value of `traceparent` for the next hop.
     pub(crate) fn header(&self) -> Option<HeaderValue> {
         match self {
-            Self::Untraced(UntracedContext::Given(context)) => Some(context.clone()),
-            Self::Untraced(UntracedContext::Unsampled(random)) => Some(unsampled(*random)),
+            Self::Untraced(context) => context.clone(),
             Self::Sampled(span) => HeaderValue::from_str(&text(span)?).ok(),
         }
     }
@@ -172,7 +176,7 @@ impl Trace {
         let context = span.context();
         let span = context.span();
         let context = span.span_context();
-        context.is_valid().then(|| skein_model::TraceId(u128::from_be_bytes(context.trace_id().to_bytes())))
+        context.is_valid().then(|| span_ref(context).trace_id)
     }
 
     /// The context for another node; `None` if the request is not traced.
@@ -181,6 +185,40 @@ impl Trace {
             Self::Untraced(_) => None,
             Self::Sampled(span) => text(span),
         }
+    }
+}
+
+/// The span of a request that has ended. It is exported when this is dropped or ended.
+#[derive(Debug)]
+pub struct OpenSpan(pub(super) Span);
+
+impl OpenSpan {
+    pub fn id(&self) -> SpanRef {
+        span_ref(self.0.context().span().span_context())
+    }
+
+    /// `end_us` is the end of the request, in microseconds since 1970.
+    pub fn end(self, causes: Vec<Link>, end_us: u64) {
+        let context = self.0.context();
+        let span = context.span();
+        for Link { to, text } in causes {
+            let linked = SpanContext::new(
+                to.trace_id.0.into(),
+                to.span_id.0.into(),
+                TraceFlags::SAMPLED,
+                true,
+                TraceState::default(),
+            );
+            span.add_link(linked, vec![KeyValue::new(attr::CAUSE, text)]);
+        }
+        span.end_with_timestamp(UNIX_EPOCH + Duration::from_micros(end_us));
+    }
+}
+
+fn span_ref(context: &SpanContext) -> SpanRef {
+    SpanRef {
+        trace_id: skein_model::TraceId(u128::from_be_bytes(context.trace_id().to_bytes())),
+        span_id: event::SpanId(u64::from_be_bytes(context.span_id().to_bytes())),
     }
 }
 
@@ -243,29 +281,10 @@ fn parse(value: &HeaderValue) -> Option<SpanContext> {
     context.is_valid().then_some(context)
 }
 
-/// Formats a trace context without the sampled flag.
-fn unsampled([high, low, span]: [u64; 3]) -> HeaderValue {
-    let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
-    hex(&mut text[3..19], high);
-    // An id of only zeros is invalid.
-    hex(&mut text[19..35], low | 1);
-    hex(&mut text[36..52], span | 1);
-    HeaderValue::from_bytes(&text)
-        .unwrap_or(HeaderValue::from_static("00-00000000000000000000000000000001-0000000000000001-00"))
-}
-
-/// Writes a number as hexadecimal digits. Almost every untraced request needs this, and `format!` takes twice as
-/// long.
-fn hex(digits: &mut [u8], mut number: u64) {
-    for digit in digits.iter_mut().rev() {
-        *digit = b"0123456789abcdef"[(number & 15) as usize];
-        number >>= 4;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use skein_model::random::Seed;
+    use skein_model::sampling::Sampling;
 
     use super::*;
 
@@ -293,78 +312,17 @@ mod tests {
     }
 
     #[test]
-    fn hex_agrees_with_standard_formatting() {
-        for number in [0, 1, 0x0123_4567_89ab_cdef, u64::MAX] {
-            let mut digits = [0; 16];
-            hex(&mut digits, number);
-            assert_eq!(std::str::from_utf8(&digits).unwrap(), format!("{number:016x}"));
-        }
-    }
-
-    #[test]
-    fn sampler_applies_the_rate_and_then_the_ratio() {
-        let mut rng = Seed::new(1);
-        let sampler = Sampler::new(Sampling { per_second: 3, ..ONLY_SAMPLED_BY_CLIENT });
-        let taken = (0..10).filter(|_| sampler.sample(5_000, &mut rng)).count();
-        assert_eq!(taken, 3);
-        assert!(sampler.sample(6_000, &mut rng), "a new second resets the limit");
-        let all = Sampler::new(Sampling { ratio: 1.0, ..ONLY_SAMPLED_BY_CLIENT });
-        assert!((0..10).all(|_| all.sample(1, &mut rng)));
-        let none = Sampler::new(ONLY_SAMPLED_BY_CLIENT);
-        assert!(!(0..10).any(|_| none.sample(1, &mut rng)));
-    }
-
-    #[test]
-    fn client_context_decides_only_if_the_sampler_follows_it() {
-        let mut rng = Seed::new(1);
-        let sampled = context("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-        let unsampled = context("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00");
-        for ratio in [0.0, 1.0] {
-            let follows = Sampler::new(Sampling { ratio, ..ONLY_SAMPLED_BY_CLIENT });
-            assert!(follows.decide(sampled.as_ref(), 1, &mut rng));
-            assert!(!follows.decide(unsampled.as_ref(), 1, &mut rng));
-            let ignores = Sampler::new(Sampling { ratio, follows_client: false, ..ONLY_SAMPLED_BY_CLIENT });
-            for client_context in [&sampled, &unsampled, &None] {
-                assert_eq!(ignores.decide(client_context.as_ref(), 1, &mut rng), ratio == 1.0);
-            }
-        }
-    }
-
-    #[test]
-    fn untraced_request_sends_an_unsampled_context() {
-        let mut rng = Seed::new(1);
+    fn untraced_request_passes_on_only_the_single_context_of_its_client() {
         let sampler = Sampler::new(ONLY_SAMPLED_BY_CLIENT);
+        let sent = |headers: &HeaderMap| {
+            Trace::begin(headers, &Method::GET, &sampler, 0, &mut Seed::new(1)).header()
+        };
         let mut headers = HeaderMap::new();
-        let generated = Trace::begin(&headers, "GET", &sampler, 0, &mut rng).header().unwrap();
-        assert!(!parse(&generated).unwrap().is_sampled());
+        assert_eq!(sent(&headers), None);
         let given = HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00");
         headers.insert(TRACEPARENT, given.clone());
-        assert_eq!(Trace::begin(&headers, "GET", &sampler, 0, &mut rng).header(), Some(given));
-    }
-
-    #[test]
-    fn repeated_traceparent_starts_a_new_trace() {
-        let (mut rng, mut headers) = (Seed::new(1), HeaderMap::new());
-        let sampler = Sampler::new(ONLY_SAMPLED_BY_CLIENT);
-        let given = ["11", "12"].map(|end| format!("123456789012345678901234567890{end}"));
-        for trace in &given {
-            let context = format!("00-{trace}-1234567890123456-00");
-            headers.append(TRACEPARENT, HeaderValue::from_str(&context).unwrap());
-        }
-        assert!(!has_traceparent(&headers));
-        let new = Trace::begin(&headers, "GET", &sampler, 0, &mut rng).header().unwrap();
-        let new = parse(&new).unwrap().trace_id().to_string();
-        assert!(!given.contains(&new), "{new}");
-    }
-
-    #[test]
-    fn traces_of_a_busy_edge_are_spread_over_the_second() {
-        let sampler = Sampler::new(Sampling { per_second: 4, ..ONLY_SAMPLED_BY_CLIENT });
-        let traced: Vec<_> =
-            (5_000..7_000).chain(8_000..9_000).filter(|ms| sampler.sample(*ms, &mut Seed::new(1))).collect();
-        assert_eq!(
-            traced,
-            [5_000, 5_001, 5_002, 5_003, 6_000, 6_250, 6_500, 6_750, 8_000, 8_001, 8_002, 8_003]
-        );
+        assert_eq!(sent(&headers), Some(given.clone()));
+        headers.append(TRACEPARENT, given);
+        assert_eq!(sent(&headers), None);
     }
 }

@@ -25,14 +25,14 @@ use skein_splice::Stream;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::proxy::attempt::refused_attempt;
-use crate::proxy::routing::note_failure;
+use crate::proxy::routing::{decide, note_failure};
 use crate::proxy::state::ProxyState;
 use crate::proxy::{hosts, waiting};
 use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::drain::DrainGuard;
 use crate::shared::metrics::{AppCounters, ClientConnection};
-use crate::shared::trace::Trace;
 use crate::tcp::relay::{RelayEnd, RelayOptions, RelayResult, relay};
+use crate::tcp::traced::TracedConnection;
 
 /// Relays bytes until both directions are complete, the connection exceeds the `idle` timeout, the deadline
 /// of a drain passes, or `suspended` completes because the Machine is suspended. `slot` is that of [`relay`].
@@ -110,9 +110,10 @@ pub(crate) async fn serve(
     counters.retry_budget.record_request(clock::monotonic_ms_at(now));
     let selection = hosts::with_address_region(ClientSelection::default(), &snapshot, addresses.public.ip());
     let mut routing = Routing::<ProxyState>::new(&app, port, selection, 0, now, state.timeouts());
-    let (mut rng, trace) = (Entropy::default(), Trace::none());
+    let mut rng = Entropy::default();
+    let mut traced = TracedConnection::begin(state, &app, addresses, now);
     loop {
-        let step = routing.next(&state.routing_inputs(&snapshot, &state.estimates.load(), now), &mut rng);
+        let step = decide(state, &snapshot, &mut routing, &traced.trace, now, &mut rng);
         match step {
             Step::Attempt(target) => {
                 let mut in_flight =
@@ -123,9 +124,10 @@ pub(crate) async fn serve(
                     Ok(Opened { load, machine, permit, suspended }) => {
                         in_flight.record_response(load, clock::monotonic_ms_at(now));
                         routing.on_answer();
-                        drop(routing);
+                        traced.on_routed(routing, None);
                         let result =
                             relay_raw(guard, client, machine, idle, (permit, in_flight), suspended).await;
+                        traced.on_closed(result.received, result.sent);
                         return record_end(state, &counters, addresses, result);
                     }
                     Err(failed) => {
@@ -143,10 +145,11 @@ pub(crate) async fn serve(
                     }
                 }
             }
-            Step::Wait(wait) => waiting::wait(state, wait, &snapshot, &mut routing, &trace).await,
+            Step::Wait(wait) => waiting::wait(state, wait, &snapshot, &mut routing, &traced.trace).await,
             // This step follows only from replay instructions, which need HTTP.
             Step::ReadBody => return,
             Step::Fail(RoutingError { code, why, .. }) => {
+                traced.on_routed(routing, Some(code));
                 let code = code.as_str();
                 tracing::warn!(app = %app.app.name, public = %addresses.public, code, why, "no Machine accepted a connection");
                 return;

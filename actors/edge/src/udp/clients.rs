@@ -11,9 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_cluster::backhaul::enlarge_buffers;
 use skein_cluster::clock;
+use skein_model::attr;
+use skein_model::event::TraceKind;
 use skein_model::facts::OPERATIONS_LEVEL;
 use skein_model::id::{AppId, MachineId, RequestId};
 use skein_model::service::PublicPort;
+use skein_model::sixpn::FlowAddresses;
 use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity as _;
 use skein_model::udp::{Direction, FLOW_METHOD, FlowKey, MAX_PAYLOAD, ServiceDatagram};
@@ -337,7 +340,7 @@ impl UdpServices {
         Some(Assignment::new(self.record(app, flow, choice)?.machine, snapshot, now_ms))
     }
 
-    /// Records the choice for `skein explain`, and returns the chosen Machine.
+    /// Records the choice for `skein explain` and as a span, and returns the chosen Machine.
     fn record(&self, app: &AppView, flow: FlowKey, (chosen, steps): Choice) -> Option<AttemptTarget> {
         let (steps, steps_left_out) = steps.end();
         let begun_ms = clock::unix_ms();
@@ -345,9 +348,16 @@ impl UdpServices {
             ulid: Ulid::from_parts(begun_ms, fastrand::u128(..)),
             region: self.state.config.region,
         };
-        self.records.insert(RequestRecord {
+        let addresses = FlowAddresses { from: flow.client, to: flow.public };
+        let trace = self.state.begin_raw_trace(FLOW_METHOD, TraceKind::Flow, app.app.id, addresses);
+        trace.set(attr::REQUEST_ID, || request_id.to_string());
+        match &chosen {
+            Ok(target) => trace.set(attr::MACHINE, || target.machine.record.id.to_string()),
+            Err(code) => trace.fail(code.as_str()),
+        }
+        let mut record = RequestRecord {
             request_id,
-            trace_id: None,
+            trace_id: trace.id(),
             begun_ms,
             edge: None,
             app: Some(app.app.name.clone()),
@@ -356,12 +366,15 @@ impl UdpServices {
             path: bounded(&flow.to_string(), MAX_PATH),
             steps,
             steps_left_out,
+            causes: Vec::new(),
             ended: RequestOutcome {
                 code: chosen.as_ref().err().map(|code| Cow::Borrowed(code.as_str())),
                 machine: chosen.as_ref().ok().map(|target| target.machine.record.id),
                 ..RequestOutcome::default()
             },
-        });
+        };
+        self.state.follow_up(TraceKind::Flow, &mut record, &trace);
+        self.records.insert(record);
         chosen.ok()
     }
 }

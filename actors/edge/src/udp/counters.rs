@@ -75,8 +75,8 @@ impl Counters {
         self.moved.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The counters as Prometheus text. `flows` is the number of flows now.
-    pub(crate) fn text(&self, flows: usize) -> String {
+    /// The counters. `flows` is the number of flows now.
+    pub(crate) fn metrics(&self, flows: usize) -> Families {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let direction = |name: &str| vec![("direction", name.to_owned())];
         let mut families = Families::default();
@@ -103,7 +103,7 @@ impl Counters {
             "Flows that were given to another Machine because theirs could not serve them any more.",
             [(vec![], load(&self.moved))],
         );
-        families.text()
+        families
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
         {
             counters.count_dropped(DropReason::of(&error.into()));
         }
-        let text = counters.text(0);
+        let text = counters.metrics(0).text();
         for (reason, count) in [("full", 1), ("unreachable", 2), ("unknown_address", 0)] {
             let line = format!("skein_udp_dropped{{reason=\"{reason}\"}} {count}");
             assert!(text.lines().any(|found| found == line), "{line}: {text}");

@@ -187,6 +187,7 @@ async fn request_starts_exactly_one_machine_when_none_runs() {
             autostart.cluster.nodes[0]
                 .edge
                 .metrics()
+                .text()
                 .contains("skein_edge_starts_wanted_count{region=\"iad\",host=\"iad-1\"} 1")
         );
     }

@@ -24,7 +24,7 @@ fn trust_loopback_balancers(config: &mut EdgeConfig) {
 
 /// The number of connections that the first node closed with this error code and reason.
 fn closed_connections(cluster: &TestCluster, code: &str, reason: &str) -> u64 {
-    let metrics = cluster.nodes[0].edge.metrics();
+    let metrics = cluster.nodes[0].edge.metrics().text();
     let line = metrics.lines().find(|line| {
         line.starts_with("skein_edge_proxy_header_errors{")
             && line.contains(&format!("code=\"{code}\",reason=\"{reason}\""))

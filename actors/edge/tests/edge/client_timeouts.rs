@@ -48,7 +48,11 @@ async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 fn slow_client_was_counted(cluster: &TestCluster) -> bool {
-    cluster.nodes[0].edge.metrics().contains("skein_edge_slow_count{region=\"iad\",host=\"iad-1\"} 1\n")
+    cluster.nodes[0]
+        .edge
+        .metrics()
+        .text()
+        .contains("skein_edge_slow_count{region=\"iad\",host=\"iad-1\"} 1\n")
 }
 
 #[tokio::test]

@@ -16,7 +16,6 @@ use skein_cluster::{
 };
 use skein_edge::{Edge, EdgeConfig};
 use skein_model::age::Confirmed;
-use skein_model::attr::Sampling;
 use skein_model::facts::{AddressKind, Challenge, Command, Facts, Outcome, Proposal, Scope, Settings, Token};
 use skein_model::fault::LinkRule;
 use skein_model::key::NodeRecord;
@@ -24,6 +23,7 @@ use skein_model::load::Slots;
 use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::record::MachineRecord;
 use skein_model::region::Regions;
+use skein_model::sampling::Sampling;
 use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest, Preamble, Query};
 use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, RegionCode, TokenId, codec};

@@ -381,7 +381,7 @@ async fn machine_that_refuses_connections_is_skipped_for_a_while() {
         assert_eq!(get(edge, "/").await.status, 200);
     }
     let retries = |cluster: &TestCluster| -> u64 {
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         let line = metrics.lines().find(|line| line.starts_with("skein_edge_retries_count{")).unwrap();
         line.rsplit(' ').next().unwrap().parse().unwrap()
     };

@@ -46,8 +46,7 @@ async fn proxy_headers_are_added_for_the_machine_and_the_client() {
         assert_eq!(received.header("via"), Some("1.1 skein"));
         assert_eq!(received.header("x-mine"), Some("1"));
         assert!(received.header("x-request-start").unwrap().starts_with("t="));
-        assert!(received.header("traceparent").unwrap().ends_with("-00"));
-        for removed in ["fly-replay-src", "x-secret", "connection", "transfer-encoding"] {
+        for removed in ["traceparent", "fly-replay-src", "x-secret", "connection", "transfer-encoding"] {
             assert_eq!(received.header(removed), None, "{removed}");
         }
         let id = response.header("fly-request-id").unwrap();
@@ -60,7 +59,7 @@ async fn proxy_headers_are_added_for_the_machine_and_the_client() {
 
 /// The test `test_traceparent_duplicated` of W3C Trace Context.
 #[tokio::test]
-async fn machine_gets_a_new_trace_if_the_client_sends_two() {
+async fn machine_gets_no_trace_context_if_the_client_sends_two() {
     for node in [0, 1] {
         let (cluster, server) = cluster_with_hello_app(&["iad", "lhr"], node).await;
         let mut client_request = request("GET", "/", "");
@@ -71,9 +70,7 @@ async fn machine_gets_a_new_trace_if_the_client_sends_two() {
         client_request.headers_mut().insert("tracestate", "foo=1".parse().unwrap());
         assert_eq!(send(cluster.map_shared(0, 80).await, client_request).await.status, 200);
         let received = &server.requests()[0];
-        assert_eq!(received.headers.get_all("traceparent").iter().count(), 1);
-        let context = received.header("traceparent").unwrap();
-        assert!(!context.contains("123456789012345678901234567890"), "{context} on node {node}");
+        assert_eq!(received.header("traceparent"), None, "on node {node}");
         assert_eq!(received.header("tracestate"), None);
     }
 }
@@ -337,7 +334,7 @@ async fn metrics_count_responses_and_connections_per_app() {
     let (cluster, _server) = cluster_with_hello_app(&["iad"], 0).await;
     let edge = cluster.map_shared(0, 80).await;
     get(edge, "/").await;
-    let metrics = cluster.nodes[0].edge.metrics();
+    let metrics = cluster.nodes[0].edge.metrics().text();
     let labels = "app=\"hello\",region=\"iad\",host=\"iad-1\"";
     for line in [
         format!("fly_edge_http_responses_count{{{labels},status=\"200\"}} 1"),

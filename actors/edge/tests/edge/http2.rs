@@ -284,7 +284,7 @@ async fn http2_floods_close_only_their_own_connection() {
         receive_response(other.send_request(request("GET", "/", "")).await.unwrap()).await.status,
         200
     );
-    let metrics = cluster.nodes[0].edge.metrics();
+    let metrics = cluster.nodes[0].edge.metrics().text();
     let counted = metrics.lines().find(|line| line.starts_with("skein_edge_malformed_count")).unwrap();
     assert!(!counted.ends_with(" 0"), "{counted}");
 }

@@ -40,7 +40,7 @@ async fn unanswered_request_ends_with_pc05_after_idle_timeout_without_a_retry() 
             assert_eq!(request_count.load(Ordering::SeqCst), turn, "{method} on node {node}");
         }
         eventually("the slots are free", || machines.iter().all(|id| cluster.in_flight(*id) == 0)).await;
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         assert!(metrics.contains("skein_edge_idle_count{region=\"iad\",host=\"iad-1\"} 2"), "{metrics}");
     }
 }
@@ -114,7 +114,7 @@ async fn stalled_response_is_aborted_after_idle_timeout() {
             "node {node}: {response}"
         );
         eventually("the slot is free", || cluster.in_flight(machine) == 0).await;
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         assert!(metrics.contains("skein_edge_idle_count{region=\"iad\",host=\"iad-1\"} 1"), "{metrics}");
     }
 }

@@ -50,7 +50,7 @@ impl PostgresSetup {
     }
 
     fn handshake_failures(&self, code: &str) -> u64 {
-        handshake_errors(&self.cluster.nodes[0].edge.metrics(), code)
+        handshake_errors(&self.cluster.nodes[0].edge.metrics().text(), code)
     }
 }
 

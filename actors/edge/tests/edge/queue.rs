@@ -62,7 +62,7 @@ impl ManualServer {
 }
 
 fn metric(cluster: &TestCluster, node: usize, name: &str) -> usize {
-    let metrics = cluster.nodes[node].edge.metrics();
+    let metrics = cluster.nodes[node].edge.metrics().text();
     let line = metrics.lines().find(|line| line.starts_with(&format!("{name}{{"))).unwrap();
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }

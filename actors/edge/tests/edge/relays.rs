@@ -32,7 +32,7 @@ pub fn cut_links(cluster: &TestCluster, pairs: &[(usize, usize)]) {
 
 /// The number of requests that an edge has sent through another node.
 pub fn relayed_requests(cluster: &TestCluster, node: usize) -> u64 {
-    let metrics = cluster.nodes[node].edge.metrics();
+    let metrics = cluster.nodes[node].edge.metrics().text();
     let line = metrics.lines().find(|line| line.starts_with("skein_edge_relayed_count{")).unwrap();
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }

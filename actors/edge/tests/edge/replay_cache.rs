@@ -88,7 +88,7 @@ impl Apps {
     }
 
     fn count(&self, node: usize, name: &str) -> u64 {
-        let text = self.cluster.nodes[node].edge.metrics();
+        let text = self.cluster.nodes[node].edge.metrics().text();
         let family = format!("skein_edge_replay_cache_{name}{{");
         let line = text.lines().find(|line| line.starts_with(&family)).unwrap();
         line.rsplit(' ').next().unwrap().parse().unwrap()

@@ -155,7 +155,7 @@ impl TlsSetup {
 
     async fn wait_for_failures(&self, code: &str, times: u32) {
         let edge = &self.cluster.nodes[0].edge;
-        eventually(code, || handshake_errors(&edge.metrics(), code) == u64::from(times)).await;
+        eventually(code, || handshake_errors(&edge.metrics().text(), code) == u64::from(times)).await;
     }
 }
 
@@ -184,7 +184,7 @@ async fn tls_1_2_and_1_3_requests_are_forwarded_with_https_headers() {
         assert_eq!(received.header("x-forwarded-port"), Some("443"));
     }
     assert_eq!(setup.server.requests().len(), 2);
-    let metrics = setup.cluster.nodes[0].edge.metrics();
+    let metrics = setup.cluster.nodes[0].edge.metrics().text();
     for version in ["1.2", "1.3"] {
         let labels = format!("app=\"hello\",region=\"iad\",host=\"iad-1\",version=\"{version}\"");
         let line = format!("fly_edge_tls_handshake_time_seconds_count{{{labels}}} 1\n");
@@ -199,7 +199,7 @@ async fn tls_connection_without_a_request_is_counted_for_its_app() {
     let edge = &setup.cluster.nodes[0].edge;
     for name in ["fly_edge_tcp_connects_count", "fly_edge_tcp_disconnects_count"] {
         let line = format!("{name}{{app=\"hello\",region=\"iad\",host=\"iad-1\"}} 1\n");
-        eventually(name, || edge.metrics().contains(&line)).await;
+        eventually(name, || edge.metrics().text().contains(&line)).await;
     }
 }
 

@@ -59,7 +59,7 @@ async fn tls_forwards_bytes_and_half_close_unchanged() {
             eventually("the slot is free", || cluster.in_flight(machine) == 0).await;
         }
         let data = "fly_edge_data_in{app=\"hello\",region=\"iad\",host=\"iad-1\"} 400000\n";
-        let metrics = || cluster.nodes[0].edge.metrics();
+        let metrics = || cluster.nodes[0].edge.metrics().text();
         eventually("the decrypted bytes are counted", || metrics().contains(data)).await;
     }
 }

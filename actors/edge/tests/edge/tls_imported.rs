@@ -175,7 +175,7 @@ async fn expiring_certificate_is_in_the_metrics_and_an_unreadable_key_is_pt06() 
     let mut setup = ImportSetup::new().await;
     let edge = setup.edge().await;
     let root = setup.import(0, "www.example.org", &["www.example.org"]);
-    let metrics = |setup: &ImportSetup| setup.cluster.nodes[0].edge.metrics();
+    let metrics = |setup: &ImportSetup| setup.cluster.nodes[0].edge.metrics().text();
     let none_expiring = "skein_certificates_expiring{region=\"iad\",host=\"iad-1\"} 0\n";
     assert!(metrics(&setup).contains(none_expiring));
     let certificate = setup.cluster.snapshot(0).registry.certificates().next().unwrap().clone();

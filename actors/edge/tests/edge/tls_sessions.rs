@@ -67,7 +67,7 @@ async fn session_resumes_at_every_edge_with_tls13_and_only_at_its_own_with_tls12
         );
     }
     let resumed = |node: usize| {
-        let metrics = cluster.nodes[node].edge.metrics();
+        let metrics = cluster.nodes[node].edge.metrics().text();
         let line = metrics.lines().find(|line| line.starts_with("skein_edge_tls_resumed_count{")).unwrap();
         line.rsplit(' ').next().unwrap().to_owned()
     };
@@ -142,7 +142,7 @@ async fn handshakes_beyond_the_limit_per_client_or_name_are_refused() {
             }
             _ => assert!(refused.to_string().contains("InternalError"), "{refused}"),
         }
-        eventually(code, || handshake_errors(&cluster.nodes[0].edge.metrics(), code) == 1).await;
+        eventually(code, || handshake_errors(&cluster.nodes[0].edge.metrics().text(), code) == 1).await;
         if code == "PT02" {
             connect_tls(edge, "other.localhost", client())
                 .await

@@ -194,7 +194,9 @@ async fn replayed_request_is_one_trace_from_the_client_to_the_last_machine() {
         root.attributes.iter().any(|pair| pair.key.as_str() == key && pair.value.as_str() == value)
     };
     assert!(
-        has("http.response.status_code", "200") && has("skein.app.name", "hello"),
+        has("http.response.status_code", "200")
+            && has("server.address", "hello.localhost")
+            && has("skein.app.name", "hello"),
         "{:?}",
         root.attributes
     );

@@ -91,7 +91,7 @@ async fn trailers_are_forwarded_in_both_directions_over_http1() {
         }
         // The connection to the Machine is reused after trailers.
         assert_eq!(server.connections(), 1, "node {node}");
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         assert!(metrics.contains("skein_edge_cut_off_count{region=\"iad\",host=\"iad-1\"} 0"), "{metrics}");
     }
 }

@@ -123,7 +123,7 @@ async fn upgraded_connection_is_proxied_without_loss_and_can_be_half_closed() {
             cluster.nodes.iter().all(|node| node.edge.counts().open == 0)
         })
         .await;
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         assert!(metrics.contains("skein_edge_cut_off_count{region=\"iad\",host=\"iad-1\"} 0"), "{metrics}");
     }
 }
@@ -435,7 +435,7 @@ async fn idle_timeout_closes_upgraded_raw_and_keep_alive_connections() {
         assert_eq!(read_rest(&mut raw).await, b"");
         assert_eq!(read_rest(&mut unused).await, b"");
         eventually("the slots are free", || cluster.in_flight(machine) == 0).await;
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         assert!(metrics.contains("skein_edge_idle_count{region=\"iad\",host=\"iad-1\"} 2"), "{metrics}");
     }
 }

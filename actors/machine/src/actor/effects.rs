@@ -20,6 +20,7 @@ use crate::protocol::Output;
 use crate::restart::Exit;
 use crate::run::{Origin, Run, RunStart};
 use crate::state::message::Message;
+use crate::state::row::Adoptable;
 
 /// The interval at which the requests in flight are counted while a Machine drains.
 const IDLE_INTERVAL: Duration = Duration::from_millis(10);
@@ -53,6 +54,12 @@ impl LiveMachine {
                     // `adopt` is set before a run begins only if an earlier actor of the Machine left a
                     // process running: that of an earlier process of this node, or one that has failed.
                     let adoptable = self.stored.adopt.take();
+                    if adoptable.as_ref().is_some_and(Adoptable::is_waiting) {
+                        self.story.on_adoption();
+                    }
+                    if let Some(prepared) = self.entry.take_preparation() {
+                        self.story.continue_start(&prepared);
+                    }
                     // An adopted process was started earlier, so its start can't be measured.
                     self.measured_start = adoptable.is_none().then(|| (StartKind::Start, clock::now()));
                     self.start_run(myself, run, adoptable.map_or(Origin::New, Origin::AdoptedOrNew));
@@ -95,7 +102,14 @@ impl LiveMachine {
             Run::start(&self.shared, &self.stored, &self.plan, &self.entry.log, start, send)
         });
         match run {
-            Ok((run, tasks)) => {
+            Ok((run, mut tasks)) => {
+                // The task that fetches and unpacks the image reports that as a part of the start.
+                if let Some(start) = self.story.start_span() {
+                    tasks = tasks
+                        .into_iter()
+                        .map(|task| Box::pin(skein_events::within(start, task)) as _)
+                        .collect();
+                }
                 if let Some(order) = first_order {
                     order(&run);
                 }

@@ -20,6 +20,7 @@ impl LiveMachine {
             ProcessEvent::Running => {
                 if let Some(run) = self.run(number) {
                     run.resume_checks();
+                    self.story.on_process(skein_events::now_us()).into_iter().for_each(skein_events::emit);
                 }
                 Input::ProcessStarted(number)
             }
@@ -60,7 +61,11 @@ impl LiveMachine {
     ) {
         let Some(run) = self.run(number) else { return };
         run.set_open();
-        if outcome.is_err() {
+        if let Err(error) = &outcome {
+            self.story
+                .on_not_listening(error, skein_events::now_us())
+                .into_iter()
+                .for_each(skein_events::emit);
             // The time of a start that failed is not measured.
             self.measured_start = None;
         }
@@ -79,6 +84,12 @@ impl LiveMachine {
     ) {
         let Some(run) = self.run.as_mut().filter(|run| run.number == number) else { return };
         let was_healthy = run.is_healthy();
+        let failure = (status == Status::Critical).then_some(output.as_str());
+        if let Some((name, before)) = run.check(index)
+            && (before == Status::Critical) != failure.is_some()
+        {
+            skein_events::emit(self.story.on_check(name, failure, skein_events::now_us()));
+        }
         run.set_check(index, status, output);
         if run.is_healthy() != was_healthy {
             tracing::info!(machine = %self.stored.id, healthy = !was_healthy, "a Machine's health changed");

@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use super::pauses::Pauses;
 use super::save::Saver;
+use super::story::Story;
 use crate::config::plan::{self, Plan};
 use crate::error::MachineError;
 use crate::life::{Desired, Input, Lifecycle, Refusal};
@@ -31,6 +32,7 @@ pub(crate) struct LiveMachine {
     pub(super) run: Option<Run>,
     /// The start or resumption that is measured: it lasts until the Machine is started and healthy.
     pub(super) measured_start: Option<(StartKind, Instant)>,
+    pub(super) story: Story,
     pub(super) saver: Saver,
     /// Answered once no process is left.
     pub(super) closers: Vec<RpcReplyPort<()>>,
@@ -68,6 +70,7 @@ impl LiveMachine {
         Ok(Self {
             _guard: token.clone().drop_guard(),
             token,
+            story: Story::new(stored.id, stored.app, stored.app_name.as_str()),
             shared,
             entry,
             stored,

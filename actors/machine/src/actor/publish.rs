@@ -11,6 +11,7 @@ use skein_model::machine::{MachineEvent, MachineState};
 use skein_model::sixpn::PrivateAddress;
 
 use crate::actor::live_machine::{LiveMachine, StartKind};
+use crate::actor::story::Change;
 use crate::config::plan::Plan;
 use crate::life::Source;
 use crate::run::Run;
@@ -19,6 +20,14 @@ use crate::state::stored::MachineStatus;
 impl LiveMachine {
     /// Adds an event, with the time of the exit if it has an `exit_event`. The caller publishes it.
     pub(super) fn add_event(&mut self, kind: &str, source: Source, mut request: Option<Value>) {
+        let change = Change {
+            kind,
+            state: self.stored.state,
+            source,
+            details: request.as_ref(),
+            error: self.lifecycle.error(),
+        };
+        self.story.on_change(change, skein_events::now_us()).into_iter().for_each(skein_events::emit);
         let timestamp = clock::unix_ms();
         let exit = request.as_mut().and_then(|request| request.get_mut("exit_event")?.as_object_mut());
         if let Some(exit) = exit {
@@ -61,6 +70,9 @@ impl LiveMachine {
         self.publish_to_router();
         let is_healthy = self.run.as_ref().is_none_or(Run::is_healthy);
         self.measure_start(is_healthy);
+        if self.stored.state == MachineState::Started && is_healthy {
+            self.story.on_ready(skein_events::now_us()).into_iter().for_each(skein_events::emit);
+        }
         let view = MachineStatus {
             stored: self.stored.clone(),
             healthy: self.run.as_ref().is_none_or(Run::published_health),

@@ -15,6 +15,7 @@ use skein_storage::store::{Store, StoreError};
 
 use super::influence::Secrets;
 use super::limits::SizeSettings;
+use super::telemetry::TelemetryReceiver;
 use crate::error::MachineError;
 use crate::processes::cgroups::Cgroups;
 
@@ -56,6 +57,8 @@ pub struct MachinesConfig {
     pub api: Option<ApiSockets>,
     /// The value of `SKEIN_PROXY` for Machines without a network of their own; `None` if it is not set.
     pub proxy: Option<ProxyUrls>,
+    /// `None` if the node has no collector.
+    pub telemetry: Option<TelemetryReceiver>,
     /// After this time a process gets requests even if it does not accept connections yet, so that clients
     /// learn what is wrong. The default is 30 s.
     pub listens_within: Duration,
@@ -102,6 +105,7 @@ impl MachinesConfig {
             egress: None,
             api: None,
             proxy: None,
+            telemetry: None,
             listens_within: LISTENS_WITHIN,
             inherited: inherited.collect(),
             working_dir: std::env::current_dir().unwrap_or_else(|_| "/".into()),

@@ -54,6 +54,8 @@ impl Machines {
             view: watch::Sender::new(Arc::new(view)),
             actor: ArcSwapOption::empty(),
             log: Arc::new(log),
+            preparation: ArcSwapOption::empty(),
+            init_pid: Arc::default(),
         });
         self.shared.table.add(id, Arc::clone(&entry));
         let shared = Arc::clone(&self.shared);

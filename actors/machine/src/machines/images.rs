@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skein_events::{Event, EventKind};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, MachineId};
@@ -51,13 +52,26 @@ impl Machines {
     pub(super) async fn prepare_update(&self, id: MachineId, update: &Update) -> Result<(), MachineError> {
         self.check_for_node(&update.config, update.author)?;
         let Some(pinned) = update.config.pinned_image() else { return Ok(()) };
-        let view = Arc::clone(&self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?.view.borrow());
+        let entry = self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?;
+        let view = Arc::clone(&entry.view.borrow());
         let (app, AppSecrets(secrets_of)) = (view.stored.app, &self.shared.config.secrets);
         let privileged =
             view.stored.privileged.updated_by(update.author, &update.config, update.user.clone())?;
         files::contents(&update.config, &secrets_of(app).values).map_err(MachineError::Invalid)?;
         let image =
             ImageSource::new(&self.shared, (app, pinned), Arc::new(update.config.clone()), privileged)?;
-        image.prepare().await.map(drop)
+        let text = format!("Machine {id} of {} can't get its new image", view.stored.app_name);
+        let start = Event::new(skein_events::new_id(), EventKind::MachineStart, text, skein_events::now_us());
+        let prepared = skein_events::within(start.id, image.prepare()).await.map(drop);
+        match &prepared {
+            Ok(()) => {
+                entry.preparation.store(Some(Arc::new(Event { end_us: skein_events::now_us(), ..start })))
+            }
+            Err(error) => {
+                let failure = Event { kind: EventKind::MachineChange, ..start }.of_app(app).of_machine(id);
+                skein_events::finish(failure.with_error(Some(error)));
+            }
+        }
+        prepared
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use skein_model::MachineId;
 use tokio::io::AsyncWriteExt;
@@ -62,11 +63,14 @@ pub(crate) struct Orders {
     /// The commands that run beside the process.
     pub(crate) commands: Arc<RunningCommands>,
     pub(crate) freezer: Freezer,
+    /// Gets the process id of machine-init, while that runs.
+    pub(crate) init_pid: Arc<AtomicI32>,
 }
 
 impl Drop for Orders {
     fn drop(&mut self) {
         self.commands.clear();
+        self.init_pid.store(0, Ordering::Relaxed);
     }
 }
 
@@ -86,6 +90,7 @@ pub(crate) async fn launch(
             return report(ProcessEvent::Lost(format!("machine-init could not be started: {error}")));
         }
     };
+    orders.init_pid.store(child.id().unwrap_or(0).cast_signed(), Ordering::Relaxed);
     let first = protocol::frame(&ToInit::Launch(Box::new(launch)));
     let event = match stream.write_all(&first).await {
         Ok(()) => exchange_messages(InitConnection::new(stream), orders, log, &report).await,
@@ -106,6 +111,7 @@ pub(crate) async fn adopt(
     log: &MachineLog,
     report: impl Fn(ProcessEvent),
 ) {
+    orders.init_pid.store(connection.adopted_pid.unwrap_or(0), Ordering::Relaxed);
     let event = exchange_messages(connection, orders, log, &report).await;
     finish(machine, event, report).await;
 }
@@ -130,7 +136,7 @@ async fn exchange_messages(
     report: &impl Fn(ProcessEvent),
 ) -> ProcessEvent {
     let (read, mut write) = connection.stream.into_split();
-    let Orders { messages, suspension, kill, network, commands, freezer } = &mut orders;
+    let Orders { messages, suspension, kill, network, commands, freezer, init_pid: _ } = &mut orders;
     let (network, commands): (Option<&NetworkAccess>, &RunningCommands) = (network.as_ref(), commands);
     let (device_sender, device) = oneshot::channel();
     let relay = async {
@@ -248,6 +254,7 @@ mod tests {
         let (suspension, suspension_orders) = watch::channel(false);
         suspension.send_replace(true);
         let orders = Orders {
+            init_pid: Arc::default(),
             messages,
             suspension: suspension_orders,
             kill: CancellationToken::new(),

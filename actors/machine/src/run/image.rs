@@ -16,6 +16,7 @@ use crate::config::files;
 use crate::config::image::{self, ImageUsers};
 use crate::config::plan::{self, EnvironmentSources};
 use crate::config::privileged::Privileged;
+use crate::config::telemetry::TelemetryVariables;
 use crate::error::MachineError;
 use crate::protocol::{ImageMount, Launch, Program, RunAs, UserMap};
 use crate::state::host::MachineHost;
@@ -41,6 +42,7 @@ pub(super) struct Variables {
     pub(super) inherited: BTreeMap<String, String>,
     pub(super) secrets: BTreeMap<String, String>,
     pub(super) platform: Vec<(&'static str, String)>,
+    pub(super) telemetry: Option<TelemetryVariables>,
 }
 
 /// Keeps the folders of a run until machine-init has them.
@@ -112,11 +114,13 @@ impl ImageSource {
             chosen = [("PATH".to_owned(), format!("{APP_FOLDER}/node_modules/.bin:{path}"))].into();
             launch.process.dir = APP_FOLDER.into();
         }
-        let Variables { inherited, secrets, platform } = variables;
+        let Variables { inherited, secrets, platform, telemetry } = variables;
         let sources =
             EnvironmentSources { inherited, chosen: &chosen, secrets: secrets.clone(), platform, ports: &[] };
         let of_process = self.config.processes.first().map(|process| process.env.clone()).unwrap_or_default();
-        launch.process.env = plan::environment(&self.config, &of_process, sources).into_iter().collect();
+        let mut env = plan::environment(&self.config, &of_process, sources);
+        telemetry.iter().for_each(|telemetry| telemetry.add_to(&mut env));
+        launch.process.env = env.into_iter().collect();
 
         let user = RunAs { uid: prepared.user.uid, gid: prepared.user.gid };
         let first_outside = prepared.ownership.on_server(0, 0).into();

@@ -143,6 +143,7 @@ pub(super) fn prepare(
         network,
         commands: Arc::clone(&running),
         freezer,
+        init_pid: shared.table.entry(stored.id).map(|entry| Arc::clone(&entry.init_pid)).unwrap_or_default(),
     };
     let admits_organization =
         shared.config.host_processes || stored.config.pinned_image().is_some_and(|image| !image.is_folder);
@@ -260,7 +261,10 @@ fn variables(
         let url = shared.config.proxy.as_ref().map(|ProxyUrls(url_of)| ("SKEIN_PROXY", url_of(stored.id)));
         platform.extend(url);
     }
-    Variables { inherited, secrets: command.secrets.for_user(run_as), platform }
+    let telemetry = shared.config.telemetry.as_ref().map(|receiver| {
+        receiver.variables(stored.id, stored.app_name.as_str(), shared.config.region, network.is_some())
+    });
+    Variables { inherited, secrets: command.secrets.for_user(run_as), platform, telemetry }
 }
 
 fn network_access(
@@ -300,7 +304,8 @@ fn build_process(
     if command.image.is_none() {
         folders::give_to(&mounts, run_as, 0..0)?;
     }
-    let Variables { inherited, secrets, platform } = variables(shared, stored, command, run_as, network);
+    let Variables { inherited, secrets, platform, telemetry } =
+        variables(shared, stored, command, run_as, network);
     let sources = EnvironmentSources {
         inherited: &inherited,
         chosen: &stored.privileged.environment(),
@@ -309,6 +314,7 @@ fn build_process(
         ports,
     };
     let mut env = plan::environment(&stored.config, command.env, sources);
+    telemetry.iter().for_each(|telemetry| telemetry.add_to(&mut env));
     let mut args = command.args.to_vec();
     let inside = match network {
         Some(network) => {

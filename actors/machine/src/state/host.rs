@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use skein_cluster::entropy::Entropy;
+use skein_cluster::metrics::Families;
 use skein_cluster::{LocalPublisher, clock};
 use skein_model::{MachineId, Random, VersionId, VolumeId};
 use tokio::sync::Mutex;
@@ -51,6 +52,8 @@ pub(crate) struct MachineHost {
     pub(crate) log_files: LogFiles,
     pub(crate) mounted: MountedVolumes,
     pub(crate) faults: FaultTable,
+    /// The last metrics of the Machines, with their time on the monotonic clock.
+    pub(crate) usage: Mutex<Option<(u64, Families)>>,
     last_number: Mutex<u32>,
 }
 
@@ -77,6 +80,7 @@ impl MachineHost {
             log_files: LogFiles::new(config.data_dir.join("logs")),
             mounted: MountedVolumes::default(),
             faults: FaultTable::default(),
+            usage: Mutex::default(),
             last_number: Mutex::new(last_number),
             config,
         })

@@ -5,12 +5,14 @@
 //! and autostop take it for a few map operations, and never hold it across an await.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicI32;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use imbl::OrdMap;
 use ractor::ActorRef;
 use skein_cluster::{LocalMachine, LocalPublisher};
+use skein_events::Event;
 use skein_model::MachineId;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
@@ -24,6 +26,9 @@ use crate::log::MachineLog;
 /// How many destroyed Machines are kept, so that their last state and their logs can be read.
 const KEPT_DESTROYED: usize = 100;
 
+/// The longest time from the preparation of an update to its start: the stop of the old process lies between them.
+const MAX_PREPARATION_AGE_US: u64 = 600_000_000;
+
 /// A Machine in the table. It stays the same while the Machine's actor is restarted.
 #[derive(Debug)]
 pub(crate) struct Entry {
@@ -31,6 +36,19 @@ pub(crate) struct Entry {
     /// `None` until the actor has started.
     pub(crate) actor: ArcSwapOption<ActorRef<Message>>,
     pub(crate) log: Arc<MachineLog>,
+    /// The event of the next start, if an update has begun that start by fetching the image.
+    pub(crate) preparation: ArcSwapOption<Event>,
+    /// The process id of the machine-init of the present run; 0 without one.
+    pub(crate) init_pid: Arc<AtomicI32>,
+}
+
+impl Entry {
+    /// `None` also if the update has left the Machine stopped for a while, so that this start has another reason.
+    pub(crate) fn take_preparation(&self) -> Option<Arc<Event>> {
+        self.preparation
+            .swap(None)
+            .filter(|event| skein_events::now_us().saturating_sub(event.end_us) < MAX_PREPARATION_AGE_US)
+    }
 }
 
 #[derive(Debug)]

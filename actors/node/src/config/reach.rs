@@ -98,8 +98,16 @@ impl NodeConfig {
     /// # Errors
     /// When a path is not UTF-8.
     pub fn shared_settings(&self) -> anyhow::Result<String> {
-        const SHARED: [&str; 7] =
-            ["api_tls_name", "app_ports", "otlp", "otlp_logs", "trace_sample", "acme", "registry_mirrors"];
+        const SHARED: [&str; 8] = [
+            "api_tls_name",
+            "app_ports",
+            "otlp",
+            "otlp_logs",
+            "access_log",
+            "trace_sample",
+            "acme",
+            "registry_mirrors",
+        ];
         let mut table = toml::Table::try_from(self)?;
         table.retain(|key, _| SHARED.contains(&key));
         Ok(table.to_string())

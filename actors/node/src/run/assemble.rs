@@ -25,6 +25,7 @@ use crate::actor_tree::ActorTree;
 use crate::autostop::Autostop;
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
+use crate::machine_telemetry::MachineTelemetry;
 use crate::mappings::Mappings;
 use crate::outside_network::OutsideConnector;
 use crate::private::PrivateNetwork;
@@ -47,6 +48,7 @@ pub(super) struct Assembled {
     pub(super) wireguard: WireGuardEndpoint,
     pub(super) autostop: (AutostopConfig, Autostop, DemandReceiver),
     pub(super) socks_secrets: SocksSecrets,
+    pub(super) telemetry: Option<MachineTelemetry>,
 }
 
 /// `api` is the address at which the node will serve its API.
@@ -72,6 +74,8 @@ pub(super) async fn assemble(
         autostop,
         socks_secrets,
         faults,
+        events,
+        telemetry,
     } = services;
     let (dns, dns_server) = dns;
     let number = identity.number();
@@ -147,6 +151,8 @@ pub(super) async fn assemble(
         gossip: gossip.clone(),
         record,
         activity: ActivityFeed::default(),
+        events,
+        receiver: telemetry.as_ref().map(|telemetry| telemetry.receiver.clone()),
         actors,
     };
     Ok(Assembled {
@@ -159,6 +165,7 @@ pub(super) async fn assemble(
         wireguard,
         autostop,
         socks_secrets,
+        telemetry,
     })
 }
 

@@ -13,7 +13,8 @@ use crate::disk::DiskWatch;
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
 use crate::{
-    authority, edges, egress, expiry, format_level, keys, own_certificates, propagate, supervised_task,
+    authority, edges, egress, events, expiry, format_level, keys, own_certificates, propagate,
+    supervised_task,
 };
 
 /// Starts the tasks that react to changes of the registry, gossip and the Machines.
@@ -53,10 +54,17 @@ pub(super) async fn start(
         .await?;
     }
 
+    let finder = node.cause_finder();
+    let registry = node.registry.clone();
+    supervised_task::add(root, "events", move |cancel| {
+        events::task::run(finder.clone(), registry.clone(), cancel)
+    })
+    .await?;
     let keeper = node.key_keeper();
     supervised_task::add(root, "keys", move |cancel| keys::run(keeper.clone(), cancel)).await?;
     let NodeHandle { config, registry, gossip, edges, dns, thread_delays, .. } = node.clone();
     let parts = edges::EdgeParts {
+        name: node.name.clone(),
         number,
         config,
         readiness: node.readiness(),

@@ -83,6 +83,7 @@ impl Prepared {
             region: region.to_string(),
             otlp: config.otlp.clone(),
             otlp_logs: config.otlp_logs,
+            access_log: config.access_log,
         })?;
         tracing::info!(node = %name, %number, %region, descriptors = descriptors::limit(), "node starts");
         if self.released {

@@ -66,6 +66,7 @@ pub(super) async fn serve(
         wireguard,
         autostop,
         socks_secrets,
+        telemetry,
     } = assembled;
     let NodeHandle { number, name, reader, edge, .. } = node.clone();
     let Handover { keeper, api_calls } = listeners.handover;
@@ -125,6 +126,10 @@ pub(super) async fn serve(
         socks.clone().serve(listeners.socks.try_clone(), cancel)
     })
     .await?;
+    if let Some(telemetry) = telemetry {
+        supervised_task::add(root, "telemetry of Machines", move |cancel| telemetry.clone().serve(cancel))
+            .await?;
+    }
     if cluster.is_founder {
         bootstrap::write_first_entries(registry, identity, config, address).await?;
     }

@@ -1,6 +1,6 @@
 //! The third phase of a start: creates the private network, the Machines and the edge of the node.
 
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
@@ -18,11 +18,12 @@ use skein_machine::{
     ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, VolumeApps,
 };
 use skein_model::AppId;
-use skein_model::attr::Sampling;
 use skein_model::facts::Facts;
 use skein_model::isolation::{Isolation, IsolationChoice};
+use skein_model::sampling::Sampling;
 use skein_storage::store::Store;
 use skein_supervise::TaskGroup;
+use skein_telemetry::Signal;
 
 use super::cluster::Cluster;
 use super::prepare::Prepared;
@@ -30,8 +31,10 @@ use crate::autostop::Autostop;
 use crate::config::NodeConfig;
 use crate::datagrams::MachineDatagrams;
 use crate::egress::Egress;
+use crate::events::Events;
 use crate::faults::InjectedFaults;
 use crate::machine_api::MachineApiSockets;
+use crate::machine_telemetry::{MachineTelemetry, OwnMachines};
 use crate::outside_network::OutsideConnector;
 use crate::private::PrivateNetwork;
 use crate::socks::SocksSecrets;
@@ -53,15 +56,28 @@ pub(super) struct Services {
     /// The credentials with which Machines use the SOCKS proxy.
     pub(super) socks_secrets: SocksSecrets,
     pub(super) faults: InjectedFaults,
+    pub(super) events: Events,
+    /// `None` if the node has no collector.
+    pub(super) telemetry: Option<MachineTelemetry>,
+}
+
+/// What the earlier phases have opened for the services.
+pub(super) struct Inputs {
+    pub(super) store: Store,
+    pub(super) wireguard: UdpSocket,
+    /// The port of the SOCKS proxy for Machines.
+    pub(super) socks_port: u16,
+    /// The socket for the telemetry of Machines, if the node has a collector.
+    pub(super) otlp: Option<TcpListener>,
+    pub(super) cgroups: Option<Cgroups>,
+    pub(super) events: Events,
 }
 
 impl Services {
-    /// Starts the services. `socks_port` is the port of the SOCKS proxy for Machines.
     pub(super) async fn start(
         prepared: &Prepared,
         cluster: &Cluster,
-        (store, wireguard, socks_port): (Store, UdpSocket, u16),
-        cgroups: Option<Cgroups>,
+        Inputs { store, wireguard, socks_port, otlp, cgroups, events }: Inputs,
         reader: &SnapshotReader,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
@@ -70,7 +86,20 @@ impl Services {
         let (number, name) = (identity.number(), identity.name());
         let (local_publisher, local_reader) = local::channel();
         let isolation = isolation(config.isolation).await?;
-        let dns = dns::server(&config.dns, config.region, reader.clone(), backhaul.proximity())?;
+        let sampling = sampling(config);
+        let dns_sampling =
+            events.exporter().is_some_and(|exporter| exporter.takes(Signal::Traces)).then_some(sampling);
+        let dns =
+            dns::server(&config.dns, config.region, dns_sampling, reader.clone(), backhaul.proximity())?;
+        let telemetry = events.exporter().cloned().zip(otlp).map(|(exporter, listener)| {
+            let machines = OwnMachines {
+                node: name.clone(),
+                region: *region,
+                local: local_reader.clone(),
+                registry: registry.clone(),
+            };
+            MachineTelemetry::new(exporter, listener, machines, identity.data_key())
+        });
         let dns_server = DnsServer::start(&cluster.root, dns.clone()).await?;
         let egress = Egress {
             own: number,
@@ -92,6 +121,7 @@ impl Services {
             tasks: tasks.clone(),
             servers: Arc::default(),
             has_public_ports: config.public_bind.is_some(),
+            telemetry: telemetry.as_ref().map(|telemetry| telemetry.receiver.clone()),
         };
         let api_sockets = MachineApiSockets {
             roots: TrustedRoots::new(data_dir.join("api")),
@@ -142,6 +172,10 @@ impl Services {
                 }))),
                 adopt_grace: config.adopt_grace(),
                 proxy: Some(ProxyUrls(Arc::new(move |machine| proxy_secrets.url(machine, socks_port)))),
+                telemetry: telemetry
+                    .as_ref()
+                    .map(|telemetry| telemetry.for_machines(config.testbed.is_some()))
+                    .transpose()?,
                 ..MachinesConfig::new(number, name.clone(), *region, data_dir.clone(), store.clone())
             },
             local_publisher,
@@ -168,11 +202,8 @@ impl Services {
         let edge = Edge::new(
             EdgeConfig {
                 starts: Some(Arc::new(autostop.clone())),
-                sampling: config
-                    .trace_sample
-                    .map(|ratio| Sampling { per_second: 0, ratio, follows_client: true })
-                    .or_else(skein_telemetry::sampling_of_environment)
-                    .unwrap_or_default(),
+                sampling,
+                follow_ups: Some(events.follow_ups()),
                 cores: cluster.cores.handles(),
                 proxy_protocol_from: config.proxy_protocol_from.clone(),
                 tickets: Some(TicketSecret::new(identity.data_key().clone())),
@@ -194,8 +225,26 @@ impl Services {
         );
         let autostop = (autostop_config, autostop, demand_receiver);
         let dns = (dns, dns_server);
-        Ok(Self { dns, outside, private, isolation, machines, images, edge, autostop, socks_secrets, faults })
+        Ok(Self {
+            dns,
+            outside,
+            private,
+            isolation,
+            machines,
+            images,
+            edge,
+            autostop,
+            socks_secrets,
+            faults,
+            events,
+            telemetry,
+        })
     }
+}
+
+fn sampling(config: &NodeConfig) -> Sampling {
+    let configured = config.trace_sample.map(|ratio| Sampling { per_second: 0, ratio, follows_client: true });
+    configured.or_else(skein_telemetry::sampling_of_environment).unwrap_or_default()
 }
 
 /// The secrets of an app for its Machines. An app that this node does not know yet counts as a tenant's.

@@ -20,6 +20,17 @@ pub(super) struct Ports {
     wireguard: u16,
     #[serde(default)]
     socks: u16,
+    #[serde(default)]
+    otlp: u16,
+}
+
+impl Ports {
+    /// Binds the receiver for the telemetry of Machines, which only a node with a collector has.
+    pub(super) fn bind_otlp(&mut self, last: Self, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
+        let listener = bind_for_machines(last.otlp, kept)?;
+        self.otlp = listener.local_addr()?.port();
+        Ok(listener)
+    }
 }
 
 /// The sockets, bound and not served yet.
@@ -42,7 +53,7 @@ impl Sockets {
             backhaul: bind_backhaul(config.backhaul_bind, last.backhaul)?,
             dns: dns::BoundSockets::new(&config.dns, last.dns, kept)?,
             wireguard: private::bind(config.wireguard_bind, last.wireguard)?,
-            socks: bind_socks(last.socks, kept)?,
+            socks: bind_for_machines(last.socks, kept)?,
         })
     }
 
@@ -53,6 +64,7 @@ impl Sockets {
             dns: self.dns.local_addr()?.port(),
             wireguard: self.wireguard.local_addr()?.port(),
             socks: self.socks.local_addr()?.port(),
+            otlp: 0,
         })
     }
 }
@@ -86,8 +98,8 @@ fn bind_api_tls(address: SocketAddr, kept: &KeptSockets) -> anyhow::Result<TcpLi
     })
 }
 
-/// Binds the SOCKS proxy for Machines to loopback, on the port of the last run if that is free.
-fn bind_socks(last_port: u16, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
+/// Binds a service for Machines to loopback, on the port of the last run if that is free.
+fn bind_for_machines(last_port: u16, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
     let bind = |port| listen((std::net::Ipv4Addr::LOCALHOST, port).into(), kept);
     bind(last_port).or_else(|_| bind(0)).context("listen on loopback for Machines")
 }

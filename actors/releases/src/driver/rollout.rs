@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skein_api_types::releases::{Assignment, Condition, Strategy, Target, find};
+use skein_events::{Event, EventKind, SpanRef};
 use skein_model::facts::{
     Command, DueRestart, Facts, Release, ReleaseProgress, ReleaseStatus, ReleasedMachine, RolloutPhase,
 };
@@ -43,7 +44,7 @@ pub(super) async fn carry_out<H: Host>(host: &H, release: &Arc<Release>) -> Resu
     }
     let (journal, writing) = Journal::new(host, &release);
     let sources = history.sources(release.by_operator).with(&target, release.by_operator);
-    let run = Run::new(fleet, target, sources, journal.report());
+    let run = Run::new(fleet, target, sources, journal.report()).of_release(&release);
     let rollout = Rollout { host, release: &release, history, journal, run };
     tokio::select! {
         biased;
@@ -131,12 +132,12 @@ impl<H: Host> Rollout<'_, H> {
         let Release { app, number, driver, status, by_operator, .. } = *self.release;
         if status == ReleaseStatus::Preparing {
             self.begin_once("release command").await?;
-            self.run.release_command(by_operator).await?;
+            self.run.traced("run the release command", self.run.release_command(by_operator)).await?;
             self.journal.record(with_status(ReleaseStatus::Running, None)).await;
         }
         if let Some(mover) = self.mover() {
             self.begin_once("move").await?;
-            mover.copy().await?;
+            self.run.traced("copy the volumes", mover.copy()).await?;
         } else {
             self.run.roll_out().await?;
         }
@@ -217,7 +218,8 @@ impl<H: Host> Rollout<'_, H> {
             Target { options, ..Target::clone(failed) },
             sources,
             self.journal.report(),
-        );
+        )
+        .of_release(self.release);
         let mut undone = Ok(());
         if let Some(mover) = self.mover() {
             let is_left = mover.undo().await?;
@@ -298,7 +300,29 @@ impl<H: Host> Rollout<'_, H> {
         {
             status = ReleaseStatus::Failed;
         }
+        // The driver drops this task as soon as the registry shows the end, so the event can't follow the record.
+        self.emit_end(status, error.as_deref());
         self.journal.record(ReleaseProgress { machines: Some(machines), ..with_status(status, error) }).await;
         Ok(())
+    }
+
+    fn emit_end(&self, status: ReleaseStatus, error: Option<&str>) {
+        let Release { app, number, created_ms, .. } = *self.release;
+        let outcome = match status {
+            ReleaseStatus::Complete => "is complete",
+            ReleaseStatus::RolledBack => "has failed, and is undone",
+            ReleaseStatus::Failed
+            | ReleaseStatus::Preparing
+            | ReleaseStatus::Running
+            | ReleaseStatus::RollingBack => "has failed",
+        };
+        let facts = self.host.current_facts();
+        let text = format!(
+            "Release v{number} of {} {outcome}",
+            facts.app(app).map_or("an app", |app| app.name.as_str())
+        );
+        let event =
+            Event::new(SpanRef::of_release(app, number), EventKind::Release, text, skein_events::now_us());
+        skein_events::emit(event.since(created_ms * 1_000).of_app(app).with_error(error));
     }
 }

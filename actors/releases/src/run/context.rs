@@ -5,8 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use skein_api_types::releases::Target;
+use skein_events::{EventKind, SpanRef};
+use skein_model::facts::Release;
 use skein_model::machine::MachineJson;
-use skein_model::{MachineId, NodeName, ProcessGroup};
+use skein_model::{AppId, MachineId, NodeName, ProcessGroup};
 use tokio::time::{Instant, sleep};
 
 use crate::error::RolloutError;
@@ -32,6 +34,8 @@ pub struct Run<F> {
     pub(crate) target: Arc<Target>,
     pub(crate) sources: Arc<Sources>,
     report: Report,
+    /// The app and the span of the release, below which its steps are traced.
+    span: Option<(AppId, SpanRef)>,
     /// Whether no release is recorded, so that the update of an absent node's Machine must be deferred.
     pub(super) is_unrecorded: bool,
     /// Held while a Machine gets volumes that the release does not name.
@@ -62,6 +66,7 @@ impl<F: Fleet> Run<F> {
             target: Arc::new(target),
             sources: Arc::new(sources),
             report,
+            span: None,
             is_unrecorded: false,
             equipping: Arc::default(),
             memory: Arc::default(),
@@ -72,6 +77,23 @@ impl<F: Fleet> Run<F> {
     #[must_use]
     pub fn unrecorded(self) -> Self {
         Self { is_unrecorded: true, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn of_release(self, release: &Release) -> Self {
+        Self { span: Some((release.app, SpanRef::of_release(release.app, release.number))), ..self }
+    }
+
+    /// Does one step of the release, and emits it as an event.
+    pub(crate) async fn traced<T>(
+        &self,
+        step: impl std::fmt::Display,
+        work: impl Future<Output = Result<T, RolloutError>>,
+    ) -> Result<T, RolloutError> {
+        let work = Box::pin(work);
+        let Some((app, release)) = self.span else { return work.await };
+        let event = skein_events::event(EventKind::ReleaseStep, step).of_app(app).child_of(release);
+        skein_events::traced(event, work).await
     }
 
     /// The Machines of absent nodes, and whether their nodes will change them.

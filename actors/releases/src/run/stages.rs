@@ -139,7 +139,10 @@ impl<F: Fleet> Run<F> {
             while result.is_ok() && running.len() < MAX_STEPS {
                 let Some(step) = waiting.next() else { break };
                 let drain = self.is_covered(pass, step, stage).then(|| self.drain());
-                running.spawn(Box::pin(self.clone().step(Arc::clone(pass), step.clone(), drain)));
+                let work = self.clone().step(Arc::clone(pass), step.clone(), drain);
+                let run = self.clone();
+                let text = step.to_string();
+                running.spawn(async move { run.traced(text, work).await });
             }
             let Some(ended) = running.join_next().await else { break };
             // A verdict on a Machine outranks the failure of a node.

@@ -8,6 +8,7 @@ use skein_model::region::RegionCode;
 
 use super::links::{LinkReport, PeerState, by_region};
 use super::{RequestSummary, Sums};
+use crate::events::EventRow;
 
 /// The maximum number of apps in a node's report. The requests of further apps are summed up.
 pub const MAX_REPORTED_APPS: usize = 300;
@@ -33,6 +34,7 @@ pub struct NodeReport {
     pub peers: BTreeMap<NodeNumber, bool>,
     /// A sample of the requests that ended at the node's edge.
     pub requests: Vec<RequestSummary>,
+    pub events: Vec<EventRow>,
 }
 
 /// The state of a node at the time of a report.
@@ -93,7 +95,15 @@ impl Reporter {
         let links = links.into_iter().map(since_last).collect();
         let contacted = observed.peers.iter().filter(|peer| peer.is_silent || peer.was_heard);
         let peers = contacted.map(|peer| (peer.node, !peer.is_silent)).collect();
-        NodeReport { apps, other_apps, in_flight, links, peers, requests: observed.requests }
+        NodeReport {
+            apps,
+            other_apps,
+            in_flight,
+            links,
+            peers,
+            requests: observed.requests,
+            events: Vec::new(),
+        }
     }
 }
 

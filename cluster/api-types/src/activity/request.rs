@@ -146,12 +146,14 @@ pub(super) mod tests {
             path: "/".into(),
             steps,
             steps_left_out: 0,
+            causes: Vec::new(),
             ended: RequestOutcome { status: Some(status), complete: true, ..RequestOutcome::default() },
         }
     }
 
     fn decided(node: u32) -> RecordedStep {
         let machine = MachineVerdict {
+            is_preferred: false,
             machine: MachineId::from_bits(node.into()),
             node: NodeNumber(node),
             region: "iad".parse().unwrap(),

@@ -78,7 +78,7 @@ pub struct Period {
 
 impl Traffic {
     pub fn add(&mut self, node: NodeNumber, report: NodeReport) {
-        let NodeReport { apps, other_apps, in_flight, links, peers, requests } = report;
+        let NodeReport { apps, other_apps, in_flight, links, peers, requests, events: _ } = report;
         let total = self.nodes.entry(node).or_default();
         total.add(&other_apps);
         for (app, sums) in apps {

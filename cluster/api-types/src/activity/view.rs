@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use skein_model::id::OrgId;
 
-use super::{Period, RecentRequests, Tables};
-use crate::events::EventJson;
+use super::{Period, RecentEvents, RecentRequests, Tables};
+use crate::events::{EventJson, EventRow};
 
 /// The activity of the cluster at one moment. All clients share it.
 #[derive(Debug, Clone, Default)]
@@ -14,6 +14,7 @@ pub struct Activity {
     pub at_ms: u64,
     pub tables: Tables,
     pub recent: RecentRequests,
+    pub events: RecentEvents,
     /// The sums of the last period.
     pub period: Arc<Period>,
     /// The number of periods so far.
@@ -46,6 +47,8 @@ pub struct View {
     tables: Tables,
     /// The number of the first request that the client has not received; see [`RecentRequests::end`].
     requests: u64,
+    /// The same for events.
+    events: u64,
     /// The value of [`Activity::periods`] in the last message.
     periods: u64,
 }
@@ -53,7 +56,7 @@ pub struct View {
 impl View {
     /// The view of a client that knows nothing. Its first message has all rows.
     pub fn new(scope: Scope) -> Self {
-        Self { scope, tables: Tables::default(), requests: 0, periods: 0 }
+        Self { scope, tables: Tables::default(), requests: 0, events: 0, periods: 0 }
     }
 
     /// Returns the next message; `None` if nothing has changed for the client.
@@ -64,12 +67,16 @@ impl View {
         let requests = activity.recent.since(self.requests).iter();
         event.requests.extend(requests.filter(|request| can_see(request.org_id)).cloned());
         event.requests.iter_mut().for_each(|request| request.org_id = None);
+        let events =
+            activity.events.since(self.events).filter(|event| event.is_public() || can_see(event.org_id));
+        event.events.extend(events.map(|event| EventRow { org_id: None, ..event.clone() }));
         if activity.periods > self.periods {
             let is_operator = self.scope == Scope::Cluster;
             event.traffic = Some(activity.period.json(&activity.tables, is_operator, can_see));
         }
         self.tables = activity.tables.clone();
         self.requests = activity.recent.end();
+        self.events = activity.events.end();
         self.periods = activity.periods;
         (event != EventJson::default()).then_some(EventJson { at_ms: activity.at_ms, ..event })
     }

@@ -25,6 +25,8 @@ pub const DISKS_LEVEL: u32 = 4;
 pub const ADDRESSES_LEVEL: u32 = 4;
 /// From this level on, nodes hold their requests for one that restarts.
 pub const RESTARTS_LEVEL: u32 = 4;
+/// The level from which nodes ask each other for the events of Machines.
+pub const EVENTS_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
 pub const IMAGES_LEVEL: u32 = 3;
 /// The level from which the registry has releases, and nodes start standby and scheduled Machines.

@@ -126,8 +126,12 @@ fn explain_proxy(
 
 /// Explains a connection to the servers of the Machine's node, other than DNS.
 fn explain_server(explanation: &mut ConnectionExplanation, port: (Transport, u16)) {
-    let text = format!("the node serves the Machines API at port {}, and nothing else", sixpn::API_PORT);
-    match port == (Transport::Tcp, sixpn::API_PORT) {
+    let [grpc, http] = sixpn::OTLP_PORTS;
+    let text = format!(
+        "the node serves the Machines API at port {}, telemetry at {grpc} and {http} if it has a collector, and nothing else",
+        sixpn::API_PORT
+    );
+    match port.0 == Transport::Tcp && [sixpn::API_PORT, grpc, http].contains(&port.1) {
         true => explanation.step(text),
         false => explanation.deny(text),
     }

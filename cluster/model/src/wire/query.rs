@@ -100,6 +100,8 @@ pub enum Query {
     VolumeSizes(AppId),
     /// From format level 4 on: the sender restarts, so requests for it wait for its next connection. The answer is empty.
     Restarting,
+    /// From format level 4 on. The answer has the latest events of these Machines, as JSON.
+    MachineEvents(Vec<MachineId>),
 }
 
 /// A data key, and the authority for nodes whose key it encrypts.
@@ -143,6 +145,7 @@ impl Query {
             | Self::Version
             | Self::Barrier(_)
             | Self::Explain(_)
+            | Self::MachineEvents(_)
             | Self::Demand { .. }
             | Self::Start(_)
             | Self::InvalidateReplays(_)

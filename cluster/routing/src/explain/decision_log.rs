@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_model::code::ErrorCode;
 use skein_model::id::{MachineId, NodeName, NodeNumber};
-use skein_model::region::Regions;
+use skein_model::region::{RegionCode, Regions};
 use skein_model::snapshot::MachineView;
 use skein_model::wire::RefuseReason;
 use smallvec::SmallVec;
@@ -135,6 +135,9 @@ impl DecisionLog<'_> {
                 Ok(_) => {}
                 Err(why) => machines.push(machine_verdict(machine, Verdict::PassedOver(*why), None)),
             }
+        }
+        if let Ok(pick) = picked {
+            mark_preferred(&mut machines, pick.candidate.machine.region, constraint, regions);
         }
         steps.listed += machines.len();
         steps.push(RecordedStep::Decided(DecisionRecord {
@@ -281,6 +284,18 @@ impl DecisionLog<'_> {
     }
 }
 
+fn mark_preferred(
+    machines: &mut [MachineVerdict],
+    chosen: RegionCode,
+    constraint: &Constraint,
+    regions: &Regions,
+) {
+    let named = if constraint.prefer.is_empty() { &constraint.regions } else { &constraint.prefer };
+    for name in named.iter().take_while(|name| !regions.covers(name, chosen)) {
+        machines.iter_mut().for_each(|machine| machine.is_preferred |= regions.covers(name, machine.region));
+    }
+}
+
 fn machine_verdict(
     machine: &MachineView,
     verdict: Verdict,
@@ -293,7 +308,14 @@ fn machine_verdict(
         hard: candidate.limits.hard,
         age_ms: u32::try_from(candidate.age.as_millis()).unwrap_or(u32::MAX),
     });
-    MachineVerdict { machine: machine.record.id, node: machine.node, region: machine.region, verdict, facts }
+    MachineVerdict {
+        machine: machine.record.id,
+        node: machine.node,
+        region: machine.region,
+        verdict,
+        facts,
+        is_preferred: false,
+    }
 }
 
 fn micros(time: Duration) -> u32 {

@@ -59,6 +59,9 @@ pub struct MachineVerdict {
     pub verdict: Verdict,
     /// The data behind the verdict; `None` for a Machine that was passed over.
     pub facts: Option<MachineFacts>,
+    /// Whether the request names the Machine's region before that of the chosen Machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_preferred: bool,
 }
 
 /// The verdict on a Machine.

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
+use skein_model::event::Link;
 use skein_model::id::{AppName, MachineId, NodeName, OrgId, RequestId, TraceId};
 use smallvec::SmallVec;
 
@@ -33,6 +34,9 @@ pub struct RequestRecord {
     /// The number of steps that were not stored because of [`MAX_STEPS`](super::MAX_STEPS).
     pub steps_left_out: u32,
     pub ended: RequestOutcome,
+    /// The events and faults that were in the request's way. They are filled in when the record is returned to a user.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub causes: Vec<Link>,
 }
 
 impl RequestRecord {
@@ -41,6 +45,29 @@ impl RequestRecord {
     pub fn is_notable(&self) -> bool {
         let failed = self.ended.code.is_some() && self.ended.status.is_some_and(|status| status >= 500);
         failed || self.steps.len() > 1
+    }
+
+    /// Whether the proxy has failed the request, or has tried again after a failure.
+    pub fn has_failed_attempt(&self) -> bool {
+        let is_failure = |step: &RecordedStep| {
+            matches!(step, RecordedStep::Failed(_) | RecordedStep::FellBack(_))
+                || matches!(step, RecordedStep::Queued(queued) if queued.failed_attempts.is_some())
+        };
+        self.ended.code.is_some() || self.steps.iter().any(is_failure)
+    }
+
+    /// In microseconds since 1970, and up to a millisecond too early.
+    fn end_us(&self) -> u64 {
+        (self.begun_ms * 1_000).saturating_add(self.ended.took_us)
+    }
+
+    /// The newest of the requests of a trace that none of the others has waited for. An app passes its trace on to
+    /// the requests that it makes.
+    pub fn outermost(records: Vec<Self>) -> Option<Self> {
+        let newest = records.iter().max_by_key(|record| record.request_id)?;
+        let end_us = newest.end_us();
+        let encloses = |record: &Self| record.end_us() + 1_000 > end_us;
+        records.into_iter().filter(encloses).max_by_key(|record| (record.ended.took_us, record.request_id))
     }
 }
 

@@ -14,7 +14,7 @@ use super::RequestRecord;
 pub enum RequestRef {
     /// The record of this request (`Fly-Request-Id`).
     Request(RequestId),
-    /// The record of the newest request of this trace.
+    /// The record of the [outermost](RequestRecord::outermost) request of this trace.
     Trace(TraceId),
     /// The record of the newest UDP flow of this client.
     Flow(SocketAddr),

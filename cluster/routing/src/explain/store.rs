@@ -15,6 +15,8 @@ use super::{RequestRecord, RequestRef};
 const ORDINARY_PER_NOTABLE: usize = 4;
 /// How many slots are tried before a record is dropped. A reader holds one slot at a time.
 const MAX_TRIES: usize = 8;
+/// The newest requests of a trace that are compared.
+const MAX_OF_TRACE: usize = 256;
 /// The number of slots that are allocated at once.
 const CHUNK_SLOTS: usize = 64;
 
@@ -44,8 +46,11 @@ impl RequestRecords {
         ring.insert(record);
     }
 
-    /// Returns a copy of the newest record that matches.
+    /// Returns a copy of the record that matches. Of several, it is the newest flow, or the outermost request.
     pub fn find(&self, request_ref: RequestRef) -> Option<RequestRecord> {
+        if matches!(request_ref, RequestRef::Trace(_)) {
+            return RequestRecord::outermost(self.newest(MAX_OF_TRACE, |record| request_ref.matches(record)));
+        }
         let found = self.ordinary.find(request_ref).into_iter().chain(self.notable.find(request_ref));
         found.max_by_key(|record| record.request_id)
     }

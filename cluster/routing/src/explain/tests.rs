@@ -64,6 +64,7 @@ fn request_record(number: u128, steps: Steps) -> RequestRecord {
         path: "/".into(),
         steps,
         steps_left_out,
+        causes: Vec::new(),
         ended: RequestOutcome {
             status: Some(200),
             machine: Some(MachineId::from_bits(1)),
@@ -658,4 +659,20 @@ proptest! {
         prop_assert!(text.starts_with(&*prefix) && prefix.len() <= max_bytes);
         prop_assert!(prefix.len() + 4 > max_bytes || *prefix == *text, "a character has at most 4 bytes");
     }
+}
+
+#[test]
+fn trace_leads_to_the_request_that_has_waited_for_the_others() {
+    let records = RequestRecords::new(16);
+    // The begin in milliseconds, and the duration in microseconds.
+    for (number, begun_ms, took_us) in [(1, 10, 90_000), (2, 500, 3_000), (3, 501, 2_500)] {
+        let ended = RequestOutcome { took_us, ..RequestOutcome::default() };
+        records.insert(RequestRecord {
+            trace_id: Some(TraceId(5)),
+            begun_ms,
+            ended,
+            ..request_record(number, Steps::default())
+        });
+    }
+    assert_eq!(records.find(RequestRef::Trace(TraceId(5))).unwrap().begun_ms, 500);
 }

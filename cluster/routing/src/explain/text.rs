@@ -55,6 +55,9 @@ pub fn lines(record: &RequestRecord, begun: &str) -> Vec<String> {
             "     {waited} of this went into waiting for the link to its node; see `skein node check`"
         ));
     }
+    lines.extend(
+        record.causes.iter().map(|cause| format!("cause: {} (trace {})", cause.text, cause.to.trace_id)),
+    );
     lines
 }
 

@@ -1,4 +1,4 @@
-//! The collector that the variables `OTEL_EXPORTER_OTLP_*` describe. A `signal` is `TRACES` or `LOGS`.
+//! The collector that the variables `OTEL_EXPORTER_OTLP_*` describe. A `signal` is `TRACES`, `LOGS` or `METRICS`.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor};
 use rustls::sign::CertifiedKey;
+use skein_otlp::Signal;
 
 use super::variables::Variables;
 use crate::collector::{Collector, Transport, default_transport, url};
@@ -45,14 +46,14 @@ fn address(variables: &mut Variables<'_>, signal: &str, has_default: bool) -> Op
     let collector = Collector::with_base_url(url.clone(), transport)
         .inspect_err(|error| variables.warn(&name, error))
         .ok()?;
-    Some(if name.contains(signal) {
+    if name.contains(signal) {
         // The URL for one signal is used without changes.
-        Collector { url, ..collector }
-    } else if signal == "LOGS" {
-        collector.for_logs()
-    } else {
+        return Some(Collector { url, ..collector });
+    }
+    Some(
         collector
-    })
+            .for_signal(Signal::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(signal))?),
+    )
 }
 
 fn headers(variables: &mut Variables<'_>, variable: &str) -> Option<HeaderMap> {

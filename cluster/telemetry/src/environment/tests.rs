@@ -131,3 +131,14 @@ fn warnings_name_invalid_variables_without_secrets() {
         assert!(!warnings[0].contains("secret"), "{warnings:?}");
     }
 }
+
+#[test]
+fn metrics_of_the_node_are_exported_only_on_request() {
+    let of = |variables| environment(&["http://a:4318"], variables);
+    assert_eq!(of(&[]).metrics.collectors[0].url, "http://a:4318/v1/metrics");
+    assert_eq!(of(&[]).metrics_interval, None);
+    let requested =
+        of(&[("OTEL_METRICS_EXPORTER", "OTLP,prometheus"), ("OTEL_METRIC_EXPORT_INTERVAL", "5000")]);
+    assert_eq!((requested.metrics_interval, requested.warnings.len()), (Some(Duration::from_secs(5)), 0));
+    assert!(of(&[("OTEL_METRICS_EXPORTER", "none")]).metrics.collectors.is_empty());
+}

@@ -19,7 +19,7 @@ pub(super) struct Variables<'a> {
 impl Variables<'_> {
     pub(super) fn warn(&mut self, name: &str, problem: impl Display) {
         let warning = format!("{name}: {problem}");
-        // Some variables are read for both signals.
+        // Some variables are read for several signals.
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }

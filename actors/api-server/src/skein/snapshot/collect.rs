@@ -129,7 +129,7 @@ impl Collected {
         }
     }
 
-    /// Reads a path with a query, which is empty or begins with `?`.
+    /// Reads a path with more of a query, which is empty or begins with `?` or `&`.
     async fn read(&mut self, api: &Api, path: &str, query: &str) -> Option<Value> {
         let response = api.get(&format!("{path}{query}")).await;
         self.check(path, response)
@@ -182,7 +182,7 @@ impl Collected {
         self.add(api, path("ip_assignments"), "", &shape::addresses()).await;
         self.add(api, path("certificates"), CERTIFICATES_QUERY, &shape::certificates()).await;
         self.add(api, format!("/skein/v1/apps/{app}/releases"), "", &shape::releases()).await;
-        let (path, log_path) = (path("machines"), format!("/skein/v1/logs?app={app}"));
+        let (path, log_path) = (path("machines"), format!("/skein/v1/logs?app={app}&events"));
         // Destroyed Machines still have a log.
         let Some(Value::Array(machines)) = self.read(api, &path, "?include_deleted=true").await else {
             // The log may contain values of environment variables. Unknown ones can't be removed from it.
@@ -195,8 +195,8 @@ impl Collected {
         // The API takes Machines of silent nodes from gossip, and their environment may be missing.
         let complete = machines.iter().filter(|machine| machine["host_status"] == "ok");
         let complete: BTreeSet<&str> = complete.filter_map(|machine| machine["id"].as_str()).collect();
-        if let Some(Value::Array(mut lines)) = self.read(api, &log_path, "").await {
-            lines.retain(|line| line["instance"].as_str().is_some_and(|id| complete.contains(id)));
+        if let Some(Value::Array(mut lines)) = self.read(api, &log_path, "&events").await {
+            lines.retain(|line| line["instance"].as_str().is_none_or(|id| complete.contains(id)));
             let lines = Value::Array(last_lines(lines, log_bytes));
             self.responses.insert(log_path, select(lines, &shape::log()));
         }
@@ -301,7 +301,7 @@ mod tests {
         collected.add_app(&api, "shop", &mut 1_000).await;
         assert!(collected.responses.is_empty(), "{collected:?}");
         let missing: Vec<&String> = collected.missing.iter().collect();
-        assert_eq!(missing, ["/skein/v1/logs?app=shop", "/v1/apps/shop/machines"]);
+        assert_eq!(missing, ["/skein/v1/logs?app=shop&events", "/v1/apps/shop/machines"]);
     }
 
     #[tokio::test]
@@ -321,7 +321,7 @@ mod tests {
             let rows = collected.responses[path].as_array().unwrap();
             rows.iter().map(|row| row[member].as_str().unwrap().to_owned()).collect()
         };
-        assert_eq!(ids("/skein/v1/logs?app=shop", "instance"), ["a", "c"]);
+        assert_eq!(ids("/skein/v1/logs?app=shop&events", "instance"), ["a", "c"]);
         assert_eq!(ids("/v1/apps/shop/machines", "id"), ["a", "b"]);
         let variables: Vec<&String> = collected.variables.iter().collect();
         assert_eq!(variables, ["1234", "4321", "5678"]);

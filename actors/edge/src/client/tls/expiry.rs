@@ -6,7 +6,7 @@ use skein_model::facts::{Facts, Source};
 
 /// Renders the number of certificates that expire soon or have expired, and the seconds until each one expires.
 /// The seconds are negative for an expired certificate.
-pub(crate) fn render(facts: &Facts, now_ms: u64, region: &str, host: &str) -> String {
+pub(crate) fn render(facts: &Facts, now_ms: u64, region: &str, host: &str) -> Families {
     let node_labels = || [("region", region.to_owned()), ("host", host.to_owned())];
     let mut families = Families::default();
     families.gauges(
@@ -29,5 +29,5 @@ pub(crate) fn render(facts: &Facts, now_ms: u64, region: &str, host: &str) -> St
         "Time until a certificate ends, of those that end within two weeks or have ended.",
         gauges,
     );
-    families.text()
+    families
 }

@@ -12,12 +12,12 @@ use skein_model::attr;
 use skein_model::code::ErrorCode;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, RequestHead, Reset, ResponseHead, Target};
-use skein_routing::retry;
 use skein_routing::retry::Failure;
 use skein_routing::routing::{AttemptTarget, Failed, Routing};
 
 use super::{
-    MachineResponse, Outcome, ProxiedRequest, broken_attempt, note_attempt, note_status, refused_attempt,
+    MachineResponse, Outcome, ProxiedRequest, broken_attempt, note_attempt, note_refusal, note_status,
+    refused_attempt,
 };
 use crate::body::buffered::{BufferedBody, BufferedBodyReader};
 use crate::body::frames::{FrameBody, SendBodyError, send_body};
@@ -51,6 +51,7 @@ impl ProxiedRequest<'_> {
             state.peers.relay_started(target.machine.node);
         }
         let span = backhaul_span(trace, target);
+        span.set_app(&snapshot.registry, target.app);
         note_attempt(&span, routing);
         let traceparent = span.traceparent();
         // If the request is traced, the other node derives the Machine's trace context from the preamble.
@@ -196,8 +197,7 @@ impl ProxiedRequest<'_> {
                 }
                 Ok(Some(Frame::Refused(refusal))) if !admitted => {
                     path.note_relay_end(refusal.reason != RefuseReason::Unreachable);
-                    span.fail("refused");
-                    span.set(attr::ERROR_CODE, || retry::refused_code(&refusal).as_str());
+                    note_refusal(span, &refusal);
                     return Err(refused_attempt(&refusal));
                 }
                 Ok(Some(Frame::ResponseHead(head))) if admitted => match StatusCode::from_u16(head.status) {

@@ -1,4 +1,4 @@
-//! Renders the edge's counters as Prometheus text, with the metric names and labels of Fly.io where they
+//! Renders the edge's counters, with the metric names and labels of Fly.io where they
 //! exist.
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ fn histograms<K: ToString + Ord + Clone>(
 }
 
 impl Metrics {
-    /// All metrics of the edge, and of this node's Machines, as Prometheus text. `hints` counts the hints about free
+    /// All metrics of the edge, and of this node's Machines. `hints` counts the hints about free
     /// capacity that this node sent to an edge with a waiting request. `waiting` is the length of the queue.
     pub(crate) fn report(
         &self,
@@ -46,7 +46,7 @@ impl Metrics {
         waiting: usize,
         region: &str,
         host: &str,
-    ) -> String {
+    ) -> Families {
         let node: Labels = vec![("region", region.to_owned()), ("host", host.to_owned())];
         let app_labels = |id: &AppId| -> Labels {
             let app = snapshot.registry.app(*id);
@@ -68,7 +68,7 @@ impl Metrics {
             .values()
             .map(|machine| (with_label(&app_labels(&machine.app), "instance", &machine.id), &**machine));
         add_machines(&mut families, &machines.collect::<Vec<_>>());
-        families.text()
+        families
     }
 
     /// Adds the counters of connections that ended before their first request.

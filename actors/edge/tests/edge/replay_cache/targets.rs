@@ -105,7 +105,7 @@ async fn cache_hits_count_towards_the_retry_budget_of_the_target() {
     }
     // Each request was sent to the target twice: by the cached instruction and by the app's own
     // answer. The retry budget is a fifth of these.
-    let metrics = apps.cluster.nodes[0].edge.metrics();
+    let metrics = apps.cluster.nodes[0].edge.metrics().text();
     let line = metrics.lines().find(|line| line.starts_with("skein_edge_retries_count{")).unwrap();
     let retries: u32 = line.rsplit(' ').next().unwrap().parse().unwrap();
     assert!(retries >= 20, "{retries}");

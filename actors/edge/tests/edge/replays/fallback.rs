@@ -117,7 +117,7 @@ async fn failed_replay_returns_the_original_request_to_the_source() {
         "{explanation:#?}"
     );
     assert_eq!((explanation.ended.status, explanation.ended.code), (Some(418), None));
-    let metrics = cluster.nodes[0].edge.metrics();
+    let metrics = cluster.nodes[0].edge.metrics().text();
     assert!(metrics.contains("skein_edge_replay_fallbacks_count{region=\"iad\",host=\"iad-1\"} 1"));
 }
 

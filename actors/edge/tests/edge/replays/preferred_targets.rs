@@ -71,7 +71,7 @@ async fn missing_preferred_machine_is_replaced_by_one_that_matches_the_rest() {
         let explanation = explanation_of(&cluster.nodes[0].edge, &response).await;
         let is_unavailable = |step: &RecordedStep| matches!(step, RecordedStep::PreferredUnavailable(unavailable) if &*unavailable.machine == named);
         assert!(explanation.steps.iter().any(is_unavailable), "{explanation:#?}");
-        let metrics = cluster.nodes[0].edge.metrics();
+        let metrics = cluster.nodes[0].edge.metrics().text();
         assert!(metrics.contains("skein_edge_preferred_missed_count{region=\"iad\",host=\"iad-1\"} 1"));
     }
 }

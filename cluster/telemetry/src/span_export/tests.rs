@@ -20,7 +20,7 @@ const HTTP: (&str, &str) = ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf");
 
 fn exporter(variables: &[(&str, &str)]) -> Spans {
     let signal = environment(&[], variables).traces;
-    Spans::new(&signal.collectors[0], &signal, &Arc::new(Runtime::new().unwrap())).unwrap()
+    Spans::new(&signal.collectors[0], &signal, &Arc::new(Runtime::new().unwrap()), Arc::default()).unwrap()
 }
 
 fn send_batch(exporter: &Spans) -> OTelSdkResult {
@@ -70,22 +70,6 @@ fn batch_is_repeated_only_while_that_can_help_and_the_next_one_is_sent() {
         assert_eq!(send_batch(&exporter).is_ok(), is_sent, "{case}");
         assert_eq!(collector.requests().len(), attempts, "{case}");
         send_batch(&exporter).unwrap();
-    }
-}
-
-#[test]
-fn collector_that_took_no_logs_gets_the_next_batch() {
-    for (protocol, refusal) in [(HTTP, http(404)), (GRPC, grpc(Code::Unimplemented))] {
-        let collector = TestCollector::start([refusal]);
-        let signal = environment(&[], &[(ENDPOINT, &collector.url), protocol]).logs;
-        let exporter =
-            LogRecords::new(&signal.collectors[0], &signal, &Arc::new(Runtime::new().unwrap())).unwrap();
-        let send = || exporter.export(LogBatch::new(&[])).now_or_never().unwrap();
-
-        let log = logged(|| assert_eq!([send().is_ok(), send().is_ok()], [false, true]));
-
-        assert_eq!(collector.requests().len(), 2);
-        assert!(log.contains("takes no log lines") && !log.contains("WARN"), "{log}");
     }
 }
 

@@ -1,0 +1,126 @@
+//! The processor, memory and network of each Machine, under the names of
+//! [the platform's metrics](https://fly.io/docs/monitoring/metrics/).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use procfs::net::DeviceStatus;
+use skein_cluster::metrics::{Families, Labels};
+use skein_cluster::{Upstream, clock};
+use skein_model::MachineId;
+use tokio::task::spawn_blocking;
+
+use super::handle::Machines;
+use crate::processes::usage::{ProcessTree, Usage};
+use crate::state::table::Entry;
+
+/// How long a reading is reused, since it goes through all processes of the computer.
+const MAX_AGE_MS: u64 = 2_000;
+
+/// A Machine whose process runs.
+struct Measured {
+    labels: Labels,
+    usage: Usage,
+    memory_bytes: u64,
+    cpus: u32,
+}
+
+impl Machines {
+    pub async fn metrics(&self) -> Families {
+        let mut last = self.shared.usage.lock().await;
+        let now_ms = clock::monotonic_ms();
+        if let Some((_, families)) = last.as_ref().filter(|(at_ms, _)| now_ms - at_ms < MAX_AGE_MS) {
+            return families.clone();
+        }
+        let this = self.clone();
+        let families = spawn_blocking(move || report(&this.measure_all())).await.unwrap_or_else(|error| {
+            tracing::error!(%error, "the usage of Machines can't be read");
+            Families::default()
+        });
+        *last = Some((now_ms, families.clone()));
+        families
+    }
+
+    fn measure_all(&self) -> Vec<Measured> {
+        let mut tree = None;
+        self.shared
+            .table
+            .entries()
+            .iter()
+            .filter_map(|(id, entry)| self.measure(*id, entry, &mut tree))
+            .collect()
+    }
+
+    fn measure(&self, id: MachineId, entry: &Entry, tree: &mut Option<ProcessTree>) -> Option<Measured> {
+        let init = Some(entry.init_pid.load(Ordering::Relaxed)).filter(|pid| *pid > 0)?;
+        let has_network = matches!(self.shared.table.local(id)?.upstream, Upstream::Inside(..));
+        let usage = tree.get_or_insert_with(ProcessTree::read).take_usage(init, has_network)?;
+        let view = Arc::clone(&entry.view.borrow());
+        let node = &self.shared.config;
+        let limits = node.sizes.limits(&view.stored.config);
+        let guest = view.stored.config.guest.as_ref();
+        let size = |limit: Option<u32>, stated: Option<u32>, default| {
+            limit.or(stated.filter(|size| *size > 0)).unwrap_or(default)
+        };
+        Some(Measured {
+            labels: vec![
+                ("app", view.stored.app_name.to_string()),
+                ("region", node.region.to_string()),
+                ("host", node.node_name.to_string()),
+                ("instance", id.to_string()),
+            ],
+            usage,
+            memory_bytes: u64::from(size(limits.memory_mb, guest.and_then(|guest| guest.memory_mb), 256))
+                << 20,
+            cpus: size(limits.cpus, guest.and_then(|guest| guest.cpus), 1),
+        })
+    }
+}
+
+fn with(labels: &Labels, more: &[(&'static str, &str)]) -> Labels {
+    labels.iter().cloned().chain(more.iter().map(|(name, value)| (*name, (*value).to_owned()))).collect()
+}
+
+fn report(machines: &[Measured]) -> Families {
+    let mut families = Families::default();
+    let times = machines.iter().flat_map(|Measured { labels, usage, cpus, .. }| {
+        let idle_cs =
+            ((usage.age_s * 100.0) as u64 * u64::from(*cpus)).saturating_sub(usage.user_cs + usage.system_cs);
+        let modes = [("user", usage.user_cs), ("system", usage.system_cs), ("idle", idle_cs)];
+        modes.map(|(mode, time)| (with(labels, &[("cpu_id", "0"), ("mode", mode)]), time))
+    });
+    families.counters("fly_instance_cpu", "Time of all processors of a Machine, in centiseconds.", times);
+    let total = machines.iter().map(|machine| (machine.labels.clone(), machine.memory_bytes as f64));
+    families.gauges("fly_instance_memory_mem_total", "The memory that a Machine was given, in bytes.", total);
+    for name in ["fly_instance_memory_mem_available", "fly_instance_memory_mem_free"] {
+        let left = |machine: &Measured| {
+            (machine.labels.clone(), machine.memory_bytes.saturating_sub(machine.usage.memory_bytes) as f64)
+        };
+        families.gauges(
+            name,
+            "The part of that memory which its processes do not use.",
+            machines.iter().map(left),
+        );
+    }
+    let used = machines.iter().map(|machine| (machine.labels.clone(), machine.usage.memory_bytes as f64));
+    families.gauges(
+        "skein_instance_memory_used_bytes",
+        "The memory of a Machine's processes. Without a limit it can exceed the size.",
+        used,
+    );
+    let mut add_network = |name: &str, help, read: fn(&DeviceStatus) -> u64| {
+        let samples = machines.iter().flat_map(|Measured { labels, usage, .. }| {
+            usage.devices.iter().map(move |device| (with(labels, &[("device", &device.name)]), read(device)))
+        });
+        families.counters(&format!("fly_instance_net_{name}"), help, samples);
+    };
+    add_network("recv_bytes", "Bytes that a Machine has received.", |device| device.recv_bytes);
+    add_network("recv_packets", "Packets that a Machine has received.", |device| device.recv_packets);
+    add_network("recv_errs", "Received packets with errors.", |device| device.recv_errs);
+    add_network("recv_drop", "Received packets that were dropped.", |device| device.recv_drop);
+    add_network("sent_bytes", "Bytes that a Machine has sent.", |device| device.sent_bytes);
+    add_network("sent_packets", "Packets that a Machine has sent.", |device| device.sent_packets);
+    add_network("sent_errs", "Packets that could not be sent.", |device| device.sent_errs);
+    add_network("sent_drop", "Packets that were dropped before they were sent.", |device| device.sent_drop);
+    families
+}

@@ -1,0 +1,26 @@
+//! Emits an event for each election that this node wins.
+
+use skein_events::EventKind;
+use skein_model::{NodeName, NodeNumber};
+use skein_storage::registry::RaftRegistry;
+
+pub(super) async fn watch(registry: &RaftRegistry, own: NodeNumber, name: &NodeName) {
+    let mut leader = registry.status().leader;
+    let mut last_leader = leader;
+    let mut vacant_since_us = None;
+    loop {
+        leader = registry.next_leader(leader).await;
+        let Some(elected) = leader else {
+            vacant_since_us = Some(skein_events::now_us());
+            continue;
+        };
+        let since_us = vacant_since_us.take();
+        let previous = last_leader.replace(elected).filter(|previous| *previous != own);
+        if elected == own {
+            let facts = registry.state();
+            let mut event = skein_events::event(EventKind::Election, format!("{name} leads the registry"));
+            event.nodes.extend(previous.and_then(|previous| Some(facts.node(previous)?.name.clone())));
+            skein_events::emit(event.since(since_us.unwrap_or(u64::MAX)));
+        }
+    }
+}

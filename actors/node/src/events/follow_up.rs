@@ -1,0 +1,64 @@
+//! Completes what is said about requests that have met an obstacle: the links of their spans, the spans of those that
+//! were not sampled, and the proxy's errors in the app's log.
+
+use std::time::Duration;
+
+use skein_edge::{EndedRequest, Recording};
+use skein_events::{Event, EventKind};
+use skein_model::facts::Facts;
+use skein_routing::explain::{Obstacles, RequestRecord};
+use skein_telemetry::Signal;
+use tokio::sync::mpsc;
+
+use super::causes::CauseFinder;
+use super::late_trace::LateTrace;
+
+/// A request may fail a moment before the node of its Machine learns of the exit.
+const SETTLE_TIME: Duration = Duration::from_millis(250);
+
+pub(super) async fn run(finder: &CauseFinder, requests: &mut mpsc::Receiver<EndedRequest>) {
+    let events = &finder.events;
+    let mut batch = Vec::new();
+    while requests.recv_many(&mut batch, requests.max_capacity()).await > 0 {
+        let facts = events.facts();
+        batch.iter().filter_map(|request| proxy_error(request, &facts)).for_each(skein_events::emit);
+        let batch = std::mem::take(&mut batch);
+        let Some(exporter) = events.exporter().filter(|exporter| exporter.takes(Signal::Traces)) else {
+            continue;
+        };
+        tokio::time::sleep(SETTLE_TIME).await;
+        let obstacles: Vec<Obstacles> = batch.iter().map(|request| Obstacles::of(&request.record)).collect();
+        let findings = finder.collect(&obstacles).await;
+        for (request, obstacles) in batch.into_iter().zip(&obstacles) {
+            let EndedRequest { kind, record, end_us, recording, .. } = request;
+            let causes = findings.causes(&record, obstacles, end_us);
+            match recording {
+                Recording::Sampled(span) => span.end(causes, end_us),
+                Recording::Late { id, parent } => {
+                    let app = record
+                        .app
+                        .as_ref()
+                        .and_then(|app| facts.app_label(facts.app_by_name(app.as_str())?.id));
+                    let trace =
+                        LateTrace { kind, record: &record, id, parent, end_us, app, node: &events.0.node };
+                    exporter.spans(trace.spans(causes));
+                }
+            }
+            // With one thread, the node's requests run between these.
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+fn proxy_error(request: &EndedRequest, facts: &Facts) -> Option<Event> {
+    let RequestRecord { request_id, app, method, path, ended, .. } = &request.record;
+    let code = ended.code.as_deref().filter(|_| request.is_reported)?;
+    let id = match &request.recording {
+        Recording::Sampled(span) => span.id(),
+        Recording::Late { id, .. } => *id,
+    };
+    let text = format!("[{code}] {method} {path} ({request_id})");
+    let event = Event::new(id, EventKind::ProxyError, text, request.end_us)
+        .of_app(facts.app_by_name(app.as_ref()?.as_str())?.id);
+    Some(Event { machine: ended.machine, ..event }.with_error(Some(ended.why.as_deref().unwrap_or(code))))
+}

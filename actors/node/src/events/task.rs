@@ -1,0 +1,21 @@
+//! The task that watches the peers and the registry's leader, follows requests up, and saves the journal.
+
+use skein_storage::registry::RaftRegistry;
+use skein_supervise::progress;
+use tokio_util::sync::CancellationToken;
+
+use super::causes::CauseFinder;
+use super::{elections, follow_up, peers};
+
+pub(crate) async fn run(finder: CauseFinder, registry: RaftRegistry, cancel: CancellationToken) {
+    progress::succeeded();
+    let events = &finder.events;
+    let mut requests = events.0.ended_requests.lock().await;
+    tokio::select! {
+        () = cancel.cancelled() => {}
+        () = peers::watch(&events.0.node, finder.number, &finder.reader, &finder.backhaul) => {}
+        () = follow_up::run(&finder, &mut requests) => {}
+        () = elections::watch(&registry, finder.number, &events.0.node) => {}
+        () = events.keep_saving() => {}
+    }
+}
