@@ -2,7 +2,6 @@
 // visible.
 
 import { call, get, segment } from "./api.js";
-import { causeOf } from "./causes.js";
 import { h, list, set, text } from "./dom.js";
 import { clock, count, duration, machineState, rate } from "./format.js";
 import { startLog } from "./log.js";
@@ -235,3 +234,10 @@ async function readFacts(name, path, signal) {
 
 const factTable = ({ title, rows }) =>
   h("div", null, h("h3", null, title), rows.length === 0 ? h("p", { class: "empty" }, "none") : h("ul", null, ...rows.map((row) => h("li", null, row))));
+
+/** Who has caused an event of a Machine, as the end of a sentence; an empty text for the node itself. */
+function causeOf({ source, type, status }) {
+  if (source === "user") return " (by the API)";
+  if (source !== "proxy") return "";
+  return type === "start" || status.startsWith("start") ? " (autostart, for a request)" : " (autostop, because it was idle)";
+}

@@ -52,7 +52,7 @@ function content(record) {
   const region = store.regions.get(record.request_id.split("-")[1]);
   const kind = resultClass({ status: ended.status });
   // The text begins with two lines about the request, which are the heading here.
-  const [, , ...steps] = record.lines;
+  const [, , ...steps] = record.lines.filter((line) => !line.startsWith("cause: "));
   const parts = [
     close(),
     h(
@@ -66,11 +66,17 @@ function content(record) {
       "div",
       { class: "detail-grid" },
       h("div", null, h("h3", null, "Where the time went"), waterfall(record, null)),
-      h("div", null, h("h3", null, "Why it went there"), words(steps)),
+      h("div", null, h("h3", null, "Why it went there"), words(steps), causes(record.causes ?? [])),
     ),
     !snapshot && h("p", { class: "hint" }, "In a terminal: ", h("code", null, `skein explain ${record.request_id}`)),
   ];
   return parts.filter(Boolean);
+}
+
+/** The events that have delayed or failed the request. */
+function causes(links) {
+  const item = ({ text, trace_id: trace }) => h("li", null, named(text), h("p", null, h("code", null, snapshot ? trace : `skein trace ${trace}`)));
+  return links.length > 0 && h("div", null, h("h3", null, "What caused it"), h("ul", { class: "words causes" }, ...links.map(item)));
 }
 
 /** The numbered steps of `skein explain` as a list. Lines without a number belong to the step above. */

@@ -59,9 +59,10 @@ export function startFaults() {
       nodes.replaceChildren(...rows.map(nodeRow));
       if (focused) nodes.querySelector(`[data-key="${focused}"]`)?.focus();
     }
-    const create = (event) => h("li", null, h("time", null, clock(event.at)), event.text);
+    const create = ({ at, text, failed, trace }) =>
+      h("li", { class: failed ? "failed" : null, title: `Trace ${trace}` }, h("time", null, clock(at)), failed ? `${text} (failed)` : text);
     list(events, store.events, (event) => event.id, create, () => {});
-    events.dataset.empty = store.events.length > 0 ? "" : snapshot ? "Nothing." : "Nothing since this page was opened.";
+    events.dataset.empty = store.events.length > 0 ? "" : "Nothing.";
   };
   watch((names) => ["faults", "nodes", "events"].some((name) => names.has(name)) && draw());
   return (isShown) => isShown && draw();

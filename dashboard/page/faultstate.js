@@ -3,16 +3,23 @@
 import { call, get, segment } from "./api.js";
 import { nodeState } from "./format.js";
 import { attempt, say } from "./message.js";
-import { addEvent, store, update } from "./store.js";
+import { store, update, watch } from "./store.js";
 
 const INTERVAL_MS = 2_000;
-let isRead = false;
 /** The id of the fault that the last message was about. */
 let announced = null;
 
 /** Keeps `store.faults` current while the page is visible. Other people can inject and heal faults, too. */
 export function followFaults() {
   if (!store.isTestbed) return;
+  let newest = null;
+  watch((names) => {
+    const change = names.has("events") && store.events.find(({ kind }) => kind.startsWith("fault"));
+    if (!change || change.id === newest) return;
+    newest = change.id;
+    readFaults().catch(() => {});
+  });
+  // The time until a fault heals runs on, and the events come from the nodes, of which none may be left.
   const next = async () => {
     if (!document.hidden) await readFaults().catch(() => {});
     setTimeout(next, INTERVAL_MS);
@@ -22,15 +29,8 @@ export function followFaults() {
 
 async function readFaults() {
   const faults = await get("/skein/v1/testbed/faults");
-  const missingIn = (some) => (fault) => !some.some(({ id }) => id === fault.id);
-  if (isRead) {
-    faults.filter(missingIn(store.faults)).forEach(({ text }) => addEvent(`Injected: ${text}`, Date.now(), { mark: "fault" }));
-    for (const { id, text } of store.faults.filter(missingIn(faults))) {
-      addEvent(`Healed: ${text}`, Date.now(), { mark: "healed" });
-      if (id === announced) say(`Healed: ${text}.`);
-    }
-  }
-  isRead = true;
+  const healed = store.faults.find(({ id }) => id === announced && !faults.some((fault) => fault.id === id));
+  if (healed) say(`Healed: ${healed.text}.`);
   if (JSON.stringify(faults) !== JSON.stringify(store.faults)) update({ faults });
 }
 

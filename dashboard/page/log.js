@@ -17,7 +17,7 @@ export function startLog(parent, query, signal) {
     if (!document.hidden) {
       const after = [...last].map(([node, number]) => `&after=${segment(node)}:${number}`).join("");
       let failure = null;
-      const lines = await get(`/skein/v1/logs?${query}${after}`, signal).catch((error) => {
+      const lines = await get(`/skein/v1/logs?${query}&events${after}`, signal).catch((error) => {
         failure = error;
         return [];
       });
@@ -36,9 +36,16 @@ function append(parent, lines) {
   // The view follows new lines only if the reader has not scrolled up.
   const isAtEnd = parent.scrollTop + parent.clientHeight >= parent.scrollHeight - 20;
   parent.append(
-    ...lines.map(({ timestamp, region, instance, message, stream }) =>
-      h("p", { title: `Machine ${instance}, ${stream}` }, h("time", null, clock(Date.parse(timestamp))), h("b", null, region), plain(message)),
-    ),
+    ...lines.map(({ timestamp, region, instance, message, stream }) => {
+      const isEvent = stream !== "stdout" && stream !== "stderr";
+      return h(
+        "p",
+        { class: isEvent ? "event" : null, title: instance ? `Machine ${instance}, ${stream}` : stream },
+        h("time", null, clock(Date.parse(timestamp))),
+        h("b", null, isEvent ? `${region} ${stream}` : region),
+        plain(message),
+      );
+    }),
   );
   while (parent.childElementCount > MAX_LINES) parent.firstElementChild.remove();
   if (isAtEnd) parent.scrollTop = parent.scrollHeight;

@@ -2,7 +2,6 @@
 
 import { findToken, get, setToken } from "./api.js";
 import { startApps } from "./apps.js";
-import { followCauses } from "./causes.js";
 import { startChart } from "./chart.js";
 import { set, text } from "./dom.js";
 import { startFaults } from "./faults.js";
@@ -77,7 +76,6 @@ async function open() {
       showSnapshot();
     } else {
       startChart(element("chart"));
-      followCauses();
       followUrls();
       follow({ onRequests: map.fly, onRefused });
     }

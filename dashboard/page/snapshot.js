@@ -1,11 +1,8 @@
 // Shows a snapshot: fills the store once from the recorded responses.
 
-import { causeOf } from "./causes.js";
 import { recorded, snapshot } from "./recorded.js";
 import { apply, update } from "./store.js";
 
-/** The maximum number of events that are listed. */
-const MAX_EVENTS = 300;
 /** The maximum number of missing parts that are named. */
 const MAX_NAMED = 3;
 
@@ -14,9 +11,7 @@ export function showSnapshot() {
   const state = recorded("/skein/v1/events");
   apply(state, true);
   apply({ at_ms: state.at_ms, requests: recorded("/skein/v1/requests") }, false);
-  const events = [...faultEvents(), ...machineEvents()].sort((a, b) => b.at - a.at).slice(0, MAX_EVENTS);
-  events.forEach((event, index) => (event.id = index));
-  update({ connection: "snapshot", faults: recorded("/skein/v1/testbed/faults") ?? [], events });
+  update({ connection: "snapshot", faults: recorded("/skein/v1/testbed/faults") ?? [] });
 }
 
 /** When the snapshot was taken, with the time zone of the reader. */
@@ -30,19 +25,4 @@ export function missingParts() {
   if (missing.length === 0) return "";
   const more = missing.length > MAX_NAMED ? ` and ${missing.length - MAX_NAMED} more` : "";
   return `This snapshot is incomplete: the cluster did not return ${missing.slice(0, MAX_NAMED).join(", ")}${more}.`;
-}
-
-function faultEvents() {
-  const changes = recorded("/skein/v1/testbed/faults/history") ?? [];
-  return changes.map(({ ago_ms: ago, text, healed }) => ({ at: snapshot.taken_ms - ago, text: `${healed ? "Healed" : "Injected"}: ${text}` }));
-}
-
-function machineEvents() {
-  return Object.entries(snapshot.responses).flatMap(([path, machines]) => {
-    const app = /^\/v1\/apps\/([^/]+)\/machines$/.exec(path)?.[1];
-    if (!app) return [];
-    return machines.flatMap(({ id, events = [] }) =>
-      events.map((event) => ({ at: event.timestamp, text: `Machine ${id} of ${app}: ${event.type} → ${event.status}${causeOf(event)}` })),
-    );
-  });
 }

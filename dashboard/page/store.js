@@ -10,7 +10,7 @@ const MAX_SECONDS = 5;
 /** How much of the traffic the chart shows. */
 export const HISTORY_MS = 300_000;
 /** The maximum number of events that are kept. */
-const MAX_EVENTS = 100;
+const MAX_EVENTS = 300;
 
 export const store = {
   /** `live`, `connecting` or `paused`; `snapshot` if the page is one. */
@@ -35,7 +35,7 @@ export const store = {
   urls: {},
   /** The injected faults. */
   faults: [],
-  /** What happened to nodes and Machines, and changes of the injected faults, the newest first. */
+  /** The events of the cluster, the newest first. */
   events: [],
 };
 
@@ -71,18 +71,10 @@ const TABLES = ["regions", "nodes", "apps", "machines", "links"];
 
 /** Applies a message of the stream. Returns the requests that are new. */
 export function apply(message, isFirst) {
-  // A table can be known and empty, as that of the apps in a new cluster.
-  const isKnown = !isFirst || TABLES.some((table) => store[table].size > 0);
   for (const table of TABLES) {
     const rows = message[table] ?? {};
-    const earlier = store[table];
     if (isFirst) store[table] = new Map();
-    // After an interruption, the differences to the last known state are events, too.
-    if (isFirst && isKnown) {
-      for (const [key, row] of earlier) if (!rows[key]) noteEvent(table, key, row, null, message.at_ms);
-    }
     for (const [key, row] of Object.entries(rows)) {
-      if (isKnown) noteEvent(table, key, earlier.get(key), row, message.at_ms);
       if (row === null) store[table].delete(key);
       else store[table].set(key, row);
     }
@@ -96,6 +88,7 @@ export function apply(message, isFirst) {
     store.inFlight = message.traffic.in_flight;
     changed("seconds");
   }
+  addEvents(message.events ?? [], message.at_ms);
   return addRequests(message.requests ?? []);
 }
 
@@ -110,36 +103,17 @@ function addRequests(requests) {
   return added;
 }
 
-/** Keeps changes that a person would want to know of. */
-function noteEvent(table, key, before, now, at) {
-  let text = null;
-  let more = {};
-  if (table === "apps" && now?.release && now.release !== before?.release) {
-    text = `Release v${now.release} of ${key}`;
-    more = { mark: "deploy" };
-  } else if (table === "nodes") {
-    const name = (now ?? before)?.name;
-    if (!before) text = `${name} joined the cluster`;
-    else if (!now) text = `${name} was removed from the cluster`;
-    else if (before.alive !== now.alive) text = now.alive ? `${name} is back` : `${name} is dead`;
-    else if (before.silent !== now.silent) text = now.silent ? `${name} does not answer` : `${name} answers again`;
-    else if (before.draining !== now.draining) text = now.draining ? `${name} drains` : `${name} takes requests again`;
-    else if (before.clients !== now.clients && now.clients) text = `${name} is ${now.clients}`;
-    else if (!before.leader && now.leader) text = `${name} leads the registry`;
-  } else if (table === "machines" && before && now) {
-    const machine = `Machine ${key} of ${now.app ?? "a deleted app"}`;
-    if (before.state !== now.state) {
-      text = `${machine}: ${before.state} → ${now.state}`;
-      more = { machine: { id: key, app: now.app, state: now.state } };
-    } else if (before.healthy !== now.healthy) text = `${machine}: its checks ${now.healthy ? "pass again" : "fail"}`;
-    else if (before.cordoned !== now.cordoned) text = `${machine}: ${now.cordoned ? "cordoned" : "uncordoned"}`;
-  }
-  if (text !== null) addEvent(text, at, more);
-}
+/** The kinds of events that the chart shows too. */
+const MARKS = { fault_injection: "fault", fault: "healed", release: "deploy" };
 
-/** Adds an event to the list. With `more.mark`, the chart shows it too: as a `fault`, as `healed` or as a `deploy`. */
-export function addEvent(text, at = Date.now(), more = {}) {
-  store.events = [{ text, at, id: Symbol(text), seen: Date.now(), ...more }, ...store.events].slice(0, MAX_EVENTS);
+/** `now` is the time of the message. The clock of the browser, which the chart uses, may differ from the cluster's. */
+function addEvents(events, now) {
+  const known = new Set(store.events.map(({ id }) => id));
+  const added = events
+    .filter(({ span_id: id }) => !known.has(id))
+    .map(({ span_id: id, trace_id: trace, kind, at_ms: at, text, failed }) => ({ id, trace, kind, at, text, failed, mark: MARKS[kind], seen: Date.now() - (now - at) }));
+  if (added.length === 0) return;
+  store.events = [...added.reverse(), ...store.events].sort((a, b) => b.at - a.at).slice(0, MAX_EVENTS);
   changed("events");
 }
 

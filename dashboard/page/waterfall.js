@@ -9,7 +9,9 @@ const MAX_ROWS = 40;
 
 /** Draws the spans of a trace, or the steps of the record if the request was not traced. */
 export function waterfall(record, trace) {
-  const rows = trace ? spanRows(trace, record) : stepRows(record);
+  // Of a request that was not sampled, the trace has only the outline.
+  const isComplete = trace?.spans.every((span) => !span.attributes["skein.request.unsampled"]);
+  const rows = isComplete ? spanRows(trace, record) : stepRows(record);
   const end = Math.max(...rows.map((row) => row.end), 1);
   const shown = rows.slice(0, MAX_ROWS);
   return h(
@@ -63,7 +65,7 @@ const waitText = (step) => (step?.start && !step.start.or_room ? "Machine starts
 function joinWaits(siblings) {
   const joined = [];
   for (const span of siblings) {
-    const isWaiting = span.name === "queue" || (span.name === "route" && span.error !== null);
+    const isWaiting = !span.sent_by && (span.name === "queue" || (span.name === "route" && span.attributes["skein.route.candidates"] === 0));
     // A Machine that was chosen, but did not listen yet, does not end the wait.
     while (isWaiting && joined.at(-1)?.name === "route" && !joined.at(-1).isWaiting) joined.pop();
     const last = joined.at(-1);
@@ -88,9 +90,9 @@ function spanRows({ spans }, record) {
     const siblings = joinWaits((children.get(parent) ?? []).sort((a, b) => a.start_unix_ns - b.start_unix_ns));
     for (const [index, span] of siblings.entries()) {
       rows.push({
-        where: span.instance ?? span.service,
+        where: span.sent_by ? span.service : (span.instance ?? span.service),
         ...describe(span, isReplayed(siblings.slice(index + 1))),
-        ...(span.name === "queue" && { what: waitText(waits.length > 1 ? waits.shift() : waits[0]), kind: "wait" }),
+        ...(span.isWaiting && { what: waitText(waits.length > 1 ? waits.shift() : waits[0]), kind: "wait" }),
         start: (span.start_unix_ns - first) / 1000,
         end: (span.end_unix_ns - first) / 1000,
         depth,
@@ -110,10 +112,11 @@ function isReplayed(later) {
 }
 
 /** A span in words. The names are those of the spans of an edge (`route`, `queue`, `backhaul`) or a method. */
-function describe({ name, kind, parent_span_id: parent, attributes, error }, replays) {
+function describe({ name, kind, parent_span_id: parent, attributes, error, sent_by: app }, replays) {
   const status = attributes["http.response.status_code"];
   const failed = error === null ? "" : " (failed)";
   const colored = (what, color) => ({ what: `${what}${failed}`, kind: failed ? "failed" : color });
+  if (app) return colored(name, "app");
   if (name === "route") return colored("chooses a Machine", "");
   if (name === "backhaul" && kind === "client") return colored(`sends it to ${attributes["skein.region"] ?? "another node"}`, "network");
   if (name === "backhaul") return colored("gets it from the edge", "edge");

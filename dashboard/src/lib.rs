@@ -43,7 +43,6 @@ const FILES: &[(&str, &str)] = files! {
     "style.css"
     "api.js"
     "apps.js"
-    "causes.js"
     "chart.js"
     "detail.js"
     "dom.js"

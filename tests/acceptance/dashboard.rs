@@ -14,10 +14,17 @@ use crate::support::{Cluster, Request, SetOnDrop, TIMEOUT, env, eventually, skip
 const LINK: &str = "[data-link=iad-nrt] .value";
 
 /// Opens the address that `skein up` prints.
-fn open(browser: &Browser, cluster: &Cluster) {
+pub(crate) fn open(browser: &Browser, cluster: &Cluster) {
     browser.resize(1_400, 950);
     browser.open(&json_string(&cluster.up_output["dashboard"]));
     browser.wait_for("#connection", "Live");
+}
+
+/// Takes a picture for the documentation, if `just screenshots` asks for them.
+pub(crate) fn picture(browser: &Browser, name: &str) {
+    if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
+        browser.take_picture(&folder.join(format!("{name}.webp")));
+    }
 }
 
 /// Sends a write from Tokyo, which the sample app replays to Virginia, and waits until the page shows its decisions.
@@ -41,8 +48,12 @@ fn send_write(browser: &Browser) -> Result<(), Vec<String>> {
 /// Sends a write and returns the regions that it passed, from the list of the latest requests.
 fn route_of_write(browser: &Browser) -> Result<String, Vec<String>> {
     send_write(browser)?;
+    // The list stands still under the pointer, where the page may have scrolled it.
+    browser.run("scrollTo(0, 0)");
     let route = "#latest a[aria-current] .route";
-    Ok(eventually("the request is in the list", TIMEOUT, || browser.texts(route).pop().ok_or("no request")))
+    Ok(eventually("the request is in the list", TIMEOUT, || {
+        browser.texts(route).pop().ok_or_else(|| browser.texts("#latest:hover, #latest a"))
+    }))
 }
 
 /// Cuts the link between Virginia and Tokyo by a click, and sends writes until one succeeds. Those that are under way
@@ -78,6 +89,11 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
 
     assert_eq!(cut_link_and_send_write(&browser, route_of_write), "nrt → lhr → iad");
     browser.wait_for("#map-detail .words li", "through lhr-1");
+    browser.wait_for("#map-detail .causes li", "the fault `partition iad nrt`");
+    browser.wait_for("#map-detail .waterfall", "the app answers 200");
+    browser.run("document.querySelector('#map-detail').scrollIntoView({ block: 'end' })");
+    picture(&browser, "dashboard-cause");
+    browser.run("scrollTo(0, 0)");
 
     browser.click(LINK);
     browser.wait_for(LINK, "ms");
@@ -122,32 +138,8 @@ fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
     let bars = browser.texts(".waterfall .label");
     assert_eq!(bars.iter().filter(|bar| bar.contains("Machine starts")).count(), 1, "{bars:?}");
     assert!(bars.iter().all(|bar| !bar.contains("failed")), "{bars:?}");
-    if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
-        browser.take_picture(&folder.join("dashboard-cold-start.webp"));
-    }
-}
-
-#[test]
-fn first_app_of_a_cluster_gets_an_event_for_the_release_that_it_arrives_with() {
-    require!("node");
-    let folder = tempfile::tempdir().unwrap();
-    let script = "import { apply, store } from './store.js';
-        globalThis.requestAnimationFrame = () => {};
-        apply({ nodes: { 1: { name: 'iad-1' } } }, true);
-        apply({ apps: { shop: { release: 1 } } }, false);
-        console.log(store.events.map(({ text }) => text).join());";
-    for (name, text) in [
-        ("package.json", r#"{"type": "module"}"#),
-        ("store.js", include_str!("../../dashboard/page/store.js")),
-        ("format.js", include_str!("../../dashboard/page/format.js")),
-        ("test.js", script),
-    ] {
-        std::fs::write(folder.path().join(name), text).unwrap();
-    }
-    let mut node = std::process::Command::new("node");
-    let events =
-        crate::support::process::run(node.arg(folder.path().join("test.js")), TIMEOUT).expect_success();
-    assert_eq!(events.trim(), "Release v1 of shop");
+    browser.wait_for("#map-detail .causes li", "the request waited for a start");
+    picture(&browser, "dashboard-cold-start");
 }
 
 /// Runs the first scenario of the list in the view *Faults*, and waits until its time line shows the fault.
@@ -182,11 +174,9 @@ fn page_runs_a_scenario_and_shows_its_time_line_and_verdicts() {
     browser.wait_for(".verdicts li", "got no answer from nrt-1");
     let report = cluster.api("GET", "/skein/v1/testbed/scenarios/run/report").send().unwrap().text();
     assert!(report.contains("The only server in Tokyo"), "{report}");
-    if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
-        browser.resize(1_280, 800);
-        browser.run("document.querySelector('#scenarios').scrollIntoView()");
-        browser.take_picture(&folder.join("dashboard-scenario.webp"));
-    }
+    browser.resize(1_280, 800);
+    browser.run("document.querySelector('#scenarios').scrollIntoView()");
+    picture(&browser, "dashboard-scenario");
 }
 
 #[test]
