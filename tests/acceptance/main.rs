@@ -21,6 +21,7 @@ mod grpc;
 mod h2load;
 mod images;
 mod install;
+mod instrumented_apps;
 mod limits;
 mod litefs;
 mod lost_server;

@@ -224,6 +224,10 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
         assert_eq!((&certificate["hostname"], &certificate["acme_requested"]), (&json!(name), &json!(true)));
     }
     setup.await_active(&names);
+    eventually("each order has a trace", TIMEOUT, || {
+        let traces = setup.cluster.skein(&["traces", "--kind", "certificate", "-n", "1000"]).expect_success();
+        if names.iter().all(|name| traces.contains(name)) { Ok(()) } else { Err(traces) }
+    });
     assert!(setup.tls.connections.load(Ordering::SeqCst) >= count, "each name was validated by a handshake");
     assert_eq!(setup.http.connections.load(Ordering::SeqCst), 0);
 

@@ -58,6 +58,7 @@ mod server_network;
 mod sixpn;
 mod small_mtu;
 mod suspend_and_checks;
+mod telemetry;
 mod tenants;
 mod tls;
 mod top;

@@ -4,6 +4,7 @@
 #![allow(dead_code, unused_imports, unused_macros, reason = "each test program uses a part of it")]
 
 pub(crate) mod cluster;
+pub(crate) mod collector;
 pub(crate) mod disk;
 pub(crate) mod http;
 pub(crate) mod images;
