@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/guides/telemetry.md shows how to use them.
+# Alert rules for Prometheus. docs/guides/prometheus.md shows how to use them.
 groups:
   - name: skein
     rules:
