@@ -51,12 +51,15 @@ pub(super) fn routes() -> Vec<Route> {
 /// Adds `<app>.<base domain>` if one of these ports needs a certificate, so that the caller can wait for it. The
 /// registry's leader does the same for all apps, a moment later.
 pub(crate) async fn add_own_name(state: &ApiState, app: &App, ports: &BTreeSet<ServicePorts>) {
-    if state.node().config.acme.app_certificates
-        && ports.iter().any(|range| range.has_tls())
-        && let Some(command) = state.facts().own_name_claim(app.id)
-        && let Err(error) = state.propose(command).await
-    {
-        tracing::warn!(app = %app.name, error = error.message, "the app's certificate is not ordered yet");
+    if !state.node().config.acme.app_certificates || !ports.iter().any(|range| range.has_tls()) {
+        return;
+    }
+    let facts = state.facts();
+    let Some(claim) = facts.own_name_claim(app.id) else { return };
+    for command in skein_node::missing_wildcard(&facts).into_iter().chain([claim]) {
+        if let Err(error) = state.propose(command).await {
+            tracing::warn!(app = %app.name, error = error.message, "the app's certificate is not ordered yet");
+        }
     }
 }
 

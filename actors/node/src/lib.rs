@@ -75,5 +75,6 @@ pub use handle::NodeHandle;
 pub use inbound::FromPeer;
 pub use machine_api::CallingMachine;
 pub use operator_token::OPERATOR_TOKEN_NAME;
+pub use own_certificates::missing_wildcard;
 pub use run::{Api, ApiTask, Node, Removed, runtime};
 pub use token::TokenText;

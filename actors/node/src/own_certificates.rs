@@ -14,17 +14,24 @@ use tokio_util::sync::CancellationToken;
 /// The least time between two looks at all apps.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The command that adds the wildcard, if the cluster can order one and has not yet. It must come before the name of an
+/// app, which would otherwise get a certificate of its own.
+pub fn missing_wildcard(facts: &Facts) -> Option<Command> {
+    let is_missing = facts.level() >= ADDRESSES_LEVEL
+        && facts.is_on_servers()
+        && facts.has_name_server()
+        && facts.wildcard_name().is_some()
+        && !facts.wildcard().is_some_and(|wildcard| wildcard.acme);
+    is_missing.then_some(Command::AddWildcard { acme: true })
+}
+
 fn missing_names(snapshot: &Snapshot, facts: &Facts) -> Vec<Command> {
     if facts.level() < ADDRESSES_LEVEL || facts.restoring().is_some() {
         return Vec::new();
     }
-    let lacks_wildcard = facts.is_on_servers()
-        && facts.has_name_server()
-        && facts.wildcard_name().is_some()
-        && !facts.wildcard().is_some_and(|wildcard| wildcard.acme);
     let with_tls = snapshot.apps.values().filter(|view| view.ports().iter().any(|ports| ports.has_tls()));
     let own_names = with_tls.filter_map(|view| facts.own_name_claim(view.app.id));
-    lacks_wildcard.then_some(Command::AddWildcard { acme: true }).into_iter().chain(own_names).collect()
+    missing_wildcard(facts).into_iter().chain(own_names).collect()
 }
 
 /// Adds the names whenever this node is the registry's leader, until cancelled.
