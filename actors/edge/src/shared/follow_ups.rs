@@ -14,8 +14,9 @@ use tokio::sync::mpsc;
 
 use crate::shared::trace::{OpenSpan, Trace};
 
-/// The failed and retried requests in a second that are recorded whatever the sampling: of one app, and of all.
+/// How many failed or retried requests of one app are recorded in a second, whatever the sampling.
 const PER_APP: u32 = 10;
+/// The same limit for all apps of an edge together.
 const PER_EDGE: u32 = 100;
 const QUEUE_LENGTH: usize = 2_048;
 /// The places in the queue that other requests leave to those.
