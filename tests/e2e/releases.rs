@@ -148,13 +148,15 @@ fn only_machine_is_replaced_without_a_gap_and_survives_each_kind_of_bad_version(
     );
     under_load(&app, 20, || {
         deploy(&app, "-e VERSION=2 -e BOOT=1 --remote-only").expect_success();
-        for (fault, message) in [
-            ("at-once", "  no database"),
-            ("later", "code 3"),
-            ("check", "500"),
-            ("deaf", "is not healthy after 4 s"),
+        // A crash ends the wait, so it can have as much time as a busy computer needs.
+        for (fault, seconds, message) in [
+            ("at-once", 60, "  no database"),
+            ("later", 60, "code 3"),
+            ("check", 10, "500"),
+            ("deaf", 6, "is not healthy after 6 s"),
         ] {
-            let error = deploy(&app, &format!("-e VERSION=bad -e FAULT={fault} --wait-timeout 4s")).refused();
+            let options = format!("-e VERSION=bad -e FAULT={fault} --wait-timeout {seconds}s");
+            let error = deploy(&app, &options).refused();
             assert!(
                 [message, "booting bad", "runs v2 again", "--copy"].iter().all(|text| error.contains(text)),
                 "{fault}: {error}"

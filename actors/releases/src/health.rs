@@ -82,7 +82,8 @@ impl Watch {
             self.began = now;
         }
         if machine.state != State::Started {
-            return self.wait(format!("it is {}", machine.state), now);
+            let crash = exits(machine).first().map(|exit| format!(" after {}", exit.reason));
+            return self.wait(format!("it is {}{}", machine.state, crash.unwrap_or_default()), now);
         }
         self.run.take_if(|(run, _)| *run != run_of(machine));
         let (_, running_since) = *self.run.get_or_insert((run_of(machine), now));

@@ -146,7 +146,10 @@ fn scenario_is_a_trace_and_its_failed_expectation_leads_to_a_request() {
     let scenario = collector.event("scenario", "an expectation has failed");
     assert_eq!(json_string(&report["runs"][0]["traces"]["scenario"]), scenario.trace);
     let step = collector.child(&scenario, "scenario step");
-    assert!(collector.linked(&step)[0].is_event("fault injection", "kill lhr-1"), "{step:?}");
+    assert!(
+        collector.linked(&step).iter().any(|cause| cause.is_event("fault injection", "kill lhr-1")),
+        "{step:?}"
+    );
     let verdict = collector.span("a failed verdict", |span| span.name == "verdict" && !span.links.is_empty());
     assert!(verdict.failed && verdict.parent == scenario.id, "{verdict:?}");
     let example = collector.linked(&verdict).remove(0);

@@ -81,8 +81,12 @@ fn release_backup_and_election_have_traces() {
     collector.child(&collector.event("machine start", &machine), "machine readiness");
 
     inject(&cluster, "fail-checks shop");
-    let check = collector.event("machine check", "fails its check");
-    assert!(check.failed && collector.linked(&check)[0].is_event("fault injection", "fail-checks shop"));
+    // An event can have further causes, and a check can fail earlier on a busy computer.
+    let fault = collector.event("fault injection", "fail-checks shop");
+    let check = collector.span("a check that the fault makes fail", |span| {
+        span.is_event("machine check", "fails its check") && span.links.contains(&fault.id)
+    });
+    assert!(check.failed, "{check:?}");
     let log = cluster.skein(&["logs", "-a", "shop"]).expect_success();
     assert!(log.contains(&format!("health[{machine}]")) && log.contains("is ready after"), "{log}");
     cluster.skein(&["chaos", "heal"]).expect_success();

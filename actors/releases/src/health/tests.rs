@@ -83,6 +83,14 @@ fn restart_policy_gets_one_try_with_a_smoke_check_of_its_own() {
 }
 
 #[test]
+fn timeout_during_a_restart_names_the_crash() {
+    let mut machine = started(true);
+    exit(&mut machine, 3, true);
+    let Verdict::Failed(late) = at(&mut Watch::new(DEMANDS), &machine, 61) else { panic!("no failure") };
+    assert!(late.to_string().contains("it is restarting after its process exited with code 3"), "{late}");
+}
+
+#[test]
 fn machine_that_is_stopped_untried_is_not_healthy() {
     for (source, verdict) in [("proxy", Verdict::Asleep), ("user", Verdict::Stopped)] {
         let mut machine = started(true);
