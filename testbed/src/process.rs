@@ -145,7 +145,7 @@ impl Drop for Process {
 }
 
 /// Makes this process inherit the processes that killed nodes leave behind, so that it can wait for them.
-/// Only for a daemon that starts no other child processes. This works on Linux; on other systems the first
+/// Other child processes must stay in its process group. This works on Linux; on other systems the first
 /// process of the system inherits them.
 pub fn adopt_orphans() -> io::Result<()> {
     #[cfg(target_os = "linux")]
@@ -171,8 +171,8 @@ mod orphans {
 
     use nix::errno::Errno;
     use nix::sys::signal::{Signal, kill};
-    use nix::sys::wait::{Id, WaitPidFlag, waitid, waitpid};
-    use nix::unistd::Pid;
+    use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+    use nix::unistd::{Pid, getpgid, getpgrp};
 
     /// Whether this process inherits orphaned processes. The kernel keeps this setting for each process.
     static ADOPTING: AtomicBool = AtomicBool::new(false);
@@ -183,27 +183,26 @@ mod orphans {
         Ok(())
     }
 
-    /// Waits for child processes that have ended and are not in `known`. Returns `true` if no child process
-    /// is left, or if this process does not inherit orphaned processes.
-    pub(super) fn reap<T>(known: &BTreeMap<Pid, T>) -> bool {
+    /// Waits for the child processes that have ended, except for the nodes in `known`, and for those of this process
+    /// group. Other code has started these, such as the builder of an image, and needs their exit status.
+    pub(super) fn reap<T>(known: &BTreeMap<Pid, T>) {
         if !ADOPTING.load(Ordering::Relaxed) {
-            return true;
+            return;
         }
+        for pid in children() {
+            if !known.contains_key(&pid) && getpgid(Some(pid)) != Ok(getpgrp()) {
+                // The exit status of an orphan is not needed.
+                let _status = waitpid(pid, Some(WaitPidFlag::WNOHANG));
+            }
+        }
+    }
+
+    /// Waits for all child processes that have ended. Returns `true` if none is left.
+    fn reap_all() -> bool {
         loop {
-            // `WNOWAIT` leaves the exit status in place. Otherwise this call could consume the exit status of
-            // a node, which `Table::update` needs.
-            let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-            match waitid(Id::All, flags) {
-                Ok(status) => match status.pid() {
-                    Some(pid) if !known.contains_key(&pid) => {
-                        // The exit status of an orphan is not needed.
-                        let _status = waitpid(pid, Some(WaitPidFlag::WNOHANG));
-                    }
-                    // Either no child process has ended, or a node has. The SIGCHLD of that node triggers the next
-                    // check.
-                    Some(_) | None => return false,
-                },
-                Err(Errno::EINTR) => {}
+            match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::StillAlive) => return false,
+                Ok(_) | Err(Errno::EINTR) => {}
                 Err(_) => return true,
             }
         }
@@ -213,8 +212,7 @@ mod orphans {
         if !ADOPTING.load(Ordering::Relaxed) {
             return;
         }
-        let no_known_processes: BTreeMap<Pid, ()> = BTreeMap::new();
-        while !reap(&no_known_processes) {
+        while !reap_all() {
             if tokio::time::Instant::now() >= deadline {
                 for pid in children() {
                     let _already_gone = kill(pid, Signal::SIGKILL);
