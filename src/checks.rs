@@ -9,6 +9,7 @@ use super::ctx::Ctx;
 use super::machines;
 use super::out::{self, Table};
 use super::printable::single_line;
+use crate::app_arg::OptionalApp;
 
 /// The greatest length of a check's output in a table. JSON has the complete output.
 const MAX_OUTPUT_CHARS: usize = 80;
@@ -19,9 +20,8 @@ pub(crate) enum ChecksCommand {
     /// Lists the health checks of Machines on all nodes
     #[command(visible_alias = "ls")]
     List {
-        /// Only the checks of this app
-        #[arg(short, long)]
-        app: Option<AppName>,
+        #[command(flatten)]
+        app: OptionalApp,
     },
 }
 
@@ -39,7 +39,7 @@ struct CheckRow<'a> {
 
 pub(crate) async fn run(command: ChecksCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let ChecksCommand::List { app } = command;
-    let all = machines::list_with_apps(&ctx.client()?, app).await?;
+    let all = machines::list_with_apps(&ctx.client()?, app.name()?).await?;
     let checks: Vec<CheckRow<'_>> = all.iter().flat_map(|(app, machine)| check_rows(app, machine)).collect();
     for (_, machine) in all.iter().filter(|(_, machine)| machine.host_status != "ok") {
         out::note(&format!(

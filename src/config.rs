@@ -27,7 +27,13 @@ pub(crate) struct FileArg {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Reports the errors in a configuration
-    Validate(FileArg),
+    Validate {
+        #[command(flatten)]
+        file: FileArg,
+        /// Also fails for warnings, such as about unknown keys
+        #[arg(short, long)]
+        strict: bool,
+    },
     /// Shows the variables of an app's current release, and the names of its secrets
     Env {
         #[command(flatten)]
@@ -55,14 +61,15 @@ struct Verdict<'a> {
 
 pub(crate) fn run(command: ConfigCommand, ctx: &Ctx) -> anyhow::Result<ExitCode> {
     match command {
-        ConfigCommand::Validate(FileArg { config }) => {
+        ConfigCommand::Validate { file: FileArg { config }, strict } => {
             let loaded = load(&config)?;
+            let has_warning = loaded.diagnostics.iter().any(|found| found.severity == Severity::Warning);
+            let valid = loaded.is_valid() && !(strict && has_warning);
             if ctx.json {
                 let Loaded { app, diagnostics, .. } = &loaded;
-                let valid = loaded.is_valid();
                 out::json(&Verdict { valid, app: app.as_deref(), diagnostics })?;
             }
-            if !loaded.is_valid() {
+            if !valid {
                 return Ok(ExitCode::FAILURE);
             }
             out::note(&format!("{} is valid", config.display()));

@@ -1,6 +1,5 @@
 //! `skein console`: runs a console in a temporary Machine with the app's current release.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -24,15 +23,15 @@ const LIFETIME_SECONDS: &str = "86400";
 pub(crate) struct ConsoleArgs {
     #[command(flatten)]
     app: AppArg,
-    /// The configuration with the `console_command`
-    #[arg(short, long, default_value = "fly.toml")]
-    config: PathBuf,
     /// The command [default: `console_command`, or a shell]
     #[arg(short = 'C', long)]
     command: Option<String>,
     /// Uses this Machine instead of a temporary one
     #[arg(long, value_name = "ID", conflicts_with_all = ["region", "env"])]
     machine: Option<MachineId>,
+    /// The user in the Machine, as USER[:GROUP] [default: root in an image]
+    #[arg(short, long)]
+    user: Option<String>,
     /// The region of the temporary Machine
     #[arg(short, long)]
     region: Option<String>,
@@ -42,14 +41,17 @@ pub(crate) struct ConsoleArgs {
 }
 
 pub(crate) async fn run(args: ConsoleArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
-    let (client, app) = (ctx.client()?, args.app.name()?);
-    let file = (args.command.is_none() && args.config.exists())
-        .then(|| config::load_valid_with_notes(&args.config))
+    let client = ctx.client()?;
+    let path = args.app.config_path();
+    let app = args.app.name()?;
+    let place = |machine| ssh::Place { app: app.clone(), machine, user: args.user.clone() };
+    let file = (args.command.is_none() && path.exists())
+        .then(|| config::load_valid_with_notes(&path))
         .transpose()?;
     let line = args.command.or_else(|| Some(file?.0.kept.get("console_command")?.as_str()?.to_owned()));
     let words = split_words(&line.unwrap_or_default())?;
     if let Some(id) = args.machine {
-        return ssh::terminal(&client, id, &words).await;
+        return ssh::console(&client, &place(id), words, None).await;
     }
     let group = releases::current_target(&client, &app)
         .await?
@@ -75,7 +77,7 @@ pub(crate) async fn run(args: ConsoleArgs, ctx: &Ctx) -> anyhow::Result<ExitCode
     out::note(&format!("Machine {} was created in {} for this console", machine.id, machine.region));
     let session = async {
         wait_until_started(&client, &app, &machine, false).await?;
-        ssh::terminal(&client, machine.id, &words).await
+        ssh::console(&client, &place(machine.id), words, None).await
     };
     let result = tokio::select! {
         result = session => result,

@@ -1,6 +1,7 @@
 //! `skein deploy`: makes a release from an app's `fly.toml`.
 
 mod args;
+mod build_args;
 mod command;
 mod contents;
 mod dockerfile;
@@ -12,6 +13,7 @@ mod plan;
 mod preview;
 mod project;
 mod release;
+mod sources;
 mod start;
 
 use std::collections::BTreeMap;
@@ -36,12 +38,13 @@ use self::contents::Contents;
 pub(crate) use self::environment::local_environment;
 use self::plan::{addresses_to_allocate, check_addresses};
 use self::preview::Preview;
-use self::project::Sources;
 pub(crate) use self::release::one_off_config;
+use self::sources::Sources;
 pub(crate) use self::start::wait_until_started;
 use super::app_arg::app_of_environment;
 use super::ctx::Ctx;
 use super::fleet::ApiFleet;
+use super::images::ReadyImage;
 use super::open::Web;
 use super::restart::stage_secrets;
 use super::{apps, config, egress, ips, machines, out, releases};
@@ -69,7 +72,7 @@ pub(crate) struct Skipped {
 
 pub(crate) async fn run(args: DeployArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
-    let deploy = Deploy::from(args);
+    let deploy = Deploy::try_from(args)?;
     let is_detached = deploy.rollout.detach;
     match plan_and_deploy(&client, deploy).await? {
         Outcome::Deployed(deployed) if ctx.json => out::json(&deployed),
@@ -80,6 +83,12 @@ pub(crate) async fn run(args: DeployArgs, ctx: &Ctx) -> anyhow::Result<()> {
         Outcome::Deployed(deployed) => report(&client, &deployed).await,
         Outcome::Planned(preview) if ctx.json => out::json(&preview),
         Outcome::Planned(preview) => preview.print(),
+        Outcome::Built(image) if ctx.json => out::json(&serde_json::json!({ "image": image })),
+        Outcome::Built(Some(image)) => out::data(&format!("image: {image}")),
+        Outcome::Built(None) => {
+            out::note("nothing was deployed; --push stores the image in the cluster");
+            Ok(())
+        }
     }
 }
 
@@ -87,6 +96,8 @@ enum Outcome {
     Deployed(Deployed),
     /// Of a dry run.
     Planned(Box<Preview>),
+    /// Of `--build-only`, with the name of the image if the cluster has it.
+    Built(Option<String>),
 }
 
 /// Deploys an app. Returns when the Machines have started and every live node knows them.
@@ -96,7 +107,9 @@ enum Outcome {
 pub(crate) async fn deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Deployed> {
     match plan_and_deploy(client, deploy).await? {
         Outcome::Deployed(deployed) => Ok(deployed),
-        Outcome::Planned(_) => bail!("invariant: only `skein deploy` has a dry run"),
+        Outcome::Planned(_) | Outcome::Built(_) => {
+            bail!("--dry-run and --build-only are only for `skein deploy`")
+        }
     }
 }
 
@@ -128,8 +141,20 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     deploy.rollout.check_support(&status)?;
     let Deploy { config, command, build_args, .. } = &deploy;
     let sources = Sources { folder: &folder, config, file: &file, command, build_args };
+    sources.check_options()?;
+    let label = build_args.label()?;
     let mut contents = Contents::plan(client, &status, &deploy, sources, &existing.machines).await?;
     ignored_keys_note.iter().for_each(|line| out::note(line));
+    let nodes = client.nodes().await?;
+    let (regions, is_default_region) = regions(&deploy.placement, &file, &nodes);
+    let new_regions = if is_default_region && !existing.machines.is_empty() { &[][..] } else { &regions };
+    let usual = status.image_architecture.as_deref().unwrap_or_default();
+    let architectures = build_args::architectures(&nodes, &existing.machines, new_regions, usual);
+    if build_args.build_only && !deploy.is_dry_run {
+        let image = contents.make_image(client, &app, &deploy, sources, architectures).await?;
+        let image = image.context("this app needs no image, so there is nothing to build")?;
+        return push(client, &app, &deploy, &image).await.map(Outcome::Built);
+    }
     let deployment = Ulid::from_parts(clock::unix_ms(), fastrand::u128(..));
     let configs = contents.configs.values_mut().chain(&mut contents.release);
     for config in configs.filter(|config| config.has_command() || config.names_image()) {
@@ -144,8 +169,6 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     let new_addresses =
         plan_addresses(client, &app, &contents.configs, deploy.flycast, is_first_deploy).await?;
 
-    let nodes = client.nodes().await?;
-    let (regions, is_default_region) = regions(&deploy.placement, &file, &nodes);
     let change = |contents: &Contents| {
         let first_region = regions.first().filter(|region| !region.is_empty()).cloned();
         let mut options = deploy.rollout.options(&file, contents.release.clone(), first_region)?;
@@ -186,13 +209,13 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         return Ok(Outcome::Planned(Box::new(preview)));
     }
     let may_detach_volumes = preview.confirm_volumes(deploy.rollout.confirmed, status.has_rollouts)?;
-    let image = contents.make_image(&status, &deploy, sources).await?;
+    let image = contents.make_image(client, &app, &deploy, sources, architectures).await?;
 
     ensure_app(client, &app, &deploy.org).await?;
     let secrets = deploy.secrets.iter().map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
     stage_secrets(client, &app, secrets).await?;
     if let Some(image) = image {
-        contents.send_image(client, &app, &image).await?;
+        contents.send_image(client, &app, &image, label).await?;
     }
     for kind in new_addresses {
         client.allocate_ip(&app, &AllocateIp { kind: kind.to_owned(), ..AllocateIp::default() }).await?;
@@ -227,6 +250,23 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         .map(|(machine, deferred)| Skipped { machine, node: node_of(machine), deferred })
         .collect();
     Ok(Outcome::Deployed(Deployed { app, machines, ips, skipped, release }))
+}
+
+/// Stores the image of `--build-only` if `--push` asks for that, and returns its name. Its tag keeps it until a deploy.
+async fn push(
+    client: &Client,
+    app: &AppName,
+    deploy: &Deploy,
+    image: &ReadyImage,
+) -> anyhow::Result<Option<String>> {
+    if !deploy.build_args.push {
+        return Ok(None);
+    }
+    ensure_app(client, app, &deploy.org).await?;
+    let usual = image.digest()?.map(|digest| digest.deployment_tag());
+    let name = image.send_as(client, app, deploy.build_args.label()?.or(usual.as_deref())).await?;
+    client.barrier().await?;
+    Ok(name.split('@').next().map(str::to_owned))
 }
 
 /// A region for each new Machine of a group, and whether they apply only to groups without Machines.

@@ -66,6 +66,8 @@ impl Fleet for ApiFleet {
             is_alive: node.alive,
             is_draining: node.draining,
             machines: node.machines,
+            // The node that plans a release knows them.
+            foreign_images: Default::default(),
         });
         Ok(known.collect())
     }

@@ -2,6 +2,7 @@
 
 mod builder;
 mod credentials;
+pub(crate) mod ignore_file;
 mod source;
 mod upload;
 

@@ -6,6 +6,7 @@ mod exec;
 mod list;
 mod ports;
 mod run;
+mod size;
 
 use std::time::Duration;
 
@@ -22,15 +23,17 @@ use skein_cluster::clock;
 use skein_model::AppName;
 use skein_model::machine::{GoDuration, MachineState};
 
+use super::app_arg::{AppArg, OptionalApp};
 use super::ctx::Ctx;
 use super::out::{self, Table};
+use super::period;
 
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The subcommands of `skein machines`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachinesCommand {
-    /// Creates a Machine that runs a command
+    /// Creates a Machine that runs an image or a command
     Run(Box<RunArgs>),
     /// Creates a Machine with the configuration of another one
     Clone(change::CloneArgs),
@@ -41,17 +44,18 @@ pub(crate) enum MachinesCommand {
     /// Lists Machines
     #[command(visible_alias = "ls")]
     List {
-        /// Only the Machines of this app
-        #[arg(short, long)]
-        app: Option<AppName>,
+        #[command(flatten)]
+        app: OptionalApp,
+        /// Prints only the ids; the app is that of ./fly.toml, unless -a or -c names one
+        #[arg(short, long, conflicts_with = "json")]
+        quiet: bool,
     },
     /// Shows a Machine and its events
     Status {
         /// The Machine's id
         id: String,
-        /// The app [default: found by the Machine's id]
-        #[arg(short, long)]
-        app: Option<AppName>,
+        #[command(flatten)]
+        app: OptionalApp,
     },
     /// Starts Machines; suspended Machines resume
     Start(Ids),
@@ -60,10 +64,10 @@ pub(crate) enum MachinesCommand {
         #[command(flatten)]
         ids: Ids,
         /// The first signal instead of kill_signal
-        #[arg(long)]
+        #[arg(short, long)]
         signal: Option<String>,
         /// Time until SIGTERM instead of kill_timeout, for example 10s
-        #[arg(long)]
+        #[arg(long, value_parser = period::duration)]
         timeout: Option<GoDuration>,
     },
     /// Suspends Machines: their processes stay in memory until a start
@@ -71,6 +75,7 @@ pub(crate) enum MachinesCommand {
     /// Stops Machines and starts them again
     Restart(Ids),
     /// Destroys Machines
+    #[command(aliases = ["remove", "rm"])]
     Destroy {
         #[command(flatten)]
         ids: Ids,
@@ -95,9 +100,8 @@ pub(crate) struct Ids {
     /// The Machines' ids
     #[arg(required = true, value_name = "ID")]
     ids: Vec<String>,
-    /// The app [default: found by the Machines' ids]
-    #[arg(short, long)]
-    app: Option<AppName>,
+    #[command(flatten)]
+    app: OptionalApp,
 }
 
 pub(crate) async fn run(command: MachinesCommand, ctx: &Ctx) -> anyhow::Result<()> {
@@ -107,8 +111,8 @@ pub(crate) async fn run(command: MachinesCommand, ctx: &Ctx) -> anyhow::Result<(
         MachinesCommand::Clone(args) => change::clone(args, &client, ctx).await,
         MachinesCommand::Update(args) => change::update(*args, &client, ctx).await,
         MachinesCommand::Kill(machine) => change::kill(machine, &client).await,
-        MachinesCommand::List { app } => print_list(&client, app, ctx).await,
-        MachinesCommand::Status { id, app } => print_status(&client, &id, app.as_ref(), ctx).await,
+        MachinesCommand::List { app, quiet } => print_list(&client, app.name()?, quiet, ctx).await,
+        MachinesCommand::Status { id, app } => print_status(&client, &id, app.name()?.as_ref(), ctx).await,
         MachinesCommand::Start(ids) => run_verb(&client, ids, MachineVerb::Start, None).await,
         MachinesCommand::Stop { ids, signal, timeout } => {
             let request = StopMachine { signal: signal.map(Signal::Name), timeout, ..StopMachine::default() };
@@ -138,7 +142,7 @@ async fn run_verb(
     stop: Option<&StopMachine>,
 ) -> anyhow::Result<()> {
     for id in &ids.ids {
-        let app = app_of(client, id, ids.app.as_ref()).await?;
+        let app = app_of(client, id, ids.app.name()?.as_ref()).await?;
         let call = match stop {
             Some(request) => client.stop_machine(&app, id, request),
             None => client.change_machine(&app, id, verb),
@@ -165,7 +169,7 @@ pub(crate) fn wait(client: &Client, app: &AppName, id: &str, state: MachineState
 
 async fn destroy(client: &Client, ids: Ids, force: bool) -> anyhow::Result<()> {
     for id in &ids.ids {
-        let app = app_of(client, id, ids.app.as_ref()).await?;
+        let app = app_of(client, id, ids.app.name()?.as_ref()).await?;
         client.destroy_machine(&app, id, force).await.with_context(|| format!("destroy {id}"))?;
         match wait(client, &app, id, MachineState::Destroyed).await {
             Err(CallError::Refused { status: 404, .. }) | Ok(()) => {}
@@ -176,7 +180,12 @@ async fn destroy(client: &Client, ids: Ids, force: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn print_list(client: &Client, app: Option<AppName>, ctx: &Ctx) -> anyhow::Result<()> {
+async fn print_list(client: &Client, app: Option<AppName>, only_ids: bool, ctx: &Ctx) -> anyhow::Result<()> {
+    if only_ids {
+        // Scripts pass these ids on to `destroy`, so as on the platform they are those of one app.
+        let app = app.map_or_else(|| AppArg::default().name(), Ok)?;
+        return list(client, &app).await?.iter().try_for_each(|machine| out::data(&machine.id.to_string()));
+    }
     let all = list_with_apps(client, app).await?;
     if ctx.json {
         return out::json(&all.iter().map(|(_, machine)| machine).collect::<Vec<_>>());

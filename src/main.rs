@@ -12,6 +12,7 @@
 )]
 
 mod allocator;
+mod alternatives;
 mod app_arg;
 mod apparmor;
 mod apps;
@@ -158,13 +159,13 @@ enum Verb {
     /// Secret environment variables of an app's Machines: set, unset, list, import, deploy
     #[command(subcommand, visible_alias = "secret")]
     Secrets(secrets::SecretsCommand),
-    /// Persistent storage of Machines: create, fork, attach, snapshots, list, show, destroy
+    /// Persistent storage of Machines: create, extend, fork, attach, snapshots, list, show, destroy
     #[command(subcommand, visible_aliases = ["volume", "vol"])]
     Volumes(volumes::VolumesCommand),
     /// Images that the cluster stores for an app: list, remove
     #[command(subcommand, visible_alias = "image")]
     Images(images::ImagesCommand),
-    /// Shows the cluster's nodes, or an app
+    /// Shows the cluster's nodes, or with -a or -c an app
     Status(status::StatusArgs),
     /// Shows nodes, Machines, apps and requests live in the terminal
     Top(top::TopArgs),
@@ -203,7 +204,7 @@ enum Verb {
     #[command(subcommand, visible_alias = "wg")]
     Wireguard(wireguard::WireguardCommand),
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca, trust
-    #[command(subcommand)]
+    #[command(subcommand, alias = "cert")]
     Certs(certs::CertsCommand),
     /// The nodes of a cluster: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover, bird-config
     #[command(subcommand)]
@@ -246,7 +247,7 @@ fn main() -> ExitCode {
         Some(socket_keeper::SUBCOMMAND) => return socket_keeper::main(),
         Some(unit_stop::SUBCOMMAND) => return exit_code(stop_machines()),
         Some("hello") => return skein_hello::main(),
-        Some(skein_machine::terminal::SUBCOMMAND) => return skein_machine::terminal::main(),
+        Some(skein_machine::session::SUBCOMMAND) => return skein_machine::session::main(),
         Some(skein_testbed::REMOVE_SUBCOMMAND) => return down::remove_nodes(),
         _ => {}
     }
@@ -282,7 +283,9 @@ fn stop_machines() -> anyhow::Result<ExitCode> {
 
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = help::grouped(Cli::command());
-    let mut matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let parsed = command.try_get_matches_from_mut(&words);
+    let mut matches = parsed.map_err(|error| alternatives::explain(error, &command, &words))?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 

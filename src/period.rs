@@ -16,6 +16,11 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "write a time of at least 1s, such as 30m, 12h or 90d".to_owned())
 }
 
+/// Parses a duration such as `1m30s`. A number alone is seconds.
+pub(crate) fn duration(text: &str) -> Result<GoDuration, fly_toml::InvalidDuration> {
+    text.parse::<u32>().map_or_else(|_| text.parse(), |seconds| format!("{seconds}s").parse())
+}
+
 /// The shortest text that [`seconds`] reads as this period, with one unit.
 pub(crate) fn text(seconds: u64) -> String {
     let units = [(DAY, 'd'), (3600, 'h'), (60, 'm')];

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use fly_toml::{Preset, preset};
+use fly_toml::Preset;
 use serde::Serialize;
 use skein_api_client::Client;
 use skein_api_types::releases::Change;
@@ -12,7 +12,7 @@ use skein_model::machine::Guest;
 use skein_model::{AppName, ProcessGroup};
 use skein_releases::{Role, is_deployed};
 
-use crate::app_arg::{AppArg, memory};
+use crate::app_arg::{AppArg, memory, size};
 use crate::ctx::Ctx;
 use crate::out::{self, Table};
 use crate::{machines, releases};
@@ -76,10 +76,6 @@ fn count(text: &str) -> Result<(Option<ProcessGroup>, u32), String> {
     let (group, number) = text.split_once('=').map_or((None, text), |(group, number)| (Some(group), number));
     let group = group.map(str::parse).transpose().map_err(|error| format!("{error}"))?;
     Ok((group, number.parse().map_err(|_| "write a number, or GROUP=NUMBER")?))
-}
-
-fn size(text: &str) -> Result<Preset, &'static str> {
-    preset(&text.to_ascii_lowercase()).ok_or("write a size such as shared-cpu-2x or performance-1x")
 }
 
 pub(crate) async fn run(command: ScaleCommand, ctx: &Ctx) -> anyhow::Result<()> {

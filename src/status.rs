@@ -10,21 +10,21 @@ use skein_model::build::Build;
 use super::ctx::Ctx;
 use super::out::{self, Table};
 use super::{ips, machines};
+use crate::app_arg::OptionalApp;
 
 /// The arguments of `skein status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// This app's Machines and addresses; without it the cluster's nodes
-    #[arg(short, long)]
-    app: Option<AppName>,
-    /// Also shows destroyed Machines; the app is that of ./fly.toml, unless -a names one
+    #[command(flatten)]
+    app: OptionalApp,
+    /// Also shows destroyed Machines; the app is that of ./fly.toml, unless -a or -c names one
     #[arg(long)]
     all: bool,
 }
 
 pub(crate) async fn run(args: StatusArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
-    match args.app {
+    match args.app.name()? {
         Some(app) => print_app(&client, app, args.all, ctx).await,
         None if args.all => print_app(&client, crate::app_arg::AppArg::default().name()?, true, ctx).await,
         None => print_cluster(&client, ctx).await,
@@ -74,7 +74,7 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
                 .map_or_else(|| node.registry.clone(), |trouble| format!("{}: {trouble}", node.registry)),
             node.api_tls.map_or_else(|| format!("http://{}", node.api), |api| format!("https://{api}")),
         ];
-        let Build { version, format_level, commit } = node.build.clone();
+        let Build { version, format_level, commit, .. } = node.build.clone();
         let build = [version, format_level.map(|level| level.to_string()), commit];
         cells.extend(build.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
         cells.extend(has_disks.then(|| disk(node)));

@@ -138,6 +138,49 @@ fn documented_command_lines_are_parsed() {
     }
 }
 
+#[test]
+fn everyday_command_lines_of_flyctl_are_parsed() {
+    for line in [
+        "status -c web.toml",
+        "secrets list -c web.toml",
+        "machine stop 01234567abcdef --config web.toml -s SIGINT --timeout 5",
+        "ssh console -u web -g worker -s -q --pty",
+        "machine exec 01234567abcdef date",
+        "machine run --rm --vm-memory 1024 -v data:/data ubuntu sleep 1",
+        "machine clone 01234567abcdef --attach-volume vol_01macyhjtkm2ptxgx90qxmmjht",
+        "machine update --vm-size shared-cpu-2x 01234567abcdef",
+        "machines list -q",
+        "tokens create deploy -x 999999h",
+        "tokens create readonly acme",
+        "volumes extend vol_01macyhjtkm2ptxgx90qxmmjht -s 3",
+        "config validate --strict",
+        "deploy ./api --config ../api.toml --dockerfile D --ignorefile I --build-target web --no-cache --region iad",
+        "deploy --build-only --push --image-label abc --build-secret A=b --remote-only",
+    ] {
+        if let Err(error) = parse(line) {
+            panic!("{line}: {error}");
+        }
+    }
+}
+
+#[test]
+fn what_only_flyctl_has_is_answered_with_an_alternative() {
+    for (line, expected) in [
+        ("launch --no-deploy", "no `launch`: write a fly.toml"),
+        ("--cluster a pg create", "no `pg`: deploy PostgreSQL"),
+        ("m run --shell ubuntu", "no `machines run --shell`: `skein console`"),
+        ("logs --path fly.yml", "no `logs --path`: name the configuration with -c"),
+        ("deploy --vm-size=shared-cpu-1x", "[[vm]]"),
+        ("regions add ord", "`skein scale count"),
+        ("ssh sftp get -R /data", "tar -c"),
+        ("frobnicate", "unrecognized subcommand"),
+    ] {
+        let words: Vec<_> = ["skein"].into_iter().chain(line.split(' ')).map(Into::into).collect();
+        let error = crate::alternatives::explain(parse(line).unwrap_err(), &Cli::command(), &words);
+        assert!(error.exit_code() == 2 && error.to_string().contains(expected), "{line}: {error}");
+    }
+}
+
 /// Without `-a`, these commands use the app of `./fly.toml`.
 #[test]
 fn commands_for_one_app_do_not_require_its_name() {

@@ -1,10 +1,11 @@
 //! `skein tokens`: creates, lists and revokes API tokens.
 
 use anyhow::bail;
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use skein_api_types::CreateToken;
-use skein_model::{AppName, OrgSlug, TokenId};
+use skein_model::{OrgSlug, TokenId};
 
+use super::app_arg::{AppArg, OptionalApp};
 use super::ctx::Ctx;
 use super::out::{self, Table};
 use super::period;
@@ -12,17 +13,21 @@ use super::period;
 /// The subcommands of `skein tokens`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokensCommand {
-    /// Creates a token and prints it. It can't be shown again
+    /// Creates a token for an organization, or with -a for one app, and prints it. It can't be shown again
     Create {
+        /// As on Fly.io: deploy is for one app, org for an organization, and readonly reads an organization
+        kind: Option<TokenKind>,
+        /// The organization of org and readonly [default: personal]
+        #[arg(value_name = "ORG", conflicts_with = "org")]
+        slug: Option<OrgSlug>,
         /// The organization that the token gives access to
-        #[arg(short, long, required_unless_present_any = ["operator", "app"], conflicts_with = "operator")]
+        #[arg(short, long, required_unless_present_any = ["operator", "app", "config", "kind"], conflicts_with = "operator")]
         org: Option<OrgSlug>,
         /// Gives access to the whole cluster
-        #[arg(long)]
+        #[arg(long, conflicts_with_all = ["app", "config", "kind"])]
         operator: bool,
-        /// Gives access to this app only, as a job of CI needs it
-        #[arg(short, long, conflicts_with = "operator")]
-        app: Option<AppName>,
+        #[command(flatten)]
+        app: OptionalApp,
         /// How long the token is valid, such as 12h or 90d [default: until it is revoked]
         #[arg(short = 'x', long, value_name = "TIME", value_parser = period::seconds)]
         expiry: Option<u64>,
@@ -30,7 +35,7 @@ pub(crate) enum TokensCommand {
         #[arg(long)]
         read_only: bool,
         /// A name that identifies the token in lists
-        #[arg(long, default_value = "")]
+        #[arg(short, long, default_value = "")]
         name: String,
     },
     /// Lists tokens, without their secrets
@@ -43,10 +48,27 @@ pub(crate) enum TokensCommand {
     },
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TokenKind {
+    Deploy,
+    Org,
+    Readonly,
+}
+
 pub(crate) async fn run(command: TokensCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
     match command {
-        TokensCommand::Create { org, operator: _, app, expiry, read_only, name } => {
+        TokensCommand::Create { kind, slug, org, operator: _, app, expiry, read_only, name } => {
+            let mut app = app.name()?;
+            let mut org = org.or(slug);
+            match kind {
+                Some(TokenKind::Deploy) if app.is_none() => app = Some(AppArg::default().name()?),
+                Some(TokenKind::Org | TokenKind::Readonly) if org.is_none() && app.is_none() => {
+                    org = Some("personal".parse()?);
+                }
+                Some(_) | None => {}
+            }
+            let read_only = read_only || kind == Some(TokenKind::Readonly);
             let token =
                 client.create_token(&CreateToken { org, read_only, name, app, ttl_seconds: expiry }).await?;
             client.barrier().await?;

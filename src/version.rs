@@ -19,6 +19,7 @@ pub(crate) fn build() -> Build {
         version: Some(VERSION.to_owned()),
         format_level: Some(NEWEST_LEVEL),
         commit: (!COMMIT.is_empty()).then(|| COMMIT.to_owned()),
+        architecture: Some(own_architecture().to_owned()),
     }
 }
 

@@ -36,6 +36,22 @@ pub(crate) enum VolumesCommand {
         /// Restores the files of this snapshot, by default on the snapshot's node
         #[arg(long, value_name = "ID")]
         snapshot_id: Option<SnapshotId>,
+        /// Accepted as on Fly.io; the command asks nothing
+        #[arg(short = 'y', long = "yes", hide = true)]
+        _yes: bool,
+    },
+    /// Raises the size of a volume, beyond which it is reported
+    Extend {
+        /// The id of the volume
+        id: VolumeId,
+        /// The new size in GB, or +GB for that much more
+        #[arg(short, long, value_parser = new_size)]
+        size: NewSize,
+        #[command(flatten)]
+        app: AppArg,
+        /// Accepted as on Fly.io; the command asks nothing
+        #[arg(short = 'y', long = "yes", hide = true)]
+        _yes: bool,
     },
     /// Creates a volume with the files of another volume
     Fork {
@@ -82,6 +98,22 @@ pub(crate) enum VolumesCommand {
         #[command(flatten)]
         confirmed: Confirmed,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NewSize {
+    Total(u32),
+    More(u32),
+}
+
+fn new_size(text: &str) -> Result<NewSize, &'static str> {
+    let text = text.trim().to_ascii_lowercase();
+    let gigabytes = text
+        .trim_end_matches("gb")
+        .trim()
+        .parse()
+        .map_err(|_| "write whole gigabytes, such as 10 or +5gb")?;
+    Ok(if text.starts_with('+') { NewSize::More(gigabytes) } else { NewSize::Total(gigabytes) })
 }
 
 /// The members of a volume that the commands print.
@@ -136,7 +168,7 @@ impl From<VolumeJson> for VolumeRow {
 pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
     match command {
-        VolumesCommand::Create { name, app, region, node, size, snapshot_id } => {
+        VolumesCommand::Create { name, app, region, node, size, snapshot_id, .. } => {
             let (name, snapshot_id) = (name.to_string(), snapshot_id.map(|id| id.to_string()));
             let request = CreateVolume {
                 name,
@@ -164,6 +196,17 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
             let fork = VolumeRow::from(client.create_volume(&app, &request).await?);
             client.barrier().await?;
             if ctx.json { out::json(&fork) } else { table(&[fork]).print() }
+        }
+        VolumesCommand::Extend { id, size, app, .. } => {
+            let app = app.name()?;
+            let size_gb = match size {
+                NewSize::Total(size) => size,
+                NewSize::More(more) => client.volume(&app, &id).await?.size_gb.saturating_add(more),
+            };
+            client.extend_volume(&app, &id, size_gb).await?;
+            client.barrier().await?;
+            let volume = VolumeRow::from(client.volume(&app, &id).await?);
+            if ctx.json { out::json(&volume) } else { table(&[volume]).print() }
         }
         VolumesCommand::Attach(args) => attach::run(args, &client).await,
         VolumesCommand::Snapshots(command) => snapshots::run(command, &client, ctx.json).await,

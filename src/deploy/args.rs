@@ -2,20 +2,24 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context as _, bail};
 use clap::{ArgAction, Args};
 use skein_model::{AppName, OrgSlug};
 
+use super::build_args::BuildArgs;
 use super::origin::Origin;
 use super::release::RolloutArgs;
-use crate::app_arg::pair;
+use crate::app_arg::{find_config, pair};
 use crate::out;
 
 /// The arguments of `skein deploy`.
 #[derive(Debug, Args)]
 pub(crate) struct DeployArgs {
-    /// The configuration
-    #[arg(short, long, default_value = "fly.toml")]
-    config: PathBuf,
+    /// The app's folder, at which the other paths begin [default: the current one]
+    folder: Option<PathBuf>,
+    /// The configuration, or its folder [default: fly.toml]
+    #[arg(short, long)]
+    config: Option<PathBuf>,
     /// The app, instead of the one that FLY_APP or the configuration names; created if it does not exist
     #[arg(short, long)]
     app: Option<AppName>,
@@ -23,7 +27,7 @@ pub(crate) struct DeployArgs {
     #[arg(short, long, default_value = "personal")]
     org: OrgSlug,
     /// One Machine per process group in each of these instead of in the primary region; iad:2 means two
-    #[arg(long, value_delimiter = ',', value_parser = region)]
+    #[arg(long, alias = "region", value_delimiter = ',', value_parser = region)]
     regions: Vec<(String, u16)>,
     /// Replaces primary_region of the configuration
     #[arg(long, value_name = "REGION")]
@@ -43,9 +47,8 @@ pub(crate) struct DeployArgs {
     /// Builds the Dockerfile with Docker, Podman or Buildah, and runs its image
     #[arg(long, conflicts_with_all = ["copy", "image", "external"])]
     build: bool,
-    /// An argument of the Dockerfile, besides those of [build.args]; may be repeated
-    #[arg(long = "build-arg", value_name = "NAME=VALUE", value_parser = pair)]
-    build_args: Vec<(String, String)>,
+    #[command(flatten)]
+    build_args: BuildArgs,
     /// Packs the folder, so that each Machine has its own copy
     #[arg(long, conflicts_with_all = ["image", "external"])]
     copy: bool,
@@ -83,8 +86,8 @@ macro_rules! platform_args {
 }
 
 platform_args! {
-    flags: remote_only local_only depot buildkit wg https_failover recreate_builder now dns_checks push verbose;
-    values: depot_scope lease_timeout deploy_retries max_concurrent image_label compression compression_level
+    flags: remote_only local_only depot buildkit wg https_failover recreate_builder now dns_checks verbose;
+    values: depot_scope lease_timeout deploy_retries max_concurrent compression compression_level
 }
 
 fn region(text: &str) -> Result<(String, u16), &'static str> {
@@ -130,7 +133,7 @@ pub(crate) struct Deploy {
     pub origin: Option<Origin>,
     /// Replaces the image that the file names.
     pub image: Option<String>,
-    pub build_args: Vec<(String, String)>,
+    pub build_args: BuildArgs,
     pub env: Vec<(String, String)>,
     pub rollout: RolloutArgs,
     pub is_dry_run: bool,
@@ -156,7 +159,7 @@ impl Deploy {
             command: Vec::new(),
             origin: None,
             image: None,
-            build_args: Vec::new(),
+            build_args: BuildArgs::default(),
             env: Vec::new(),
             rollout: RolloutArgs::default(),
             is_dry_run: false,
@@ -168,9 +171,12 @@ impl Deploy {
     }
 }
 
-impl From<DeployArgs> for Deploy {
-    fn from(args: DeployArgs) -> Self {
+impl TryFrom<DeployArgs> for Deploy {
+    type Error = anyhow::Error;
+
+    fn try_from(args: DeployArgs) -> anyhow::Result<Self> {
         let DeployArgs {
+            folder,
             config,
             app,
             org,
@@ -193,6 +199,14 @@ impl From<DeployArgs> for Deploy {
         if !unused.is_empty() {
             out::note(&format!("these options have no effect here: {}", unused.join(", ")));
         }
+        let folder = folder.map(|folder| {
+            folder.canonicalize().with_context(|| format!("find the folder {}", folder.display()))
+        });
+        let folder = folder.transpose()?;
+        if let Some(file) = folder.as_ref().filter(|folder| !folder.is_dir()) {
+            bail!("{} is no folder; name a configuration with -c, and a command after --", file.display());
+        }
+        let config = find_config(&folder.clone().unwrap_or_default().join(config.unwrap_or_default()));
         let each = if ha { 2 } else { 1 };
         let placement = match regions.is_empty() {
             true => Placement::Primary(each),
@@ -202,7 +216,7 @@ impl From<DeployArgs> for Deploy {
         };
         let options = [(build, Origin::Build), (copy, Origin::Copy), (image.is_some(), Origin::Image)];
         let origin = options.into_iter().find_map(|(is_given, origin)| is_given.then_some(origin));
-        Self {
+        Ok(Self {
             config,
             app,
             org,
@@ -218,8 +232,8 @@ impl From<DeployArgs> for Deploy {
             is_dry_run: dry_run,
             primary_region,
             reads_environment: true,
-            folder: None,
+            folder,
             secrets: Default::default(),
-        }
+        })
     }
 }

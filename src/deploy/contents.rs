@@ -1,6 +1,6 @@
 //! Prepares what the Machines of a deploy run: commands in a folder, or an image, with `[[files]]` and `[[statics]]`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -17,9 +17,10 @@ use super::args::Deploy;
 use super::environment::environment_in;
 use super::origin::{self, Origin, Situation};
 use super::plan::{self, Configs};
-use super::project::{Project, Sources};
+use super::project::Project;
+use super::sources::Sources;
 use super::{guest_files, release};
-use crate::images::{self, Build, ReadyImage};
+use crate::images::{self, Build, ReadyImage, ignore_file};
 use crate::out;
 
 /// Stands for the image in a configuration until the cluster has it.
@@ -139,34 +140,52 @@ impl Contents {
         })
     }
 
-    /// Builds, packs or reads the image. This changes nothing in the cluster.
+    /// Builds, packs or reads the image. This changes nothing in the cluster. `architectures` are those of a build.
     pub(super) async fn make_image(
         &self,
-        status: &StatusJson,
+        client: &Client,
+        app: &AppName,
         deploy: &Deploy,
         sources: Sources<'_>,
+        architectures: BTreeSet<String>,
     ) -> anyhow::Result<Option<ReadyImage>> {
-        let ignore_file = sources.build_setting("ignorefile").map(|name| sources.beside_config(name));
+        let options = sources.build_args;
         let image = match self.origin {
-            Origin::InPlace => return Ok(None),
-            Origin::Copy => ReadyImage::pack(self.folder.clone(), ignore_file).await?,
+            Origin::InPlace => None,
+            Origin::Copy => {
+                let ignore =
+                    ignore_file::for_folder(&self.folder, sources.folder, sources.ignore_file().as_deref())?;
+                Some(ReadyImage::pack(self.folder.clone(), ignore).await?)
+            }
             Origin::Build => {
                 let build = Build {
+                    app: app.to_string(),
                     context: sources.folder.to_owned(),
                     dockerfile: dockerfile_to_build(sources)?,
-                    ignore_file: ignore_file.map(|path| sources.folder.join(path)),
-                    target: sources.build_setting("build-target").map(str::to_owned),
+                    ignore_file: sources.ignore_file(),
+                    target: sources.build_target().map(str::to_owned),
                     args: sources.all_build_args(),
+                    secrets: options.secrets()?,
+                    uses_cache: !options.no_cache,
                 };
-                ReadyImage::build(&build, images::architecture(status)?).await?
+                Some(ReadyImage::build(&build, architectures).await?)
             }
             Origin::Image => {
                 let name = sources.file.build.image.as_deref().context("invariant: an image is named")?;
-                let folder = if deploy.image.is_some() { PathBuf::new() } else { sources.beside_config("") };
-                ReadyImage::named(name, &folder, images::architecture(status)?).await?
+                let folder = match deploy.image {
+                    Some(_) => deploy.folder.clone().unwrap_or_default(),
+                    None => sources.beside_config(""),
+                };
+                Some(ReadyImage::named(client, name, &folder).await?)
             }
         };
-        Ok(Some(image))
+        if self.origin == Origin::Image && options.asks_for_build() {
+            out::note("nothing is built, because an image is named; --build builds the Dockerfile instead");
+        }
+        if options.label()?.is_some() && !matches!(image, Some(ReadyImage::Local { .. })) {
+            out::note("--image-label has no effect, because no image is uploaded");
+        }
+        Ok(image)
     }
 
     /// Brings the image into the app, and puts its name into the configurations.
@@ -175,8 +194,9 @@ impl Contents {
         client: &Client,
         app: &AppName,
         image: &ReadyImage,
+        label: Option<&str>,
     ) -> anyhow::Result<()> {
-        let name = image.send(client, app).await?;
+        let name = image.send_as(client, app, label).await?;
         let configs = self.configs.values_mut().chain(&mut self.release);
         configs
             .filter(|config| config.image == UNSENT_IMAGE)
@@ -198,11 +218,18 @@ fn origin_of(
 ) -> anyhow::Result<Origin> {
     // The sample app and a server that runs already need no files.
     let needs_no_files = project.is_some_and(|project| project.commands.is_empty());
+    let options = sources.build_args;
     match (deploy.origin, images::architecture(status)) {
         (None | Some(Origin::Image | Origin::Copy), _) if needs_no_files => Ok(Origin::InPlace),
         (Some(_), Err(refusal)) => Err(refusal),
         (Some(origin), Ok(_)) => Ok(origin),
+        (None, Err(refusal)) if options.build_only => Err(refusal),
         (None, Err(_)) => Ok(Origin::InPlace),
+        (None, Ok(_)) if options.asks_for_build() || options.build_only => Ok(origin::choose(Situation {
+            names_image: names_image(sources.file),
+            has_dockerfile: sources.dockerfile().is_some() || options.asks_for_build(),
+            ..Situation::default()
+        })),
         (None, Ok(_)) => Ok(origin::choose(Situation {
             is_local,
             has_commands: project.is_some(),
@@ -220,11 +247,9 @@ fn dockerfile_to_build(sources: Sources<'_>) -> anyhow::Result<PathBuf> {
             bail!("Skein does not download the Dockerfile {url}; save it, and name the file")
         }
         (_, Some(path)) if Path::is_file(&path) => Ok(path),
-        (_, Some(path)) => bail!(
-            "{}, which `dockerfile` in {} names, does not exist",
-            path.display(),
-            sources.config.display()
-        ),
+        (_, Some(path)) => {
+            bail!("{}, which {} names, does not exist", path.display(), sources.dockerfile_setting())
+        }
         (_, None) => {
             bail!("{} has no Dockerfile to build; --copy sends the folder as it is", sources.folder.display())
         }

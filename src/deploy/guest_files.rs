@@ -12,7 +12,7 @@ use skein_machine::validate::check_config;
 use skein_model::machine::{GuestFile, Static};
 
 use super::plan::Configs;
-use super::project::Sources;
+use super::sources::Sources;
 use crate::out;
 
 fn text(table: &Value, key: &str) -> Option<String> {

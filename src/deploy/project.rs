@@ -14,11 +14,11 @@ use skein_model::machine::{ImageRef, Init, MachineConfig};
 use super::command;
 use super::dockerfile::{self, BuildOptions, Form, Image};
 use super::image_paths::{ImagePaths, Place, is_executable};
+use super::sources::{DOCKERFILES, Sources};
 use crate::text;
 
 /// Where builders without a Dockerfile put an app.
 const USUAL_FOLDERS: [&str; 2] = ["/app", "/workspace"];
-const DOCKERFILES: [&str; 2] = ["Dockerfile", "dockerfile"];
 /// Variables that describe this computer and its user. `ENV` does not replace them.
 const COMPUTER_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
@@ -38,48 +38,6 @@ pub(super) struct Project {
     pub(super) guest_paths: BTreeMap<String, String>,
     /// What the user should know about the choices.
     pub(super) notes: Vec<String>,
-}
-
-/// The input of a deploy.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Sources<'a> {
-    /// The current folder.
-    pub(super) folder: &'a Path,
-    /// The path of the `fly.toml`.
-    pub(super) config: &'a Path,
-    pub(super) file: &'a AppConfig,
-    /// The words after `--`.
-    pub(super) command: &'a [String],
-    /// Those of `--build-arg`.
-    pub(super) build_args: &'a [(String, String)],
-}
-
-impl<'a> Sources<'a> {
-    /// A key of `[build]`.
-    pub(super) fn build_setting(self, key: &str) -> Option<&'a str> {
-        self.file.build.kept.get(key)?.as_str().filter(|text| !text.is_empty())
-    }
-
-    pub(super) fn all_build_args(self) -> BTreeMap<String, String> {
-        let args = self.file.build.kept.get("args").and_then(|args| args.as_object()).into_iter().flatten();
-        let text_of =
-            |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        args.map(|(name, value)| (name.clone(), text_of(value)))
-            .chain(self.build_args.iter().cloned())
-            .collect()
-    }
-
-    pub(super) fn beside_config(self, name: &str) -> PathBuf {
-        self.config.parent().unwrap_or(Path::new("")).join(name)
-    }
-
-    /// The Dockerfile that the platform would build. One that `[build]` names may be missing.
-    pub(super) fn dockerfile(self) -> Option<PathBuf> {
-        match self.build_setting("dockerfile") {
-            Some(name) => Some(self.folder.join(self.beside_config(name))),
-            None => DOCKERFILES.iter().map(|name| self.folder.join(name)).find(|path| path.is_file()),
-        }
-    }
 }
 
 impl Project {
@@ -207,23 +165,19 @@ fn has_words(init: &Init) -> bool {
 /// Finds the Dockerfile where the platform does: `[build] dockerfile` is relative to the `fly.toml`, and without that
 /// key the file is in the current folder.
 fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Result<Option<(String, Image)>> {
-    let Sources { folder, config, .. } = sources;
-    let options = BuildOptions {
-        context: folder,
-        target: sources.build_setting("build-target"),
-        args: sources.all_build_args(),
-    };
+    let Sources { folder, .. } = sources;
+    let options =
+        BuildOptions { context: folder, target: sources.build_target(), args: sources.all_build_args() };
     let read = |path: &Path| {
         text::read_file(&folder.join(path))?.map(|text| dockerfile::read(&text, &options)).transpose()
     };
 
-    if let Some(name) = sources.build_setting("dockerfile") {
-        if name.contains("://") {
-            notes.push(format!("warning: the Dockerfile {name} is left out: Skein does not download it"));
-            return Ok(None);
-        }
-        let path = sources.beside_config(name);
-        let named = || format!("{}, which `dockerfile` in {} names", path.display(), config.display());
+    if let Some(url) = sources.build_setting("dockerfile").filter(|name| name.contains("://")) {
+        notes.push(format!("warning: the Dockerfile {url} is left out: Skein does not download it"));
+        return Ok(None);
+    }
+    if let Some(path) = sources.named_dockerfile() {
+        let named = || format!("{}, which {} names", path.display(), sources.dockerfile_setting());
         let image = read(&path).with_context(|| format!("read {}", named()))?;
         return Ok(Some((
             path.display().to_string(),

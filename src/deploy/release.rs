@@ -18,8 +18,9 @@ use skein_releases::RELEASE_GROUP;
 use skein_releases::target::SCALED_KEY;
 
 use super::plan::Configs;
-use crate::images::{self, ReadyImage};
+use crate::images::ReadyImage;
 use crate::out::Confirmed;
+use crate::period::duration;
 
 /// The options of `skein deploy` that say how Machines are replaced.
 #[derive(Debug, Clone, Default, Args)]
@@ -65,11 +66,6 @@ pub(crate) struct RolloutArgs {
     pub(super) detach: bool,
     #[command(flatten)]
     pub(super) confirmed: Confirmed,
-}
-
-/// A number alone is seconds.
-fn duration(text: &str) -> Result<GoDuration, fly_toml::InvalidDuration> {
-    text.parse::<u32>().map_or_else(|_| text.parse(), |seconds| format!("{seconds}s").parse())
 }
 
 impl RolloutArgs {
@@ -167,9 +163,7 @@ pub(super) async fn complete(client: &Client, app: &AppName, groups: &mut Groups
             config.metadata.insert(SCALED_KEY.to_owned(), "true".to_owned());
         }
         for check in checks.iter_mut().filter(|check| check.names_image() && check.image != config.image) {
-            let status = client.status().await?;
-            let image =
-                ReadyImage::named(&check.image, Path::new(""), images::architecture(&status)?).await?;
+            let image = ReadyImage::named(client, &check.image, Path::new("")).await?;
             check.image = image.send(client, app).await?;
         }
     }

@@ -1,20 +1,25 @@
 //! Brings an image into an app, in two steps. The first can fail without having changed the cluster.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use skein_api_client::Client;
 use skein_api_types::StatusJson;
-use skein_images::local::{Ignore, LocalError, LocalImage};
-use skein_images::{CLUSTER_REGISTRY, ImageName};
+use skein_api_types::images::PulledImage;
+use skein_images::local::{Ignore, LocalImage};
+use skein_images::manifest::for_each_fitting;
+use skein_images::{CLUSTER_REGISTRY, ImageName, digest_of};
 use skein_model::AppName;
+use skein_model::image::Digest;
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use super::builder::Build;
+use super::ignore_file::{DOCKERIGNORE, is_env_file};
 use super::{TRANSFER_TIMEOUT, credentials, upload};
+use crate::out;
 use crate::progress::while_pulling;
-use crate::{out, text};
 
 /// As skopeo and Podman write them.
 const LOCAL_PREFIXES: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
@@ -23,11 +28,15 @@ const ARCHIVE_SUFFIXES: [&str; 3] = [".tar", ".tar.gz", ".tgz"];
 /// An image that is ready to be sent.
 #[derive(Debug)]
 pub(crate) enum ReadyImage {
-    Local { image: LocalImage, _build_output: Option<TempDir> },
+    /// With one for each architecture, or one for all.
+    Local {
+        parts: Vec<(String, LocalImage)>,
+        _build_outputs: Vec<TempDir>,
+    },
     InRegistry(ImageName),
 }
 
-/// The architecture of the cluster's images.
+/// The architecture of the node that answers.
 ///
 /// # Errors
 /// When the cluster runs none.
@@ -43,49 +52,80 @@ pub(crate) fn architecture(status: &StatusJson) -> anyhow::Result<&str> {
 
 impl ReadyImage {
     /// An image in a registry or on this computer. A relative path starts at `folder`.
-    pub(crate) async fn named(name: &str, folder: &Path, architecture: &str) -> anyhow::Result<Self> {
+    pub(crate) async fn named(client: &Client, name: &str, folder: &Path) -> anyhow::Result<Self> {
+        let mut architectures = vec![architecture(&client.status().await?)?.to_owned()];
         let Some((path, tag)) = local_place(name.trim(), folder) else {
             return Ok(Self::InRegistry(name.parse()?));
         };
-        let architecture = architecture.to_owned();
-        Self::local(None, move || LocalImage::read(&path, tag.as_deref(), &architecture)).await
+        for name in client.nodes().await?.into_iter().filter_map(|node| node.build.architecture) {
+            if !architectures.contains(&name) {
+                architectures.push(name);
+            }
+        }
+        let read =
+            move || for_each_fitting(&architectures, |name| LocalImage::read(&path, tag.as_deref(), name));
+        let mut parts = spawn_blocking(read).await??;
+        parts.dedup_by(|(_, one), (_, other)| one.manifest == other.manifest);
+        Ok(Self::Local { parts, _build_outputs: Vec::new() })
     }
 
-    pub(crate) async fn build(build: &Build, architecture: &str) -> anyhow::Result<Self> {
-        let output =
-            tempfile::Builder::new().prefix("skein-build-").tempdir().context("make a temporary folder")?;
-        let (archive, architecture) =
-            (build.run(output.path(), architecture).await?, architecture.to_owned());
-        Self::local(Some(output), move || LocalImage::read(&archive, None, &architecture)).await
+    pub(crate) async fn build(build: &Build, architectures: BTreeSet<String>) -> anyhow::Result<Self> {
+        let mut parts = Vec::new();
+        let mut outputs = Vec::new();
+        for architecture in architectures {
+            let output = tempfile::Builder::new()
+                .prefix("skein-build-")
+                .tempdir()
+                .context("make a temporary folder")?;
+            let archive = build.run(output.path(), &architecture).await?;
+            let read =
+                move || LocalImage::read(&archive, None, &architecture).map(|image| (architecture, image));
+            parts.push(spawn_blocking(read).await??);
+            outputs.push(output);
+        }
+        Ok(Self::Local { parts, _build_outputs: outputs })
     }
 
-    /// Packs a folder. `ignore_file` replaces its `.dockerignore`.
-    pub(crate) async fn pack(folder: PathBuf, ignore_file: Option<PathBuf>) -> anyhow::Result<Self> {
-        let usual = || Some(folder.join(".dockerignore")).filter(|path| path.exists());
-        let patterns = match ignore_file.or_else(usual) {
-            Some(path) => text::read_file(&path)
-                .and_then(|text| text.context("there is no such file"))
-                .with_context(|| format!("read {}", path.display()))?,
-            None => String::new(),
-        };
+    pub(crate) async fn pack(folder: PathBuf, ignore: Ignore) -> anyhow::Result<Self> {
         out::note(&format!("packing {}", folder.display()));
-        Self::local(None, move || LocalImage::pack(&folder, &Ignore::parse(&patterns))).await
-    }
-
-    async fn local(
-        build_output: Option<TempDir>,
-        read: impl FnOnce() -> Result<LocalImage, LocalError> + Send + 'static,
-    ) -> anyhow::Result<Self> {
-        Ok(Self::Local { image: spawn_blocking(read).await??, _build_output: build_output })
+        let warn = |path: &Path| {
+            if is_env_file(path) {
+                out::note(&format!(
+                    "warning: {} is packed, so every token of the organization can read it; leave it out in {DOCKERIGNORE}, \
+                     and use `skein secrets import`",
+                    path.display()
+                ));
+            }
+        };
+        let image = spawn_blocking(move || LocalImage::pack(&folder, &ignore, warn)).await??;
+        Ok(Self::Local { parts: vec![(String::new(), image)], _build_outputs: Vec::new() })
     }
 
     /// Returns the name for Machines. It has the digest, so that all of them get the same image.
     pub(crate) async fn send(&self, client: &Client, app: &AppName) -> anyhow::Result<String> {
+        self.send_as(client, app, None).await
+    }
+
+    /// The digest that an image of this computer has in the cluster.
+    pub(crate) fn digest(&self) -> anyhow::Result<Option<Digest>> {
+        let Self::Local { parts, .. } = self else { return Ok(None) };
+        Ok(Some(digest_of(&upload::top_manifest(parts)?)))
+    }
+
+    /// As [`Self::send`]. An image of this computer gets the `tag`.
+    pub(crate) async fn send_as(
+        &self,
+        client: &Client,
+        app: &AppName,
+        tag: Option<&str>,
+    ) -> anyhow::Result<String> {
         let client = client.with_timeout(TRANSFER_TIMEOUT);
         match self {
-            Self::Local { image, .. } => {
-                let digest = upload::upload(&client, app, image).await.context("upload the image")?;
-                Ok(format!("{CLUSTER_REGISTRY}/{app}@{digest}"))
+            Self::Local { parts, .. } => {
+                let digest =
+                    upload::upload_all(&client, app, parts, tag).await.context("upload the image")?;
+                let tag = tag.map(|tag| format!(":{tag}")).unwrap_or_default();
+                Ok(format!("{CLUSTER_REGISTRY}/{app}{tag}@{digest}"))
             }
             Self::InRegistry(name) => {
                 let registry = name.registry.as_ref().map(|host| format!("{host}/")).unwrap_or_default();
@@ -96,7 +136,14 @@ impl ReadyImage {
                 let pull = client.pull_image(app, &request).into_future();
                 let pinned =
                     while_pulling("the cluster", pull, || client.pull_progress(app).into_future()).await;
-                let digest = pinned.with_context(|| format!("pull {}", request.image))?.digest;
+                let PulledImage { image, unresolved } =
+                    pinned.with_context(|| format!("pull {}", request.image))?;
+                if let Some(reason) = unresolved {
+                    out::note(&format!(
+                        "warning: the image of the last pull of {written} is used, and may be out of date: {reason}"
+                    ));
+                }
+                let digest = image.digest;
                 out::note(&format!("{written} is {digest}"));
                 Ok(format!("{written}@{digest}"))
             }

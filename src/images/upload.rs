@@ -6,6 +6,7 @@ use std::time::Duration;
 use skein_api_client::Client;
 use skein_images::digest_of;
 use skein_images::local::LocalImage;
+use skein_images::manifest::index_of;
 use skein_model::AppName;
 use skein_model::image::Digest;
 use tokio::time::Instant;
@@ -19,7 +20,34 @@ const CHUNK_BYTES: u64 = 2 << 20;
 const MAX_CHUNK_BYTES: u64 = 32 << 20;
 const QUICK: Duration = Duration::from_secs(1);
 
-pub(super) async fn upload(client: &Client, app: &AppName, image: &LocalImage) -> anyhow::Result<Digest> {
+/// The manifest of the only image, or an index of all.
+pub(super) fn top_manifest(parts: &[(String, LocalImage)]) -> anyhow::Result<Vec<u8>> {
+    if let [(_, only)] = parts {
+        return Ok(only.manifest.clone());
+    }
+    let manifests = parts.iter().map(|(architecture, image)| (architecture.clone(), image.manifest.clone()));
+    Ok(index_of(&manifests.collect::<Vec<_>>())?)
+}
+
+/// Sends the images for several architectures as one, and returns its digest.
+pub(super) async fn upload_all(
+    client: &Client,
+    app: &AppName,
+    parts: &[(String, LocalImage)],
+    tag: Option<&str>,
+) -> anyhow::Result<Digest> {
+    for (_, image) in parts {
+        upload(client, app, image).await?;
+    }
+    let manifest = top_manifest(parts)?;
+    let digest = digest_of(&manifest);
+    if tag.is_some() || parts.len() > 1 {
+        client.put_manifest(app, &tag.map_or_else(|| digest.to_string(), str::to_owned), &manifest).await?;
+    }
+    Ok(digest)
+}
+
+async fn upload(client: &Client, app: &AppName, image: &LocalImage) -> anyhow::Result<()> {
     let mut missing = Vec::new();
     for local in &image.blobs {
         let is_repeated = missing.iter().any(|(blob, _)| *blob == local.blob);
@@ -50,9 +78,9 @@ pub(super) async fn upload(client: &Client, app: &AppName, image: &LocalImage) -
         client.finish_upload(&path, blob.digest).await?;
     }
     let digest = digest_of(&image.manifest);
-    client.put_manifest(app, digest, &image.manifest).await?;
+    client.put_manifest(app, &digest, &image.manifest).await?;
     drop(progress);
     let size = megabytes(image.blobs.iter().map(|local| local.blob.size).sum());
     out::note(&format!("image {digest} is stored; it has {size}, of which {sent} bytes were sent"));
-    Ok(digest)
+    Ok(())
 }

@@ -2,17 +2,18 @@
 
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use fly_toml::split_words;
 use skein_api_client::Client;
 use skein_api_types::machines::{CreateMachine, SendSignal, Signal, UpdateMachine};
 use skein_api_types::volumes::CreateVolume;
-use skein_model::machine::{Init, MachineJson};
+use skein_model::machine::{Init, MachineJson, MachineMount};
 use skein_model::{AppName, MachineId};
 
 use super::list::{app_of, table};
-use crate::app_arg::{memory, pair};
+use super::size::SizeArgs;
+use crate::app_arg::{OptionalApp, pair};
 use crate::ctx::Ctx;
 use crate::deploy::wait_until_started;
 use crate::images::{self, ReadyImage};
@@ -22,14 +23,13 @@ use crate::out::{self, Confirmed};
 pub(crate) struct OneMachine {
     /// The Machine's id
     id: String,
-    /// The app [default: found by the Machine's id]
-    #[arg(short, long)]
-    app: Option<AppName>,
+    #[command(flatten)]
+    app: OptionalApp,
 }
 
 impl OneMachine {
     async fn find(&self, client: &Client) -> anyhow::Result<(AppName, MachineJson)> {
-        let app = app_of(client, &self.id, self.app.as_ref()).await?;
+        let app = app_of(client, &self.id, self.app.name()?.as_ref()).await?;
         Ok((app.clone(), client.machine(&app, &self.id).await?))
     }
 }
@@ -47,6 +47,11 @@ pub(crate) struct CloneArgs {
     /// Keeps the new Machine stopped until the node of one of these is dead
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     standby_for: Vec<MachineId>,
+    /// Mounts this volume in the place of the Machine's first one, or at a path [default: new, empty volumes]
+    #[arg(long, value_name = "ID[:PATH]")]
+    attach_volume: Option<String>,
+    #[command(flatten)]
+    size: SizeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -65,12 +70,8 @@ pub(crate) struct UpdateArgs {
     /// A metadata entry of the Machine
     #[arg(short, long = "metadata", value_name = "NAME=VALUE", value_parser = pair)]
     metadata: Vec<(String, String)>,
-    /// Megabytes, or a size such as 1gb
-    #[arg(long, value_name = "SIZE", value_parser = memory)]
-    vm_memory: Option<u32>,
-    /// The number of CPUs
-    #[arg(long, value_name = "COUNT")]
-    vm_cpus: Option<u32>,
+    #[command(flatten)]
+    size: SizeArgs,
     /// Starts the Machine hourly, daily, weekly or monthly
     #[arg(long)]
     schedule: Option<String>,
@@ -81,11 +82,28 @@ pub(crate) struct UpdateArgs {
     confirmed: Confirmed,
 }
 
-/// The clone gets new, empty volumes.
 pub(super) async fn clone(args: CloneArgs, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let (app, MachineJson { mut config, region, user, .. }) = args.source.find(client).await?;
-    let (region, mut node) = (args.region.or(Some(region.to_string())), None);
-    for mount in &mut config.mounts {
+    args.size.apply(&mut config);
+    let mut region = args.region.clone().or(Some(region.to_string()));
+    let mut node = None;
+    let attached = args.attach_volume.as_deref().map(|text| text.split_once(':').unwrap_or((text, "")));
+    if let Some((id, path)) = attached {
+        let volume = client.volume(&app, &id.parse()?).await?;
+        if config.mounts.is_empty() {
+            ensure!(!path.is_empty(), "the Machine mounts no volume, so write --attach-volume {id}:PATH");
+            config.mounts.push(MachineMount::default());
+        }
+        let mount = &mut config.mounts[0];
+        mount.volume = volume.id.to_string();
+        mount.name = volume.name.to_string();
+        if !path.is_empty() {
+            path.clone_into(&mut mount.path);
+        }
+        region = args.region.or(volume.region.map(|region| region.to_string()));
+        node = volume.zone;
+    }
+    for mount in config.mounts.iter_mut().skip(attached.iter().count()) {
         let source = client.volume(&app, &mount.volume.parse()?).await?;
         let request = CreateVolume {
             name: source.name.to_string(),
@@ -117,11 +135,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, ctx: &Ctx) -> anyh
     }
     let client = &client.with_timeout(images::TRANSFER_TIMEOUT);
     if let Some(name) = &args.image {
-        let status = client.status().await?;
-        config.image = ReadyImage::named(name, Path::new(""), images::architecture(&status)?)
-            .await?
-            .send(client, &app)
-            .await?;
+        config.image = ReadyImage::named(client, name, Path::new("")).await?.send(client, &app).await?;
         config.metadata.remove(skein_model::machine::FOLDER_KEY);
     }
     if let Some(words) = args.command.as_deref().map(split_words).transpose()? {
@@ -133,10 +147,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, ctx: &Ctx) -> anyh
     config.env.extend(args.env);
     config.metadata.extend(args.metadata);
     config.rest.extend(args.schedule.map(|schedule| ("schedule".to_owned(), schedule.into())));
-    if args.vm_memory.or(args.vm_cpus).is_some() {
-        let guest = config.guest.get_or_insert_default();
-        (guest.memory_mb, guest.cpus) = (args.vm_memory.or(guest.memory_mb), args.vm_cpus.or(guest.cpus));
-    }
+    args.size.apply(&mut config);
     let starts = !args.skip_start && config.standbys().is_empty();
     let (config, current_version) = (Some(config), Some(instance_id.to_string()));
     let request =

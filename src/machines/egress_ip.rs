@@ -7,7 +7,7 @@ use skein_api_types::egress::{AllocateEgress, EgressJson};
 use skein_model::{AppName, MachineId};
 
 use super::list::{app_of, no_machine};
-use crate::app_arg::AppArg;
+use crate::app_arg::{AppArg, OptionalApp};
 use crate::ctx::Ctx;
 use crate::egress;
 use crate::out::{self, Confirmed};
@@ -47,9 +47,8 @@ pub(crate) struct MachineArg {
     /// The Machine's id
     #[arg(value_name = "ID")]
     id: String,
-    /// The app [default: found by the Machine's id]
-    #[arg(short, long)]
-    app: Option<AppName>,
+    #[command(flatten)]
+    app: OptionalApp,
 }
 
 pub(super) async fn run(command: EgressIpCommand, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
@@ -66,7 +65,7 @@ pub(super) async fn run(command: EgressIpCommand, client: &Client, ctx: &Ctx) ->
         }
         EgressIpCommand::List { app, machine } => {
             let app = match machine {
-                Some(id) => app_of(client, &id.to_string(), app.given()).await?,
+                Some(id) => app_of(client, &id.to_string(), app.given()?.as_ref()).await?,
                 None => app.name()?,
             };
             let mut pairs = client.egress_ips(&app).await?;
@@ -90,7 +89,7 @@ pub(super) async fn run(command: EgressIpCommand, client: &Client, ctx: &Ctx) ->
 impl MachineArg {
     async fn find(&self, client: &Client) -> anyhow::Result<(AppName, MachineId)> {
         let id = self.id.parse().with_context(|| no_machine(&self.id))?;
-        Ok((app_of(client, &self.id, self.app.as_ref()).await?, id))
+        Ok((app_of(client, &self.id, self.app.name()?.as_ref()).await?, id))
     }
 
     /// The pair that only this Machine uses.

@@ -3,23 +3,30 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Args;
+use fly_toml::split_words;
 use skein_api_client::Client;
 use skein_api_types::machines::CreateMachine;
-use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig, Restart, RestartPolicy};
+use skein_api_types::volumes::VolumeJson;
+use skein_model::machine::{EXTERNAL_KEY, Init, MachineConfig, MachineMount, Restart, RestartPolicy};
+use skein_model::{AppName, MachineId};
 
 use super::list::table;
 use super::ports::{PortArg, services};
+use super::size::SizeArgs;
 use crate::app_arg::{AppArg, pair};
 use crate::ctx::Ctx;
 use crate::deploy::{local_environment, wait_until_started};
-use crate::images::{self, ReadyImage};
+use crate::images::ReadyImage;
 use crate::{egress, out};
 
 /// The arguments of `skein machines run`.
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
+    /// The image as with --image, and words that replace its CMD
+    #[arg(value_name = "IMAGE", conflicts_with_all = ["image", "external"])]
+    words: Vec<String>,
     #[command(flatten)]
     app: AppArg,
     /// The region [default: chosen by Skein]
@@ -29,7 +36,7 @@ pub(crate) struct RunArgs {
     #[arg(short, long = "port", value_name = "PORT")]
     ports: Vec<PortArg>,
     /// The Machine's name
-    #[arg(long)]
+    #[arg(short, long)]
     name: Option<String>,
     /// An environment variable of the process
     #[arg(short, long = "env", value_name = "NAME=VALUE", value_parser = pair)]
@@ -43,6 +50,26 @@ pub(crate) struct RunArgs {
     /// When the process is restarted: no, always or on-failure
     #[arg(long, value_parser = policy)]
     restart: Option<RestartPolicy>,
+    /// Destroys the Machine when its process ends
+    #[arg(long)]
+    rm: bool,
+    #[command(flatten)]
+    size: SizeArgs,
+    /// A volume, by its id or by the name of a free one, and its path in the Machine
+    #[arg(short, long = "volume", value_name = "VOLUME:PATH")]
+    volumes: Vec<String>,
+    /// Replaces the ENTRYPOINT of the image
+    #[arg(long, value_name = "LINE")]
+    entrypoint: Option<String>,
+    /// Starts the Machine hourly, daily, weekly or monthly
+    #[arg(long)]
+    schedule: Option<String>,
+    /// Keeps the Machine stopped until the node of one of these is dead
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    standby_for: Vec<MachineId>,
+    /// Returns without waiting for the start
+    #[arg(long)]
+    detach: bool,
     /// Creates the Machine without starting it
     #[arg(long)]
     skip_start: bool,
@@ -53,7 +80,7 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with = "external")]
     image: Option<String>,
     /// The process; with an image, it replaces CMD
-    #[arg(last = true, required_unless_present_any = ["external", "image"])]
+    #[arg(last = true, required_unless_present_any = ["external", "image", "words"])]
     command: Vec<String>,
 }
 
@@ -61,7 +88,7 @@ fn policy(text: &str) -> Result<RestartPolicy, String> {
     match text {
         "no" | "never" => Ok(RestartPolicy::No),
         "always" => Ok(RestartPolicy::Always),
-        "on-failure" => Ok(RestartPolicy::OnFailure),
+        "on-failure" | "on-fail" => Ok(RestartPolicy::OnFailure),
         _ => Err("write no, always or on-failure".to_owned()),
     }
 }
@@ -72,30 +99,69 @@ impl RunArgs {
         if let Some(address) = &self.external {
             metadata.insert(EXTERNAL_KEY.to_owned(), address.clone());
         }
-        MachineConfig {
-            image: self.image.clone().unwrap_or_default(),
+        let mut config = MachineConfig {
+            image: self.image.as_ref().or(self.words.first()).cloned().unwrap_or_default(),
             env: self.env.iter().cloned().collect(),
-            init: Init { exec: self.command.clone(), ..Init::default() },
+            init: Init {
+                exec: self.words.iter().skip(1).chain(&self.command).cloned().collect(),
+                ..Init::default()
+            },
             metadata,
             services: services(&self.ports),
             restart: Restart { policy: self.restart, ..Restart::default() },
+            auto_destroy: self.rm,
             ..MachineConfig::default()
+        };
+        self.size.apply(&mut config);
+        config.rest.extend(self.schedule.clone().map(|schedule| ("schedule".to_owned(), schedule.into())));
+        if !self.standby_for.is_empty() {
+            config.rest.insert("standbys".to_owned(), serde_json::json!(self.standby_for));
         }
+        config
+    }
+
+    async fn mounts(&self, client: &Client, app: &AppName) -> anyhow::Result<Vec<MachineMount>> {
+        let mut mounts: Vec<MachineMount> = Vec::new();
+        for text in &self.volumes {
+            let (name, path) = text.split_once(':').context("write --volume VOLUME:PATH")?;
+            let is_meant = |volume: &&VolumeJson| {
+                let is_free = volume.attached_machine_id.is_none()
+                    && mounts.iter().all(|mount| mount.volume != volume.id.as_str());
+                let is_there = self
+                    .region
+                    .as_ref()
+                    .zip(volume.region)
+                    .is_none_or(|(wanted, region)| region.as_str().eq_ignore_ascii_case(wanted));
+                volume.id.as_str() == name || (volume.name.as_str() == name && is_free && is_there)
+            };
+            let volumes = client.volumes(app).await?;
+            let missing =
+                || format!("{app} has no free volume {name} there; see `skein volumes list -a {app}`");
+            let volume = volumes.iter().find(is_meant).with_context(missing)?.id.to_string();
+            mounts.push(MachineMount { volume, path: path.to_owned(), ..MachineMount::default() });
+        }
+        Ok(mounts)
     }
 }
 
 pub(super) async fn run(args: RunArgs, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let mut config = args.config();
-    let app = args.app.name()?;
+    ensure!(
+        !config.image.starts_with('.') || Path::new(&config.image).is_file(),
+        "`machines run` builds no image; `skein deploy --build-only --push` builds one, and prints its name"
+    );
+    ensure!(args.entrypoint.is_none() || config.names_image(), "--entrypoint needs an image");
+    let app = args.app.clone().name()?;
+    config.mounts = args.mounts(client, &app).await?;
     if config.names_image() {
-        let status = client.status().await?;
-        let image = ReadyImage::named(&config.image, Path::new(""), images::architecture(&status)?).await?;
+        config.init.entrypoint = split_words(args.entrypoint.as_deref().unwrap_or_default())?;
+        let image = ReadyImage::named(client, &config.image, Path::new("")).await?;
         config.image = image.send(client, &app).await?;
         config.init.cmd = std::mem::take(&mut config.init.exec);
     } else if !config.init.exec.is_empty() {
         config.metadata.extend(local_environment(client).await?);
     }
-    let RunArgs { name, region, user, skip_start, .. } = args;
+    let RunArgs { name, region, user, skip_start, detach, standby_for, .. } = args;
     let request = CreateMachine {
         name,
         region,
@@ -105,7 +171,7 @@ pub(super) async fn run(args: RunArgs, client: &Client, ctx: &Ctx) -> anyhow::Re
         ..CreateMachine::default()
     };
     let created = client.create_machine(&app, &request).await?;
-    if !skip_start {
+    if !skip_start && !detach && standby_for.is_empty() {
         let not_running =
             || format!("Machine {} was created but does not run; see its node's log", created.id);
         wait_until_started(client, &app, &created, true).await.with_context(not_running)?;

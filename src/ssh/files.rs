@@ -1,91 +1,83 @@
-//! `skein ssh sftp`: copies a file from or to a Machine, which needs `sh`, `dd` and `base64` for it.
+//! `skein ssh sftp`: copies a file from or to a Machine. As flyctl does, it replaces no file.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::Seek as _;
 use std::path::Path;
 
-use anyhow::{Context as _, bail};
-use data_encoding::BASE64;
+use anyhow::{Context as _, ensure};
 use skein_api_client::Client;
-use skein_api_types::machines::MachineExec;
-use skein_model::{AppName, MachineId};
+use skein_machine::session::{Action, Request};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::io::InspectReader;
 
+use super::choice::Place;
+use super::earlier::RemoteFile;
+use super::session::Session;
 use crate::out;
 
-/// In base64, a part fits into the output of one `exec`.
-const PART_BYTES: u64 = 256 << 10;
-
-pub(super) struct RemoteFile<'a> {
-    pub(super) client: &'a Client,
-    pub(super) app: &'a AppName,
-    pub(super) machine: MachineId,
-    pub(super) path: &'a str,
+pub(super) async fn get(client: &Client, place: &Place, path: &str, local: &Path) -> anyhow::Result<()> {
+    let writing = || format!("write {}", local.display());
+    ensure!(local.symlink_metadata().is_err(), "{} exists already", local.display());
+    let folder = local.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut file = tempfile::NamedTempFile::new_in(folder).with_context(writing)?;
+    let size = match open(client, place, Action::Get { path: path.to_owned() }).await? {
+        Some(session) => {
+            let output = tokio::fs::File::from_std(file.as_file().try_clone().with_context(writing)?);
+            transfer(session, tokio::io::empty(), output).await.with_context(|| describe(place, path))?;
+            file.stream_position().with_context(writing)?
+        }
+        None => by_exec(client, place, path)?.get(file.as_file_mut()).await?,
+    };
+    file.persist_noclobber(local).with_context(writing)?;
+    out::note(&format!("{size} bytes were written to {}", local.display()));
+    Ok(())
 }
 
-impl RemoteFile<'_> {
-    /// The script has the path in `$0`.
-    async fn run(&self, script: &str, stdin: String) -> anyhow::Result<String> {
-        let command = ["sh", "-ec", script, self.path].map(str::to_owned).into();
-        let result = self
-            .client
-            .exec(self.app, &self.machine, &MachineExec { command, stdin, ..MachineExec::default() })
-            .await?;
-        if result.exit_code != 0 {
-            bail!("{} in Machine {}: {}", self.path, self.machine, result.stderr.trim());
+pub(super) async fn put(
+    client: &Client,
+    place: &Place,
+    path: &str,
+    local: &Path,
+    mode: u32,
+) -> anyhow::Result<()> {
+    let file = File::open(local).with_context(|| format!("read {}", local.display()))?;
+    let mut size = 0;
+    match open(client, place, Action::Put { path: path.to_owned(), mode }).await? {
+        Some(session) => {
+            let input =
+                InspectReader::new(tokio::fs::File::from_std(file), |bytes| size += bytes.len() as u64);
+            transfer(session, input, tokio::io::sink()).await.with_context(|| describe(place, path))?;
         }
-        Ok(result.stdout)
+        None => size = by_exec(client, place, path)?.put(file, mode).await?,
     }
+    out::note(&format!("{size} bytes were written to {}", describe(place, path)));
+    Ok(())
+}
 
-    /// As flyctl does, it replaces no file.
-    pub(super) async fn get(&self, local: &Path) -> anyhow::Result<()> {
-        let folder = local.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let mut file =
-            tempfile::NamedTempFile::new_in(folder).with_context(|| format!("write {}", local.display()))?;
-        let mut size = 0;
-        while size % PART_BYTES == 0 {
-            let read = format!(
-                "dd bs={PART_BYTES} skip={} count=1 < \"$0\" 2> /dev/null | base64",
-                size / PART_BYTES
-            );
-            let script = format!(
-                "[ -f \"$0\" -a -r \"$0\" ] || {{ echo it is no file that can be read >&2; exit 1; }}; {read}"
-            );
-            let part = skein_machine::files::decode(&self.run(&script, String::new()).await?)
-                .context("the Machine sends no base64")?;
-            if part.is_empty() {
-                break;
-            }
-            file.write_all(&part).with_context(|| format!("write {}", local.display()))?;
-            size += part.len() as u64;
-        }
-        file.persist_noclobber(local).with_context(|| format!("write {}", local.display()))?;
-        out::note(&format!("{size} bytes were written to {}", local.display()));
-        Ok(())
-    }
+async fn open(client: &Client, place: &Place, action: Action) -> anyhow::Result<Option<Session>> {
+    let request = Request { action, user: place.user.clone() };
+    Session::open(client, place.machine, &request)
+        .await
+        .with_context(|| format!("reach Machine {}", place.machine))
+}
 
-    /// The file gets its name when it is complete.
-    pub(super) async fn put(&self, local: &Path, mode: u32) -> anyhow::Result<()> {
-        let mut file = File::open(local).with_context(|| format!("read {}", local.display()))?;
-        self.run(
-            "[ ! -e \"$0\" ] || { echo it exists already >&2; exit 1; }; umask 077; : > \"$0.part\"",
-            String::new(),
-        )
-        .await?;
-        let mut size = 0;
-        loop {
-            let mut part = Vec::new();
-            match std::io::Read::by_ref(&mut file)
-                .take(PART_BYTES)
-                .read_to_end(&mut part)
-                .with_context(|| format!("read {}", local.display()))?
-            {
-                0 => break,
-                length => size += length,
-            }
-            self.run("base64 -d >> \"$0.part\"", BASE64.encode(&part)).await?;
-        }
-        self.run(&format!("chmod -- {mode:o} \"$0.part\"; mv -- \"$0.part\" \"$0\""), String::new()).await?;
-        out::note(&format!("{size} bytes were written to {} in Machine {}", self.path, self.machine));
-        Ok(())
-    }
+async fn transfer(
+    session: Session,
+    input: impl AsyncRead + Unpin,
+    output: impl AsyncWrite + Unpin,
+) -> anyhow::Result<()> {
+    let mut errors = Vec::new();
+    let code = session.run(input, output, &mut errors, false).await?;
+    ensure!(code == 0 || !errors.is_empty(), "the copy has ended with code {code}");
+    ensure!(code == 0, "{}", String::from_utf8_lossy(&errors).trim());
+    Ok(())
+}
+
+fn by_exec<'a>(client: &'a Client, place: &'a Place, path: &'a str) -> anyhow::Result<RemoteFile<'a>> {
+    place.check_earlier_release()?;
+    Ok(RemoteFile { client, app: &place.app, machine: place.machine, path })
+}
+
+fn describe(place: &Place, path: &str) -> String {
+    format!("{path} in Machine {}", place.machine)
 }

@@ -22,6 +22,7 @@ mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; m
 mkdir /dev/pts /dev/shm; mount -t devpts pts /dev/pts; insmod /overlay.ko; insmod /tun.ko; ip link set lo up
 echo '+cpu +memory +pids' > /sys/fs/cgroup/cgroup.subtree_control; unit=/sys/fs/cgroup/unit; mkdir $unit
 printf 'name="iad-1"\nregion="iad"\ndata_dir="/var/skein"\nbootstrap=true\nisolation="netns"\napi_bind="127.0.0.1:4280"
+trusted_orgs=["personal"]
 [machines]\nmax_processes=40\nmax_memory_mb=200\n[acme]\nresolvers=["127.0.0.1:9"]\n' > /node.toml
 node() {
   sh -c "echo \$\$ > $unit/cgroup.procs; exec skein node run --config /node.toml" >> /log 2>&1 & pid=$!
@@ -30,12 +31,12 @@ node() {
 }
 create() {
   wget -qO- --header "authorization: Bearer $SKEIN_API_TOKEN" $SKEIN_API_URL/v1/apps/a/machines --post-data "{\"name\": \"$1\",
-    \"config\": {\"image\": \"$image\", \"guest\": $2, \"restart\": {\"policy\": \"no\"}, \"init\": {\"cmd\": [\"sh\", \"-c\", \"$3\"]}}}" 2>&1
+    \"config\": {\"image\": \"$image\", \"guest\": $2, \"restart\": {\"policy\": \"no\"}, \"init\": {$4\"cmd\": [\"sh\", \"-c\", \"$3\"]}}}" 2>&1
 }
 node; export SKEIN_API_URL=http://127.0.0.1:4280 SKEIN_API_TOKEN=$(cat /var/skein/operator.token)
 skein apps create a
 image=$(skein machines run -a a --skip-start --json --image oci:/image | grep -o 'registry.fly.io/a@[^"]*')
-create calm '{"memory_mb": 64, "cpus": 1}' 'exec sleep 600' > /dev/null
+create calm '{"memory_mb": 64, "cpus": 1}' 'exec sleep 600' '"swap_size_mb": 16,' > /dev/null
 create greedy '{"memory_mb": 32}' 'head -c 100000000 /dev/zero | tail -n 1' > /dev/null
 echo "too large: $(create large '{"memory_mb": 300}' true)"
 for _ in $(seq 60); do skein machines list -a a --json | grep -q oom_killed.:.true && break; sleep 0.5; done
@@ -45,6 +46,9 @@ kill -9 $pid; wait $pid; echo '-cpu -memory -pids' > $unit/cgroup.subtree_contro
 skein machines list -a a --json | grep -E '"(name|state|oom_killed)": ' | tr -d ' \n'; echo
 sleeper=$(pidof sleep); group=/sys/fs/cgroup$(cut -d : -f 3 /proc/$sleeper/cgroup)
 echo limits: $(cat $group/memory.max $group/cpu.max $group/pids.max /proc/$sleeper/oom_score_adj)
+calm=${group##*/}; inside() { skein machines exec -a a $(echo $calm | grep -oE '[0-9a-f]{14}') -- sh -c "$1" 2>&1; }
+echo inside: $(inside 'cd /sys/fs/cgroup; cat /proc/self/cgroup memory.max memory.swap.max; echo max > memory.max')
+echo lifted: $(inside 'mkdir /groups; mount -t cgroup2 x /groups; echo max > /groups/memory.max' > /dev/null; cat $group/memory.max)
 cat /log; poweroff -f"#;
 
 #[test]
@@ -80,6 +84,8 @@ fn machine_that_exceeds_its_memory_ends_alone_and_limits_outlast_a_restart() {
         r#""name":"greedy","state":"stopped","oom_killed":true"#,
         r#""name":"calm","state":"started""#,
         "limits: 67108864 100000 100000 40 500",
+        "inside: 0::/ 67108864 16777216",
+        "lifted: 67108864",
     ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }

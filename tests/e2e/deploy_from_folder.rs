@@ -136,6 +136,7 @@ fn ssh_console_works_and_streams_to_outside_addresses_are_refused() {
             "hello",
             "-r",
             "lhr",
+            "--pty",
             "-C",
             command,
         ]);
@@ -144,7 +145,8 @@ fn ssh_console_works_and_streams_to_outside_addresses_are_refused() {
     let result = run_in_console("sh -c 'tty; echo $FLY_REGION; exit 7'");
     assert_eq!(result.status.code(), Some(7), "{result:?}");
     assert!(result.stdout.contains("/dev/pts/") && result.stdout.contains("lhr"), "{result:?}");
-    assert!(run_in_console("no-such-program").stdout.contains("no-such-program"));
+    let missing = run_in_console("no-such-program");
+    assert!(missing.status.code() == Some(127) && missing.stderr.contains("no-such-program"), "{missing:?}");
 
     // The stream API needs an HTTP upgrade and refuses addresses outside the private network.
     let path = "/skein/v1/connect?app=hello&port=8080";

@@ -203,6 +203,38 @@ fn cluster_pulls_each_blob_once_and_names_what_a_registry_refuses() {
     assert_eq!((reply.status / 100, registry.requests("/inner/")), (4, 0), "{}", reply.text());
 }
 
+#[test]
+fn moved_tag_is_deployed_or_refused_and_an_old_image_is_named() {
+    require!(root);
+    require!("busybox");
+    let mut app = App::new("moved");
+    let publish = |app: &mut App, page: &str| {
+        let page = Layer::new().file("www/index.html", page).bytes();
+        app.layout.add("latest", web_server(), &[&Layer::busybox().bytes(), &page]);
+    };
+    publish(&mut app, "one");
+    let registry = Registry::of(&app.layout);
+    let deploy = |app: &App| app.skein(&["deploy", "--image", &format!("{}/site", registry.host)]);
+    deploy(&app).expect_success();
+    deploy(&app).expect_success();
+    let asked = ["GET", "HEAD"].map(|method| registry.requests(&format!("{method} /v2/site/manifests/")));
+    assert_eq!(asked, [1, 1]);
+
+    publish(&mut app, "two");
+    let broken = app.layout.path.join("broken");
+    fs::write(&broken, "/blobs/").unwrap();
+    let error = deploy(&app).refused();
+    assert!(error.contains("503"), "{error}");
+    fs::write(&broken, "/").unwrap();
+    let unresolved = deploy(&app);
+    assert!(unresolved.status.success() && unresolved.stderr.contains("last pull"), "{unresolved:#?}");
+    assert_eq!(app.page(), "one");
+    fs::remove_file(broken).unwrap();
+    let resolved = deploy(&app);
+    assert!(resolved.status.success() && !resolved.stderr.contains("last pull"), "{resolved:#?}");
+    assert_eq!(app.page(), "two");
+}
+
 /// A node whose mirror of Docker Hub has the image `site`, with the page `site`.
 fn node_with_mirror(environment: &TestEnvironment, layout: &Layout, settings: &str) -> (Node, Registry) {
     let registry = Registry::of(layout);

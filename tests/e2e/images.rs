@@ -67,6 +67,29 @@ impl App {
         )
     }
 
+    /// Creates the app in an organization of its own, which the testbed does not trust.
+    pub(crate) fn untrusted(self) -> Self {
+        self.skein(&["orgs", "create", self.name]).expect_success();
+        self.skein(&["apps", "create", self.name, "-o", self.name]).expect_success();
+        self
+    }
+
+    /// Runs a script in the app's folder, in which `skein` is the program for this cluster.
+    #[track_caller]
+    pub(crate) fn sh(&self, script: &str) -> CommandResult {
+        let skein = self.command(&[]);
+        let mut shell = Command::new("bash");
+        for (name, value) in skein.get_envs() {
+            match value {
+                Some(value) => shell.env(name, value),
+                None => shell.env_remove(name),
+            };
+        }
+        let script = format!("line=(\"$0\" \"$@\"); skein() {{ \"${{line[@]}}\" \"$@\"; }}\n{script}");
+        shell.current_dir(&self.folder).args(["-o", "pipefail", "-ec", &script]);
+        run(shell.arg(skein.get_program()).args(skein.get_args()), COMMAND_TIMEOUT)
+    }
+
     #[track_caller]
     pub(crate) fn page(&self) -> String {
         self.cluster.get(self.name, "iad-1", "/").text()
@@ -225,7 +248,7 @@ fn process_is_that_of_the_image_and_the_fly_toml_together() {
 fn root_of_an_image_owns_its_files_and_nothing_of_the_server() {
     require!(root);
     require!("busybox");
-    let mut app = App::new("rooted");
+    let mut app = App::new("rooted").untrusted();
     app.add_site("1");
     app.write("fly.toml", fly_toml("rooted", "[mounts]\nsource = \"data\"\ndestination = \"/data\""));
     app.deploy("1").expect_success();

@@ -1,9 +1,9 @@
 """Serves an OCI image layout as a registry. Arguments: the layout, the address, and the port (0 for any).
 
-It prints its port, and then the path of each request for a blob or a manifest. The repository's name chooses a behaviour:
+It prints its port, and then the method and path of each request for a blob or a manifest. The repository's name chooses a behaviour:
 `private` wants a token for the login me:secret, `busy` answers 429, `flaky` answers 429 once and breaks each transfer once,
-and `forged` sends wrong layers."""
-import base64, http.server, json, sys
+and `forged` sends wrong layers. While the layout has a file `broken`, paths that contain its text are answered with 503."""
+import base64, http.server, json, os, sys
 
 layout, host, port = sys.argv[1:]
 seen = set()
@@ -15,7 +15,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         for name, value in {**headers, "content-length": len(body)}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(body[:sent])
+        self.wfile.write(b"" if self.command == "HEAD" else body[:sent])
 
     def is_first(self, key):
         return key not in seen and not seen.add(key)
@@ -31,7 +31,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
             return self.reply(401, headers={"www-authenticate": challenge})
         if repository == "busy" or (repository == "flaky" and self.is_first(repository)):
             return self.reply(429, headers={"retry-after": 3600 if repository == "busy" else 0})
-        print(self.path, self.headers.get("range", ""), flush=True)
+        if os.path.exists(f"{layout}/broken") and open(f"{layout}/broken").read() in self.path:
+            return self.reply(503, headers={"retry-after": 0})
+        print(self.command, self.path, self.headers.get("range", ""), flush=True)
         for image in json.load(open(f"{layout}/index.json"))["manifests"]:
             if version in image["annotations"].values():
                 version = image["digest"]
@@ -42,7 +44,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         start = int(self.headers.get("range", "bytes=0-")[6:-1])
         breaks = repository == "flaky" and is_layer and self.is_first(version)
         body = body[::-1] if repository == "forged" and is_layer else body
-        self.reply(206 if start else 200, body[start:], sent=len(body) // 2 if breaks else None)
+        self.reply(206 if start else 200, body[start:], {"docker-content-digest": version}, len(body) // 2 if breaks else None)
+
+    do_HEAD = do_GET
 
     def log_message(self, *_):
         pass

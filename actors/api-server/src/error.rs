@@ -177,7 +177,7 @@ impl From<ImageError> for ApiError {
             ImageError::Denied(_) => StatusCode::FORBIDDEN,
             ImageError::InUse(_) => StatusCode::CONFLICT,
             ImageError::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
-            ImageError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            ImageError::Unavailable(_) | ImageError::Unresolved(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error.to_string())
     }

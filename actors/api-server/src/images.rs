@@ -1,16 +1,18 @@
 //! Chooses the image of a Machine, and lists and pulls the images of an app.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
-use skein_api_types::images::{ImageJson, PullImage};
+use skein_api_types::images::{ImageJson, PullImage, PulledImage};
 use skein_cluster::clock;
 use skein_images::manifest::own_architecture;
 use skein_images::{CLUSTER_REGISTRY, Credentials, ImageError, ImageName, Pull};
 use skein_machine::MachineError;
-use skein_model::facts::{App, IMAGES_LEVEL, Image};
+use skein_model::NodeNumber;
+use skein_model::facts::{App, IMAGES_LEVEL, Image, ROLLOUTS_LEVEL};
 use skein_model::image::PinnedImage;
 use skein_model::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig};
 
@@ -67,10 +69,17 @@ impl<'a> ImageRequest<'a> {
         if !config.has_command() || !node.machines.allows_host_processes(self.caller.author()) {
             node.machines.check_runs_images()?;
             let found = match name {
-                Ok(name) => self.find_or_pull(&name, None).await,
+                Ok(name) => self.find_or_pull(&name, None).await.map(|found| found.image),
                 Err(error) => Err(error),
             };
-            let image = found.or_else(|error| earlier.ok_or(error)).map_err(for_machine)?;
+            let image = match (found, earlier) {
+                // A name that leads nowhere any more keeps its image. One that leads to another image does not.
+                (
+                    Err(ImageError::NotFound(_) | ImageError::Denied(_) | ImageError::Unresolved(_)),
+                    Some(earlier),
+                ) => earlier,
+                (found, _) => found.map_err(for_machine)?,
+            };
             return Ok(Some(node.images.pin(self.app.id, image).await.map_err(for_machine)?));
         }
         // A Machine that runs its command on the node's own files keeps doing so until it gets another image.
@@ -83,6 +92,25 @@ impl<'a> ImageRequest<'a> {
         let image = node.images.pin(self.app.id, image).await.map_err(for_machine)?;
         // A deploy that runs the operator's folder in place names the image of its `fly.toml` too.
         Ok(Some(image).filter(|image| image.is_folder || !config.metadata.contains_key(FOLDER_KEY)))
+    }
+
+    /// The nodes that can't run the image of a new Machine. Only a cluster of several architectures needs it this early.
+    pub(crate) async fn unfit_nodes(self, config: &MachineConfig) -> Result<BTreeSet<NodeNumber>, ApiError> {
+        let node = self.state.node();
+        if node.images.other_architectures().is_empty()
+            || !config.names_image()
+            || config.metadata.contains_key(EXTERNAL_KEY)
+        {
+            return Ok(BTreeSet::new());
+        }
+        let name = config.image.parse::<ImageName>();
+        let image = if config.has_command() && node.machines.allows_host_processes(self.caller.author()) {
+            name.ok().and_then(|name| self.find(&name))
+        } else {
+            Some(self.find_or_pull(&name.map_err(for_machine)?, None).await.map_err(for_machine)?.image)
+        };
+        let Some(image) = image else { return Ok(BTreeSet::new()) };
+        node.images.unfit_nodes(&image).await.map_err(for_machine)
     }
 
     /// Whether the name is that of this cluster's registry: the platform's name for it, the address that the caller
@@ -113,7 +141,7 @@ impl<'a> ImageRequest<'a> {
         self,
         name: &ImageName,
         credentials: Option<Credentials>,
-    ) -> Result<Arc<Image>, ImageError> {
+    ) -> Result<Found, ImageError> {
         let known = self.find(name);
         let missing = || {
             ImageError::NotFound(format!(
@@ -122,29 +150,51 @@ impl<'a> ImageRequest<'a> {
         };
         let is_tag_of_app = known.as_ref().is_some_and(|image| !image.sources.contains(&name.to_string()));
         if self.is_of_cluster(name) || is_tag_of_app || (known.is_some() && name.digest.is_some()) {
-            return known.ok_or_else(missing);
+            return known.map(Found::current).ok_or_else(missing);
         }
-        let (app, by_operator, architecture) =
-            (self.app.id, self.caller.is_operator(), own_architecture().to_owned());
-        let has_credentials = credentials.is_some();
-        match (
-            self.state
-                .node()
-                .images
-                .pull(Pull { app, name: name.clone(), architecture, credentials, by_operator })
-                .await,
-            known,
-        ) {
-            (Ok(digest), _) => self.state.facts().image(app, digest).cloned().ok_or_else(missing),
-            (Err(error), Some(known))
-                if matches!(error, ImageError::Unavailable(_))
-                    || (!has_credentials && matches!(error, ImageError::Denied(_))) =>
-            {
-                tracing::warn!(image = %name, %error, "a tag can't be resolved, so the image of its last pull is used");
-                Ok(known)
+        let images = &self.state.node().images;
+        let pull = Pull {
+            app: self.app.id,
+            name: name.clone(),
+            architecture: own_architecture().to_owned(),
+            other_architectures: images.other_architectures(),
+            credentials,
+            by_operator: self.caller.is_operator(),
+        };
+        let error = match Box::pin(images.pull(pull)).await {
+            Ok(digest) => {
+                return self
+                    .state
+                    .facts()
+                    .image(self.app.id, digest)
+                    .cloned()
+                    .map(Found::current)
+                    .ok_or_else(missing);
             }
-            (Err(error), _) => Err(error),
+            Err(error) => error,
+        };
+        // A node of an earlier release does not tell in which step its pull has failed.
+        let may_be_unresolved = self.state.facts().level() < ROLLOUTS_LEVEL
+            && matches!(error, ImageError::Unavailable(_) | ImageError::Denied(_));
+        match known {
+            Some(image) if may_be_unresolved || matches!(error, ImageError::Unresolved(_)) => {
+                tracing::warn!(image = %name, %error, "a tag can't be resolved, so the image of its last pull is used");
+                Ok(Found { image, unresolved: Some(error.to_string()) })
+            }
+            Some(_) | None => Err(error),
         }
+    }
+}
+
+struct Found {
+    image: Arc<Image>,
+    /// Why this is the image of the last pull, and may not be the one that the tag has now.
+    unresolved: Option<String>,
+}
+
+impl Found {
+    fn current(image: Arc<Image>) -> Self {
+        Self { image, unresolved: None }
     }
 }
 
@@ -196,8 +246,9 @@ async fn pull(
     let request =
         ImageRequest { state: &state, caller, headers: &headers, app: caller.accessible_app(&facts, &app)? };
     let credentials = secret.map(|secret| Credentials { username, secret });
-    let image = request.find_or_pull(&image.parse()?, credentials).await?;
-    Ok(ok(&state.node().images.pin(request.app.id, image).await?))
+    let Found { image, unresolved } = request.find_or_pull(&image.parse()?, credentials).await?;
+    let image = state.node().images.pin_for_cluster(request.app.id, image).await?;
+    Ok(ok(&PulledImage { image, unresolved }))
 }
 
 async fn progress(

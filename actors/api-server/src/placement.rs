@@ -23,6 +23,10 @@ pub(crate) enum PlacementError {
     /// No node of the cluster accepts Machines.
     #[error("no node accepts Machines: all are draining or dead; see `skein status`")]
     Nowhere,
+    #[error(
+        "the image is not for the architecture of any node that could take the Machine; see `skein node list --json`"
+    )]
+    Unfit,
 }
 
 fn names(regions: &[RegionCode]) -> String {
@@ -35,7 +39,7 @@ impl From<PlacementError> for ApiError {
         let text = error.to_string();
         match error {
             PlacementError::Unknown(_) => Self::bad_request(text),
-            PlacementError::Empty { .. } | PlacementError::Nowhere => {
+            PlacementError::Empty { .. } | PlacementError::Nowhere | PlacementError::Unfit => {
                 Self::unprocessable(text).with_code("insufficient_capacity")
             }
         }
@@ -70,6 +74,22 @@ pub(crate) fn choose_node(
     let candidates = accepting_nodes(snapshot).filter(|(_, node_region, _)| *node_region == region);
     let least_loaded = candidates.min_by_key(|(number, _, machines)| (*machines, *number));
     least_loaded.map(|(number, _, _)| number).ok_or(PlacementError::Nowhere)
+}
+
+/// As [`choose_node`], without the nodes that can't run the Machine's image.
+pub(crate) fn choose_fit_node(
+    snapshot: &Snapshot,
+    unfit: &BTreeSet<NodeNumber>,
+    regions: &Regions,
+    wanted: Option<&str>,
+    preferred: &[RegionCode],
+) -> Result<NodeNumber, PlacementError> {
+    choose_node(snapshot, regions, wanted, preferred)?;
+    let mut fit = snapshot.clone();
+    for node in unfit {
+        fit.nodes.remove(node);
+    }
+    choose_node(&fit, regions, wanted, preferred).map_err(|_| PlacementError::Unfit)
 }
 
 fn accepting_nodes(snapshot: &Snapshot) -> impl Iterator<Item = (NodeNumber, RegionCode, usize)> {

@@ -29,6 +29,9 @@ pub enum ImageError {
     /// A later attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
+    /// The registry has not told what a tag means now, so the image of its last pull may still be right.
+    #[error("{0}")]
+    Unresolved(String),
 }
 
 impl From<io::Error> for ImageError {

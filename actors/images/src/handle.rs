@@ -1,9 +1,10 @@
 //! The handle of a node's images, and what its other modules share.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Backhaul;
@@ -18,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::blobs::{BlobStore, create_private};
 use crate::error::ImageError;
 use crate::progress::Transfers;
+use crate::pulled_tags::PulledTags;
 use crate::remote::{AddressCheck, Mirrors};
 use crate::trees::Trees;
 
@@ -45,10 +47,13 @@ pub(crate) struct ImageParts {
     pub(crate) transfers: Transfers,
     /// By the name of a partial blob.
     pub(crate) transfer_locks: Locks<String>,
-    /// An organization pulls one image at a time, and unpacks one at a time. So the second of two equal requests finds
+    /// An organization downloads one image at a time, and unpacks one at a time. So the second of two equal requests finds
     /// its work done, and one organization does not occupy the node.
     pub(crate) pull_locks: Locks<OrgId>,
     pub(crate) unpack_locks: Locks<OrgId>,
+    pub(crate) pulled_tags: PulledTags,
+    /// Whether the image with a digest runs on an architecture.
+    pub(crate) fits: Mutex<BTreeMap<(Digest, String), bool>>,
     pub(crate) tasks: TaskTracker,
 }
 
@@ -68,6 +73,8 @@ impl Images {
             transfer_locks: Locks::default(),
             pull_locks: Locks::default(),
             unpack_locks: Locks::default(),
+            pulled_tags: PulledTags::default(),
+            fits: Mutex::default(),
             tasks: TaskTracker::new(),
             config,
         })))

@@ -4,6 +4,7 @@
 //! and unpacked trees in its data directory, behind the handle [`Images`]. [`local`] is the command line's side: it
 //! reads and makes images on the user's computer.
 
+mod architectures;
 mod blobs;
 mod error;
 mod handle;
@@ -16,6 +17,7 @@ mod peers;
 mod prepare;
 mod progress;
 mod pull;
+mod pulled_tags;
 mod queries;
 mod remote;
 mod repository;

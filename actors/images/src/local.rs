@@ -13,6 +13,7 @@ use skein_model::image::Blob;
 use tempfile::TempDir;
 
 pub use self::ignore::Ignore;
+pub use self::pack::write_context;
 use crate::blobs::measure;
 use crate::manifest::OCI_MANIFEST;
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::json;
 use skein_model::image::{Blob, Digest};
 
+use crate::blobs::digest_of;
 use crate::error::ImageError;
 use crate::limits::{MAX_DOCUMENT_BYTES, MAX_IMAGE_BYTES, MAX_LAYERS};
 
@@ -139,6 +141,47 @@ pub fn choose<'a>(parts: &'a [Descriptor], architecture: &str) -> Result<&'a Des
     })
 }
 
+/// The results for the architectures for which `find` has one.
+///
+/// # Errors
+/// That of the first architecture, if there is none.
+pub fn for_each_fitting<T, E>(
+    architectures: &[impl AsRef<str>],
+    find: impl Fn(&str) -> Result<T, E>,
+) -> Result<Vec<(String, T)>, E> {
+    let mut found = Vec::new();
+    let mut first_error = None;
+    for name in architectures.iter().map(AsRef::as_ref) {
+        match find(name) {
+            Ok(value) => found.push((name.to_owned(), value)),
+            Err(error) => drop(first_error.get_or_insert(error)),
+        }
+    }
+    match first_error {
+        Some(error) if found.is_empty() => Err(error),
+        Some(_) | None => Ok(found),
+    }
+}
+
+/// An index of manifests, each with its architecture. Their order makes no difference.
+///
+/// # Errors
+/// When one is no manifest.
+pub fn index_of(parts: &[(String, Vec<u8>)]) -> Result<Vec<u8>, ImageError> {
+    let mut manifests = BTreeMap::new();
+    for (architecture, bytes) in parts {
+        let descriptor = json!({
+            "mediaType": Manifest::parse(bytes)?.1,
+            "digest": digest_of(bytes),
+            "size": bytes.len(),
+            "platform": { "os": "linux", "architecture": architecture },
+        });
+        manifests.insert(architecture, descriptor);
+    }
+    let manifests = Vec::from_iter(manifests.into_values());
+    Ok(json!({ "schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests }).to_string().into_bytes())
+}
+
 fn wrong_platform<'a>(platforms: impl Iterator<Item = &'a Platform>, wanted: &str) -> ImageError {
     let names: Vec<_> = platforms
         .take(12)
@@ -193,7 +236,7 @@ impl ProcessConfig {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::Value;
 
     use super::*;
 

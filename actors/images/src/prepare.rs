@@ -47,8 +47,7 @@ impl Images {
         let org = facts.app(app)?.org;
         let repository =
             facts.app_by_name(&name.repository).filter(|other| is_repository && other.org == org);
-        let tagged = repository
-            .and_then(|other| facts.images_of(other.id).find(|image| image.tags.contains(&version)));
+        let tagged = repository.and_then(|other| facts.tagged_image(other.id, &version));
         let is_it =
             |image: &&Arc<Image>| name.digest == Some(image.digest) || image.sources.contains(&source);
         let named = || facts.images_of(app).find(is_it).or_else(|| facts.images_of_org(org).find(is_it));
@@ -65,15 +64,38 @@ impl Images {
             (Manifest::Image { .. }, _) => image,
         };
         let (process, _) = self.read(&image).await?;
-        if self.facts().image(app, image.digest).is_none() {
-            let copy = Image { app, tags: BTreeSet::new(), ..Image::clone(&image) };
-            self.0.config.registry.propose(Command::PutImage { image: copy }).await?;
-        }
+        self.add_to_app(app, &image).await?;
         Ok(PinnedImage {
             digest: image.digest,
             is_folder: process.is_folder(),
             stop_signal: process.stop_signal,
         })
+    }
+
+    /// As [`Self::pin`], for a release whose Machines may be on any node. Each node chooses its own part of an index.
+    pub async fn pin_for_cluster(&self, app: AppId, image: Arc<Image>) -> Result<PinnedImage, ImageError> {
+        let unfit =
+            if self.other_architectures().is_empty() { None } else { Some(self.unfit_nodes(&image).await?) };
+        let is_for_others = unfit.is_some_and(|unfit| {
+            let fits_any = self.facts().nodes().any(|node| !unfit.contains(&node.number));
+            fits_any && (!image.parts.is_empty() || unfit.contains(&self.0.config.node))
+        });
+        if !is_for_others {
+            return self.pin(app, image).await;
+        }
+        for part in &image.parts {
+            self.add_to_app(app, &*self.image(image.app, *part)?).await?;
+        }
+        self.add_to_app(app, &image).await?;
+        Ok(PinnedImage { digest: image.digest, is_folder: false, stop_signal: None })
+    }
+
+    async fn add_to_app(&self, app: AppId, image: &Image) -> Result<(), ImageError> {
+        if self.facts().image(app, image.digest).is_none() {
+            let copy = Image { app, tags: BTreeSet::new(), ..image.clone() };
+            self.0.config.registry.propose(Command::PutImage { image: copy }).await?;
+        }
+        Ok(())
     }
 
     /// Fetches and unpacks an image of the app, unless the node has done that. Its files belong to `owner`, or else to

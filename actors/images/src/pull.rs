@@ -1,15 +1,18 @@
 //! Brings an image from another registry into the cluster. One node makes all pulls, so that each blob comes once.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_events::EventKind;
+use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
 use skein_storage::registry::Registry as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::blobs::digest_of;
 use crate::error::ImageError;
@@ -17,12 +20,22 @@ use crate::handle::Images;
 use crate::manifest::{self, Manifest, ProcessConfig};
 use crate::name::ImageName;
 use crate::progress::Progress;
+use crate::pulled_tags::{PulledTag, TagKey};
 use crate::queries::{ImageQuery, TRANSFER_TIMEOUT, encode};
 use crate::remote::{Credentials, Remote};
 
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time in which this node's registry gets an image that another node has added.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a registry has to resolve a tag, before the image of its last pull is used.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What a name means at its registry.
+enum Resolved {
+    /// An image that the app has.
+    Unchanged(Arc<Image>),
+    Manifest(Vec<u8>),
+}
 
 /// A request to pull an image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -30,9 +43,24 @@ pub struct Pull {
     pub app: AppId,
     pub name: ImageName,
     pub architecture: String,
+    /// Those of further nodes.
+    #[serde(default)]
+    pub other_architectures: Vec<String>,
     pub credentials: Option<Credentials>,
     /// Whether the pull may reach addresses that Machines can't, such as loopback.
     pub by_operator: bool,
+}
+
+impl Pull {
+    fn architectures(&self) -> Vec<&str> {
+        std::iter::once(&self.architecture).chain(&self.other_architectures).map(String::as_str).collect()
+    }
+
+    fn key(&self) -> TagKey {
+        let mut architectures: Vec<String> = self.architectures().into_iter().map(str::to_owned).collect();
+        architectures.sort_unstable();
+        TagKey { app: self.app, name: self.name.to_string(), architectures }
+    }
 }
 
 impl Images {
@@ -93,48 +121,144 @@ impl Images {
             // The app may be only moments old.
             self.0.config.registry.catch_up().await?;
         }
-        let (this, org) = (self.clone(), self.org_of(pull.app)?);
+        let event =
+            skein_events::event(EventKind::ImagePull, format!("{} is pulled from its registry", pull.name));
+        skein_events::traced(event.of_app(pull.app), self.resolve_and_download(pull)).await
+    }
+
+    /// Only downloads wait for each other, so that a silent registry holds up each caller once.
+    async fn resolve_and_download(&self, pull: Pull) -> Result<(Digest, u64), ImageError> {
+        let org = self.org_of(pull.app)?;
+        let check = (!pull.by_operator).then_some(self.0.config.check_address);
+        let mut remote = Remote::new(&pull.name, &self.0.config.mirrors, pull.credentials.clone(), check)?;
+        let manifest = match self.resolve(org, &pull, &mut remote).await? {
+            Resolved::Manifest(bytes) => bytes,
+            Resolved::Unchanged(image) => {
+                // This counts as a use, so the image is not removed before a Machine has it.
+                let image = Image {
+                    tags: BTreeSet::new(),
+                    sources: [pull.name.to_string()].into(),
+                    ..Image::clone(&image)
+                };
+                let digest = image.digest;
+                return Ok((digest, self.0.config.registry.propose(Command::PutImage { image }).await?.1));
+            }
+        };
         let lock = self.0.pull_locks.lock(org).await;
+        let this = self.clone();
         self.detached(async move {
             let _lock = lock;
-            let event = skein_events::event(
-                EventKind::ImagePull,
-                format!("{} is pulled from its registry", pull.name),
-            );
-            let pulled = timeout(TRANSFER_TIMEOUT, this.download(org, &pull)).await;
-            let error = match &pulled {
-                Ok(result) => result.as_ref().err().map(ToString::to_string),
-                Err(elapsed) => Some(elapsed.to_string()),
-            };
-            skein_events::finish(event.of_app(pull.app).with_error(error));
-            pulled.unwrap_or_else(|_| {
-                Err(ImageError::Unavailable(format!("the pull of {} took over an hour", pull.name)))
-            })
+            let late = |_| ImageError::Unavailable(format!("the pull of {} took over an hour", pull.name));
+            let download = this.download(&mut remote, org, &pull, &manifest);
+            let (stored, index) = timeout(TRANSFER_TIMEOUT, download).await.map_err(late)??;
+            let tag = PulledTag { at_registry: digest_of(&manifest), stored };
+            this.0.pulled_tags.insert(pull.key(), tag, &this.facts());
+            Ok((stored, index))
         })
         .await
     }
 
-    async fn download(&self, org: OrgId, pull: &Pull) -> Result<(Digest, u64), ImageError> {
-        let Pull { app, name, architecture, credentials, by_operator } = pull;
-        let check = (!by_operator).then_some(self.0.config.check_address);
-        let mut remote = Remote::new(name, &self.0.config.mirrors, credentials.clone(), check)?;
-        let mut bytes = verified(remote.manifest(&name.version()).await?, name.digest)?;
-        if let (Manifest::Index(parts), _) = Manifest::parse(&bytes)? {
-            let digest = manifest::choose(&parts, architecture)?.digest;
-            bytes = verified(remote.manifest(&digest.to_string()).await?, Some(digest))?;
+    async fn resolve(&self, org: OrgId, pull: &Pull, remote: &mut Remote) -> Result<Resolved, ImageError> {
+        let version = pull.name.version();
+        if self.find(pull.app, &pull.name, false).is_none() {
+            return verified(remote.manifest(&version).await?, pull.name.digest).map(Resolved::Manifest);
         }
-        let (Manifest::Image { config, layers }, _) = Manifest::parse(&bytes)? else {
-            return Err(ImageError::Invalid(format!("{name} is an index of indexes")));
+        let deadline = Instant::now() + RESOLVE_TIMEOUT;
+        let silent = |_| {
+            ImageError::Unresolved(format!(
+                "{} does not answer within {} s",
+                pull.name.host(),
+                RESOLVE_TIMEOUT.as_secs()
+            ))
+        };
+        let unresolved = |error| match error {
+            ImageError::Unavailable(reason) => ImageError::Unresolved(reason),
+            // The last pull had the credentials of a command line.
+            ImageError::Denied(reason) if pull.credentials.is_none() => ImageError::Unresolved(reason),
+            ImageError::NotFound(_)
+            | ImageError::Invalid(_)
+            | ImageError::Mismatch(_)
+            | ImageError::Denied(_)
+            | ImageError::InUse(_)
+            | ImageError::DiskFull
+            | ImageError::Unresolved(_) => error,
+        };
+        let told = timeout_at(deadline, remote.manifest_digest(&version)).await.map_err(silent)?;
+        let Some(digest) = told.map_err(unresolved)? else {
+            let manifest = timeout_at(deadline, remote.manifest(&version)).await.map_err(silent)?;
+            return verified(manifest.map_err(unresolved)?, pull.name.digest).map(Resolved::Manifest);
+        };
+        // From here on the meaning of the tag is known, so no failure lets an earlier image take its place.
+        let last = self.0.pulled_tags.get(&pull.key());
+        let stored = last.filter(|last| last.at_registry == digest).map_or(digest, |last| last.stored);
+        match self.facts().image(pull.app, stored).filter(|image| self.is_whole(org, image)) {
+            Some(image) => Ok(Resolved::Unchanged(Arc::clone(image))),
+            None => {
+                verified(remote.manifest(&digest.to_string()).await?, Some(digest)).map(Resolved::Manifest)
+            }
+        }
+    }
+
+    /// Whether live nodes have all blobs of an image.
+    fn is_whole(&self, org: OrgId, image: &Image) -> bool {
+        let facts = self.facts();
+        let has_part =
+            |part: &Digest| facts.image(image.app, *part).is_some_and(|part| self.is_whole(org, part));
+        image.blobs.iter().all(|blob| self.find_blob(org, blob.digest).is_some())
+            && image.parts.iter().all(has_part)
+    }
+
+    /// Of an index, the cluster keeps the images for its own architectures, with a new index if these are several.
+    async fn download(
+        &self,
+        remote: &mut Remote,
+        org: OrgId,
+        pull: &Pull,
+        manifest: &[u8],
+    ) -> Result<(Digest, u64), ImageError> {
+        let source = Some(pull.name.to_string());
+        let (Manifest::Index(listed), _) = Manifest::parse(manifest)? else {
+            self.download_image(remote, org, pull, manifest).await?;
+            return self.publish(pull.app, manifest, None, source).await;
+        };
+        let mut parts = Vec::new();
+        for (architecture, part) in
+            manifest::for_each_fitting(&pull.architectures(), |name| manifest::choose(&listed, name))?
+        {
+            let bytes = verified(remote.manifest(&part.digest.to_string()).await?, Some(part.digest))?;
+            self.download_image(remote, org, pull, &bytes).await?;
+            parts.push((architecture, bytes));
+        }
+        parts.dedup_by(|(_, one), (_, other)| one == other);
+        if let [(_, only)] = &parts[..] {
+            return self.publish(pull.app, only, None, source).await;
+        }
+        for (_, bytes) in &parts {
+            self.publish(pull.app, bytes, None, None).await?;
+        }
+        self.publish(pull.app, &manifest::index_of(&parts)?, None, source).await
+    }
+
+    async fn download_image(
+        &self,
+        remote: &mut Remote,
+        org: OrgId,
+        pull: &Pull,
+        manifest: &[u8],
+    ) -> Result<(), ImageError> {
+        let (Manifest::Image { config, layers }, _) = Manifest::parse(manifest)? else {
+            return Err(ImageError::Invalid(format!("{} is an index of indexes", pull.name)));
         };
         let total = config.size + layers.iter().map(|layer| layer.size).sum::<u64>();
-        let progress = self.0.transfers.begin(*app, name.to_string(), "pulling", total);
-        self.download_blob(&mut remote, org, config, &progress).await?;
-        self.fetch((*app, digest_of(&bytes)), &[config], None).await?;
-        ProcessConfig::parse(&self.0.store.document(config.digest).await?, architecture)?;
+        let progress = self.0.transfers.begin(pull.app, pull.name.to_string(), "pulling", total);
+        self.download_blob(remote, org, config, &progress).await?;
+        self.fetch((pull.app, digest_of(manifest)), &[config], None).await?;
+        let config = self.0.store.document(config.digest).await?;
+        manifest::for_each_fitting(&pull.architectures(), |name| ProcessConfig::parse(&config, name))?;
         for layer in layers {
-            self.download_blob(&mut remote, org, layer, &progress).await?;
+            self.download_blob(remote, org, layer, &progress).await?;
         }
-        self.publish(*app, &bytes, None, Some(name.to_string())).await
+        Ok(())
     }
 
     /// A blob that only other organizations have is downloaded again, because any registry can list any digest.

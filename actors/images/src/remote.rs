@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde::{Deserialize, Serialize};
-use skein_model::image::Blob;
+use skein_model::image::{Blob, Digest};
 use url::Url;
 
 pub use self::connection::AddressCheck;
@@ -25,9 +25,13 @@ use crate::manifest::MEDIA_TYPES;
 use crate::name::{DOCKER_HUB, ImageName};
 
 const MAX_REDIRECTS: usize = 5;
-/// How often a request is sent that fails in a way that can pass.
-const MAX_ATTEMPTS: u32 = 4;
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// How often a request is sent that fails in a way that can pass, as by Docker.
+const MAX_ATTEMPTS: u32 = 5;
+/// The pause after the first failure, which doubles with each further one. A user waits for a name to be resolved, and
+/// has more to lose in the middle of a download.
+const FIRST_PAUSE_FOR_NAMES: Duration = Duration::from_millis(200);
+const FIRST_PAUSE_FOR_BLOBS: Duration = Duration::from_secs(1);
+const DIGEST_HEADER: &str = "docker-content-digest";
 /// A registry that asks for a longer pause has a quota, so the pull fails instead.
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
@@ -72,6 +76,7 @@ pub(crate) struct Remote {
     connector: Connector,
     credentials: Option<Credentials>,
     authorization: Option<HeaderValue>,
+    has_answered: bool,
 }
 
 impl Remote {
@@ -89,13 +94,38 @@ impl Remote {
         let base = Url::parse(&base)
             .map_err(|error| ImageError::Invalid(format!("{host} is no registry: {error}")))?;
         let connector = Connector::new(check, mirror.map(|_| base.origin()));
-        Ok(Self { name: name.clone(), base, connector, credentials, authorization: None })
+        Ok(Self {
+            name: name.clone(),
+            base,
+            connector,
+            credentials,
+            authorization: None,
+            has_answered: false,
+        })
     }
 
     pub(crate) async fn manifest(&mut self, version: &str) -> Result<Vec<u8>, ImageError> {
-        let accept = HeaderValue::from_str(&MEDIA_TYPES.join(", ")).ok().map(|types| (ACCEPT, types));
-        let reply = self.get(&format!("manifests/{version}"), accept.into_iter().collect()).await?;
-        reply.read_to_end(MAX_DOCUMENT_BYTES).await
+        let mut retries = Retries::new(FIRST_PAUSE_FOR_NAMES);
+        loop {
+            let reply =
+                self.request(Method::GET, &format!("manifests/{version}"), accept(), &mut retries).await?;
+            match self.accepted(reply)?.read_to_end(MAX_DOCUMENT_BYTES).await {
+                Err(ImageError::Unavailable(_)) if retries.wait(None).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// The digest of a manifest, if the registry tells it without the manifest. Docker Hub counts no pull for this.
+    pub(crate) async fn manifest_digest(&mut self, version: &str) -> Result<Option<Digest>, ImageError> {
+        let mut retries = Retries::new(FIRST_PAUSE_FOR_NAMES);
+        let reply =
+            self.request(Method::HEAD, &format!("manifests/{version}"), accept(), &mut retries).await?;
+        if [StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED].contains(&reply.status) {
+            return Ok(None);
+        }
+        let reply = self.accepted(reply)?;
+        Ok(reply.headers.get(DIGEST_HEADER).and_then(|digest| digest.to_str().ok()?.parse().ok()))
     }
 
     /// Appends the rest of a blob. A transfer that breaks is resumed.
@@ -105,16 +135,19 @@ impl Remote {
         partial: &mut PartialBlob,
         report: &(dyn Fn(u64) + Sync),
     ) -> Result<(), ImageError> {
-        let mut idle_attempts = 0;
+        let mut retries = Retries::new(FIRST_PAUSE_FOR_BLOBS);
         while partial.offset() < blob.size {
             let before = partial.offset();
             let range = HeaderValue::from_str(&format!("bytes={before}-")).ok().filter(|_| before > 0);
             let headers = range.map(|range| (RANGE, range)).into_iter().collect();
-            let reply = self.get(&format!("blobs/{}", blob.digest), headers).await?;
-            let ended = append_body(reply, blob, partial, report).await;
-            idle_attempts = if partial.offset() > before { 0 } else { idle_attempts + 1 };
-            match ended {
-                Err(ImageError::Unavailable(_)) if idle_attempts < 2 => partial.flush().await?,
+            let reply =
+                self.request(Method::GET, &format!("blobs/{}", blob.digest), headers, &mut retries).await?;
+            match append_body(self.accepted(reply)?, blob, partial, report).await {
+                Err(ImageError::Unavailable(_)) if partial.offset() > before => {
+                    retries = Retries::new(FIRST_PAUSE_FOR_BLOBS);
+                    partial.flush().await?;
+                }
+                Err(ImageError::Unavailable(_)) if retries.wait(None).await => {}
                 // The digest shows whether it was all.
                 ended => return ended,
             }
@@ -122,52 +155,64 @@ impl Remote {
         Ok(())
     }
 
-    /// Returns a successful response. It logs in where the registry asks for that, and retries what can pass.
-    async fn get(&mut self, path: &str, headers: HeaderMap) -> Result<Reply, ImageError> {
-        let (mut attempts, mut has_logged_in) = (0, false);
+    /// Returns the last response. It retries what can pass: a failed connection, a busy registry and a server's error.
+    async fn request(
+        &mut self,
+        method: Method,
+        path: &str,
+        headers: HeaderMap,
+        retries: &mut Retries,
+    ) -> Result<Reply, ImageError> {
         loop {
-            let reply = match self.follow(path, &headers).await {
-                // As with Docker, a registry on this computer needs no TLS.
-                Err(ImageError::Unavailable(_)) if self.is_local() && self.base.scheme() == "https" => {
-                    self.base
-                        .set_scheme("http")
-                        .map_err(|()| ImageError::Invalid("the URL has no host".into()))?;
-                    continue;
-                }
+            let reply = match self.authorized(&method, path, &headers).await {
+                Err(ImageError::Unavailable(_)) if retries.wait(None).await => continue,
                 reply => reply?,
             };
-            let text =
-                |name| reply.headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-            attempts += 1;
-            let pause =
-                text(RETRY_AFTER).and_then(|seconds| seconds.trim().parse().ok()).map(Duration::from_secs);
-            let pause = pause.unwrap_or(FIRST_PAUSE * (1 << attempts));
-            let can_pass = reply.status == StatusCode::TOO_MANY_REQUESTS || reply.status.is_server_error();
-            match text(WWW_AUTHENTICATE) {
-                _ if reply.status.is_success() => return Ok(reply),
-                // Also a token that has expired during a long pull.
-                Some(challenge)
-                    if reply.status == StatusCode::UNAUTHORIZED
-                        && !has_logged_in
-                        && reply.is_from(&self.base) =>
-                {
-                    has_logged_in = true;
-                    let scope = format!("repository:{}:pull", self.name.path());
-                    let login = login::authorize(
-                        &self.connector,
-                        &self.base,
-                        &challenge,
-                        &scope,
-                        self.credentials.as_ref(),
-                    );
-                    self.authorization = login.await?;
-                }
-                _ if can_pass && attempts < MAX_ATTEMPTS && pause <= LONGEST_PAUSE => {
-                    tokio::time::sleep(pause).await
-                }
-                _ => return Err(self.refusal(reply.status)),
+            let can_pass = reply.status == StatusCode::TOO_MANY_REQUESTS
+                || (reply.status.is_server_error() && reply.status != StatusCode::NOT_IMPLEMENTED);
+            let seconds =
+                reply.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
+            if !can_pass || !retries.wait(seconds.map(Duration::from_secs)).await {
+                return Ok(reply);
             }
         }
+    }
+
+    /// Sends a request, and again after a login if the registry asks for one. A token can also expire during a pull.
+    async fn authorized(
+        &mut self,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<Reply, ImageError> {
+        let reply = match self.follow(method, path, headers).await {
+            // As with Docker, a registry on this computer needs no TLS.
+            Err(ImageError::Unavailable(_))
+                if self.is_local() && self.base.scheme() == "https" && !self.has_answered =>
+            {
+                self.base
+                    .set_scheme("http")
+                    .map_err(|()| ImageError::Invalid("the URL has no host".into()))?;
+                self.follow(method, path, headers).await?
+            }
+            reply => reply?,
+        };
+        self.has_answered = true;
+        let challenge = reply.headers.get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
+        let (Some(challenge), StatusCode::UNAUTHORIZED, true) =
+            (challenge, reply.status, reply.is_from(&self.base))
+        else {
+            return Ok(reply);
+        };
+        let scope = format!("repository:{}:pull", self.name.path());
+        self.authorization =
+            login::authorize(&self.connector, &self.base, challenge, &scope, self.credentials.as_ref())
+                .await?;
+        self.follow(method, path, headers).await
+    }
+
+    fn accepted(&self, reply: Reply) -> Result<Reply, ImageError> {
+        if reply.status.is_success() { Ok(reply) } else { Err(self.refusal(reply.status)) }
     }
 
     fn is_local(&self) -> bool {
@@ -176,14 +221,14 @@ impl Remote {
     }
 
     /// Sends one request and follows its redirects. Only the registry itself gets the token.
-    async fn follow(&self, path: &str, headers: &HeaderMap) -> Result<Reply, ImageError> {
+    async fn follow(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Reply, ImageError> {
         let invalid = |reason: &str| ImageError::Invalid(format!("{} sends {reason}", self.name.host()));
         let mut url = self.base.join(path).map_err(|_| invalid("an invalid digest"))?;
         for _ in 0..=MAX_REDIRECTS {
             let mut headers = headers.clone();
             let authorization = self.authorization.clone().filter(|_| url.origin() == self.base.origin());
             headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
-            let reply = self.connector.send(&url, headers, None).await?;
+            let reply = self.connector.send(method.clone(), &url, headers, None).await?;
             let Some(location) = reply.headers.get(LOCATION).filter(|_| reply.status.is_redirection()) else {
                 return Ok(reply);
             };
@@ -211,6 +256,33 @@ impl Remote {
             _ => ImageError::Unavailable(format!("{host} answers {status} for {name}")),
         }
     }
+}
+
+/// Counts the failures of one request.
+struct Retries {
+    failures: u32,
+    first_pause: Duration,
+}
+
+impl Retries {
+    fn new(first_pause: Duration) -> Self {
+        Self { failures: 0, first_pause }
+    }
+
+    /// Waits for the next attempt, as long as the registry has `asked` if it has. Returns false if there is none.
+    async fn wait(&mut self, asked: Option<Duration>) -> bool {
+        let pause = asked.unwrap_or(self.first_pause * (1 << self.failures));
+        self.failures += 1;
+        let has_another = self.failures < MAX_ATTEMPTS && pause <= LONGEST_PAUSE;
+        if has_another {
+            tokio::time::sleep(pause).await;
+        }
+        has_another
+    }
+}
+
+fn accept() -> HeaderMap {
+    HeaderValue::from_str(&MEDIA_TYPES.join(", ")).map(|types| (ACCEPT, types)).into_iter().collect()
 }
 
 async fn append_body(

@@ -41,6 +41,7 @@ pub(crate) fn unpack(
             | ImageError::Denied(_)
             | ImageError::InUse(_)
             | ImageError::DiskFull
+            | ImageError::Unresolved(_)
             | ImageError::Unavailable(_) => error,
         })?;
     }

@@ -23,7 +23,7 @@ pub struct ImageUser {
 
 impl ImageUser {
     /// `spec` is `USER[:GROUP]`, by names or numbers; root if it is empty. Blocks.
-    pub(crate) fn read(root: &Path, spec: &str) -> Result<Self, ImageError> {
+    pub fn read(root: &Path, spec: &str) -> Result<Self, ImageError> {
         let root = Root::open(root)?;
         let text = |path: &str| {
             let bytes = root.read(Path::new(path), MAX_FILE_BYTES);

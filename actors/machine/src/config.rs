@@ -15,6 +15,6 @@ mod request;
 
 pub use self::node::{
     ApiSocketFolder, ApiSockets, AppSecrets, EgressAddresses, InitProgram, MachinesConfig, OWN_PROGRAM,
-    ProxyUrls, StartError, VolumeApps,
+    ProxyUrls, StartError, TrustedApps, VolumeApps,
 };
 pub use self::request::{Create, Update};

@@ -83,7 +83,9 @@ pub enum MachineError {
 impl From<ImageError> for MachineError {
     fn from(error: ImageError) -> Self {
         match error {
-            ImageError::DiskFull | ImageError::Unavailable(_) => Self::Unavailable(error.to_string()),
+            ImageError::DiskFull | ImageError::Unavailable(_) | ImageError::Unresolved(_) => {
+                Self::Unavailable(error.to_string())
+            }
             ImageError::NotFound(reason)
             | ImageError::Invalid(reason)
             | ImageError::Mismatch(reason)

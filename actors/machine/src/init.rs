@@ -11,6 +11,9 @@
 //! parent-death signal, unless the Machine may outlive the node. That signal works even while machine-init is
 //! stopped.
 //!
+//! The processes of an image are in a further namespace of processes, whose first one is a reaper without rights. They
+//! can't see machine-init.
+//!
 //! Without namespaces there is no such signal: it would kill machine-init before the processes that have
 //! detached themselves, and leave them behind. In both cases the first process of the Machine gets a
 //! parent-death signal if machine-init is killed.
@@ -21,7 +24,9 @@ mod confinement;
 mod control;
 mod descendants;
 mod freeze;
+mod fuse;
 mod namespaces;
+mod reaper;
 mod run;
 mod seccomp;
 mod startup;

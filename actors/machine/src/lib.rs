@@ -25,7 +25,7 @@ pub mod init;
 pub mod life;
 pub mod protocol;
 pub mod restart;
-pub mod terminal;
+pub mod session;
 pub mod user_namespace;
 
 mod actor;
@@ -44,7 +44,8 @@ mod volumes;
 pub use config::telemetry::TelemetryReceiver;
 pub use config::{
     ApiSocketFolder, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
-    OWN_PROGRAM, ProxyUrls, StartError, Update, VolumeApps, files, limits, plan, privileged, validate,
+    OWN_PROGRAM, ProxyUrls, StartError, TrustedApps, Update, VolumeApps, files, limits, plan, privileged,
+    validate,
 };
 pub use error::MachineError;
 pub use init::machine_init_main;
@@ -55,7 +56,8 @@ pub use machines::{
     VolumeSnapshot, WaitFor,
 };
 pub use processes::commands::{
-    CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT, MAX_TIMEOUT as MAX_EXEC_TIMEOUT,
+    CommandInput, CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT,
+    MAX_TIMEOUT as MAX_EXEC_TIMEOUT,
 };
 pub use processes::listing::{ListenSocket, ProcessStat};
 pub use processes::{cgroups, isolation, unit_stop};

@@ -3,6 +3,7 @@
 //! The arguments of a process need not be UTF-8, and neither does its name, which the kernel cuts after 15 bytes.
 
 use std::io::Read as _;
+use std::path::Path;
 
 use procfs::net::TcpNetEntry;
 use procfs::process::{Process, Status};
@@ -22,6 +23,26 @@ pub(crate) fn status(process: &Process) -> ProcResult<Status> {
 pub(crate) fn command(process: &Process) -> ProcResult<String> {
     let words = read_lossy(process, "cmdline")?;
     Ok(words.split('\0').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
+}
+
+/// A line of `proc_pid_mountinfo(5)`.
+pub(crate) struct Mount {
+    /// Major and minor number.
+    pub(crate) device: (u32, u32),
+    pub(crate) kind: String,
+    pub(crate) source: String,
+}
+
+/// The mounts of the process with this folder in `/proc`; none if it has ended.
+pub(crate) fn mounts(process: &Path) -> Vec<Mount> {
+    let parse = |line: &str| {
+        let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;
+        let mut words = line.split_once(" - ")?.1.split(' ').map(str::to_owned);
+        let device = (major.parse().ok()?, minor.parse().ok()?);
+        Some(Mount { device, kind: words.next()?, source: words.next()? })
+    };
+    let bytes = std::fs::read(process.join("mountinfo")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).lines().filter_map(parse).collect()
 }
 
 /// All TCP sockets in the network namespace of a process.

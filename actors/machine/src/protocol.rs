@@ -78,6 +78,14 @@ pub struct Launch {
     pub sends_root: bool,
 }
 
+impl Launch {
+    /// Whether the Machine's files are those of an image alone, and none of the server.
+    pub(crate) fn has_own_root(&self) -> bool {
+        let image = self.inside.as_ref().and_then(|inside| inside.image.as_ref());
+        image.is_some_and(|image| image.at.is_none())
+    }
+}
+
 /// The users of an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserMap {
@@ -89,6 +97,8 @@ pub struct UserMap {
     /// The user of the first process, and its supplementary groups.
     pub user: RunAs,
     pub groups: Vec<u32>,
+    /// Whether root in the image may mount file systems, change its network and create namespaces.
+    pub is_trusted: bool,
 }
 
 /// An unpacked image, with a new writable layer. Commands in it get the environment, the working directory and the

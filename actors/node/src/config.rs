@@ -26,7 +26,7 @@ use skein_images::Mirrors;
 use skein_machine::limits::SizeSettings;
 use skein_model::facts::Pools;
 use skein_model::isolation::IsolationChoice;
-use skein_model::{HostName, NodeName, RegionCode};
+use skein_model::{HostName, NodeName, OrgSlug, RegionCode};
 
 /// Whether distances between regions are simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -154,6 +154,10 @@ pub struct NodeConfig {
     /// Default `true`.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub host_processes: bool,
+    /// The organizations whose images may mount file systems, change their network and create namespaces. By default
+    /// none, and `personal` in a testbed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted_orgs: Option<Vec<OrgSlug>>,
     /// The addresses of this server from which apps can have their Machines connect to other computers, as IPv4 and
     /// IPv6 addresses in pairs. None by default.
     #[serde(default, skip_serializing_if = "EgressPool::is_empty")]
@@ -350,6 +354,13 @@ fn log() -> String {
 }
 
 impl NodeConfig {
+    /// Whether `trusted_orgs` includes an organization.
+    pub(crate) fn trust(&self) -> impl Fn(&OrgSlug) -> bool + use<> {
+        let listed = self.trusted_orgs.clone();
+        let is_testbed = self.testbed.is_some();
+        move |org| listed.as_ref().map_or(is_testbed && org.as_str() == "personal", |orgs| orgs.contains(org))
+    }
+
     /// Reads a configuration file.
     ///
     /// # Errors

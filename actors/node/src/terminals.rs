@@ -1,16 +1,20 @@
-//! Terminals in Machines of this node and of other nodes. Both ends of the backhaul stream are here.
+//! Terminals and other sessions in Machines of this node and of other nodes. Both ends of the backhaul stream are here.
+
+mod session;
 
 use std::io;
 use std::time::Duration;
 
 use skein_cluster::backhaul::FrameStream;
 use skein_machine::privileged::Author;
-use skein_machine::terminal::SUBCOMMAND;
-use skein_machine::{CommandSession, Machines};
+use skein_machine::protocol::Program;
+use skein_machine::session::{Request, SUBCOMMAND};
+use skein_machine::{CommandSession, MachineError, Machines};
 use skein_model::wire::{Frame, OpenTerminal, TerminalRefusal};
 use skein_model::{NodeNumber, codec};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy, sink, split};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy, duplex, sink, split};
 
+use self::session::Session;
 use super::handle::NodeHandle;
 
 /// The timeout for a stream to another node, and for that node's answer.
@@ -18,11 +22,16 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the client may take to disconnect after the command has ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command that runs on a terminal in a Machine. Dropping this ends the command.
+/// The bytes of a session that wait in each direction.
+const SESSION_BUFFER: usize = 128 << 10;
+
+/// A command that runs for a client in a Machine. Dropping this ends the command.
 #[derive(Debug)]
 pub enum Terminal {
-    /// The Machine is on this node.
+    /// The Machine is on this node, and the client has sent a command.
     Local(CommandSession),
+    /// The Machine is on this node, and the client has sent a [`Request`].
+    Session(Session),
     /// The Machine is on another node. The stream carries raw bytes.
     Remote(FrameStream),
 }
@@ -38,7 +47,7 @@ impl NodeHandle {
         terminal: OpenTerminal,
     ) -> Result<Terminal, TerminalRefusal> {
         if to == self.number {
-            start(&self.machines, terminal).await.map(Terminal::Local)
+            start(&self.machines, terminal).await
         } else {
             self.open_remote(to, terminal).await.map(Terminal::Remote)
         }
@@ -83,7 +92,23 @@ impl Terminal {
     pub async fn relay(self, client: impl AsyncRead + AsyncWrite) -> io::Result<()> {
         match self {
             // The session is only borrowed: dropping it ends the command.
-            Self::Local(mut session) => relay(client, &mut session.stdin, &mut session.stdout).await,
+            Self::Local(mut session) => {
+                let stdin = session.stdin.pipe().ok_or(io::ErrorKind::BrokenPipe)?;
+                relay(client, stdin, &mut session.stdout).await
+            }
+            Self::Session(session) => {
+                let (near, far) = duplex(SESSION_BUFFER);
+                let (output, input) = split(near);
+                let serving = async {
+                    session.serve(far).await;
+                    // The relay ends when the client has all output.
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    result = relay(client, input, output) => result,
+                    result = serving => result,
+                }
+            }
             Self::Remote(stream) => {
                 let (sender, receiver) = stream.split();
                 relay(client, sender.into_raw(), receiver.into_raw()).await
@@ -108,17 +133,27 @@ pub(super) async fn serve(machines: &Machines, terminal: OpenTerminal, stream: F
         return;
     };
     let client = tokio::io::join(receiver.into_raw(), sender.into_raw());
-    if let Err(error) = Terminal::Local(session).relay(client).await {
+    if let Err(error) = session.relay(client).await {
         tracing::debug!(%machine, %error, "the connection of a terminal to another node failed");
     }
 }
 
-async fn start(machines: &Machines, terminal: OpenTerminal) -> Result<CommandSession, TerminalRefusal> {
+async fn start(machines: &Machines, terminal: OpenTerminal) -> Result<Terminal, TerminalRefusal> {
     let OpenTerminal { machine, command, by_operator } = terminal;
     let author = if by_operator { Author::Operator } else { Author::Organization };
-    let args = std::iter::once(SUBCOMMAND.to_owned()).chain(command).collect();
-    let session = machines.open(machine, args, author).await;
-    session.map_err(|error| TerminalRefusal { status: error.status(), error: error.to_string() })
+    let refusal = |error: MachineError| TerminalRefusal { status: error.status(), error: error.to_string() };
+    let request = Request::from_words(&command).transpose();
+    let request = request.map_err(|error| refusal(MachineError::Command(format!("the session: {error}"))))?;
+    let (program, args) = match request.as_ref().and_then(Request::plain_command) {
+        Some((name, args)) => (Program::Named(name.clone()), args.to_vec()),
+        None => (Program::Own, std::iter::once(SUBCOMMAND.to_owned()).chain(command).collect()),
+    };
+    match (machines.open(machine, program, args, author).await, request) {
+        (Ok(process), None) => Ok(Terminal::Local(process)),
+        (Ok(process), Some(request)) => Ok(Terminal::Session(Session::Running(Box::new((request, process))))),
+        (Err(MachineError::Command(reason)), Some(_)) => Ok(Terminal::Session(Session::NotStarted(reason))),
+        (Err(error), _) => Err(refusal(error)),
+    }
 }
 
 async fn relay(
@@ -157,7 +192,7 @@ async fn forward_output(
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, duplex};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 

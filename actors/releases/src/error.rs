@@ -37,6 +37,11 @@ pub enum TargetError {
     TooLarge(usize),
     #[error("no node in {region} accepts Machines; there are nodes in {others}: name regions with --regions")]
     EmptyRegion { region: String, others: String },
+    #[error(
+        "the image is not for the architecture of any node{}{region}; deploy an index that has it, or name other regions",
+        if region.is_empty() { "" } else { " in " }
+    )]
+    ForeignImage { region: String },
     #[error("no node accepts Machines: all are draining or dead; see `skein status`")]
     NoNode,
     #[error("node {1} has the volume {0} and does not answer; see `skein status`")]

@@ -80,6 +80,7 @@ impl App {
             is_alive: true,
             is_draining: false,
             machines: 0,
+            foreign_images: Default::default(),
         });
         let inventory = Inventory::new(
             &self.machines,

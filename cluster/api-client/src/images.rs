@@ -5,9 +5,9 @@ use std::fmt::Display;
 use http::Method;
 use http::header::LOCATION;
 use serde::de::Error as _;
-use skein_api_types::images::{ImageJson, PullImage};
+use skein_api_types::images::{ImageJson, PullImage, PulledImage};
 use skein_model::AppName;
-use skein_model::image::{Digest, PinnedImage, PullProgress};
+use skein_model::image::{Digest, PullProgress};
 
 use crate::call::Call;
 use crate::client::Client;
@@ -19,7 +19,7 @@ impl Client {
     }
 
     /// Returns when the cluster has the image, which can take as long as a download.
-    pub fn pull_image(&self, app: &AppName, request: &PullImage) -> Call<PinnedImage> {
+    pub fn pull_image(&self, app: &AppName, request: &PullImage) -> Call<PulledImage> {
         self.post(&path!("/skein/v1/apps/{}/images/pull", app), request)
     }
 
@@ -53,8 +53,8 @@ impl Client {
         self.send(Method::PUT, &format!("{upload}?digest={digest}"), b"").done()
     }
 
-    /// Returns when two nodes have the image.
-    pub fn put_manifest(&self, app: &AppName, digest: Digest, manifest: &[u8]) -> Call<()> {
-        self.send(Method::PUT, &path!("/v2/{}/manifests/{}", app, digest), manifest).done()
+    /// `reference` is a tag, or the manifest's digest. Returns when two nodes have the image.
+    pub fn put_manifest(&self, app: &AppName, reference: &dyn Display, manifest: &[u8]) -> Call<()> {
+        self.send(Method::PUT, &path!("/v2/{}/manifests/{}", app, reference), manifest).done()
     }
 }

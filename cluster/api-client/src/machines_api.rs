@@ -223,6 +223,12 @@ impl Client {
         self.get(&path!("/v1/apps/{}/volumes/{}", app, id))
     }
 
+    pub fn extend_volume(&self, app: &AppName, id: &VolumeId, size_gb: u32) -> Call<()> {
+        let body = serde_json::json!({ "size_gb": size_gb });
+        self.put::<serde::de::IgnoredAny>(&path!("/v1/apps/{}/volumes/{}/extend", app, id), &body)
+            .ignore_body()
+    }
+
     pub fn destroy_volume(&self, app: &AppName, id: &VolumeId) -> Call<()> {
         self.send(Method::DELETE, &path!("/v1/apps/{}/volumes/{}", app, id), b"").done()
     }

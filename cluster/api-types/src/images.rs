@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skein_model::NodeName;
-use skein_model::image::Digest;
+use skein_model::image::{Digest, PinnedImage};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageJson {
@@ -28,4 +28,15 @@ pub struct PullImage {
     /// Without it, `secret` is an identity token.
     pub username: Option<String>,
     pub secret: Option<String>,
+}
+
+/// The answer to [`PullImage`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PulledImage {
+    /// In a cluster of several architectures, it can be an index.
+    #[serde(flatten)]
+    pub image: PinnedImage,
+    /// Why the registry has not resolved the tag, if this is the image of its last pull.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unresolved: Option<String>,
 }

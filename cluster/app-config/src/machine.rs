@@ -50,7 +50,12 @@ fn init(file: &AppConfig, group: &str) -> Init {
         exec: file.experimental.exec.clone(),
         entrypoint: file.experimental.entrypoint.clone(),
         cmd: if words.is_empty() { file.experimental.cmd.clone() } else { words },
-        rest: BTreeMap::new(),
+        rest: file
+            .kept
+            .get_key_value("swap_size_mb")
+            .map(|(key, size)| (key.clone(), size.clone()))
+            .into_iter()
+            .collect(),
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) fn check(setting: Setting<'_>) -> Option<Finding> {
         }
         Setting::ReplayCacheSeconds(seconds) => (seconds < MIN_TTL_SECS)
             .then(|| Finding::warning(format!("{seconds}s has no effect: the minimum is {MIN_TTL_SECS}s"))),
-        Setting::MachineSize => Some(Finding::note(SIZE_NOTE)),
+        Setting::MachineSize | Setting::Kept("swap_size_mb") => Some(Finding::note(SIZE_NOTE)),
         // `fly_toml` keeps the values of these keys as JSON. Skein uses these of them.
         Setting::Kept(
             "mounts" | "machine_checks" | "console_command" | "files" | "statics" | "dockerfile" | "args"

@@ -12,13 +12,18 @@ pub struct Build {
     /// The newest format level that the program reads.
     pub format_level: Option<u32>,
     pub commit: Option<String>,
+    /// By the name that images use, such as `amd64`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<String>,
 }
 
 impl Build {
-    /// The text in the node's record, such as `0.4.0 3 1a2b3c4d`.
+    /// The text in the node's record, such as `0.4.0 3 1a2b3c4d amd64`.
     pub fn to_record(&self) -> String {
         let level = self.format_level.map(|level| level.to_string());
-        [&self.version, &level, &self.commit].map(|word| word.as_deref().unwrap_or_default()).join(" ")
+        [&self.version, &level, &self.commit, &self.architecture]
+            .map(|word| word.as_deref().unwrap_or_default())
+            .join(" ")
     }
 
     /// Reads that text, of a node in a cluster whose format level is `cluster_level`.
@@ -30,6 +35,7 @@ impl Build {
             version: word(0).map(str::to_owned),
             format_level: word(1).and_then(|level| level.parse().ok()).or(implied_level),
             commit: word(2).map(str::to_owned),
+            architecture: word(3).map(str::to_owned),
         }
     }
 }
@@ -41,7 +47,12 @@ mod tests {
     #[test]
     fn build_is_read_from_its_record() {
         for commit in [None, Some("1a2b3c4d".to_owned())] {
-            let build = Build { version: Some("0.5.0".into()), format_level: Some(4), commit };
+            let build = Build {
+                version: Some("0.5.0".into()),
+                format_level: Some(4),
+                commit,
+                architecture: Some("arm64".into()),
+            };
             assert_eq!(Build::from_record(&build.to_record(), 3), build);
         }
     }

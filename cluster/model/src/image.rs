@@ -18,6 +18,12 @@ impl Digest {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
+    /// The tag that an image with this digest has without storing it. It has the form of the tags of the platform's
+    /// builds, with 104 bits of the digest in place of their id.
+    pub fn deployment_tag(&self) -> String {
+        format!("deployment-{:.26}", self.hex())
+    }
+
     pub fn from_hex(hex: &str) -> Option<Self> {
         let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         let mut bytes = [0; 32];

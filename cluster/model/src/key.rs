@@ -70,7 +70,7 @@ pub struct NodeRecord {
     pub api: SocketAddr,
     /// Whether the node is draining: it admits no new requests and finishes those in flight.
     pub draining: bool,
-    /// For display: [`Build::to_record`](crate::build::Build::to_record).
+    /// [`Build::to_record`](crate::build::Build::to_record).
     pub build: String,
     /// The node's end of the private network between nodes, or `None` for builds without it.
     pub wireguard: Option<WireGuardEndpoint>,

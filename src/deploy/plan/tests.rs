@@ -91,6 +91,7 @@ fn preview(
         is_alive: true,
         is_draining: false,
         machines: 0,
+        foreign_images: Default::default(),
     };
     let inventory = Inventory::new(existing, Vec::new(), open.iter().map(node).collect(), 0);
     Preview::of(

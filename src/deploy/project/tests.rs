@@ -25,7 +25,7 @@ fn try_read(files: &[(&str, &str)], command: &[&str]) -> Result<Project, String>
         config: Path::new(files[0].0),
         file: &file,
         command: &command,
-        build_args: &[],
+        build_args: &Default::default(),
     };
     let mut project = Project::read(sources).map_err(|error| format!("{error:#}"))?;
     let shorten = |text: &str| text.replace(dir.path().to_str().unwrap(), "@");

@@ -189,6 +189,7 @@ async fn commit(
         | ImageError::Denied(_)
         | ImageError::InUse(_)
         | ImageError::DiskFull
+        | ImageError::Unresolved(_)
         | ImageError::Unavailable(_) => error.into(),
     })?;
     Ok(created(app, digest))

@@ -21,10 +21,12 @@ pub(super) async fn read(
     caller: Caller,
     Path((app, reference)): Path<(String, String)>,
 ) -> Result<Response, ApiError> {
-    let (facts, digest) = (state.facts(), reference.parse().ok());
-    let mut images = facts.images_of(caller.accessible_app(&facts, &app)?.id);
-    let image = images.find(|image| Some(image.digest) == digest || image.tags.contains(&reference)).cloned();
-    drop(images);
+    let facts = state.facts();
+    let app = caller.accessible_app(&facts, &app)?.id;
+    let image = match reference.parse() {
+        Ok(digest) => facts.image(app, digest).cloned(),
+        Err(_) => facts.tagged_image(app, &reference).cloned(),
+    };
     let image = image.ok_or_else(|| ApiError::not_found("manifest").with_code("MANIFEST_UNKNOWN"))?;
     let bytes = state.node().images.manifest(&image).await?;
     let (_, media_type) = Manifest::parse(&bytes)?;
@@ -59,7 +61,8 @@ pub(super) async fn write(
             ImageError::Denied(_)
             | ImageError::InUse(_)
             | ImageError::DiskFull
-            | ImageError::Unavailable(_) => error.into(),
+            | ImageError::Unavailable(_)
+            | ImageError::Unresolved(_) => error.into(),
         })?;
     let headers =
         [("location", format!("/v2/{}/manifests/{digest}", app.name)), (DIGEST_HEADER, digest.to_string())];

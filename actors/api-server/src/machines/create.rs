@@ -23,7 +23,7 @@ use crate::error::ApiError;
 use crate::forward::Forwarded;
 use crate::images::ImageRequest;
 use crate::ips::check_app_ports;
-use crate::placement::choose_node;
+use crate::placement::choose_fit_node;
 use crate::volumes::mounts::node_for_new_machine;
 use crate::{ApiState, READ_YOUR_WRITES, forward};
 
@@ -59,12 +59,18 @@ pub(super) async fn create(
         let requested_region = body.region.as_deref().filter(|region| !region.is_empty());
         match node_for_new_machine(&state, &app, config, requested_region)? {
             Some(node) => node,
-            None => choose_node(
-                &state.node().reader.load(),
-                &state.node().regions,
-                requested_region,
-                &preferred_regions,
-            )?,
+            None => {
+                let request = ImageRequest { state: &state, caller, headers: &headers, app: &app };
+                let unfit = request.unfit_nodes(config).await?;
+                let snapshot = state.node().reader.load();
+                choose_fit_node(
+                    &snapshot,
+                    &unfit,
+                    &state.node().regions,
+                    requested_region,
+                    &preferred_regions,
+                )?
+            }
         }
     };
     let name = body.name.clone().filter(|name| !name.is_empty() && !forwarded);

@@ -8,7 +8,7 @@ use skein_model::record::MachineRecord;
 use skein_model::region::Regions;
 use skein_model::snapshot::Snapshot;
 
-use super::{PlacementError, choose_node};
+use super::{PlacementError, choose_fit_node, choose_node};
 use crate::test_nodes;
 
 /// A node: number, region, number of Machines, alive, draining.
@@ -92,4 +92,15 @@ proptest! {
             Err(_) => prop_assert_eq!(rows.iter().filter(open).count(), 0),
         }
     }
+}
+
+#[test]
+fn machine_goes_only_to_a_node_that_can_run_its_image() {
+    let snapshot =
+        snapshot(&[(1, "iad", 0, true, false), (2, "iad", 9, true, false), (3, "lhr", 0, true, false)]);
+    let unfit = [1, 3].map(skein_model::NodeNumber).into();
+    let choose =
+        |region| choose_fit_node(&snapshot, &unfit, &Regions::default(), region, &[]).map(|node| node.0);
+    assert_eq!((choose(None), choose(Some("iad"))), (Ok(2), Ok(2)));
+    assert_eq!(choose(Some("lhr")), Err(PlacementError::Unfit));
 }

@@ -205,6 +205,7 @@ impl Fleet for NodeFleet {
 
     async fn nodes(&self) -> Result<Vec<KnownNode>, FleetError> {
         let own = self.state.node();
+        let mut foreign_images = own.images.foreign_images(self.app).await;
         let snapshot = own.reader.load();
         let facts = self.state.facts();
         let mut nodes: Vec<_> = facts.nodes().collect();
@@ -217,6 +218,7 @@ impl Fleet for NodeFleet {
                 is_alive: view.is_some_and(|view| view.alive),
                 is_draining: view.is_some_and(|view| view.record.draining),
                 machines: view.map_or(0, |view| view.machines.len()),
+                foreign_images: foreign_images.remove(&node.number).unwrap_or_default(),
             }
         });
         Ok(known.collect())
@@ -277,7 +279,7 @@ impl Fleet for NodeFleet {
             let creating = async move {
                 machines::create_here(&call.state, call.caller, &call.app, &call.headers, body).await
             };
-            run_to_completion(&self.state, creating).await??
+            run_to_completion(&self.state, Box::pin(creating)).await??
         } else {
             call.post("machines", &body).await?
         };
@@ -300,7 +302,9 @@ impl Fleet for NodeFleet {
             ..UpdateMachine::default()
         };
         if call.is_local() {
-            return Ok(machines::update_here(&self.state, &call.own_machine(id)?, &call.headers, body).await?);
+            let machine = call.own_machine(id)?;
+            // Each caller would hold copies of this large future on the stack.
+            return Ok(Box::pin(machines::update_here(&self.state, &machine, &call.headers, body)).await?);
         }
         Ok(call.post(&format!("machines/{id}"), &body).await?)
     }

@@ -1,6 +1,6 @@
 //! The patterns of a [`.dockerignore`](https://docs.docker.com/build/concepts/context/#dockerignore-files).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Pattern {
@@ -10,40 +10,46 @@ struct Pattern {
 }
 
 /// The files of a folder that are left out.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ignore(Vec<Pattern>);
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Ignore {
+    patterns: Vec<Pattern>,
+    /// The path of the folder below the one whose patterns these are.
+    base: PathBuf,
+}
 
 impl Ignore {
-    /// `.git` is left out unless a line includes it.
     pub fn parse(text: &str) -> Self {
-        let lines =
-            std::iter::once(".git").chain(text.split(['\n', '\r'])).filter(|line| !line.starts_with('#'));
-        let pattern = |line: &str| {
-            let (is_exception, line) =
-                line.trim().strip_prefix('!').map_or((false, line), |rest| (true, rest));
-            let mut segments = Vec::new();
-            for segment in line.trim().split('/').filter(|segment| !matches!(*segment, "" | ".")) {
-                // Docker takes `**.log` as `**/*.log`.
-                let rest = segment.strip_prefix("**").filter(|rest| !rest.is_empty()).map(|_| &segment[1..]);
-                segments.extend(rest.map(|_| vec!['*', '*']));
-                segments.push(rest.unwrap_or(segment).chars().collect());
-            }
-            (!segments.is_empty()).then_some(Pattern { is_exception, segments })
-        };
-        Self(lines.filter_map(pattern).collect())
+        let lines = text.split(['\n', '\r']).filter(|line| !line.starts_with('#'));
+        Self { patterns: lines.filter_map(Pattern::parse).collect(), base: PathBuf::new() }
+    }
+
+    /// For a packed folder, which leaves out `.git` unless a line includes it.
+    pub fn without_git(mut self) -> Self {
+        self.patterns.splice(..0, Pattern::parse(".git"));
+        self
+    }
+
+    /// The same patterns for a folder below, followed by that folder's `own`.
+    pub fn below(mut self, folder: &Path, own: Self) -> Self {
+        let escaped = |name: &Vec<char>| name.iter().flat_map(|c| ['\\', *c]).collect::<Vec<char>>();
+        for mut pattern in own.patterns {
+            pattern.segments.splice(..0, names(folder).iter().map(escaped));
+            self.patterns.push(pattern);
+        }
+        Self { base: folder.to_owned(), ..self }
     }
 
     /// The last pattern decides that matches the path or a folder above it.
-    pub(super) fn excludes(&self, path: &Path) -> bool {
-        let names = names(path);
-        let last = self.0.iter().rfind(|pattern| pattern.reach(&names).matches);
+    pub fn excludes(&self, path: &Path) -> bool {
+        let names = names(&self.base.join(path));
+        let last = self.patterns.iter().rfind(|pattern| pattern.reach(&names).matches);
         last.is_some_and(|pattern| !pattern.is_exception)
     }
 
     /// Whether an exception can include something in a folder that is left out.
     pub(super) fn may_include_below(&self, folder: &Path) -> bool {
-        let names = names(folder);
-        self.0.iter().any(|pattern| pattern.is_exception && pattern.reach(&names).may_match_below)
+        let names = names(&self.base.join(folder));
+        self.patterns.iter().any(|pattern| pattern.is_exception && pattern.reach(&names).may_match_below)
     }
 }
 
@@ -57,6 +63,26 @@ struct Reach {
 }
 
 impl Pattern {
+    fn parse(line: &str) -> Option<Self> {
+        let (is_exception, line) = line.trim().strip_prefix('!').map_or((false, line), |rest| (true, rest));
+        let mut cleaned = Vec::new();
+        for segment in line.trim().split('/') {
+            match segment {
+                "" | "." => {}
+                ".." if cleaned.last().is_some_and(|last| *last != "..") => drop(cleaned.pop()),
+                segment => cleaned.push(segment),
+            }
+        }
+        let mut segments = Vec::new();
+        for segment in cleaned {
+            // Docker takes `**.log` as `**/*.log`.
+            let rest = segment.strip_prefix("**").filter(|rest| !rest.is_empty()).map(|_| &segment[1..]);
+            segments.extend(rest.map(|_| vec!['*', '*']));
+            segments.push(rest.unwrap_or(segment).chars().collect());
+        }
+        (!segments.is_empty()).then_some(Self { is_exception, segments })
+    }
+
     /// Follows all positions in the pattern at once, so that the cost is the product of the two lengths.
     fn reach(&self, names: &[Vec<char>]) -> Reach {
         let (end, is_any) = (self.segments.len(), |index: usize| self.segments[index] == ['*', '*']);
@@ -126,8 +152,8 @@ mod tests {
     #[test]
     fn patterns_follow_the_rules_of_docker() {
         let ignore = Ignore::parse(
-            "# note\r\n/log/*\r\n!/log/.keep\n*.md\n**/*.py[cod]\n  ./tmp/  \n.env*\n**.bak\na/**/z\n",
-        );
+            "# note\r\n/log/*\r\n!/log/.keep\n*.md\n**/*.py[cod]\n  ./tmp/  \n.env*\n**.bak\na/**/z\nx/../key\n",
+        ).without_git();
         for path in [
             ".git/HEAD",
             "log/a",
@@ -139,6 +165,7 @@ mod tests {
             ".env.local",
             "p/x.bak",
             "a/z",
+            "key",
             "a/b/c/z",
         ] {
             assert!(ignore.excludes(Path::new(path)), "{path}");
@@ -147,6 +174,14 @@ mod tests {
             assert!(!ignore.excludes(Path::new(path)), "{path}");
         }
         assert!(ignore.may_include_below(Path::new("log")) && !ignore.may_include_below(Path::new("tmp")));
-        assert!(!Ignore::parse("!.git").excludes(Path::new(".git/HEAD")));
+        assert!(!Ignore::parse("!.git").without_git().excludes(Path::new(".git/HEAD")));
+    }
+
+    #[test]
+    fn folder_below_has_the_patterns_of_the_context_and_its_own() {
+        let ignore =
+            Ignore::parse("**/.env\nweb[[]1]/key\nlog").below("web[1]".as_ref(), Ignore::parse("*.tmp"));
+        let excluded = [".env", "key", "a.tmp", "log", "app.js"].map(|path| ignore.excludes(path.as_ref()));
+        assert_eq!(excluded, [true, true, true, false, false]);
     }
 }

@@ -11,18 +11,25 @@ use tar::{EntryType, Header};
 
 use super::{Ignore, LocalError, LocalImage, Temporary, at};
 use crate::blobs::measure;
-use crate::limits::{MAX_ENTRIES, MAX_FOLDER_BYTES};
+use crate::limits::{MAX_ENTRIES, MAX_FOLDER_BYTES, MAX_UNPACKED_BYTES};
 use crate::manifest::{FOLDER_LABEL, own_architecture};
 
+/// The name of a Dockerfile that is ignored, or is outside of the context.
+const ADDED_DOCKERFILE: &str = ".skein.Dockerfile";
 const DEPENDENCY_FOLDERS: [&str; 6] = [".venv", "_build", "deps", "node_modules", "vendor", "venv"];
 
 impl LocalImage {
+    /// `on_file` gets the path of each of the app's own files, without those of its dependencies.
+    ///
     /// # Errors
     /// When a file can't be read, or the folder exceeds a limit. That is found before anything is packed.
-    pub fn pack(folder: &Path, ignore: &Ignore) -> Result<Self, LocalError> {
+    pub fn pack(folder: &Path, ignore: &Ignore, mut on_file: impl FnMut(&Path)) -> Result<Self, LocalError> {
         let mut groups: BTreeMap<Option<&str>, Vec<(PathBuf, Metadata)>> = BTreeMap::new();
-        for (path, metadata) in list(folder, ignore)? {
+        for (path, metadata) in list(folder, ignore, MAX_FOLDER_BYTES)? {
             let group = DEPENDENCY_FOLDERS.into_iter().find(|name| path.starts_with(name));
+            if group.is_none() && metadata.is_file() {
+                on_file(&path);
+            }
             groups.entry(group).or_default().push((path, metadata));
         }
         let (temporary, mut layers, mut plain_digests) = (Temporary::new()?, Vec::new(), Vec::new());
@@ -43,8 +50,36 @@ impl LocalImage {
     }
 }
 
+/// Writes the context of a build as an archive, and returns the path that the Dockerfile has in it.
+///
+/// # Errors
+/// When a file can't be read, or the folder exceeds a limit.
+pub fn write_context(
+    folder: &Path,
+    ignore: &Ignore,
+    dockerfile: &Path,
+    to: &mut File,
+) -> Result<PathBuf, LocalError> {
+    let entries = list(folder, ignore, MAX_UNPACKED_BYTES)?;
+    let mut archive = tar::Builder::new(to as &mut dyn io::Write);
+    append_all(&mut archive, folder, &entries).map_err(at(folder))?;
+    let is_dockerfile =
+        |(path, metadata): &&(PathBuf, Metadata)| metadata.is_file() && folder.join(path) == dockerfile;
+    let name = match entries.iter().find(is_dockerfile) {
+        Some((path, _)) => path.clone(),
+        None => {
+            let added = fs::metadata(dockerfile)
+                .and_then(|metadata| append(&mut archive, dockerfile, ADDED_DOCKERFILE.as_ref(), &metadata));
+            added.map_err(at(dockerfile))?;
+            ADDED_DOCKERFILE.into()
+        }
+    };
+    archive.finish().map_err(at(folder))?;
+    Ok(name)
+}
+
 /// The files, folders and links, sorted by their relative paths.
-fn list(top: &Path, ignore: &Ignore) -> Result<Vec<(PathBuf, Metadata)>, LocalError> {
+fn list(top: &Path, ignore: &Ignore, max_bytes: u64) -> Result<Vec<(PathBuf, Metadata)>, LocalError> {
     let (mut entries, mut folders, mut bytes) = (Vec::new(), vec![PathBuf::new()], 0);
     while let Some(folder) = folders.pop() {
         let full = top.join(&folder);
@@ -60,11 +95,11 @@ fn list(top: &Path, ignore: &Ignore) -> Result<Vec<(PathBuf, Metadata)>, LocalEr
                 continue;
             }
             bytes += if metadata.is_file() { metadata.len() } else { 0 };
-            if bytes > MAX_FOLDER_BYTES || entries.len() as u64 == MAX_ENTRIES {
+            if bytes > max_bytes || entries.len() as u64 == MAX_ENTRIES {
                 return Err(LocalError::Invalid(format!(
                     "{} has more than {} GiB or {MAX_ENTRIES} files, reached at {}; leave some out in .dockerignore",
                     top.display(),
-                    MAX_FOLDER_BYTES >> 30,
+                    max_bytes >> 30,
                     path.display()
                 )));
             }
@@ -77,11 +112,19 @@ fn list(top: &Path, ignore: &Ignore) -> Result<Vec<(PathBuf, Metadata)>, LocalEr
 
 fn write_archive(top: &Path, entries: &[(PathBuf, Metadata)], to: &mut dyn io::Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(to);
-    for (path, metadata) in entries {
-        append(&mut archive, &top.join(path), path, metadata)
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    }
+    append_all(&mut archive, top, entries)?;
     archive.finish()
+}
+
+fn append_all(
+    archive: &mut tar::Builder<&mut dyn io::Write>,
+    top: &Path,
+    entries: &[(PathBuf, Metadata)],
+) -> io::Result<()> {
+    entries.iter().try_for_each(|(path, metadata)| {
+        append(archive, &top.join(path), path, metadata)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    })
 }
 
 fn append(
@@ -121,7 +164,7 @@ mod tests {
         fs::create_dir(dir.path().join("node_modules")).unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         let layers = || {
-            let image = LocalImage::pack(dir.path(), &Ignore::parse("*.log")).unwrap();
+            let image = LocalImage::pack(dir.path(), &Ignore::parse("*.log"), |_| ()).unwrap();
             image.blobs[1..].iter().map(|layer| layer.blob).collect::<Vec<_>>()
         };
         write("node_modules/a.js", "1");
@@ -139,8 +182,8 @@ mod tests {
     fn folder_of_five_gigabytes_is_refused_before_it_is_read() {
         let dir = tempfile::tempdir().unwrap();
         File::create(dir.path().join("dump.sql")).unwrap().set_len(5_000_000_000).unwrap();
-        let error = LocalImage::pack(dir.path(), &Ignore::parse("")).unwrap_err().to_string();
+        let error = LocalImage::pack(dir.path(), &Ignore::parse(""), |_| ()).unwrap_err().to_string();
         assert!(error.contains("more than 2 GiB") && error.contains("dump.sql"), "{error}");
-        assert!(LocalImage::pack(dir.path(), &Ignore::parse("*.sql")).is_ok());
+        assert!(LocalImage::pack(dir.path(), &Ignore::parse("*.sql"), |_| ()).is_ok());
     }
 }

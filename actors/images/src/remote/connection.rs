@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, USER_AGENT};
-use http::{HeaderMap, Request, StatusCode, Uri};
+use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use rustls::pki_types::ServerName;
@@ -60,20 +60,21 @@ impl Connector {
         }
     }
 
-    /// Sends a GET request, or a POST request with a form.
     pub(super) async fn send(
         &self,
+        method: Method,
         url: &Url,
         headers: HeaderMap,
         form: Option<String>,
     ) -> Result<Reply, ImageError> {
         let stream = self.connect(url).await?;
         let mut request = Request::builder()
+            .method(method)
             .uri(&url[Position::BeforePath..Position::AfterQuery])
             .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
             .header(USER_AGENT, concat!("skein/", env!("CARGO_PKG_VERSION")));
         if form.is_some() {
-            request = request.method("POST").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+            request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         }
         let mut request =
             request.body(form.unwrap_or_default().into()).map_err(|error| failed(url, &error))?;

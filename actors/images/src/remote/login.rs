@@ -5,6 +5,7 @@ use std::fmt;
 
 use data_encoding::BASE64;
 use http::HeaderValue;
+use http::Method;
 use http::header::AUTHORIZATION;
 use serde::{Deserialize, Serialize};
 use url::{Url, form_urlencoded};
@@ -68,8 +69,10 @@ pub(super) async fn authorize(
             None
         }
     };
-    let reply =
-        connector.send(&realm, basic.map(|basic| (AUTHORIZATION, basic)).into_iter().collect(), form).await?;
+    let method = if form.is_some() { Method::POST } else { Method::GET };
+    let reply = connector
+        .send(method, &realm, basic.map(|basic| (AUTHORIZATION, basic)).into_iter().collect(), form)
+        .await?;
     if matches!(reply.status.as_u16(), 400..=404) {
         return Ok(None);
     } else if !reply.status.is_success() {

@@ -35,6 +35,8 @@ pub struct SizeSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Limits {
     pub(crate) memory_mb: Option<u32>,
+    /// In addition to a limited memory.
+    pub(crate) swap_mb: u32,
     pub(crate) cpus: Option<u32>,
     pub(crate) processes: Option<u32>,
 }
@@ -58,8 +60,12 @@ impl SizeSettings {
             let size = stated.filter(|_| has_image || default.is_some()).or(default.map(NonZeroU32::get));
             size.into_iter().chain(max.map(NonZeroU32::get)).min()
         };
+        let memory_mb = limit(memory_mb, self.default_memory_mb, self.max_memory_mb);
+        // The operator's greatest memory is also the greatest swap.
+        let most_swap = self.max_memory_mb.map_or(u32::MAX, NonZeroU32::get);
         Limits {
-            memory_mb: limit(memory_mb, self.default_memory_mb, self.max_memory_mb),
+            memory_mb,
+            swap_mb: memory_mb.map_or(0, |_| config.swap_mb().min(most_swap)),
             cpus: limit(cpus, self.default_cpus, self.max_cpus),
             processes: self.max_processes.map(NonZeroU32::get).or(has_image.then_some(PROCESSES_OF_IMAGES)),
         }

@@ -71,6 +71,7 @@ pub struct MachinesConfig {
     pub images: Option<Images>,
     /// Whether organizations can run commands on this computer's own programs.
     pub host_processes: bool,
+    pub trusted_apps: TrustedApps,
     pub sizes: SizeSettings,
     /// `None` if no limits are enforced.
     pub cgroups: Option<Cgroups>,
@@ -111,6 +112,7 @@ impl MachinesConfig {
             working_dir: std::env::current_dir().unwrap_or_else(|_| "/".into()),
             images: None,
             host_processes: true,
+            trusted_apps: TrustedApps(Arc::new(|_| false)),
             sizes: SizeSettings::default(),
             cgroups: None,
         }
@@ -173,6 +175,16 @@ pub struct AppSecrets(pub Arc<dyn Fn(AppId) -> Secrets + Send + Sync>);
 impl std::fmt::Debug for AppSecrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("AppSecrets")
+    }
+}
+
+/// Whether the operator trusts the organization of an app with more of the kernel.
+#[derive(Clone)]
+pub struct TrustedApps(pub Arc<dyn Fn(AppId) -> bool + Send + Sync>);
+
+impl std::fmt::Debug for TrustedApps {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TrustedApps")
     }
 }
 

@@ -1,22 +1,30 @@
 //! Starts the processes of the Machine.
 
-use std::ffi::CString;
-use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
+use nix::errno::Errno;
 use nix::fcntl::OFlag;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::{Mode, fchmod};
-use nix::unistd::{self, Pid};
+use nix::sys::wait::waitpid;
+use nix::unistd::{self, ForkResult, Pid};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
-use super::confinement::Confinement;
-use crate::protocol::{Process, Program};
-use crate::terminal;
+use super::confinement::{Confinement, Role};
+use super::reaper;
+use crate::protocol::{Process, Program, RunAs};
+use crate::session;
+
+/// How long machine-init waits for a command to start, in milliseconds. A file system of the Machine may never answer.
+/// A later failure is the command's exit code.
+const COMMAND_START_MS: u16 = 5_000;
 
 /// A process, and this program's ends of its pipes.
 pub(super) struct App {
@@ -27,34 +35,113 @@ pub(super) struct App {
     pub(super) stderr: OwnedFd,
 }
 
-/// Starts a process. The standard input of a command is a pipe.
-///
-/// # Errors
-/// The reason, with the error number of the kernel if there is one.
-pub(super) fn start(
-    launch: &Process,
-    is_command: bool,
-    confinement: &Confinement,
-) -> Result<App, (Option<i32>, String)> {
-    spawn(launch, is_command, confinement.clone())
-        .map_err(|error| (error.raw_os_error(), start_error(launch, &error)))
+/// Why a process has not started.
+pub(super) struct StartError {
+    /// The error number of the kernel, if there is one.
+    pub(super) errno: Option<i32>,
+    /// The reason, for people.
+    pub(super) text: String,
 }
 
-fn spawn(launch: &Process, is_command: bool, confinement: Confinement) -> io::Result<App> {
-    let (stdin_end, stdin) = if is_command {
-        let (read_end, write_end) = unistd::pipe2(OFlag::O_CLOEXEC)?;
-        (Stdio::from(read_end), Some(write_end))
-    } else {
-        (Stdio::null(), None)
-    };
-    let (stdout, stdout_end) = unistd::pipe2(OFlag::O_CLOEXEC)?;
-    let (stderr, stderr_end) = unistd::pipe2(OFlag::O_CLOEXEC)?;
-    let is_in_image = confinement.has_users();
-    // Programs in images open `/dev/stdout` by its name, as any of their users.
-    for pipe in [&stdout, &stderr].into_iter().chain(&stdin).filter(|_| is_in_image) {
-        fchmod(pipe, Mode::from_bits_truncate(0o666))?;
+impl<E: Into<io::Error>> From<E> for StartError {
+    fn from(error: E) -> Self {
+        let error = error.into();
+        Self { errno: error.raw_os_error(), text: format!("the process can't be started: {error}") }
     }
-    let mut command = match &launch.program {
+}
+
+/// The ends of the pipes that a process gets.
+struct Streams {
+    stdin: Stdio,
+    stdout: OwnedFd,
+    stderr: OwnedFd,
+}
+
+/// Starts the first process of the Machine, and before it the reaper of an image.
+pub(super) fn start_first(process: &Process, confinement: &mut Confinement) -> Result<App, StartError> {
+    let (stdout, stdout_end) = pipe(confinement)?;
+    let (stderr, stderr_end) = pipe(confinement)?;
+    let streams = |stdin| {
+        io::Result::Ok(Streams { stdin, stdout: stdout_end.try_clone()?, stderr: stderr_end.try_clone()? })
+    };
+    let null = File::open("/dev/null")?;
+    if confinement.has_users() {
+        reaper::write_program()?;
+        // All further children are in the new namespace, and the next one is its first process.
+        unshare(CloneFlags::CLONE_NEWPID)?;
+        let program = Program::Named(reaper::PATH.to_owned());
+        let reaper = Process { program, args: Vec::new(), env: Vec::new(), dir: "/".into(), run_as: None };
+        let pid = spawn(&reaper, Role::Reaper, streams(null.try_clone()?.into())?, confinement)?;
+        confinement.add_reaper(pid)?;
+    }
+    let pid = spawn(process, Role::App, streams(null.into())?, confinement)?;
+    Ok(App { pid, stdin: None, stdout, stderr })
+}
+
+/// Starts a command beside the first process.
+pub(super) fn start_command(process: &Process, confinement: &Confinement) -> Result<App, StartError> {
+    let (stdin_end, stdin) = pipe(confinement)?;
+    let (stdout, stdout_end) = pipe(confinement)?;
+    let (stderr, stderr_end) = pipe(confinement)?;
+    let streams = Streams { stdin: stdin_end.into(), stdout: stdout_end, stderr: stderr_end };
+    Ok(App { pid: spawn(process, Role::Command, streams, confinement)?, stdin: Some(stdin), stdout, stderr })
+}
+
+/// Programs in images open `/dev/stdout` by its name, as any of their users, and root changes its owner.
+fn pipe(confinement: &Confinement) -> io::Result<(OwnedFd, OwnedFd)> {
+    let (read_end, write_end) = unistd::pipe2(OFlag::O_CLOEXEC)?;
+    if let Some(RunAs { uid, gid }) = confinement.root_of_image() {
+        fchmod(&read_end, Mode::from_bits_truncate(0o666))?;
+        unistd::fchown(&read_end, Some(uid.into()), Some(gid.into()))?;
+    }
+    Ok((read_end, write_end))
+}
+
+/// `Command::spawn` would wait for the new process without a limit. The loop of machine-init reaps it.
+fn spawn(
+    process: &Process,
+    role: Role,
+    streams: Streams,
+    confinement: &Confinement,
+) -> Result<Pid, StartError> {
+    let (report, report_end) = unistd::pipe2(OFlag::O_CLOEXEC)?;
+    let mut command = command(process, role, streams, confinement.clone(), report_end.as_raw_fd());
+    #[allow(unsafe_code, reason = "machine-init has one thread, so the child may do anything")]
+    let ForkResult::Parent { child } = (unsafe { unistd::fork() })? else {
+        let error = command.exec();
+        let errno = error.raw_os_error().unwrap_or(0).to_ne_bytes();
+        // Fails if machine-init no longer waits.
+        let _late =
+            File::from(report_end).write_all(&[&errno, start_error(process, &error).as_bytes()].concat());
+        #[allow(unsafe_code, reason = "ends the child without running the exit handlers of this process")]
+        unsafe {
+            libc::_exit(session::NOT_STARTED)
+        }
+    };
+    drop((command, report_end));
+    let timeout = if role == Role::Command { COMMAND_START_MS.into() } else { PollTimeout::NONE };
+    if poll(&mut [PollFd::new(report.as_fd(), PollFlags::POLLIN)], timeout) == Ok(0) {
+        return Ok(child);
+    }
+    let mut bytes = vec![0; 16 << 10];
+    let length = File::from(report).read(&mut bytes)?;
+    let Some((errno, text)) = bytes[..length].split_first_chunk() else { return Ok(child) };
+    if role != Role::Command {
+        waitpid(child, None)?;
+    }
+    let errno = Some(i32::from_ne_bytes(*errno)).filter(|errno| *errno != 0);
+    Err(StartError { errno, text: String::from_utf8_lossy(text).into_owned() })
+}
+
+/// `report` is the descriptor to which the new process writes its failure.
+fn command(
+    process: &Process,
+    role: Role,
+    streams: Streams,
+    confinement: Confinement,
+    report: RawFd,
+) -> Command {
+    let mut command = match &process.program {
         Program::Named(name) => Command::new(name),
         Program::Own => {
             let mut command = Command::new("/proc/self/exe");
@@ -62,51 +149,62 @@ fn spawn(launch: &Process, is_command: bool, confinement: Confinement) -> io::Re
             command
         }
     };
-    command.args(&launch.args).env_clear().envs(launch.env.iter().map(|(key, value)| (key, value)));
-    command.stdin(stdin_end).stdout(stdout_end).stderr(stderr_end);
-    if let Some(user) = launch.run_as {
+    command.args(&process.args).env_clear().envs(process.env.iter().map(|(key, value)| (key, value)));
+    command.stdin(streams.stdin).stdout(streams.stdout).stderr(streams.stderr);
+    if let Some(user) = process.run_as {
         command.uid(user.uid).gid(user.gid);
     }
     // With the change of the user, the standard library drops the supplementary groups only if this program
     // runs as root.
-    let keeps_groups = launch.run_as.is_some() && !unistd::getuid().is_root();
-    let dir = CString::new(launch.dir.as_os_str().as_bytes()).map_err(io::Error::other)?;
-    let init = Pid::this();
-    let terminal = (is_in_image && launch.program == Program::Own).then(|| launch.clone());
+    let keeps_groups = process.run_as.is_some() && !unistd::getuid().is_root();
+    let is_in_image = confinement.has_users();
+    // In another namespace of processes, the parent has no id.
+    let init = if is_in_image { Pid::from_raw(0) } else { Pid::this() };
+    let process = process.clone();
     let prepare = move || {
-        confinement.enter(is_command)?;
-        before_exec(&dir, init, keeps_groups, is_in_image)?;
-        terminal.as_ref().map_or(Ok(()), become_terminal)
+        confinement.enter(role)?;
+        if is_in_image {
+            close_range(3, report - 1)?;
+            close_range(report + 1, RawFd::MAX)?;
+        }
+        before_exec(&process, init, keeps_groups, is_in_image)?;
+        if role == Role::Reaper {
+            reaper::prepare_signals()?;
+        }
+        if is_in_image && process.program == Program::Own {
+            close_range(report, report)?;
+            serve_session(&process);
+        }
+        Ok(())
     };
     #[allow(unsafe_code, reason = "machine-init has one thread, so the child may do anything before exec")]
     unsafe {
         command.pre_exec(prepare);
     }
-    let child = command.spawn()?;
-    // The loop of machine-init reaps all children, so the handle is not needed.
-    let pid = Pid::from_raw(child.id() as i32);
-    Ok(App { pid, stdin, stdout, stderr })
+    command
 }
 
-/// Serves a terminal without `exec`, because an image may lack the C library that this program was linked with. Returns
-/// only after a failure.
-fn become_terminal(process: &Process) -> io::Result<()> {
-    // The memory is a copy of machine-init's, which the programs of the Machine must not read.
-    prctl::set_dumpable(false)?;
-    #[allow(
-        unsafe_code,
-        reason = "no owner of these descriptors runs again, because this function ends the process"
-    )]
+/// Runs in a new process, which ends by `exec` or `_exit`.
+fn close_range(first: RawFd, last: RawFd) -> io::Result<()> {
+    if first <= last {
+        #[allow(unsafe_code, reason = "no owner of these descriptors runs again")]
+        Errno::result(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) })?;
+    }
+    Ok(())
+}
+
+/// Serves a session without `exec`, because an image may lack the C library that this program was linked with.
+fn serve_session(process: &Process) -> ! {
+    let code = session::serve(process.args.get(1..).unwrap_or_default(), &process.env);
+    #[allow(unsafe_code, reason = "ends the child without running the exit handlers of this process")]
     unsafe {
-        nix::errno::Errno::result(libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0))?;
-        terminal::serve(process.args.get(1..).unwrap_or_default(), &process.env);
-        libc::_exit(0)
+        libc::_exit(code)
     }
 }
 
 /// Runs in the new process, after the change of the user. With `keeps_groups`, the process still has the
 /// supplementary groups of the node's user, which may give access to this computer's files.
-fn before_exec(dir: &CString, init: Pid, keeps_groups: bool, is_in_image: bool) -> io::Result<()> {
+fn before_exec(process: &Process, init: Pid, keeps_groups: bool, is_in_image: bool) -> io::Result<()> {
     if keeps_groups {
         unistd::setgroups(&[])?;
     }
@@ -133,7 +231,7 @@ fn before_exec(dir: &CString, init: Pid, keeps_groups: bool, is_in_image: bool) 
     if unistd::getppid() != init {
         return Err(io::Error::from_raw_os_error(libc::ESRCH));
     }
-    if unistd::chdir(dir.as_c_str()).is_err() {
+    if unistd::chdir(&process.dir).is_err() {
         unistd::chdir(c"/")?;
     }
     Ok(())
@@ -149,6 +247,7 @@ pub(super) fn restore_default_actions(signals: impl IntoIterator<Item = libc::c_
     }
 }
 
+/// Runs in the new process, which sees the files of the Machine.
 fn start_error(launch: &Process, error: &io::Error) -> String {
     let name = match &launch.program {
         Program::Named(name) => name.as_str(),

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -29,6 +31,13 @@ impl Process {
     pub(super) fn is_running(self) -> bool {
         ObservedProcess::read(self.pid)
             .is_some_and(|observed| observed.process == self && observed.state != 'Z')
+    }
+
+    /// The status of a process that has ended, until its parent has taken it.
+    pub(super) fn unreaped_status(self) -> Option<ExitStatus> {
+        let stat = procfs::process::Process::new(self.pid).ok()?.stat().ok()?;
+        let is_zombie = stat.starttime == self.started && stat.state == 'Z';
+        if is_zombie { stat.exit_code.map(ExitStatus::from_raw) } else { None }
     }
 }
 
@@ -116,6 +125,13 @@ pub(super) fn signal(process: Process, signal: Signal) -> io::Result<()> {
     let result =
         unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd.as_raw_fd(), signal as i32, no_info, 0) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Leaves out the processes that have ended, or belong to another user.
+pub(super) fn signal_all(processes: &[Process], number: Signal) {
+    for process in processes {
+        let _ = signal(*process, number);
+    }
 }
 
 /// Kills all descendants of this process, and passes the ends of children to `reaped`. Returns whether all

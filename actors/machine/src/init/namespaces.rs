@@ -11,6 +11,7 @@ mod mount_points;
 mod mounts;
 mod own_folders;
 mod root;
+pub(super) mod users;
 mod volumes;
 
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -25,30 +26,30 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::Ipv6V6Only;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{self, ForkResult, Pid};
+use rustix::thread::CapabilitySet;
 use skein_model::sixpn;
 
 use self::mount_points::MountPoints;
 use self::root::WorkingDir;
+pub(super) use self::root::{MACHINE_ROOT, leave_machine};
 use self::volumes::{VolumeError, Volumes};
 use crate::protocol::{Launch, NamespaceError, NamespaceSettings, NamespaceStep, Process, RunAs};
 use crate::user_namespace;
 
 /// The capabilities that a program with the user root has in a Machine. They concern files, users and the
 /// Machine's own network. The program can't enter other namespaces, make devices, or change its interface.
-pub(super) const CAPABILITIES: [libc::c_ulong; 12] = [
-    0,  // CHOWN
-    1,  // DAC_OVERRIDE
-    3,  // FOWNER
-    4,  // FSETID
-    5,  // KILL
-    6,  // SETGID
-    7,  // SETUID
-    8,  // SETPCAP
-    10, // NET_BIND_SERVICE
-    13, // NET_RAW
-    18, // SYS_CHROOT
-    31, // SETFCAP
-];
+pub(super) const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
+    .union(CapabilitySet::DAC_OVERRIDE)
+    .union(CapabilitySet::FOWNER)
+    .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::KILL)
+    .union(CapabilitySet::SETGID)
+    .union(CapabilitySet::SETUID)
+    .union(CapabilitySet::SETPCAP)
+    .union(CapabilitySet::NET_BIND_SERVICE)
+    .union(CapabilitySet::NET_RAW)
+    .union(CapabilitySet::SYS_CHROOT)
+    .union(CapabilitySet::SETFCAP);
 
 /// An operation of `keyctl`, from `linux/keyctl.h`.
 const JOIN_SESSION_KEYRING: libc::c_int = 1;
@@ -87,13 +88,10 @@ impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
 
 /// Makes the namespaces and the first process in them. Returns in both processes, with the id of the child in
 /// this one. With `ends_with_node`, both are killed when the thread of the node ends that started this
-/// process.
-pub(super) fn enter(ends_with_node: bool) -> Result<Option<Pid>, NamespaceError> {
-    let flags = CloneFlags::CLONE_NEWNS
-        | CloneFlags::CLONE_NEWNET
-        | CloneFlags::CLONE_NEWUTS
-        | CloneFlags::CLONE_NEWPID
-        | CloneFlags::CLONE_NEWIPC;
+/// process. With `has_users`, the namespaces that [`users::create`] makes are left out.
+pub(super) fn enter(ends_with_node: bool, has_users: bool) -> Result<Option<Pid>, NamespaceError> {
+    let mut flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID;
+    flags.set(users::OWNED, !has_users);
     let (user, group) = (unistd::geteuid(), unistd::getegid());
     if user_namespace::can_make_namespaces() {
         unshare(flags).at(NamespaceStep::Namespaces)?;
@@ -179,8 +177,15 @@ pub(super) fn set_up(settings: &NamespaceSettings, launch: Option<&Launch>) -> R
         image.map_or(Ok(()), |image| image::write_files(image, |path| points.writable_folder(path)))?;
     }
     start_new_keyring();
-    limit_capabilities();
+    limit_capabilities(CAPABILITIES);
     Ok(device)
+}
+
+/// Gives the calling process a `/proc` for its own namespace of processes. The kernel lets a trusted Machine mount
+/// further ones only if nothing covers a part of this one.
+pub(super) fn replace_proc(is_trusted: bool) -> io::Result<()> {
+    root::replace_proc()?;
+    if is_trusted { Ok(()) } else { own_folders::protect_kernel_settings() }
 }
 
 /// Makes the file system of a Machine that runs this computer's programs, except for its volumes.
@@ -235,8 +240,9 @@ fn start_new_keyring() {
     let _none = unsafe { libc::syscall(libc::SYS_keyctl, JOIN_SESSION_KEYRING, 0) };
 }
 
-pub(super) fn limit_capabilities() {
-    for capability in (0..64).filter(|capability| !CAPABILITIES.contains(capability)) {
+/// No program that this process starts can get other capabilities than `kept`.
+pub(super) fn limit_capabilities(kept: CapabilitySet) {
+    for capability in (0..64 as libc::c_ulong).filter(|capability| kept.bits() >> capability & 1 == 0) {
         #[allow(unsafe_code, reason = "the call takes no pointer")]
         // Fails for those that this kernel does not know.
         let _unknown = unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability, 0, 0, 0) };

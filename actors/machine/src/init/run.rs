@@ -20,7 +20,7 @@ use super::app::{self, App};
 use super::confinement::Confinement;
 use super::control::{Control, poll_timeout};
 use super::freeze::Frozen;
-use super::wrappers::{self, Recipients};
+use super::wrappers::{self, HeldShells, Recipients};
 use super::{descendants, namespaces};
 use crate::life::TERM_WAIT;
 use crate::protocol::{FromInit, Launch, MAX_OUTPUT, Output, Process, ProcessEnd, ToInit};
@@ -45,6 +45,8 @@ pub(super) struct Supervisor {
     /// The processes behind a shell that got a signal to stop. The Machine lasts as long as they do, because the shell
     /// can end first.
     stopping_apps: Vec<descendants::Process>,
+    /// In an image, the shells in front of these processes.
+    held_shells: Option<HeldShells>,
     /// The commands that run beside the first process, by the numbers that the node gave them.
     commands: BTreeMap<u64, Pid>,
     /// The stopped processes, while the Machine is suspended or an injected fault stops it.
@@ -99,6 +101,7 @@ impl Supervisor {
             stderr: Some(app.stderr),
             ended: None,
             stopping_apps: Vec::new(),
+            held_shells: None,
             commands: BTreeMap::new(),
             frozen: None,
             is_suspended: false,
@@ -120,7 +123,7 @@ impl Supervisor {
                 control.queue_with_descriptors(&FromInit::NamespacesReady, vec![interface.try_clone()?]);
             }
             if self.launch.sends_root {
-                control.queue_with_descriptors(&FromInit::Root, vec![std::fs::File::open("/")?.into()]);
+                control.queue_with_descriptors(&FromInit::Root, vec![self.confinement.open_root()?.into()]);
             }
             control.queue(&FromInit::Started { pid: self.app.as_raw() });
             self.next_step = None;
@@ -173,6 +176,9 @@ impl Supervisor {
             self.on_disconnect();
         }
         let ready = self.wait()?;
+        if let Some(shells) = &mut self.held_shells {
+            shells.follow(&mut self.stopping_apps);
+        }
         if ready.signals {
             self.take_signals()?;
         }
@@ -199,12 +205,14 @@ impl Supervisor {
             let out = if control.wants_write() { PollFlags::POLLOUT } else { PollFlags::empty() };
             (raw(&control.fd()), PollFlags::POLLIN | out)
         });
+        let stopping_app = self.held_shells.as_ref().and_then(HeldShells::next_exit);
         let sources = [
             Some((raw(&self.signals), PollFlags::POLLIN)),
             control,
             self.adopt.as_ref().map(|adopt| (raw(adopt), PollFlags::POLLIN)),
             output(&self.stdout).map(|fd| (fd, PollFlags::POLLIN)),
             output(&self.stderr).map(|fd| (fd, PollFlags::POLLIN)),
+            stopping_app.map(|app| (raw(app), PollFlags::POLLIN)),
         ];
         #[allow(
             unsafe_code,
@@ -222,7 +230,7 @@ impl Supervisor {
             Err(error) => return Err(error.into()),
         }
         let mut results = fds.iter().map(|fd| fd.any().unwrap_or(true));
-        let [signals, control, adopt, stdout, stderr] =
+        let [signals, control, adopt, stdout, stderr, _] =
             sources.map(|source| source.is_some() && results.next().unwrap_or(false));
         Ok(Ready { signals, control, adopt, stdout, stderr })
     }
@@ -232,7 +240,9 @@ impl Supervisor {
             match Signal::try_from(info.ssi_signo as i32) {
                 Ok(Signal::SIGCHLD) => {
                     self.reap();
-                    self.stopping_apps.retain(|app| app.is_running());
+                    if self.held_shells.is_none() {
+                        self.stopping_apps.retain(|app| app.is_running());
+                    }
                 }
                 // A server that shuts down sends this to the processes that are left.
                 Ok(Signal::SIGTERM) if self.is_stopping() => {}
@@ -261,7 +271,8 @@ impl Supervisor {
         let outlived_shell =
             self.ended.is_some() && self.stopping_apps.iter().any(|app| status.pid() == Some(app.pid()));
         if status.pid() == Some(self.app) || outlived_shell {
-            self.ended = process_end(status).or(self.ended);
+            let of_app = self.held_shells.as_ref().and_then(HeldShells::end_of_app);
+            self.ended = of_app.or(process_end(status)).or(self.ended);
         }
         let command = self.commands.iter().find(|(_, pid)| status.pid() == Some(**pid)).map(|(id, _)| *id);
         if let (Some(id), Some(ended)) = (command, process_end(status)) {
@@ -282,14 +293,20 @@ impl Supervisor {
             }),
         };
         let is_stop = STOP_SIGNALS.contains(&signal) || signal as i32 == self.launch.kill_signal;
-        // Shells come first, so that none of them sees its command end and starts the next one.
-        for process in shells.iter().filter(|_| is_stop).chain(&apps) {
-            // Fails if the process has ended, or belongs to another user.
-            let _ = descendants::signal(*process, signal);
+        if !is_stop {
+            return descendants::signal_all(&apps, signal);
         }
-        if is_stop {
-            apps.retain(|app| !self.stopping_apps.contains(app) && !wrappers::ignores(*app, signal));
-            self.stopping_apps.extend(apps);
+        let is_stopping = |app: &descendants::Process| !wrappers::ignores(*app, signal);
+        let is_held = self.confinement.has_users() && apps.iter().any(is_stopping);
+        // Shells come first, so that none of them sees its command end and starts the next one.
+        descendants::signal_all(&shells, if is_held { Signal::SIGSTOP } else { signal });
+        descendants::signal_all(&apps, signal);
+        apps.retain(|app| !self.stopping_apps.contains(app) && is_stopping(app));
+        self.stopping_apps.extend(apps);
+        if is_held {
+            let held = self.held_shells.get_or_insert_default();
+            held.add(shells, signal);
+            held.follow(&mut self.stopping_apps);
         }
     }
 
@@ -367,7 +384,7 @@ impl Supervisor {
         if self.launch.inside.as_ref().is_some_and(|inside| inside.image.is_some()) {
             process = Process { program: process.program, args: process.args, ..self.launch.process.clone() };
         }
-        match app::start(&process, true, &self.confinement) {
+        match app::start_command(&process, &self.confinement) {
             Ok(App { pid, stdin, stdout, stderr }) => {
                 self.commands.insert(id, pid);
                 control.queue_with_descriptors(
@@ -375,7 +392,7 @@ impl Supervisor {
                     stdin.into_iter().chain([stdout, stderr]).collect(),
                 );
             }
-            Err((_, text)) => control.queue(&FromInit::ExecRefused(id, text)),
+            Err(error) => control.queue(&FromInit::ExecRefused(id, error.text)),
         }
     }
 
@@ -439,6 +456,10 @@ impl Supervisor {
 
     /// Kills all processes that are left, and sends the last output and the exit.
     fn finish(mut self) -> io::Result<()> {
+        if let Some(connections) = self.confinement.fuse_connections() {
+            self.confinement.kill_reaper();
+            connections.abort();
+        }
         let (app, mut last) = (self.app, None);
         let all_gone = descendants::kill_all(KILL_TIMEOUT, |pid, status| {
             if pid == app {

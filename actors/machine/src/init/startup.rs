@@ -62,7 +62,8 @@ fn start() -> io::Result<ExitCode> {
         None => return Ok(ExitCode::SUCCESS),
     };
     let ends_with_node = launch.as_ref().is_none_or(|launch| launch.adopt_grace_ms == 0);
-    match inside.as_ref().map(|_| namespaces::enter(ends_with_node)) {
+    let has_users = launch.as_ref().is_some_and(|launch| launch.users.is_some());
+    match inside.as_ref().map(|_| namespaces::enter(ends_with_node, has_users)) {
         Some(Ok(Some(child))) => {
             // Only the child keeps the socket open.
             drop(stream);
@@ -81,22 +82,20 @@ fn start() -> io::Result<ExitCode> {
             return finish(stream, &refused(format!("the Machine's control group can't be opened: {error}")));
         }
     };
+    if let Some(Err(error)) = launch.as_deref().map(|launch| confinement.add_users(launch)) {
+        let text =
+            format!("the image can't have its own users: {error}; allow user namespaces on this computer");
+        return finish(stream, &refused(text));
+    }
     let interface = match inside.as_ref().map(|inside| namespaces::set_up(inside, launch.as_deref())) {
         Some(Ok(interface)) => Some(interface),
         Some(Err(SetUpError::Step(error))) => return finish(stream, &FromInit::NamespacesFailed(error)),
         Some(Err(SetUpError::Refused(text))) => return finish(stream, &refused(text)),
         None => None,
     };
-    if let Some(Err(error)) =
-        launch.as_ref().and_then(|launch| launch.users.as_ref()).map(|map| confinement.add_users(map))
-    {
-        let text =
-            format!("the image can't have its own users: {error}; allow user namespaces on this computer");
-        return finish(stream, &refused(text));
-    }
     let signals = SignalFd::with_flags(&caught, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let Some(launch) = launch else { return finish(stream, &FromInit::NamespacesReady) };
-    match app::start(&launch.process, false, &confinement) {
+    match app::start_first(&launch.process, &mut confinement) {
         Ok(app) => {
             let mut control = Control::new(stream, received)?;
             let adopt = adopt.unwrap_or_else(|error| {
@@ -107,7 +106,7 @@ fn start() -> io::Result<ExitCode> {
             supervisor.connect(control)?;
             supervisor.run().map(|()| ExitCode::SUCCESS)
         }
-        Err((errno, text)) => finish(stream, &FromInit::Refused { errno, text }),
+        Err(app::StartError { errno, text }) => finish(stream, &FromInit::Refused { errno, text }),
     }
 }
 

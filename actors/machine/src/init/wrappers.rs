@@ -3,11 +3,15 @@
 //! `sh -c` passes no signal on to its command, and `npm start` passes it only to such a shell.
 
 use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use rustix::process::{PidfdFlags, pidfd_open};
 
 use super::descendants::{self, ObservedProcess, Process};
+use crate::protocol::ProcessEnd;
 
 /// A program that only waits for its children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +73,55 @@ pub(super) fn behind(first: Pid) -> Option<Recipients> {
         }
     }
     Some(recipients).filter(|found| found.apps.iter().any(|app| app.pid() != first))
+}
+
+/// The shells of an image, stopped until the apps behind them have ended. If they ended first, the apps would become
+/// children of the reaper, and their exit codes would be lost.
+#[derive(Debug, Default)]
+pub(super) struct HeldShells {
+    /// Each with the signal that it gets afterwards.
+    shells: Vec<(Process, Signal)>,
+    /// Becomes readable when one of the apps has ended (`pidfd_open(2)`).
+    next_exit: Option<OwnedFd>,
+    end_of_app: Option<ProcessEnd>,
+}
+
+impl HeldShells {
+    pub(super) fn add(&mut self, shells: Vec<Process>, signal: Signal) {
+        self.shells.retain(|(shell, _)| !shells.contains(shell));
+        self.shells.extend(shells.into_iter().map(|shell| (shell, signal)));
+    }
+
+    pub(super) fn next_exit(&self) -> Option<&OwnedFd> {
+        self.next_exit.as_ref()
+    }
+
+    /// How the last app has ended.
+    pub(super) fn end_of_app(&self) -> Option<ProcessEnd> {
+        self.end_of_app
+    }
+
+    /// Removes the apps that have ended, and releases the shells after the last one.
+    pub(super) fn follow(&mut self, apps: &mut Vec<Process>) {
+        while let Some(app) = apps.last() {
+            let pid = rustix::process::Pid::from_raw(app.pid().as_raw());
+            // Before the test, so that the id can't be that of a later process.
+            self.next_exit = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+            if app.is_running() {
+                return;
+            }
+            let end = app.unreaped_status().and_then(|status| {
+                status.code().map(ProcessEnd::Code).or(status.signal().map(ProcessEnd::Signal))
+            });
+            self.end_of_app = self.end_of_app.or(end);
+            apps.pop();
+        }
+        self.next_exit = None;
+        for (shell, signal) in self.shells.drain(..) {
+            descendants::signal_all(&[shell], signal);
+            descendants::signal_all(&[shell], Signal::SIGCONT);
+        }
+    }
 }
 
 /// Whether a process ignores a signal, as those do that a shell has started in the background.

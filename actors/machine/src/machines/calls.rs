@@ -17,6 +17,7 @@ use crate::config::privileged::Author;
 use crate::error::MachineError;
 use crate::life::{MAX_KILL_TIMEOUT, Source, StopOptions, signal_number};
 use crate::processes::commands::{CommandSession, Exec, Executed};
+use crate::protocol::Program;
 use crate::state::message::{Call, Message};
 
 /// How long a command waits for the end of a pause. Nodes that forward a command wait 10 s for its start.
@@ -182,19 +183,20 @@ impl Machines {
         commands.run(exec, no_pause).await
     }
 
-    /// Starts this program with `args` in a Machine, and connects its input and output.
+    /// Starts a program with `args` in a Machine, and connects its input and output.
     ///
     /// # Errors
     /// [`MachineError`]: the Machine does not run, or the program can't be started.
     pub async fn open(
         &self,
         id: MachineId,
+        program: Program,
         args: Vec<String>,
         author: Author,
     ) -> Result<CommandSession, MachineError> {
         let _no_pause = self.wait_for_end_of_pause(id).await?;
         let commands = self.ask(id, Message::CommandRunner).await?;
-        commands.open(args, author).await
+        commands.open(program, args, author).await
     }
 
     /// Waits until the Machine is not paused for a copy of a volume. No pause begins until the guard is dropped.

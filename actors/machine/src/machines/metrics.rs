@@ -16,6 +16,7 @@ use crate::state::table::Entry;
 
 /// How long a reading is reused, since it goes through all processes of the computer.
 const MAX_AGE_MS: u64 = 2_000;
+const READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// A Machine whose process runs.
 struct Measured {
@@ -27,18 +28,30 @@ struct Measured {
 
 impl Machines {
     pub async fn metrics(&self) -> Families {
-        let mut last = self.shared.usage.lock().await;
+        // A process that waits for a FUSE daemon can hold up the readers of its files in `/proc`.
+        tokio::time::timeout(READ_TIMEOUT, self.recent_metrics()).await.unwrap_or_else(|_| {
+            tracing::warn!("the usage of Machines can't be read in time");
+            Families::default()
+        })
+    }
+
+    /// The lock lasts as long as the measurement, so that at most one thread waits for it.
+    async fn recent_metrics(&self) -> Families {
+        let mut last = Arc::clone(&self.shared.usage).lock_owned().await;
         let now_ms = clock::monotonic_ms();
         if let Some((_, families)) = last.as_ref().filter(|(at_ms, _)| now_ms - at_ms < MAX_AGE_MS) {
             return families.clone();
         }
         let this = self.clone();
-        let families = spawn_blocking(move || report(&this.measure_all())).await.unwrap_or_else(|error| {
+        let measure = move || {
+            let families = report(&this.measure_all());
+            *last = Some((now_ms, families.clone()));
+            families
+        };
+        spawn_blocking(measure).await.unwrap_or_else(|error| {
             tracing::error!(%error, "the usage of Machines can't be read");
             Families::default()
-        });
-        *last = Some((now_ms, families.clone()));
-        families
+        })
     }
 
     fn measure_all(&self) -> Vec<Measured> {

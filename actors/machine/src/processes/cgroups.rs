@@ -112,7 +112,7 @@ impl Cgroups {
     pub(crate) fn apply(
         &self,
         machine: MachineId,
-        Limits { memory_mb, cpus, processes }: Limits,
+        Limits { memory_mb, swap_mb, cpus, processes }: Limits,
     ) -> io::Result<PathBuf> {
         let in_own = group_below(&self.own, machine);
         // Processes stay where they were started, since their memory would not move with them.
@@ -127,7 +127,7 @@ impl Cgroups {
         set("memory.max", memory_mb.map(|megabytes| u64::from(megabytes) << 20))?;
         // A kernel without swap lacks the file.
         if group.join("memory.swap.max").exists() {
-            set("memory.swap.max", memory_mb.map(|_| 0))?;
+            set("memory.swap.max", memory_mb.map(|_| u64::from(swap_mb) << 20))?;
         }
         // The whole Machine ends, and not some process of it.
         set("memory.oom.group", Some(1))?;

@@ -61,6 +61,8 @@ pub(crate) struct RunningCommands(Mutex<BTreeMap<u64, Caller>>);
 struct Caller {
     started: Option<oneshot::Sender<Result<Pipes, String>>>,
     ended: oneshot::Sender<Exit>,
+    /// The input of a command that is being killed. If it ended first, the command would take a part for the whole.
+    kept_input: Option<pipe::Sender>,
 }
 
 /// Standard input, output and error.
@@ -115,15 +117,31 @@ pub(crate) struct CommandRunner {
 /// A running command with connected input and output. Dropping the session kills the command.
 #[derive(Debug)]
 pub struct CommandSession {
-    /// The command's standard input.
-    pub stdin: pipe::Sender,
-    /// The command's standard output.
+    pub stdin: CommandInput,
     pub stdout: pipe::Receiver,
+    pub stderr: pipe::Receiver,
     /// Receives the exit of the command.
     pub ended: oneshot::Receiver<Exit>,
-    /// Keeps the pipe of standard error open: a write to a closed pipe would kill the command.
-    _stderr: OwnedFd,
-    _guard: KillOnDrop,
+}
+
+/// The standard input of a command. Dropping it kills the command.
+#[derive(Debug)]
+pub struct CommandInput(KillOnDrop);
+
+impl CommandInput {
+    /// `None` once it is closed.
+    pub fn pipe(&mut self) -> Option<&mut pipe::Sender> {
+        self.0.input.as_mut()
+    }
+
+    pub fn close(&mut self) {
+        self.0.input = None;
+    }
+
+    /// Dropping this will only close the input.
+    pub fn let_end_by_itself(&mut self) {
+        self.0.kills = false;
+    }
 }
 
 /// Kills a command whose caller has given up.
@@ -131,11 +149,16 @@ pub struct CommandSession {
 struct KillOnDrop {
     runner: CommandRunner,
     id: u64,
+    input: Option<pipe::Sender>,
+    kills: bool,
 }
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        if self.runner.commands.lock().remove(&self.id).is_some() {
+        if self.kills
+            && let Some(caller) = self.runner.commands.lock().get_mut(&self.id)
+        {
+            caller.kept_input = self.input.take();
             // If the queue is full, the command runs until it or the Machine ends.
             let _ = self.runner.orders.try_send(ToInit::EndExec(self.id));
         }
@@ -161,22 +184,23 @@ impl CommandRunner {
         tokio::time::timeout(timeout, working).await.map_err(|_| MachineError::ExecDeadline(timeout))?
     }
 
-    /// Starts Skein's own program in the Machine with `args`, and connects its input and output.
+    /// Starts a program in the Machine, and connects its input and output.
     pub(crate) async fn open(
         &self,
+        program: Program,
         args: Vec<String>,
         author: Author,
     ) -> Result<CommandSession, MachineError> {
-        let (guard, [stdin, stdout, stderr], ended) = self.start(Program::Own, args, author).await?;
+        let (mut guard, [stdin, stdout, stderr], ended) = self.start(program, args, author).await?;
         let failed = |error: io::Error| {
             MachineError::Unavailable(format!("the pipes of the command can't be used: {error}"))
         };
+        guard.input = Some(pipe::Sender::from_owned_fd(stdin).map_err(failed)?);
         Ok(CommandSession {
-            stdin: pipe::Sender::from_owned_fd(stdin).map_err(failed)?,
+            stdin: CommandInput(guard),
             stdout: pipe::Receiver::from_owned_fd(stdout).map_err(failed)?,
+            stderr: pipe::Receiver::from_owned_fd(stderr).map_err(failed)?,
             ended,
-            _stderr: stderr,
-            _guard: guard,
         })
     }
 
@@ -200,12 +224,13 @@ impl CommandRunner {
             }
         };
         let process = Process { program, args, run_as, ..self.first_process.clone() };
+        let place = self.orders.reserve().await.map_err(|_| machine_ended())?;
         let id = LAST.fetch_add(1, Ordering::Relaxed);
         let (started, pipes) = oneshot::channel();
         let (ended, end) = oneshot::channel();
-        self.commands.lock().insert(id, Caller { started: Some(started), ended });
-        let guard = KillOnDrop { runner: self.clone(), id };
-        self.orders.send(ToInit::Exec(id, Box::new(process))).await.map_err(|_| machine_ended())?;
+        self.commands.lock().insert(id, Caller { started: Some(started), ended, kept_input: None });
+        let guard = KillOnDrop { runner: self.clone(), id, input: None, kills: true };
+        place.send(ToInit::Exec(id, Box::new(process)));
         let pipes = pipes.await.map_err(|_| machine_ended())?.map_err(MachineError::Command)?;
         Ok((guard, pipes, end))
     }

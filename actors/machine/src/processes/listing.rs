@@ -1,6 +1,7 @@
-//! Lists the processes of a Machine. They are found by the Machine's id in their environment, which `/proc` shows.
+//! Lists the processes of a Machine. They are found by the Machine's id in their environment, which `/proc` shows, and
+//! those of images by their machine-init. To read the environment of these, the kernel may wait for their FUSE daemon.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 
@@ -15,6 +16,9 @@ use crate::proc_files;
 
 /// Every process of a Machine has `FLY_MACHINE_ID=<id>` in its environment. This is the part before the id.
 const MACHINE_ID_ENV_PREFIX: &[u8] = b"FLY_MACHINE_ID=";
+
+/// The namespaces of processes between a node and the programs of an image: that of machine-init, and their own.
+const IMAGE_DEPTH: usize = 2;
 
 /// A process, with the fields that clients of the Machines API read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -60,18 +64,43 @@ pub(crate) fn listen_addresses(machine: MachineId) -> Vec<SocketAddr> {
     sockets.flatten().collect()
 }
 
-/// The ids of the processes that were started for these Machines. Zombies are not found, because their environment
-/// is empty.
+/// The ids of the processes that were started for these Machines. Zombies are left out.
 pub(crate) fn processes_of(machines: &BTreeSet<MachineId>) -> Vec<i32> {
     let own = Pid::this().as_raw();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let belongs_to_machines = |pid: &i32| {
-        // The environment of other users' processes can't be read. This node did not start them.
-        let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        *pid != own && machine_in(&environ).is_some_and(|id| machines.contains(&id))
+    let places: BTreeMap<i32, Place> = pids.filter_map(|pid| Some((pid, Place::of(pid)?))).collect();
+    let own_depth = places.get(&own).map_or(1, |place| place.depth);
+    let machine_of = |pid: i32| {
+        if places.get(&pid)?.depth < own_depth + IMAGE_DEPTH {
+            // The environment of other users' processes can't be read. This node did not start them.
+            return machine_in(&fs::read(format!("/proc/{pid}/environ")).ok()?);
+        }
+        // A list that changed while it was read may have a cycle.
+        let ancestors = std::iter::successors(Some(pid), |pid| Some(places.get(pid)?.parent));
+        let is_outside = |pid: &i32| places.get(pid).is_some_and(|place| place.depth == own_depth);
+        let init = ancestors.take(places.len()).find(is_outside)?;
+        let words = fs::read_to_string(format!("/proc/{init}/cmdline")).ok()?;
+        words.strip_prefix("skein\0machine-init\0")?.trim_end_matches('\0').parse().ok()
     };
-    pids.filter(belongs_to_machines).collect()
+    let is_member = |pid: &i32| *pid != own && machine_of(*pid).is_some_and(|id| machines.contains(&id));
+    places.keys().copied().filter(is_member).collect()
+}
+
+/// Where a process is among the others.
+struct Place {
+    parent: i32,
+    /// The number of namespaces in which it has an id.
+    depth: usize,
+}
+
+impl Place {
+    /// `None` if the process has ended.
+    fn of(pid: i32) -> Option<Self> {
+        let status = proc_files::status(&Process::new(pid).ok()?).ok()?;
+        let depth = status.nspid.map_or(1, |ids| ids.len());
+        (!status.state.starts_with('Z')).then_some(Self { parent: status.ppid, depth })
+    }
 }
 
 fn machine_in(environ: &[u8]) -> Option<MachineId> {

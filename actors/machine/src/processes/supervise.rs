@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Duration;
 
 use skein_model::MachineId;
 use tokio::io::AsyncWriteExt;
@@ -23,6 +24,8 @@ use crate::log::MachineLog;
 use crate::protocol::{self, FromInit, Launch, ToInit};
 use crate::restart::Exit;
 
+/// How long machine-init may take to end after its last message. It lasts as long as any process of its namespace.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(35);
 /// Orders that may wait for a machine-init that does not read.
 pub(crate) const MAX_ORDERS: usize = 64;
 
@@ -97,8 +100,10 @@ pub(crate) async fn launch(
         Err(error) => ProcessEvent::Lost(format!("machine-init did not accept the launch message: {error}")),
     };
     // machine-init exits once its socket is closed, or once it has reported the exit.
-    if let Err(error) = child.wait().await {
-        tracing::warn!(%error, "machine-init could not be waited for");
+    match tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "machine-init could not be waited for"),
+        Err(_) => tracing::warn!(%machine, "a killed process of the Machine hangs in the kernel"),
     }
     finish(machine, event, report).await;
 }

@@ -1,7 +1,6 @@
 //! What the processes of a Machine use, from `/proc`.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use procfs::net::DeviceStatus;
 use procfs::process::{Process, Stat};
@@ -53,7 +52,8 @@ impl ProcessTree {
         while let Some(stat) = open.pop() {
             usage.user_cs += centiseconds(stat.utime.saturating_add_signed(stat.cutime));
             usage.system_cs += centiseconds(stat.stime.saturating_add_signed(stat.cstime));
-            if !is_init(stat.pid) {
+            // The processes of machine-init are the node's, and no memory of the Machine.
+            if stat.comm != "machine-init" {
                 usage.memory_bytes += proportional_bytes(stat.pid).unwrap_or(stat.rss * page_size());
                 first_process.get_or_insert(stat.pid);
             }
@@ -64,12 +64,6 @@ impl ProcessTree {
         }
         Some(usage)
     }
-}
-
-/// The processes of machine-init are the node's, and no memory of the Machine.
-fn is_init(pid: i32) -> bool {
-    fs::read(format!("/proc/{pid}/cmdline"))
-        .is_ok_and(|words| words.split(|byte| *byte == 0).nth(1) == Some(b"machine-init"))
 }
 
 fn proportional_bytes(pid: i32) -> Option<u64> {

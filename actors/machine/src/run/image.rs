@@ -33,6 +33,7 @@ pub(crate) struct ImageSource {
     pinned: PinnedImage,
     config: Arc<MachineConfig>,
     privileged: Privileged,
+    is_trusted: bool,
     pub(super) users: ImageUsers,
 }
 
@@ -62,7 +63,9 @@ impl ImageSource {
     ) -> Result<Self, MachineError> {
         let images = host.config.runnable_images()?.clone();
         let users = ImageUsers::of(&pinned, &privileged)?;
-        Ok(Self { images, app, pinned, config, privileged, users })
+        // A packed folder sees the server's files.
+        let is_trusted = !pinned.is_folder && (host.config.trusted_apps.0)(app);
+        Ok(Self { images, app, pinned, config, privileged, is_trusted, users })
     }
 
     /// Fetches and unpacks the image, and checks that it has the user and a command.
@@ -128,10 +131,18 @@ impl ImageSource {
         launch.users = Some(match prepared.ownership {
             Ownership::Range(_) => {
                 let (first, groups) = (RunAs { uid: 0, gid: 0 }, prepared.user.groups.clone());
-                UserMap { first, first_outside, count: IDS_PER_RANGE, user, groups }
+                UserMap {
+                    first,
+                    first_outside,
+                    count: IDS_PER_RANGE,
+                    user,
+                    groups,
+                    is_trusted: self.is_trusted,
+                }
             }
             Ownership::Single(_) => {
-                UserMap { first: user, first_outside, count: 1, user, groups: Vec::new() }
+                // The image may have the user of the node, which can change the Machine's control group.
+                UserMap { first: user, first_outside, count: 1, user, groups: Vec::new(), is_trusted: false }
             }
         });
         Ok(())

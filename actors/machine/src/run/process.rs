@@ -10,6 +10,7 @@ use skein_cluster::entropy::Entropy;
 use skein_cluster::statics::StaticFiles;
 use skein_cluster::{NamespaceSockets, OwnAddresses, Upstream};
 use skein_images::ids::ALL_IDS;
+use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_model::isolation::Isolation;
 use skein_model::machine::{COMMAND_IMAGE, DEPLOYMENT_KEY, MachineConfig};
 use skein_model::{NodeNumber, sixpn};
@@ -379,13 +380,21 @@ fn stand_in_ip(node: NodeNumber) -> Ipv6Addr {
     Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, high, low)
 }
 
-/// The image of a Machine. A command gets the tag of the platform's builds, from which apps take the id of their
-/// deploy: Elixir nodes have it in their names.
+/// The image of a Machine. An image of the cluster and a command get the tag of the platform's builds, from which apps
+/// take the id of their deploy: Elixir nodes have it in their names.
 fn image_reference(stored: &StoredMachine) -> String {
     let MachineConfig { image, metadata, .. } = &*stored.config;
     if image != COMMAND_IMAGE {
-        let tagged = image.split_once('@').map(|(name, _)| name).filter(|name| name.contains(":deployment-"));
-        return tagged.unwrap_or(image).to_owned();
+        if let Some((name, _)) = image.split_once('@').filter(|(name, _)| name.contains(":deployment-")) {
+            return name.to_owned();
+        }
+        return match (image.parse::<ImageName>(), stored.config.pinned_image()) {
+            (Ok(name), Some(pinned)) if name.host() == CLUSTER_REGISTRY => {
+                let tag = name.digest.unwrap_or(pinned.digest).deployment_tag();
+                format!("{CLUSTER_REGISTRY}/{}:{tag}", stored.app_name)
+            }
+            _ => image.clone(),
+        };
     }
     let deployment = metadata.get(DEPLOYMENT_KEY).cloned().unwrap_or_else(|| stored.version.to_string());
     format!("{image}:deployment-{deployment}")

@@ -53,7 +53,7 @@ pub(crate) struct MachineHost {
     pub(crate) mounted: MountedVolumes,
     pub(crate) faults: FaultTable,
     /// The last metrics of the Machines, with their time on the monotonic clock.
-    pub(crate) usage: Mutex<Option<(u64, Families)>>,
+    pub(crate) usage: Arc<Mutex<Option<(u64, Families)>>>,
     last_number: Mutex<u32>,
 }
 
@@ -80,7 +80,7 @@ impl MachineHost {
             log_files: LogFiles::new(config.data_dir.join("logs")),
             mounted: MountedVolumes::default(),
             faults: FaultTable::default(),
-            usage: Mutex::default(),
+            usage: Arc::default(),
             last_number: Mutex::new(last_number),
             config,
         })

@@ -15,7 +15,8 @@ use skein_machine::cgroups::Cgroups;
 use skein_machine::isolation::ChosenIsolation;
 use skein_machine::privileged::Secrets;
 use skein_machine::{
-    ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, VolumeApps,
+    ApiSockets, AppSecrets, InitProgram, Machines, MachinesConfig, OWN_PROGRAM, ProxyUrls, TrustedApps,
+    VolumeApps,
 };
 use skein_model::AppId;
 use skein_model::facts::Facts;
@@ -145,6 +146,12 @@ impl Services {
         let volume_app = move |id| {
             facts.state().volume(&id).filter(|volume| volume.node == number).map(|volume| volume.app)
         };
+        let facts = registry.clone();
+        let trusts = config.trust();
+        let is_trusted = move |app| {
+            let facts = facts.state();
+            facts.app(app).and_then(|app| facts.org(app.org)).is_some_and(|org| trusts(&org.slug))
+        };
         let images = Images::open(ImagesConfig {
             node: number,
             folder: data_dir.join("images"),
@@ -162,6 +169,7 @@ impl Services {
                 exe: init,
                 images: Some(images.clone()),
                 host_processes: config.host_processes,
+                trusted_apps: TrustedApps(Arc::new(is_trusted)),
                 sizes: config.machines,
                 cgroups,
                 isolation,

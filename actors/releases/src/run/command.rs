@@ -87,7 +87,7 @@ impl<F: Fleet> Run<F> {
         let Job { what, config, by_operator, region, limit, key } = job;
         let failed = |reason: String| RolloutError::CommandFailed { what: what.clone(), reason };
         let nodes = self.fleet.nodes().await?;
-        let node = emptiest(&nodes, region).or(nodes.iter().find(|node| node.accepts_machines()));
+        let node = emptiest(&nodes, region, &config).or(nodes.iter().find(|node| node.accepts(&config)));
         let node = &node.ok_or(TargetError::NoNode)?.name;
         let config = self.stamped(&config, self.target.version, Role::Command);
         let launch = Launch { config, by_operator, starts: true, is_cordoned: false, drain: None };

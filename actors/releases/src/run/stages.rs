@@ -139,7 +139,7 @@ impl<F: Fleet> Run<F> {
             while result.is_ok() && running.len() < MAX_STEPS {
                 let Some(step) = waiting.next() else { break };
                 let drain = self.is_covered(pass, step, stage).then(|| self.drain());
-                let work = self.clone().step(Arc::clone(pass), step.clone(), drain);
+                let work = Box::pin(self.clone().step(Arc::clone(pass), step.clone(), drain));
                 let run = self.clone();
                 let text = step.to_string();
                 running.spawn(async move { run.traced(text, work).await });
@@ -190,7 +190,7 @@ impl<F: Fleet> Run<F> {
                     self.update(wanted.clone(), true, drain).await?;
                     self.verify(id, &wanted.node).await
                 };
-                self.unless_skipped(seen(id)?, updating).await
+                self.unless_skipped(seen(id)?, Box::pin(updating)).await
             }
             Step::Verify { id, .. } => {
                 self.unless_skipped(seen(id)?, self.verify(id, &seen(id)?.actual.node)).await

@@ -67,7 +67,8 @@ impl<F: Fleet> Run<F> {
         if role.is_temporary() {
             // A region whose nodes drain gets no requests that a deputy could take.
             let nodes = self.fleet.nodes().await?;
-            let Some(node) = emptiest(&nodes, &wanted.region) else { return Ok(()) };
+            let source = self.sources.of(&wanted).ok_or(RolloutError::NoConfig(wanted.id))?;
+            let Some(node) = emptiest(&nodes, &wanted.region, &source.group.config) else { return Ok(()) };
             wanted = Assignment {
                 id: MachineId::from_bits(self.fleet.random()),
                 node: node.name.clone(),

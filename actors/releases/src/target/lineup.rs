@@ -184,11 +184,15 @@ impl<'a> Lineup<'a> {
     fn choose_node(&self, region: &str, group: &Group) -> Result<&KnownNode, TargetError> {
         let open =
             || self.nodes.iter().filter(|node| node.accepts_machines()).map(|node| node.region.as_str());
-        let nearest = open().next().ok_or(TargetError::NoNode)?;
+        open().next().ok_or(TargetError::NoNode)?;
+        let in_region = |region: &str| emptiest(&self.nodes, region, &group.config);
         let node = match region {
-            "" => emptiest(&self.nodes, &primary_region(group)).or_else(|| emptiest(&self.nodes, nearest)),
-            region => emptiest(&self.nodes, region),
+            "" => in_region(&primary_region(group)).or_else(|| open().find_map(in_region)),
+            region => in_region(region),
         };
+        if node.is_none() && open().any(|open| region.is_empty() || open == region) {
+            return Err(TargetError::ForeignImage { region: region.to_owned() });
+        }
         let others = || Vec::from_iter(open().collect::<BTreeSet<_>>()).join(", ");
         node.ok_or_else(|| TargetError::EmptyRegion { region: region.to_owned(), others: others() })
     }

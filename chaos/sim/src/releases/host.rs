@@ -186,6 +186,7 @@ impl Fleet for SimHost {
             is_alive: world.seems_alive(self.index, index),
             is_draining: node.is_draining,
             machines: node.machines.len(),
+            foreign_images: Default::default(),
         });
         Ok(known.collect())
     }

@@ -27,6 +27,12 @@ impl Facts {
         self.images.get(&(app, digest))
     }
 
+    /// The image that has a tag, which may be its [`Digest::deployment_tag`].
+    pub fn tagged_image(&self, app: AppId, tag: &str) -> Option<&Arc<Image>> {
+        let stored = self.images_of(app).find(|image| image.tags.contains(tag));
+        stored.or_else(|| self.images_of(app).find(|image| image.digest.deployment_tag() == tag))
+    }
+
     /// Adds an image, or adds its names and holders to the one with the same digest. A name moves from the app's image
     /// that had it.
     pub(super) fn put_image(

@@ -93,6 +93,12 @@ impl MachineConfig {
         (size > 0).then(|| size.try_into().unwrap_or(u32::MAX))
     }
 
+    /// `init.swap_size_mb`, or 0.
+    pub fn swap_mb(&self) -> u32 {
+        let size = self.init.rest.get("swap_size_mb").and_then(serde_json::Value::as_u64);
+        size.map_or(0, |size| size.try_into().unwrap_or(u32::MAX))
+    }
+
     /// # Errors
     /// When the member is no list of files.
     pub fn files(&self) -> serde_json::Result<Vec<GuestFile>> {

@@ -7,23 +7,30 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd as _, IntoRawFd as _, OwnedFd};
-use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use folder_tree::Root;
 use nix::errno::Errno;
+use nix::fcntl::AtFlags;
 use nix::mount::{MsFlags, mount};
-use nix::unistd::{chdir, pivot_root};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use nix::unistd::{chdir, fchownat, pivot_root, symlinkat};
 
 use super::mount_points::MountError;
-use super::mounts::{HOST, attach, attach_at, clone_tree, create_dir, open_path, read_only};
+use super::mounts::{HOST, attach, attach_at, bind, clone_tree, create_dir, open_path, read_only};
 use super::root::{self, FLY};
 use super::volumes::Volumes;
 use super::{SetUpError, StepContext as _, own_folders};
-use crate::protocol::{ImageMount, Launch, NamespaceStep, mount_source};
+use crate::protocol::{ImageMount, Launch, NamespaceStep, RunAs, mount_source};
 
 /// The folders at the top that machine-init fills, in place of those of the image.
 const OWN_FOLDERS: [&str; 5] = ["/dev", "/proc", "/sys", FLY, HOST];
+/// The devices of every container, by the OCI runtime specification.
+const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+/// With their minor numbers, from the kernel's `devices.txt`.
+const TRUSTED_DEVICES: [(&str, u64); 2] = [("fuse", 229), ("net/tun", 200)];
+const MISC_MAJOR: u64 = 10;
 /// The options that are tried in turn. With `volatile` the end of a Machine does not wait for the disk. The first two are
 /// for root, and let programs rename the folders of the image; the others are for a user namespace.
 const OVERLAY_OPTIONS: [&str; 4] =
@@ -81,6 +88,7 @@ pub(super) fn make_root(
         root.write(&path, text.as_bytes(), image.root.into(), 0o644)
             .map_err(|error| unwritable(&path, &error))?;
     }
+    link_mount_table(&root, image).at(NamespaceStep::Files)?;
     let top = fs::metadata(merged).at(NamespaceStep::Root)?;
     volumes.mount(|tree, path| {
         let target = root.create_folder(path, image.root.into())?;
@@ -98,7 +106,7 @@ pub(super) fn make_root(
     let cgroup = cgroup.transpose().at(NamespaceStep::Root)?;
     enter(merged).at(NamespaceStep::Root)?;
     root::mount_proc().at(NamespaceStep::Proc)?;
-    mount_own_folders(cgroup).and_then(|()| root::leave_host()).at(NamespaceStep::Root)?;
+    mount_own_folders(launch, image, cgroup).and_then(|()| root::leave_host()).at(NamespaceStep::Root)?;
     Ok(root::mount_api(api).at(NamespaceStep::Files)?)
 }
 
@@ -135,25 +143,65 @@ fn enter(merged: &Path) -> io::Result<()> {
     Ok(chdir("/")?)
 }
 
-fn mount_own_folders(cgroup: Option<OwnedFd>) -> io::Result<()> {
-    for folder in ["/dev", FLY] {
-        mount(
-            Some("machine"),
-            folder,
-            Some("tmpfs"),
-            MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
-            Some("mode=0755,size=1m"),
-        )?;
-    }
-    own_folders::make_dev(&Path::new(HOST).join("dev"))?;
-    for (name, target) in [("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")] {
-        match symlink(format!("/proc/self/fd{target}"), Path::new("/dev").join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            Ok(()) | Err(_) => {}
+/// Programs such as `mount` and `df` read `/etc/mtab`, which builders leave to the runtime.
+fn link_mount_table(root: &Root, image: &ImageMount) -> io::Result<()> {
+    let etc = root.create_folder(Path::new("/etc"), image.root.into())?;
+    let RunAs { uid, gid } = image.root;
+    match symlinkat("/proc/mounts", &etc, "mtab") {
+        Ok(()) => {
+            Ok(fchownat(&etc, "mtab", Some(uid.into()), Some(gid.into()), AtFlags::AT_SYMLINK_NOFOLLOW)?)
         }
+        Err(Errno::EEXIST) => Ok(()),
+        Err(error) => Err(error.into()),
     }
-    own_folders::make_sys(&Path::new(HOST).join("sys"))?;
+}
+
+fn mount_own_folders(launch: &Launch, image: &ImageMount, cgroup: Option<OwnedFd>) -> io::Result<()> {
+    // Nobody in the image can make a device, because that needs a capability on the server.
+    for (folder, flags) in [("/dev", MsFlags::MS_NOSUID), (FLY, MsFlags::MS_NOSUID | MsFlags::MS_NODEV)] {
+        mount(Some("machine"), folder, Some("tmpfs"), flags, Some("mode=0755,size=1m"))?;
+    }
+    let is_trusted = launch.users.as_ref().is_some_and(|map| map.is_trusted);
+    for name in DEVICES {
+        bind_device(name)?;
+    }
+    if is_trusted {
+        create_dir(Path::new("/dev/net"))?;
+        TRUSTED_DEVICES.into_iter().try_for_each(|(name, minor)| add_trusted_device(name, minor))?;
+    }
+    own_folders::mount_in_dev()?;
+    for (name, target) in [("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")] {
+        symlink(format!("/proc/self/fd{target}"), Path::new("/dev").join(name))?;
+    }
+    // A syslog daemon creates `/dev/log`.
+    chown("/dev", Some(image.root.uid), Some(image.root.gid))?;
+
+    let host_sys = Path::new(HOST).join("sys");
+    own_folders::make_sys(&host_sys)?;
+    let Some(group) = cgroup else { return own_folders::bind_cgroups(&host_sys) };
     // Language runtimes read their limits there.
     let at = Path::new("/sys/fs/cgroup");
-    cgroup.map_or(Ok(()), |group| attach_at(group, at).and_then(|()| read_only(at)))
+    attach_at(group, at)?;
+    read_only(at)
+}
+
+/// Gives the Machine a device of the server, if that has it.
+fn bind_device(name: &str) -> io::Result<()> {
+    let from = Path::new(HOST).join("dev").join(name);
+    let to = Path::new("/dev").join(name);
+    if from.exists() {
+        File::create(&to)?;
+        bind(&from, &to)?;
+    }
+    Ok(())
+}
+
+/// The server's own file may be closed to other users, so root makes a new one.
+fn add_trusted_device(name: &str, minor: u64) -> io::Result<()> {
+    let path = Path::new("/dev").join(name);
+    match mknod(&path, SFlag::S_IFCHR, Mode::empty(), makedev(MISC_MAJOR, minor)) {
+        Ok(()) => fs::set_permissions(path, fs::Permissions::from_mode(0o666)),
+        Err(Errno::EPERM) => bind_device(name),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -34,13 +34,14 @@ pub(super) fn make() -> io::Result<()> {
     make_dev(&host.join("dev"))?;
     make_run(&host.join("run"))?;
     make_sys(&host.join("sys"))?;
+    bind_cgroups(&host.join("sys"))?;
     make_tmp(&host.join("tmp"))
 }
 
 /// Fills `/dev` with the devices that every user of this computer may open, such as `/dev/null`. It contains
 /// no disks, not even for programs that run as root. Shared memory, message queues and terminals are the
 /// Machine's own.
-pub(super) fn make_dev(host: &Path) -> io::Result<()> {
+fn make_dev(host: &Path) -> io::Result<()> {
     let dev = Path::new("/dev");
     for entry in fs::read_dir(host)? {
         let entry = entry?;
@@ -60,6 +61,12 @@ pub(super) fn make_dev(host: &Path) -> io::Result<()> {
             bind_device(&entry, &to)?;
         }
     }
+    mount_in_dev()
+}
+
+/// Mounts the file systems for shared memory, terminals and message queues.
+pub(super) fn mount_in_dev() -> io::Result<()> {
+    let dev = Path::new("/dev");
     IN_DEV.iter().filter(|own| **own != "ptmx").try_for_each(|own| create_dir(&dev.join(own)))?;
     mount_tmpfs("/dev/shm")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
@@ -94,8 +101,7 @@ fn make_run(host: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts a read-only `/sys` with the Machine's own network. It includes the limits of this computer's
-/// control groups, which language runtimes read to choose the size of their heaps.
+/// Mounts a read-only `/sys` with the Machine's own network.
 pub(super) fn make_sys(host: &Path) -> io::Result<()> {
     let sys = Path::new("/sys");
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
@@ -106,6 +112,11 @@ pub(super) fn make_sys(host: &Path) -> io::Result<()> {
         bind(host, sys)?;
         read_only(sys)?;
     }
+    Ok(())
+}
+
+/// Shows the limits of this computer's control groups, which language runtimes read to choose the size of their heaps.
+pub(super) fn bind_cgroups(host: &Path) -> io::Result<()> {
     let (groups, to) = (host.join("fs/cgroup"), Path::new("/sys/fs/cgroup"));
     if statfs(&groups).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC) {
         bind(&groups, to)?;

@@ -22,6 +22,9 @@ use super::own_folders;
 /// The platform's own folder in a Machine.
 pub(super) const FLY: &str = "/.fly";
 
+/// Where machine-init has the Machine's files after [`leave_machine`].
+pub(in crate::init) const MACHINE_ROOT: &str = "/machine";
+
 /// Keeps all further mounts from propagating to this computer.
 pub(super) fn make_private() -> io::Result<()> {
     Ok(mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?)
@@ -94,8 +97,36 @@ impl<'a> WorkingDir<'a> {
 /// Mounts `/proc` for this process namespace. The computer's own `/proc` must still be mounted, because the
 /// kernel refuses this otherwise.
 pub(super) fn mount_proc() -> io::Result<()> {
+    mount_proc_at(Path::new("/proc"))
+}
+
+fn mount_proc_at(path: &Path) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    Ok(mount(Some("proc"), "/proc", Some("proc"), flags, NONE)?)
+    Ok(mount(Some("proc"), path, Some("proc"), flags, NONE)?)
+}
+
+/// Mounts `/proc` for this process namespace, and leaves nothing of the earlier one below it.
+pub(super) fn replace_proc() -> io::Result<()> {
+    let stage = Path::new(FLY).join("proc");
+    create_dir(&stage)?;
+    mount_proc_at(&stage)?;
+    umount2("/proc", MntFlags::MNT_DETACH)?;
+    mount(Some(&stage), "/proc", NONE, MsFlags::MS_MOVE, NONE)?;
+    fs::remove_dir(stage)
+}
+
+/// Gives machine-init a top of its own with its `/proc`, so that nothing that the Machine's programs do to their files
+/// changes what it reads. They must have their own namespace for mounts.
+pub(in crate::init) fn leave_machine() -> io::Result<()> {
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    mount(Some("machine-init"), FLY, Some("tmpfs"), flags, Some("mode=0755,size=4k"))?;
+    chdir(FLY)?;
+    let old_top = Path::new(&MACHINE_ROOT[1..]);
+    create_dir(old_top)?;
+    create_dir(Path::new("proc"))?;
+    mount(Some("/proc"), "proc", NONE, MsFlags::MS_MOVE, NONE)?;
+    pivot_root(".", old_top)?;
+    Ok(chdir("/")?)
 }
 
 /// Unmounts this computer's file system from [`HOST`].

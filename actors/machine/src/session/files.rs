@@ -1,0 +1,60 @@
+//! Reads and writes a file of a Machine, without any program of its image.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::frame::Frame;
+
+/// Copies a file to standard output.
+pub(super) fn get(path: &str) -> io::Result<()> {
+    let unreadable = |reason: &dyn std::fmt::Display| {
+        io::Error::other(format!("it is no file that can be read: {reason}"))
+    };
+    // Without the flag, opening a pipe would wait for its writer.
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let mut file = file.map_err(|error| unreadable(&error))?;
+    if !file.metadata()?.is_file() {
+        return Err(unreadable(&"copy a folder with `skein ssh console -C \"tar -c FOLDER\" > FILE`"));
+    }
+    let mut stdout = io::stdout().lock();
+    io::copy(&mut file, &mut stdout)?;
+    stdout.flush()
+}
+
+/// Makes a file of the frames on standard input. It gets its name when it is complete, and replaces no other.
+pub(super) fn put(path: &str, mode: u32) -> io::Result<()> {
+    if fs::symlink_metadata(path).is_ok() {
+        return Err(io::Error::other("it exists already"));
+    }
+    let part = format!("{path}.{}.part", std::process::id());
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&part)?;
+    let written =
+        fill(file, mode).and_then(|()| match renameat_with(CWD, &part, CWD, path, RenameFlags::NOREPLACE) {
+            // The file system does not know the flag.
+            Err(Errno::INVAL) => fs::rename(&part, path),
+            result => Ok(result?),
+        });
+    if written.is_err() {
+        fs::remove_file(part)?;
+    }
+    written
+}
+
+fn fill(mut file: File, mode: u32) -> io::Result<()> {
+    let mut stdin = io::stdin().lock();
+    loop {
+        match Frame::read_blocking(&mut stdin)? {
+            Frame::Input(bytes) => file.write_all(&bytes)?,
+            Frame::EndOfInput => break,
+            Frame::Size(..) | Frame::Output(_) | Frame::Error(_) | Frame::Exit(_) => {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+        }
+    }
+    file.set_permissions(fs::Permissions::from_mode(mode))?;
+    file.sync_data()
+}
