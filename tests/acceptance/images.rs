@@ -75,10 +75,11 @@ fn add_base(laptop: &Computer, name: &str, layer: Layer, variables: &[&str]) {
         .expect_success();
 }
 
-fn write_django(laptop: &Computer) {
+/// Makes `python:3-slim`, whose `pip` can install these packages.
+pub(crate) fn add_python(laptop: &Computer, packages: &[&str]) {
     let venv = python_packages(&["pip"], &laptop.path("/root/venv")).unwrap();
     let mut download = Command::new(&venv);
-    download.args(["-m", "pip", "download", "-q", "pip", "django==5.2.*", "gunicorn==23.*", "-d"]);
+    download.args(["-m", "pip", "download", "-q", "pip"]).args(packages).arg("-d");
     run(download.arg(laptop.path("/root/wheels")), COMMAND_TIMEOUT).expect_success();
     let python = venv.canonicalize().unwrap();
     let library = Path::new("/usr/lib").join(python.file_name().unwrap());
@@ -91,6 +92,10 @@ fn write_django(laptop: &Computer) {
     let layer = layer.program("usr/bin/pip", "#!/bin/sh\nexec python $(echo /wheels/pip-*.whl)/pip \"$@\"");
     let pip = ["PIP_NO_INDEX=1", "PIP_FIND_LINKS=/wheels", "PIP_BREAK_SYSTEM_PACKAGES=1", "PIP_NO_COMPILE=0"];
     add_base(laptop, "python:3-slim", layer, &pip);
+}
+
+fn write_django(laptop: &Computer) {
+    add_python(laptop, &["django==5.2.*", "gunicorn==23.*"]);
     let manage = "import shop, sys, django.core.management as m\nm.execute_from_command_line(sys.argv)";
     let config = fly_toml("django", "[[statics]]\nguest_path = \"/code/static\"\nurl_prefix = \"/static/\"");
     for (name, text) in [

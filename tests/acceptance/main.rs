@@ -30,6 +30,7 @@ mod postgres;
 mod prometheus;
 mod protocols_in_tls;
 mod proxy_protocol;
+mod replicas;
 mod slow;
 mod snapshot;
 mod traces;

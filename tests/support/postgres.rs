@@ -15,18 +15,33 @@ mkdir -p $PGDATA /var/run/postgresql; chown postgres $PGDATA /var/run/postgresql
 echo 'host all all all trust' >> $PGDATA/pg_hba.conf
 exec su postgres -c \"exec $PGBIN/$*\"";
 
+/// The official image has this program.
+const GOSU: &str = "#!/bin/sh\nuser=$1; shift; exec su $user -c \"PATH=$PATH exec $*\"";
+
 /// Makes the image `oci:/root/postgres:VERSION`, which keeps its data below `/data`.
 pub(crate) fn add_postgres(laptop: &Computer, version: &str) {
     let home = fs::read_dir("/usr/lib/postgresql").unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
-    let parts =
-        ["bin/postgres", "bin/initdb", "bin/psql", "bin/pgbench", "lib/plpgsql.so", "lib/dict_snowball.so"]
-            .map(|part| home.join(part));
+    let parts = [
+        "bin/postgres",
+        "bin/initdb",
+        "bin/psql",
+        "bin/pgbench",
+        "bin/pg_basebackup",
+        "lib/plpgsql.so",
+        "lib/dict_snowball.so",
+        "lib/libpqwalreceiver.so",
+    ]
+    .map(|part| home.join(part));
     let data = [
         Path::new("/usr/share/postgresql").join(home.file_name().unwrap()),
         "/usr/share/zoneinfo/UTC".into(),
     ];
-    let layer =
-        Layer::new().installed(&[&parts[..], &data].concat()).program("entry", POSTGRES_ENTRY).bytes();
+    let layer = Layer::new()
+        .installed(&[&parts[..], &data].concat())
+        .program("entry", POSTGRES_ENTRY)
+        .program("bin/docker-entrypoint.sh", "#!/bin/sh\nexec \"$@\"")
+        .program("bin/gosu", GOSU)
+        .bytes();
     let env = [
         &format!("PATH=/bin:{}/bin", home.display()),
         "PGDATA=/data/pg",
