@@ -31,6 +31,8 @@ const CODE_BYTES: usize = 64;
 /// `loop { kill(APP_PID, rt_sigtimedwait(&FORWARDED_BITS, NULL, NULL, 8)) }`. An error of the wait is no valid signal.
 #[allow(unsafe_code, reason = "the instructions are data here, and this program never runs them")]
 mod code {
+    use super::{APP_PID, CODE_BYTES, FORWARDED_BITS};
+
     macro_rules! define {
         ($($instruction:literal),*) => {
             std::arch::global_asm!(
@@ -41,11 +43,11 @@ mod code {
                 $($instruction,)*
                 ".org skein_reaper_code + {length}",
                 ".popsection",
-                signals = const super::FORWARDED_BITS,
-                app = const super::APP_PID,
+                signals = const FORWARDED_BITS,
+                app = const APP_PID,
                 wait = const libc::SYS_rt_sigtimedwait,
                 kill = const libc::SYS_kill,
-                length = const super::CODE_BYTES,
+                length = const CODE_BYTES,
             );
         };
     }
@@ -72,7 +74,7 @@ mod code {
 
     unsafe extern "C" {
         #[link_name = "skein_reaper_code"]
-        pub(super) safe static CODE: [u8; super::CODE_BYTES];
+        pub(super) safe static CODE: [u8; CODE_BYTES];
     }
 }
 
