@@ -100,8 +100,8 @@ pub(crate) fn io_error_code(error: &io::Error) -> ErrorCode {
 /// timeout. The client's next bytes must be its hello. Returns `None` if `stopped` is cancelled or the
 /// handshake fails. A failure is counted and logged, and most failures are reported to the client by an alert.
 ///
-/// Shutting the stream down sends `close_notify`. If the client disconnects without `close_notify`, reading
-/// fails, because the data may be truncated.
+/// Shutting the stream down sends `close_notify`. If the client disconnects without `close_notify`, the stream
+/// ends as well.
 pub(crate) async fn accept<S>(
     state: &ProxyState,
     addresses: ClientAddresses,

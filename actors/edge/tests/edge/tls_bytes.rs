@@ -64,8 +64,6 @@ async fn tls_forwards_bytes_and_half_close_unchanged() {
     }
 }
 
-/// A TCP close without `close_notify` may be a truncation attack, so the edge does not forward it
-/// as a normal end of the stream.
 #[tokio::test]
 async fn client_that_closes_without_close_notify_frees_its_slot() {
     let server = Server::echoing().await;
