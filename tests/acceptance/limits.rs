@@ -47,8 +47,8 @@ skein machines list -a a --json | grep -E '"(name|state|oom_killed)": ' | tr -d 
 sleeper=$(pidof sleep); group=/sys/fs/cgroup$(cut -d : -f 3 /proc/$sleeper/cgroup)
 echo limits: $(cat $group/memory.max $group/cpu.max $group/pids.max /proc/$sleeper/oom_score_adj)
 calm=${group##*/}; inside() { skein machines exec -a a $(echo $calm | grep -oE '[0-9a-f]{14}') -- sh -c "$1" 2>&1; }
-echo inside: $(inside 'cd /sys/fs/cgroup; cat /proc/self/cgroup memory.max memory.swap.max; echo max > memory.max')
-echo lifted: $(inside 'mkdir /groups; mount -t cgroup2 x /groups; echo max > /groups/memory.max' > /dev/null; cat $group/memory.max)
+echo inside: $(inside 'cd /sys/fs/cgroup; cat /proc/self/cgroup memory.max memory.swap.max')
+echo lifted: $(inside 'mkdir /g; mount -t cgroup2 x /g; echo max | tee /g/memory.max /sys/fs/cgroup/memory.max' > /dev/null; cat $group/memory.max)
 cat /log; poweroff -f"#;
 
 #[test]

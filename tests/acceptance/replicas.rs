@@ -5,11 +5,14 @@ use std::path::Path;
 use crate::images::add_python;
 use crate::support::postgres::add_postgres;
 use crate::support::rig::Rig;
+use crate::support::run_alone;
 
 #[test]
 fn writes_are_replayed_to_the_primary_and_reads_outlast_its_region() {
     require!(root);
     require!("busybox", "buildah", "psql");
+    // Three nodes unpack two images each, within the time of one command.
+    run_alone();
     let rig = Rig::new();
     let laptop = rig.computer("laptop", 100);
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/replicas");

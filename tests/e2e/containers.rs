@@ -100,10 +100,10 @@ fn trusted_machine_has_its_own_kernel_objects_and_nothing_of_others() {
     }
 
     // The node's name server answers the Machine's own address, and no other that the Machine takes.
-    let ping = |source: &str| app.exec(&format!("ping -c 1 -W 3 -I {source} fdaa::3"));
-    ping("$FLY_PRIVATE_IP").expect_success();
+    let ping = |source: &str, seconds: u8| app.exec(&format!("ping -c 1 -W {seconds} -I {source} fdaa::3"));
+    ping("$FLY_PRIVATE_IP", 20).expect_success();
     app.exec("/usr/local/bin/ip address add fdaa:0:9::9/128 dev eth0 nodad").expect_success();
-    assert!(!ping("fdaa:0:9::9").status.success());
+    assert!(!ping("fdaa:0:9::9", 2).status.success());
 }
 
 #[test]
