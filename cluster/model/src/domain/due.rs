@@ -74,7 +74,7 @@ fn next_action(
         if hostname.app == WILDCARD_OWNER {
             let waiting = facts.hostnames().filter(|other| waits_for_wildcard(facts, other));
             earliest_ms = waiting.map(|other| other.created_ms).fold(earliest_ms, u64::min);
-        } else if waits_for_wildcard(facts, hostname) {
+        } else if waits_for_wildcard(facts, hostname) || shares_outage_with_wildcard(facts, hostname) {
             return None;
         } else if facts.is_own_name(hostname.app, name) {
             earliest_ms = earliest_ms.max(facts.wildcard_suffices_until_ms());
@@ -94,20 +94,35 @@ fn next_action(
 }
 
 /// Whether an app's own name waits for an attempt to order the first wildcard: none has failed yet, or the delegation
-/// was last looked for before the app needed a certificate.
+/// or the authority was last missed before the app needed a certificate.
 fn waits_for_wildcard(facts: &Facts, hostname: &HostnameEntry) -> bool {
     if !facts.is_own_name(hostname.app, hostname.name.as_str()) {
         return false;
     }
     let Some(wildcard) = facts.wildcard().filter(|wildcard| wildcard.acme) else { return false };
     let may_succeed = |last: &Issuance| {
-        last.trouble
-            .as_ref()
-            .is_none_or(|trouble| trouble.reason.is_dns_problem() && last.at_ms < hostname.created_ms)
+        last.trouble.as_ref().is_none_or(|trouble| {
+            (trouble.reason.is_dns_problem() || is_outage(last)) && last.at_ms < hostname.created_ms
+        })
     };
     let name = wildcard.name.as_str();
     facts.certificate(name, Source::Acme).is_none()
         && facts.issuance(name).is_none_or(|last| may_succeed(last))
+}
+
+/// Whether an app's own name and the wildcard have both failed because the authority was down. Only the wildcard is
+/// then tried again, so that the authority's return does not give every app a certificate of its own.
+fn shares_outage_with_wildcard(facts: &Facts, hostname: &HostnameEntry) -> bool {
+    let met_outage =
+        |entry: &HostnameEntry| facts.issuance(entry.name.as_str()).is_some_and(|last| is_outage(last));
+    facts.is_own_name(hostname.app, hostname.name.as_str())
+        && met_outage(hostname)
+        && facts.wildcard().is_some_and(|wildcard| wildcard.acme && met_outage(wildcard))
+}
+
+fn is_outage(attempt: &Issuance) -> bool {
+    let reason = attempt.trouble.as_ref().map(|trouble| trouble.reason);
+    matches!(reason, Some(Reason::AuthorityUnreachable | Reason::AuthorityFailed))
 }
 
 /// When a certificate is renewed: when a third of its lifetime is left, or up to a fifth of that third

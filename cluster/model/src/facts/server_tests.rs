@@ -186,8 +186,8 @@ fn private_app_and_app_that_has_removed_its_name_get_no_certificate() {
     assert_eq!([WEB, DB].map(|app| servers.facts.own_name_claim(app)), [None, None]);
 }
 
-#[test]
-fn apps_order_their_own_certificates_only_while_the_wildcard_fails() {
+/// A cluster that orders `*.apps.test`.
+fn servers_with_wildcard() -> Servers {
     let mut servers = Servers::at_level(4);
     let refusal = servers.apply(Command::AddWildcard { acme: true }).unwrap_err();
     assert!(refusal.to_string().contains("two or more labels"), "`localhost` has one: {refusal}");
@@ -198,6 +198,29 @@ fn apps_order_their_own_certificates_only_while_the_wildcard_fails() {
         fact
     }));
     servers.apply(Command::AddWildcard { acme: true }).unwrap();
+    servers
+}
+
+#[test]
+fn outage_of_the_authority_does_not_make_apps_order_their_own_certificates() {
+    let mut servers = servers_with_wildcard();
+    servers.fail("*.apps.test", Reason::AuthorityUnreachable);
+    assert!(servers.due_now().is_empty());
+    servers.publish(WEB);
+    assert_eq!(servers.due_now(), ["*.apps.test"], "the authority may be back");
+    servers.fail("*.apps.test", Reason::AuthorityUnreachable);
+    assert_eq!(servers.due_now(), ["web.apps.test"], "one attempt tells the app the cause");
+    servers.fail("web.apps.test", Reason::AuthorityUnreachable);
+    assert!(servers.due_now().is_empty());
+    servers.now_ms += 60_000;
+    assert_eq!(servers.due_now(), ["*.apps.test"]);
+    servers.fail("*.apps.test", Reason::NotDelegated);
+    assert_eq!(servers.due_now(), ["web.apps.test"]);
+}
+
+#[test]
+fn apps_order_their_own_certificates_only_while_the_wildcard_fails() {
+    let mut servers = servers_with_wildcard();
     servers.fail("*.apps.test", Reason::NotDelegated);
     assert!(servers.due_now().is_empty());
     servers.publish(WEB);
