@@ -49,7 +49,8 @@ pub(super) async fn exec(
 
 /// Prints the output of the terminal until the connection ends. Returns the exit code, or `None` when there is none.
 async fn print_output(mut reader: impl AsyncRead + Unpin) -> anyhow::Result<Option<i32>> {
-    let (mut buffer, mut pending) = ([0; 8 << 10], Vec::new());
+    let mut buffer = [0; 8 << 10];
+    let mut pending = Vec::new();
     loop {
         let reading = reader.read(&mut buffer);
         let read = if pending.starts_with(END_MARKER) {
@@ -91,7 +92,8 @@ mod tests {
     fn output_is_separated_from_an_end_marker_that_arrives_in_pieces() {
         let received = [b"hello\r\n\0x", END_MARKER, b"42"].concat();
         assert_eq!(split_output(&received), received.split_at(9));
-        let (mut pending, mut printed) = (Vec::new(), Vec::new());
+        let mut pending = Vec::new();
+        let mut printed = Vec::new();
         for byte in &received {
             pending.push(*byte);
             let (output, remainder) = split_output(&pending);
