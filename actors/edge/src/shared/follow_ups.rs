@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::shared::trace::{OpenSpan, Trace};
 
-/// How many failed or retried requests of one app are recorded in a second, whatever the sampling.
+/// The most failed or retried requests of one app that an edge records in a second, whatever the sampling.
 const PER_APP: u32 = 10;
 /// The same limit for all apps of an edge together.
 const PER_EDGE: u32 = 100;

@@ -2,7 +2,7 @@
 //!
 //! machine-init stays outside of the group, so it is not the process that the kernel ends when the Machine has used up
 //! its memory. The user namespace of an image owns its network, as in a container, and what root may do there depends on
-//! its capabilities. The mounts come from outside of that namespace, so that the kernel lets nobody in it undo them.
+//! its capabilities. machine-init mounts from outside of that namespace, so that the image's programs can't unmount.
 
 use std::fs::File;
 use std::io::{self, Write as _};

@@ -36,6 +36,7 @@ impl FuseControl {
         if numbers.is_empty() {
             return FuseConnections(Vec::new());
         }
+        // Fails if the node does not run as root, which then depends on the server's own mount of the folder.
         let own = mount_control().ok();
         let Some(folder) = own.as_ref().or(self.0.as_ref()) else { return FuseConnections(Vec::new()) };
         // Fails for a connection that has ended meanwhile.

@@ -157,7 +157,7 @@ fn link_mount_table(root: &Root, image: &ImageMount) -> io::Result<()> {
 }
 
 fn mount_own_folders(launch: &Launch, image: &ImageMount, cgroup: Option<OwnedFd>) -> io::Result<()> {
-    // Nobody in the image can make a device, because that needs a capability on the server.
+    // `/dev` needs no `MS_NODEV`: the image's programs can't make a device, which needs a capability on the server.
     for (folder, flags) in [("/dev", MsFlags::MS_NOSUID), (FLY, MsFlags::MS_NOSUID | MsFlags::MS_NODEV)] {
         mount(Some("machine"), folder, Some("tmpfs"), flags, Some("mode=0755,size=1m"))?;
     }
