@@ -171,6 +171,7 @@ impl Backhaul {
             fenced: ArcSwap::default(),
             known_nodes,
             removal_refusals: watch::Sender::new(0),
+            connects_on_demand: watch::Sender::new(false),
             handlers: OnceLock::new(),
             serving: watch::channel(false).0,
             counters: Counters::default(),
@@ -206,7 +207,7 @@ impl Backhaul {
         self.0.handlers().await;
     }
 
-    /// Replaces the set of members: new members are dialled, and connections with removed members
+    /// Replaces the set of members: new members may be dialled, and connections with removed members
     /// are closed. The set may contain this node.
     pub fn set_peers(&self, peers: &OrdMap<NodeNumber, PeerRecord>) {
         let shared = &self.0;
@@ -240,6 +241,14 @@ impl Backhaul {
         shared.addresses.store(Arc::new(peers.values().map(|peer| canonical(peer.addr)).collect()));
         let addresses: BTreeMap<_, _> = peers.iter().map(|(number, peer)| (*number, peer.addr)).collect();
         shared.links.set_addresses(addresses);
+    }
+
+    /// Sets whether a peer is dialled only when there is something to send, and until it has answered. Otherwise this node
+    /// stays connected to all peers.
+    pub fn connect_on_demand(&self, is_on_demand: bool) {
+        self.0
+            .connects_on_demand
+            .send_if_modified(|known| std::mem::replace(known, is_on_demand) != is_on_demand);
     }
 
     /// Sets whether streams of new connections may have windows of more than 1 MiB. Nodes of earlier releases would fill

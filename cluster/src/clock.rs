@@ -30,6 +30,9 @@ fn epoch() -> Instant {
     *EPOCH.get_or_init(now)
 }
 
+/// The period of checks while nothing points to a change. They all share one wake-up.
+pub const IDLE_TICK: Duration = Duration::from_secs(1);
+
 /// Sleeps for at most `period`, until its next multiple. Regular checks that wait in this way run in one wake-up, and
 /// wake-ups are most of what an idle node costs.
 pub fn next_tick(period: Duration) -> tokio::time::Sleep {

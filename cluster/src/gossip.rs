@@ -17,6 +17,7 @@ mod entry;
 pub(crate) mod net;
 mod node;
 pub mod push;
+mod relay;
 mod socket;
 mod view;
 
@@ -222,6 +223,12 @@ impl Gossip {
         let text = entry::to_text(&report)?;
         self.write(|own| own.disk.replace(text.clone()) != Some(text));
         Ok(())
+    }
+
+    /// Sets whether the cluster is large. This node then gossips less often, only with its neighbours (see [`push`]), and
+    /// waits longer for the heartbeats of others. All nodes have to agree on this.
+    pub fn set_large(&self, is_large: bool) {
+        self.shared.with_own(|own| own.is_large = is_large);
     }
 
     /// Publishes an entry that no node can decode, or withdraws it. `skein chaos` injects it.

@@ -74,6 +74,11 @@ impl PublishStatus {
         began_ms != 0 && Duration::from_millis(now_ms.saturating_sub(began_ms)) >= STALE_AFTER
     }
 
+    /// Whether a fold is running.
+    pub fn is_folding(&self) -> bool {
+        self.fold_began_ms.load(Ordering::Relaxed) != 0
+    }
+
     /// Blocks the thread of the next fold, or lets it continue. `skein chaos` injects this fault.
     pub fn set_frozen(&self, is_frozen: bool) {
         self.is_frozen.store(is_frozen, Ordering::Relaxed);

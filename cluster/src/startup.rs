@@ -20,6 +20,9 @@ use crate::published_snapshot::SnapshotReader;
 /// The pause before a node that did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// The number of nodes that are asked first in a large cluster.
+const WITNESSES: usize = 3;
+
 /// Queries the versions of other nodes and detects dead nodes.
 pub trait StartupPeers: BarrierPeers {
     /// Returns once the node has left a query unanswered for too long.
@@ -60,8 +63,7 @@ pub async fn until_complete(
     let (mut queried, mut live) = (BTreeSet::from([own]), BTreeSet::from([own]));
     loop {
         // Facts that arrive meanwhile may add more nodes.
-        let nodes: BTreeSet<_> = reader.load().registry.nodes().map(|node| node.number).collect();
-        let unqueried: Vec<_> = nodes.difference(&queried).copied().collect();
+        let unqueried = next_to_ask(&reader.load(), own, &queried);
         if unqueried.is_empty() {
             break;
         }
@@ -77,6 +79,26 @@ pub async fn until_complete(
     let still_missing = |snapshot: &Snapshot| missing(snapshot, &live).intersection(&awaited).count();
     let arrived = until(reader, deadline, |snapshot| (still_missing(snapshot) == 0).then_some(())).await;
     arrived.ok_or_else(|| Incomplete::Configurations(still_missing(&reader.load())))
+}
+
+/// The nodes that are asked for their versions next. In a large cluster, a few nodes tell what the others have, and of
+/// those only the ones with Machines are asked: all pairs of nodes would connect otherwise.
+fn next_to_ask(snapshot: &Snapshot, own: NodeNumber, queried: &BTreeSet<NodeNumber>) -> Vec<NodeNumber> {
+    let mut nodes: Vec<_> =
+        snapshot.registry.nodes().filter(|node| !queried.contains(&node.number)).collect();
+    if snapshot.registry.is_large_cluster() && queried.len() == 1 {
+        let region = snapshot.registry.node(own).map(|node| node.region);
+        nodes.sort_by_key(|node| (Some(node.region) != region, node.number));
+        nodes.truncate(WITNESSES);
+    } else if snapshot.registry.is_large_cluster() {
+        // A node can be missing although the others know it, if their messages were filled by Machines.
+        let may_lack_nodes =
+            snapshot.nodes.len() == 1 || snapshot.nodes.values().any(|view| !view.machines.is_empty());
+        nodes.retain(|node| {
+            snapshot.nodes.get(&node.number).map_or(may_lack_nodes, |view| !view.machines.is_empty())
+        });
+    }
+    nodes.into_iter().map(|node| node.number).collect()
 }
 
 /// Returns the versions of these nodes, without the nodes that are dead.

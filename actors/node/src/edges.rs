@@ -15,6 +15,7 @@ use skein_model::edge_tracker::EdgeTracker;
 use skein_model::edges::{EdgeReport, Route, Unready};
 use skein_model::facts::OPERATIONS_LEVEL;
 use skein_storage::registry::RaftRegistry;
+use skein_storage::registry::Registry as _;
 use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ use crate::config::{AnycastSettings, NodeConfig};
 use crate::edge_state::EdgeState;
 use crate::readiness::Readiness;
 
+/// The time between two judgements while the state of an edge is about to change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has just started leaves the route to others for this long.
 const NEW_TIME: Duration = Duration::from_secs(3);
@@ -90,8 +92,10 @@ async fn judge(
 ) -> Infallible {
     let (mut tracker, mut members) = (EdgeTracker::default(), node.gossip.members());
     let mut last_standing = None;
+    let mut states = node.registry.watch();
     let (mut leaving, mut route) = (node.edges.leaving.subscribe(), route.subscribe());
     loop {
+        states.mark_unchanged();
         let unready = node.readiness.unready().or(overloaded.borrow().then_some(Unready::Overloaded));
         let (report, facts) =
             (EdgeReport { unready, route: *route.borrow_and_update() }, node.registry.state());
@@ -120,8 +124,11 @@ async fn judge(
             node.dns.set_edges(Arc::clone(&edges));
             node.edges.edges.send_replace(edges);
         }
+        let is_steady =
+            tracker.steady_for() >= clock::IDLE_TICK && !node.readiness.publish_status.is_folding();
         tokio::select! {
-            () = clock::next_tick(CHECK_INTERVAL) => {}
+            () = clock::next_tick(if is_steady { clock::IDLE_TICK } else { CHECK_INTERVAL }) => {}
+            Ok(()) = states.changed() => {}
             Ok(()) = members.changed() => {}
             Ok(()) = leaving.changed() => {}
             Ok(()) = route.changed() => {}

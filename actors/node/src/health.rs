@@ -18,7 +18,7 @@ use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The interval between two checks of the snapshot, and of the registry's copy.
+/// The interval between two checks of a fold that is running, and of a copy of the registry that is outdated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
@@ -73,6 +73,7 @@ async fn follow_registry(registry: &RaftRegistry, problems: &watch::Sender<Probl
 async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
         let outdated = registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+        let interval = if outdated.is_some() { CHECK_INTERVAL } else { clock::IDLE_TICK };
         if problems.borrow().outdated != outdated {
             match &outdated {
                 Some(outdated) => tracing::error!(
@@ -83,13 +84,14 @@ async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Probl
             }
             problems.send_modify(|problems| problems.outdated = outdated);
         }
-        clock::next_tick(CHECK_INTERVAL).await;
+        clock::next_tick(interval).await;
     }
 }
 
 async fn follow_snapshots(node: &HealthSources, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
-        clock::next_tick(CHECK_INTERVAL).await;
+        clock::next_tick(if node.publish_status.is_folding() { CHECK_INTERVAL } else { clock::IDLE_TICK })
+            .await;
         let is_stale = node.publish_status.is_stale(clock::monotonic_ms());
         problems.borrow().trouble().map_or_else(progress::succeeded, progress::failed);
         if !problems

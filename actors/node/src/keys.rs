@@ -20,7 +20,7 @@ use skein_model::{NodeName, NodeNumber, codec};
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use skein_supervise::progress;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::NodeConfig;
@@ -153,8 +153,9 @@ pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
                 tracing::error!(error, "this node's keys are not current; it tries again");
             }
             last_error = error;
-            if let Ok(Err(_)) = timeout(CHECK_INTERVAL, states.changed()).await {
-                return std::future::pending::<()>().await;
+            tokio::select! {
+                () = clock::next_tick(CHECK_INTERVAL) => {}
+                changed = states.changed() => if changed.is_err() { return std::future::pending::<()>().await },
             }
         }
     };

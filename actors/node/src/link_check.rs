@@ -57,6 +57,10 @@ async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {
 
 /// `None` if the other node does not answer, or the connection was replaced meanwhile.
 async fn quality(node: &NodeHandle, other: NodeNumber) -> Option<LinkQualityJson> {
+    if node.backhaul.traffic(other).is_none() {
+        // A large cluster connects on demand.
+        node.backhaul.ask(other, Query::Ping, CLOCK_TIMEOUT).await.ok()?;
+    }
     let before = node.backhaul.traffic(other)?;
     tokio::time::sleep(PERIOD).await;
     let sent_bytes = node.backhaul.traffic(other)?.sent_bytes.checked_sub(before.sent_bytes)?;

@@ -7,7 +7,7 @@ use skein_cluster::backhaul::{Backhaul, PeerRecord};
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_machine::Machines;
 use skein_model::NodeNumber;
-use skein_model::facts::Facts;
+use skein_model::facts::{Facts, LARGE_CLUSTER};
 use skein_model::key::NodeRecord;
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use skein_supervise::progress;
@@ -44,6 +44,10 @@ pub(super) fn apply_nodes(
     backhaul.set_fenced(state.fenced().iter().copied().collect());
     // A node that has just joined has no facts yet.
     backhaul.allow_wide_windows(state.settings().is_none() || state.level() >= CREDITS_LEVEL);
+    // A node that has just joined reads the registry from its beginning, when the cluster was small.
+    let is_large = state.is_large_cluster() || (state.node(own).is_none() && own.0 as usize > LARGE_CLUSTER);
+    backhaul.connect_on_demand(is_large);
+    gossip.set_large(is_large);
     backhaul.set_peers(&peers);
     links.update_peers(state, own);
     gossip.set_seeds(others().map(|node| node.number).collect());

@@ -12,6 +12,7 @@ use std::time::Duration;
 use skein_model::facts::Facts;
 use skein_supervise::progress;
 use tokio::task::{self, JoinSet};
+use tokio::time::timeout_at;
 use tokio::time::{Instant, sleep};
 
 use self::action::{Action, Subject};
@@ -76,6 +77,13 @@ pub async fn run(host: impl Host) {
             controller.start(std::mem::take(&mut decision.actions), facts, has_caught_up);
             is_due = decision.has_timers || !controller.work.is_empty() || !outlook.trusts_registry;
         }
+        let next_check = async {
+            if !is_due {
+                // A change, its end and the next sweep all lead to a check.
+                let _ = timeout_at(controller.sweep_at, changes.clone().changed()).await;
+            }
+            host.next_tick(INTERVAL).await;
+        };
         tokio::select! {
             biased;
             () = &mut catching_up, if !has_caught_up => has_caught_up = true,
@@ -83,7 +91,7 @@ pub async fn run(host: impl Host) {
                 Ok(()) => controller.sweep_at = Instant::now(),
                 Err(_) => return,
             },
-            () = host.next_tick(INTERVAL) => {}
+            () = next_check => {}
         }
     }
 }

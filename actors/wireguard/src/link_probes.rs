@@ -16,9 +16,6 @@ use crate::packets::probe;
 use crate::packets::probe::{TunnelChange, TunnelHealth};
 use crate::peer_actor::PeerActors;
 
-/// Only tunnels that carried a packet within this time are probed, in milliseconds.
-const USED_MS: u64 = 60_000;
-
 pub(crate) struct LinkProbes {
     delivery: Arc<Delivery>,
     peers: Arc<PeerActors>,
@@ -43,10 +40,12 @@ impl LinkProbes {
     /// Sends probes, and chooses relays around links that are cut. Never returns.
     pub(crate) async fn run(&self) {
         let Delivery { here, mesh, .. } = &*self.delivery;
+        let mut interval = clock::IDLE_TICK;
         loop {
-            tokio::time::sleep(probe::INTERVAL).await;
+            clock::next_tick(interval).await;
             let now_ms = clock::monotonic_ms();
-            let (used, idle) = mesh.used_and_idle_nodes(now_ms, USED_MS);
+            let (used, idle) = mesh.used_and_idle_nodes(now_ms);
+            interval = if used.is_empty() { clock::IDLE_TICK } else { probe::INTERVAL };
             let mut cut = Vec::new();
             for node in used {
                 let heard_ms = {

@@ -30,8 +30,10 @@ const MAX_DATAGRAM: usize = MAX_PACKET + 32;
 const HANDSHAKE_LIMIT: u64 = 1_000;
 /// The message type of a cookie, which is the first byte of a datagram.
 const COOKIE_REPLY: u8 = 3;
-/// How often the timers of tunnels are checked. Their shortest time is a second.
+/// How often the timers of tunnels are checked while one is in use. Their shortest time is a second.
 const TICK: Duration = Duration::from_millis(250);
+/// A tunnel is in use for this long after a packet, in milliseconds.
+const USED_MS: u64 = 60_000;
 
 struct Tunnel {
     endpoint: TunnelEndpoint,
@@ -113,15 +115,11 @@ impl Mesh {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// The nodes whose tunnels carried packets within the last `within_ms`, and those whose tunnels did not.
-    pub(crate) fn used_and_idle_nodes(
-        &self,
-        now_ms: u64,
-        within_ms: u64,
-    ) -> (Vec<NodeNumber>, Vec<NodeNumber>) {
+    /// The nodes whose tunnels are in use, and those whose tunnels are not.
+    pub(crate) fn used_and_idle_nodes(&self, now_ms: u64) -> (Vec<NodeNumber>, Vec<NodeNumber>) {
         let tunnels = self.tunnels.load();
         let nodes = tunnels.iter().filter_map(|(remote, tunnel)| match remote {
-            TunnelRemote::Node(node) => Some((*node, tunnel.last_used_ms(now_ms) + within_ms >= now_ms)),
+            TunnelRemote::Node(node) => Some((*node, tunnel.is_used(now_ms))),
             TunnelRemote::UserComputer(_) => None,
         });
         let (used, idle): (Vec<_>, Vec<_>) = nodes.partition(|(_, used)| *used);
@@ -205,7 +203,9 @@ impl Mesh {
     /// Sends the handshakes and keepalives that are due. Never returns.
     async fn run_timers(&self) {
         loop {
-            clock::next_tick(TICK).await;
+            let now_ms = clock::monotonic_ms();
+            let is_any_used = self.tunnels.load().values().any(|tunnel| tunnel.is_used(now_ms));
+            clock::next_tick(if is_any_used { TICK } else { clock::IDLE_TICK }).await;
             self.limiter.reset_count();
             for tunnel in self.tunnels.load_full().values() {
                 let mut buffer = [0; MAX_DATAGRAM];
@@ -332,11 +332,11 @@ impl Mesh {
 }
 
 impl Tunnel {
-    fn last_used_ms(&self, now_ms: u64) -> u64 {
+    fn is_used(&self, now_ms: u64) -> bool {
         if self.used.swap(false, Ordering::Relaxed) {
             self.used_ms.store(now_ms, Ordering::Relaxed);
         }
-        self.used_ms.load(Ordering::Relaxed)
+        self.used_ms.load(Ordering::Relaxed) + USED_MS >= now_ms
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Session> {

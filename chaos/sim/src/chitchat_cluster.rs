@@ -12,6 +12,7 @@ use bytes::Bytes;
 use skein_cluster::gossip::Membership;
 use skein_cluster::{Gossip, GossipConfig, GossipTransport, Members, Tasks};
 use skein_model::NodeNumber;
+use skein_model::facts::LARGE_CLUSTER;
 use skein_model::fault::LinkRule;
 use skein_model::random::Seed;
 use skein_model::region::Regions;
@@ -167,6 +168,7 @@ impl ChitchatCluster {
         let config = GossipConfig::new(number, self.generation, Ulid(7));
         let transport = Transport { shared: Arc::downgrade(&self.shared), from: number };
         let gossip = Gossip::start(config, Arc::new(transport), &Tasks::current());
+        gossip.set_large(self.count as usize > LARGE_CLUSTER);
         gossip.set_seeds((1..=self.count).map(NodeNumber).collect());
         let result = gossip.set_node(&node_record(number, region_of(&self.regions, number)));
         debug_assert!(result.is_ok(), "a node's record is short");

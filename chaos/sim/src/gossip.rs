@@ -22,8 +22,6 @@ use crate::schedule::{MS, Micros};
 
 /// The number of live peers that chitchat gossips with at each tick.
 const FANOUT: usize = 3;
-/// The maximum number of seeds that are not alive and are contacted at each tick.
-const OFFLINE_SEEDS: usize = 3;
 /// The size of a message without its digest and delta: magic number, version, kind and counts.
 const HEADER_BYTES: usize = 12;
 /// The size of the cluster's id, which only the first message of an exchange has.
@@ -131,8 +129,9 @@ struct KnownNode {
 /// messages.
 ///
 /// As in the real implementation, an exchange has three messages: a digest; a digest with the delta that
-/// the first node lacks; and the delta that the second node lacks. At each tick a node starts exchanges
-/// with three live nodes, sometimes with a dead node, and with up to three seeds that are not alive. After
+/// the first node lacks; and the delta that the second node lacks, if any. At each tick a node starts exchanges
+/// with three live nodes, sometimes with a dead node, and with up to three seeds that are not alive; a large
+/// cluster has the rounds of [`push`] instead. After
 /// a change it also starts exchanges with the peers that the production's [`push`] chooses. A node
 /// evaluates its state at most every 10 ms. Liveness is decided by [`Heartbeats`] and
 /// [`Params::alive_floor`].
@@ -157,6 +156,8 @@ pub struct Gossiper {
     pushed_version: u64,
     members: Members,
     next_evaluation: Micros,
+    /// The earliest time of the next round in a large cluster.
+    next_round: Micros,
     rng: Seed,
     counts: Counts,
 }
@@ -207,6 +208,7 @@ impl Gossiper {
             pushed_version: 0,
             members: Members::new(),
             next_evaluation: 0,
+            next_round: 0,
             rng,
             counts: Counts::default(),
         }
@@ -256,13 +258,40 @@ impl Gossiper {
         // As in the real implementation, each tick writes this node's records again. Unchanged records keep
         // their version.
         lock(&self.member.published).changed = true;
-        chosen.extend(self.pick_offline_seeds(OFFLINE_SEEDS));
+        if !self.is_large() {
+            chosen.extend(self.pick_offline_seeds(push::SEEDS_PER_ROUND));
+        } else if now >= self.next_round {
+            self.next_round = now + push::ROUND_INTERVAL.as_micros() as Micros;
+            let mut live = self.peers();
+            live.retain(|peer| peer.region.is_some());
+            chosen = push::peers_for_round(&live, self.own(), self.offline_seeds(), &mut self.rng);
+        } else {
+            chosen.clear();
+        }
         self.start_exchanges(chosen)
+    }
+
+    fn is_large(&self) -> bool {
+        lock(&self.member.published).seeds.iter().filter(|seed| **seed != self.number).count()
+            >= self.params.push_to_all
+    }
+
+    /// How much longer than in a small cluster a heartbeat counts.
+    fn grace(&self) -> Micros {
+        if self.is_large() { push::ROUND_GRACE.as_micros() as Micros } else { 0 }
+    }
+
+    fn own(&self) -> PushCandidate {
+        PushCandidate {
+            number: self.number,
+            region: self.members.get(&self.number).map(|facts| facts.record.region),
+        }
     }
 
     /// Handles a message. Returns whether the caller must call [`Self::evaluate`], and the answer to send.
     pub fn receive(&mut self, now: Micros, from: NodeNumber, message: Message) -> (bool, Option<Outgoing>) {
-        let first = self.last_message_at.insert(from, now).is_none();
+        self.last_message_at.insert(from, now);
+        let is_urgent = !self.is_large() || self.known.get(&from).is_none_or(|known| !known.alive);
         self.heartbeat += 1;
         match message {
             Message::Syn(DigestMessage(digest)) => {
@@ -271,14 +300,20 @@ impl Gossiper {
                 let (own, bytes) = self.digest();
                 let bytes = bytes + self.length(&deltas, &digest);
                 let message = Message::SynAck(DigestMessage(own), deltas);
-                (first, Some(Outgoing { to: from, message, bytes }))
+                (is_urgent, Some(Outgoing { to: from, message, bytes }))
             }
             Message::SynAck(DigestMessage(digest), deltas) => {
                 self.read_digest(now, &digest);
+                let has_changes = !deltas.is_empty();
                 self.apply_deltas(deltas);
                 let deltas = self.missing_deltas(&digest);
                 let bytes = HEADER_BYTES + self.length(&deltas, &digest);
-                (true, Some(Outgoing { to: from, message: Message::Ack(deltas), bytes }))
+                let ack = (!deltas.is_empty()).then_some(Outgoing {
+                    to: from,
+                    message: Message::Ack(deltas),
+                    bytes,
+                });
+                (is_urgent || has_changes, ack)
             }
             Message::Ack(deltas) => {
                 self.apply_deltas(deltas);
@@ -292,7 +327,7 @@ impl Gossiper {
     pub fn evaluate(&mut self, now: Micros) -> (bool, Vec<Outgoing>) {
         self.next_evaluation = now + self.params.coalesce;
         self.announce();
-        let floor = self.params.alive_floor;
+        let floor = self.params.alive_floor + self.grace();
         self.last_message_at.retain(|_, at| now - *at < floor);
         let (changed, learned) = self.update_members(now, floor);
         let version = self.known.get(&self.number).map_or(0, |own| own.state.version());
@@ -301,19 +336,21 @@ impl Gossiper {
         let mut chosen = Vec::new();
         if changed_self || learned {
             let peers = self.peers();
-            let region = self.members.get(&self.number).map(|facts| facts.record.region);
+            let own = self.own();
             let to_all = self.params.push_to_all;
             chosen = if changed_self {
-                push::peers_for_own_change(&peers, region, to_all, &mut self.rng)
+                push::peers_for_own_change(&peers, own, to_all, &mut self.rng)
             } else {
-                push::peers_for_relay(&peers, region, to_all, &mut self.rng)
+                push::peers_for_relay(&peers, own, to_all, &mut self.rng)
             };
             let count = if changed_self { &mut self.counts.pushes } else { &mut self.counts.relays };
             *count += chosen.len() as u64;
         }
         let new_seeds = std::mem::take(&mut lock(&self.member.published).new_seeds);
-        if new_seeds {
+        if new_seeds && !self.is_large() {
             chosen.extend(self.pick_offline_seeds(self.params.push_to_all));
+        } else if new_seeds && self.members.len() <= 1 {
+            chosen.extend(self.pick_offline_seeds(push::SEEDS_PER_ROUND));
         }
         if changed {
             self.member.members.send_replace(self.members.clone());
@@ -337,7 +374,7 @@ impl Gossiper {
     fn update_members(&mut self, now: Micros, floor: Micros) -> (bool, bool) {
         let recent = |at: Option<Micros>| at.is_some_and(|at| now - at < floor);
         // `Confirmed` uses 0 for "never", and the simulation begins at 0.
-        let now_ms = now / MS + 1;
+        let now_ms = (now + self.grace()) / MS + 1;
         let (mut changed, mut learned) = (false, false);
         for (number, known) in &mut self.known {
             let heartbeat = (known.generation, known.heartbeat);
@@ -396,11 +433,13 @@ impl Gossiper {
         known.chain(unknown).collect()
     }
 
-    fn pick_offline_seeds(&mut self, at_most: usize) -> Vec<NodeNumber> {
+    fn offline_seeds(&self) -> Vec<NodeNumber> {
         let is_offline = |seed: &&NodeNumber| self.known.get(seed).is_none_or(|known| !known.alive);
-        let mut offline: Vec<NodeNumber> =
-            lock(&self.member.published).seeds.iter().filter(is_offline).copied().collect();
-        push::sample(&mut offline, at_most, &mut self.rng)
+        lock(&self.member.published).seeds.iter().filter(is_offline).copied().collect()
+    }
+
+    fn pick_offline_seeds(&mut self, at_most: usize) -> Vec<NodeNumber> {
+        push::sample(&mut self.offline_seeds(), at_most, &mut self.rng)
     }
 
     fn start_exchanges(&self, chosen: Vec<NodeNumber>) -> Vec<Outgoing> {

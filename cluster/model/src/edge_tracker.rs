@@ -11,7 +11,8 @@ use crate::facts::{Facts, OPERATIONS_LEVEL, is_placeholder};
 use crate::id::NodeNumber;
 use crate::snapshot::NodeFacts;
 
-/// A node whose heartbeat is older than this is silent. Gossip has one every 500 ms.
+/// A node whose heartbeat is older than this is silent. Gossip has one every 500 ms, and allows for the
+/// longer gaps of a large cluster in the age.
 const SILENCE: Duration = Duration::from_millis(3_500);
 /// A silent node is dead only if another one was heard this much later.
 const WITNESS_MARGIN: Duration = Duration::from_secs(2);
@@ -55,9 +56,17 @@ fn silence(age: Duration, freshest: Duration) -> Option<Unready> {
 
 /// What one node remembers of all edges.
 #[derive(Debug, Default)]
-pub struct EdgeTracker(BTreeMap<NodeNumber, History>);
+pub struct EdgeTracker {
+    histories: BTreeMap<NodeNumber, History>,
+    steady_for: Duration,
+}
 
 impl EdgeTracker {
+    /// How long the last result holds at least, unless gossip, the registry or the own report changes.
+    pub fn steady_for(&self) -> Duration {
+        self.steady_for
+    }
+
     /// Judges the edges as of now. It reads gossip and the registry themselves, so a stale snapshot does not affect it.
     pub fn observe(
         &mut self,
@@ -66,7 +75,8 @@ impl EdgeTracker {
         members: &OrdMap<NodeNumber, Arc<NodeFacts>>,
         now_ms: u64,
     ) -> Edges {
-        self.0.retain(|number, _| facts.node(*number).is_some());
+        self.steady_for = Duration::MAX;
+        self.histories.retain(|number, _| facts.node(*number).is_some());
         let age = |number| members.get(&number).map_or(Duration::MAX, |member| member.confirmed.age(now_ms));
         let others = facts.nodes().map(|node| node.number).filter(|number| *number != own);
         let freshest = others.map(age).min().unwrap_or(Duration::MAX);
@@ -86,7 +96,14 @@ impl EdgeTracker {
                 Some(Unready::Dead) => Some(Unready::Dead),
                 unheard => reported.or(unheard),
             };
-            let unready = self.0.entry(number).or_default().damp(unready, now_ms);
+            let unready = self.histories.entry(number).or_default().damp(unready, now_ms);
+            let steady_for = match unready {
+                None if number != own => SILENCE.saturating_sub(age(number)),
+                Some(Unready::Dead) if member.is_none_or(|member| !member.alive) => Duration::MAX,
+                None | Some(Unready::Draining) => Duration::MAX,
+                Some(_) => Duration::ZERO,
+            };
+            self.steady_for = self.steady_for.min(steady_for);
             let entrance = facts.entrance(number);
             let addresses = entrance.filter(|_| !has_anycast).map(|entrance| entrance.addresses.clone());
             edges.all.push(KnownEdge {

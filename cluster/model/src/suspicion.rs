@@ -176,6 +176,11 @@ impl SuspicionDetector {
         is_suspect(unanswered_for, self.heard_ago(now).unwrap_or(Duration::MAX), self.rtt())
     }
 
+    /// Whether a message to the peer has had no answer yet.
+    pub fn is_waiting(&self) -> bool {
+        self.unanswered_since.load(Ordering::Relaxed) != 0
+    }
+
     /// How long the peer has been silent with an unanswered message; zero if there is none.
     pub fn silent_for(&self, now: Instant) -> Duration {
         let unanswered_for =

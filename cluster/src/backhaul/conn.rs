@@ -23,8 +23,8 @@ use crate::clock;
 
 /// The number of unanswered probes that are remembered.
 const MAX_PENDING_PROBES: usize = 16;
-/// The number of probes that are sent at the short interval on a new connection, to measure the
-/// distance soon.
+/// The number of probes that are sent at the short interval, beginning with the first one of a
+/// connection, to measure the distance soon.
 const FIRST_PROBES: u64 = 4;
 /// This end probes an idle peer at least once in this number of idle intervals, even if the peer
 /// sends packets itself.
@@ -84,8 +84,9 @@ pub(super) struct Probes {
 }
 
 impl Probes {
-    pub(super) fn new() -> Self {
-        Self { next_number: 0, last: None, sent: VecDeque::new() }
+    /// The first probe is due as if there had been one at `last`; without it, at once.
+    pub(super) fn new(last: Option<Instant>) -> Self {
+        Self { next_number: 0, last, sent: VecDeque::new() }
     }
 
     /// Returns when the next probe is due, or `None` if the connection is not needed and may time
@@ -104,16 +105,21 @@ impl Probes {
         }
         let Some(last) = self.last else { return Some(now) };
         let recently_used = status.detector.used_ago(now).is_some_and(|ago| ago < IN_USE_PERIOD);
-        let is_busy =
-            has_streams || recently_used || !self.sent.is_empty() || self.next_number < FIRST_PROBES;
-        if is_busy {
+        if recently_used || !self.sent.is_empty() || (1..FIRST_PROBES).contains(&self.next_number) {
             return Some(last + busy);
         }
         // Any packet from the peer, also a probe, proves that the peer is alive, so usually only
         // one end of an idle connection probes. This end still probes now and then, because only an
         // answer measures the round trip.
         let last_heard = status.detector.heard_ago(now).map_or(last, |ago| now - ago);
-        Some((last_heard.max(last) + idle).min(last + idle * MAX_IDLE_INTERVALS))
+        let due = (last_heard.max(last) + idle).min(last + idle * MAX_IDLE_INTERVALS);
+        if !has_streams {
+            return Some(due);
+        }
+        // A query that has just been sent serves as a probe.
+        let silent_since =
+            if status.detector.is_waiting() { now - status.detector.silent_for(now) } else { last_heard };
+        Some(due.min(silent_since.max(last) + busy))
     }
 
     pub(super) fn send(&mut self, conn: &Conn, status: &PeerStatus, now: Instant) {

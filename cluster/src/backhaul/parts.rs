@@ -62,6 +62,8 @@ pub(super) struct BackhaulParts {
     pub(super) known_nodes: super::tls::KnownNodes,
     /// The number of times in a row that members refused this node because it was removed.
     pub(super) removal_refusals: watch::Sender<u32>,
+    /// See [`Backhaul::connect_on_demand`].
+    pub(super) connects_on_demand: watch::Sender<bool>,
     pub(super) handlers: OnceLock<Handlers>,
     pub(super) serving: watch::Sender<bool>,
     pub(super) counters: Counters,
@@ -131,6 +133,10 @@ impl BackhaulParts {
 
     /// Returns the interval between probes of an idle peer.
     pub(super) fn probe_idle(&self) -> Duration {
+        if *self.connects_on_demand.borrow() {
+            // This only keeps the connection open: QUIC closes it after three of these.
+            return self.config.probe_idle * 2;
+        }
         let peers = self.peers.load().len() as u32;
         idle_interval(peers).clamp(self.config.probe_busy, self.config.probe_idle)
     }

@@ -175,7 +175,9 @@ pub(super) async fn serve_connection(
     conn: &Arc<Conn>,
 ) -> ConnectionError {
     let (connection, status) = (&conn.connection, &peer.status);
-    let (mut probes, mut udp_halves) = (Probes::new(), WaitingHalves::default());
+    // The distance is not worth a probe before the peer is used.
+    let mut probes = Probes::new(shared.connects_on_demand.borrow().then(clock::now));
+    let mut udp_halves = WaitingHalves::default();
     let limit = |initial| StreamLimit::new(initial, shared.config.streams, clock::now());
     let mut stream_limit = limit(endpoint::initial_streams(&shared.config));
     let mut message_limit = limit(endpoint::MESSAGE_STREAMS);

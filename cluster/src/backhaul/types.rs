@@ -91,8 +91,8 @@ pub struct BackhaulConfig {
     pub idle_timeout: Duration,
     /// The interval between probes of a peer that is in use or owes an answer. Default 250 ms.
     pub probe_busy: Duration,
-    /// The longest interval between probes of an idle peer. With few peers the interval is shorter.
-    /// Default 15 s.
+    /// The longest interval between probes of an idle peer. With few peers the interval is shorter, and
+    /// with connections on demand it is twice as long. Default 15 s.
     pub probe_idle: Duration,
     /// The number of streams that a peer may have open at once. Default 65,536.
     pub streams: u32,

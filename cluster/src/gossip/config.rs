@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skein_model::NodeNumber;
+use skein_model::facts::LARGE_CLUSTER;
 use ulid::Ulid;
 
 /// Sends gossip messages to peers. A node sends them over its backhaul.
@@ -27,7 +28,8 @@ pub struct GossipConfig {
     /// The cluster's id; messages of other clusters are refused.
     pub cluster: Ulid,
     /// The interval at which this node gossips with three other nodes. Default 500 ms. A shorter
-    /// interval costs CPU time and detects dead nodes sooner.
+    /// interval costs CPU time and detects dead nodes sooner. A large cluster has the rounds of
+    /// [`push`](super::push) instead.
     pub tick: Duration,
     /// How long new changes wait after chitchat's state was read; they are then published together.
     /// Default 10 ms. It delays a change only under load.
@@ -59,7 +61,7 @@ impl GossipConfig {
             coalesce: Duration::from_millis(10),
             alive_floor: Duration::from_secs(2),
             dead_grace: Duration::from_secs(600),
-            push_to_all: 25,
+            push_to_all: LARGE_CLUSTER,
             queue: 256,
         }
     }

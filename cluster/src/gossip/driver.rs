@@ -1,6 +1,7 @@
 //! Runs chitchat: writes this node's keys, reads the shared state, publishes the members and pushes
 //! changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,17 +19,17 @@ use tokio_util::sync::CancellationToken;
 use super::config::GossipTransport;
 use super::counters::count;
 use super::node::{GossipNode, OwnState, UNREADABLE, machine_key, node_key};
+use super::push::PushCandidate;
+use super::relay::Relay;
 use super::socket::{MessageQueue, SocketProvider};
 use super::view::{GossipView, number_of};
 use super::{push, socket};
 use crate::clock;
 use crate::entropy::Entropy;
 
-/// The minimum time between two rounds of relays. When many nodes start together, changes arrive
-/// every few milliseconds, and one round relays them all.
-const RELAY_PAUSE: Duration = Duration::from_millis(100);
-/// The number of seeds without a sign of life that are contacted at each tick.
-const SEEDS_PER_TICK: usize = 3;
+/// For this long after its start, a node of a large cluster pushes its many changes together, and asks the
+/// nodes with Machines directly whether they live.
+const ACQUAINTANCE: Duration = Duration::from_secs(3);
 
 pub(super) type VersionReply = oneshot::Sender<(u64, u64)>;
 
@@ -44,14 +45,6 @@ pub(super) struct RestartState {
     pub(super) version_requests: mpsc::Receiver<VersionReply>,
     /// Requests that are answered after the next read of chitchat's state.
     pub(super) pending_replies: Vec<VersionReply>,
-}
-
-/// When this node next relays the changes of other nodes.
-struct Relay {
-    /// Whether changes have arrived since the last round.
-    is_due: bool,
-    /// The earliest time of the next round.
-    next: Instant,
 }
 
 /// Why chitchat ended.
@@ -71,6 +64,11 @@ struct Driver<'s> {
     /// The last version of this node's state that was pushed.
     pushed: u64,
     relay: Relay,
+    started: Instant,
+    /// The earliest time of the next round in a large cluster.
+    next_round: Instant,
+    /// Heartbeats are expected at the rate of a large cluster until this time.
+    has_grace_until: Instant,
     pending_replies: &'s mut Vec<VersionReply>,
 }
 
@@ -101,7 +99,10 @@ pub(super) async fn run(
         rng: Entropy::default(),
         generation: *generation,
         pushed: 0,
-        relay: Relay { is_due: false, next: Instant::now() },
+        relay: Relay::new(Instant::now()),
+        started: Instant::now(),
+        next_round: Instant::now(),
+        has_grace_until: Instant::now(),
         pending_replies,
         shared: Arc::clone(&shared),
     };
@@ -183,10 +184,10 @@ impl Driver<'_> {
                     sync_due = true;
                     continue;
                 }
-                _ = ticks.tick() => {
+                at = ticks.tick() => {
                     // Write this node's entries again, because chitchat lets a message from a peer change them.
                     shared.with_own(|own| own.changed = true);
-                    self.contact_dead_seeds(chitchat, SEEDS_PER_TICK);
+                    self.begin_round(chitchat, at);
                     sync_due = true;
                     continue;
                 }
@@ -222,13 +223,15 @@ impl Driver<'_> {
         if let Some(newest) = newest.filter(|newest| *newest > self.generation) {
             return Err(newest);
         }
-        let (now, floor) = (Instant::now(), shared.config.alive_floor);
+        let now = Instant::now();
+        let grace = self.grace(now);
+        let floor = shared.config.alive_floor + grace;
         let heard = shared.with_heard(|heard| {
             heard.retain(|_, at| now.duration_since(*at) < floor);
             heard.clone()
         });
-        let outcome =
-            self.view.apply(observations, &heard, (now, clock::monotonic_ms()), floor, &shared.counters);
+        let confirmed_ms = clock::monotonic_ms() + grace.as_millis() as u64;
+        let outcome = self.view.apply(observations, &heard, (now, confirmed_ms), floor, &shared.counters);
         if outcome.changed {
             shared.members.send_replace(self.view.members().clone());
         }
@@ -236,44 +239,98 @@ impl Driver<'_> {
         Ok(version)
     }
 
+    /// How much longer than in a small cluster a heartbeat counts. The grace outlasts the cluster's being large, since the
+    /// last heartbeats are still far apart then.
+    fn grace(&mut self, now: Instant) -> Duration {
+        if self.shared.with_own(|own| own.is_large) {
+            self.has_grace_until = now + push::ROUND_GRACE;
+        }
+        if now < self.has_grace_until { push::ROUND_GRACE } else { Duration::ZERO }
+    }
+
+    fn own(&self) -> PushCandidate {
+        let number = self.shared.config.number;
+        PushCandidate { number, region: self.view.members().get(&number).map(|facts| facts.record.region) }
+    }
+
     fn push_changes(&mut self, chitchat: &ChitchatHandle, version: u64, learned: bool) {
         let shared = Arc::clone(&self.shared);
-        let (seeds, new_seeds) =
-            shared.with_own(|own| (own.seeds.clone(), std::mem::take(&mut own.new_seeds)));
+        let (is_large, new_seeds) = shared.with_own(|own| (own.is_large, std::mem::take(&mut own.new_seeds)));
+        let is_starting = is_large && self.started.elapsed() < ACQUAINTANCE;
         let changed = version > self.pushed;
-        self.pushed = version;
-        self.relay.is_due |= learned;
-        let should_relay = self.relay.is_due && Instant::now() >= self.relay.next;
-        if changed || should_relay {
+        self.relay.is_due |= learned || changed;
+        if (changed && !is_starting) || (self.relay.is_due && Instant::now() >= self.relay.next) {
+            self.pushed = version;
             // A push exchanges all changes, so it also serves as a relay.
-            self.relay = Relay { is_due: false, next: Instant::now() + RELAY_PAUSE };
-            let peers = self.view.peers(&seeds);
-            let own_region = self.view.members().get(&shared.config.number).map(|facts| facts.record.region);
-            let to_all = shared.config.push_to_all;
+            match (is_large, is_starting) {
+                (false, _) => self.relay.record_round(Instant::now()),
+                (true, true) => self.relay.record_round_of_start(Instant::now()),
+                (true, false) => self.relay.record_round_of_many(Instant::now(), self.view.members().len()),
+            }
+            let peers = shared.with_own(|own| self.view.peers(&own.seeds));
+            let (own, to_all) = (self.own(), shared.config.push_to_all);
             let (chosen, counter) = if changed {
-                (
-                    push::peers_for_own_change(&peers, own_region, to_all, &mut self.rng),
-                    &shared.counters.pushes,
-                )
+                (push::peers_for_own_change(&peers, own, to_all, &mut self.rng), &shared.counters.pushes)
             } else {
-                (push::peers_for_relay(&peers, own_region, to_all, &mut self.rng), &shared.counters.relays)
+                (push::peers_for_relay(&peers, own, to_all, &mut self.rng), &shared.counters.relays)
             };
             for peer in chosen {
                 count(counter);
-                exchange(chitchat, peer);
+                self.exchange(chitchat, peer);
+            }
+            if is_starting {
+                self.contact_new_hosts(chitchat);
             }
         }
-        if new_seeds {
-            self.contact_dead_seeds(chitchat, shared.config.push_to_all);
+        if new_seeds && !is_large {
+            self.contact_silent_seeds(chitchat, shared.config.push_to_all);
+        } else if new_seeds && self.view.members().len() <= 1 {
+            // A new node announces itself. Otherwise all nodes would connect to it.
+            self.contact_silent_seeds(chitchat, push::SEEDS_PER_ROUND);
         }
     }
 
-    /// Contacts some seeds that are not alive.
-    fn contact_dead_seeds(&mut self, chitchat: &ChitchatHandle, at_most: usize) {
-        let mut dead_seeds: Vec<_> = self.shared.with_own(|own| own.seeds.iter().copied().collect());
-        dead_seeds.retain(|seed| !self.view.is_alive(*seed));
-        for seed in push::sample(&mut dead_seeds, at_most, &mut self.rng) {
-            exchange(chitchat, seed);
+    /// Begins the exchanges of the tick `at` that chitchat does not begin itself.
+    fn begin_round(&mut self, chitchat: &ChitchatHandle, at: Instant) {
+        if !self.shared.with_own(|own| own.is_large) {
+            self.contact_silent_seeds(chitchat, push::SEEDS_PER_ROUND);
+        } else if at >= self.next_round {
+            self.next_round = at + push::ROUND_INTERVAL;
+            let live = self.view.peers(&BTreeSet::new());
+            let mut silent = self.silent_seeds();
+            silent.retain(|seed| !self.view.is_new(*seed));
+            for peer in push::peers_for_round(&live, self.own(), silent, &mut self.rng) {
+                self.exchange(chitchat, peer);
+            }
+        }
+    }
+
+    /// Requests would avoid the Machines of these nodes until their heartbeats have come through others.
+    fn contact_new_hosts(&self, chitchat: &ChitchatHandle) {
+        for (number, node) in self.view.members() {
+            if !node.machines.is_empty() && self.view.is_new(*number) {
+                self.exchange(chitchat, *number);
+            }
+        }
+    }
+
+    fn silent_seeds(&self) -> Vec<NodeNumber> {
+        self.shared
+            .with_own(|own| own.seeds.iter().copied().filter(|seed| !self.view.is_alive(*seed)).collect())
+    }
+
+    fn contact_silent_seeds(&mut self, chitchat: &ChitchatHandle, at_most: usize) {
+        for seed in push::sample(&mut self.silent_seeds(), at_most, &mut self.rng) {
+            self.exchange(chitchat, seed);
+        }
+    }
+
+    /// Starts a gossip exchange with a peer. Both sides get the changes that they lack.
+    fn exchange(&self, chitchat: &ChitchatHandle, peer: NodeNumber) {
+        self.shared.with_own(|own| own.requested.insert(peer));
+        if let Err(error) = chitchat.gossip(socket::address(peer)) {
+            // The main loop detects that chitchat has ended.
+            tracing::debug!(%error, "chitchat takes no commands");
         }
     }
 }
@@ -324,12 +381,4 @@ impl OwnState {
 fn newest_generation(chitchat: &Chitchat, number: NodeNumber) -> Option<u64> {
     let ids = chitchat.node_states().keys().filter(|id| number_of(id) == Some(number));
     ids.map(|id| id.generation_id).max()
-}
-
-/// Starts a gossip exchange with a peer. Both sides get the changes that they lack.
-fn exchange(chitchat: &ChitchatHandle, peer: NodeNumber) {
-    if let Err(error) = chitchat.gossip(socket::address(peer)) {
-        // The main loop detects that chitchat has ended.
-        tracing::debug!(%error, "chitchat takes no commands");
-    }
 }

@@ -41,6 +41,10 @@ pub(super) struct OwnState {
     pub(super) changed: bool,
     pub(super) seeds: BTreeSet<NodeNumber>,
     pub(super) new_seeds: bool,
+    /// Whether the driver's rounds replace chitchat's own exchanges.
+    pub(super) is_large: bool,
+    /// The peers with which the driver has asked chitchat for an exchange that has not begun yet.
+    pub(super) requested: BTreeSet<NodeNumber>,
 }
 
 #[derive(Debug)]

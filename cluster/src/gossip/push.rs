@@ -1,11 +1,10 @@
-//! Selects the peers to which a change is pushed. The functions do no I/O.
+//! Selects the peers with which a node exchanges its state. The functions do no I/O.
 //!
-//! Measured over 18 regions with real distances and 2 % packet loss, as the time until the last
-//! node has a change (99th percentile): 1.1 s for 25 nodes with periodic gossip alone. With one
-//! push to each other region, three in the own region, and two relays by each receiver, the time is 0.3 s
-//! for 25 nodes and 0.6 s for 200.
+//! In a large cluster a node has the same few *neighbours* all the time, so that it needs no connections to the other
+//! nodes: those of its own region, and one in each other region. Two exchanges lead from any node to any other.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skein_model::{NodeNumber, Random, RegionCode};
 
@@ -25,44 +24,85 @@ const OWN_REGION_RELAYS: usize = 2;
 /// three messages, so with 2 % packet loss about one push in sixteen fails; without relays it would
 /// wait for the next tick.
 const SMALL_CLUSTER_RELAYS: usize = 1;
+/// In a large cluster, the number of other regions to which a receiver relays a change, in case their pushes were lost.
+const OTHER_REGION_RELAYS: usize = 1;
+
+/// The time between two rounds of a node in a large cluster.
+pub const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of neighbours that such a round reaches.
+const ROUND_NEIGHBOURS: usize = 2;
+/// How much longer than in a small cluster a node can go unheard between these rounds. In a simulation of 100 nodes with
+/// 5 % loss, 3 gaps in a million were longer than 4 s, and each further second made them over 300 times rarer.
+pub const ROUND_GRACE: Duration = Duration::from_secs(5);
+/// The most seeds without a sign of life that a node contacts at a time.
+pub const SEEDS_PER_ROUND: usize = 3;
+
+struct Neighbours {
+    own_region: Vec<NodeNumber>,
+    /// One for each other region, and one for the nodes whose region is not known.
+    other_regions: Vec<NodeNumber>,
+}
+
+impl Neighbours {
+    /// The first nodes of all regions are neighbours of each other, then the second ones, and so on.
+    fn of(own: PushCandidate, peers: &[PushCandidate]) -> Self {
+        let mut regions: BTreeMap<Option<RegionCode>, Vec<NodeNumber>> = BTreeMap::new();
+        for peer in peers {
+            regions.entry(peer.region).or_default().push(peer.number);
+        }
+        let own_region = regions.remove(&own.region).unwrap_or_default();
+        let rank = own_region.iter().filter(|number| **number < own.number).count();
+        let of_same_rank = |mut members: Vec<NodeNumber>| {
+            members.sort_unstable();
+            members[rank % members.len()]
+        };
+        Self { own_region, other_regions: regions.into_values().map(of_same_rank).collect() }
+    }
+}
 
 /// Selects the peers to which a node pushes its own change. In a cluster of up to `to_all` nodes, these are
 /// all peers.
 pub fn peers_for_own_change(
     peers: &[PushCandidate],
-    own_region: Option<RegionCode>,
+    own: PushCandidate,
     to_all: usize,
     rng: &mut impl Random,
 ) -> Vec<NodeNumber> {
     if peers.len() < to_all {
         return peers.iter().map(|peer| peer.number).collect();
     }
-    let mut regions: BTreeMap<Option<RegionCode>, Vec<NodeNumber>> = BTreeMap::new();
-    for peer in peers {
-        regions.entry(peer.region).or_default().push(peer.number);
-    }
-    let mut chosen = Vec::new();
-    for (region, mut members) in regions {
-        let count = if region == own_region { OWN_REGION_PUSHES } else { 1 };
-        chosen.extend(sample(&mut members, count, rng));
-    }
-    chosen
+    let Neighbours { mut own_region, other_regions } = Neighbours::of(own, peers);
+    [sample(&mut own_region, OWN_REGION_PUSHES, rng), other_regions].concat()
 }
 
 /// Selects the peers to which a node relays changes that it has just received. Each receiver relays a
 /// change once. `to_all` is the same as in [`peers_for_own_change`].
 pub fn peers_for_relay(
     peers: &[PushCandidate],
-    own_region: Option<RegionCode>,
+    own: PushCandidate,
     to_all: usize,
     rng: &mut impl Random,
 ) -> Vec<NodeNumber> {
-    let mut all: Vec<NodeNumber> = peers.iter().map(|peer| peer.number).collect();
     if peers.len() < to_all {
-        return sample(&mut all, SMALL_CLUSTER_RELAYS, rng);
+        return sample(&mut peers.iter().map(|peer| peer.number).collect(), SMALL_CLUSTER_RELAYS, rng);
     }
-    let own_region_peers = peers.iter().filter(|peer| peer.region == own_region).map(|peer| peer.number);
-    sample(&mut own_region_peers.collect(), OWN_REGION_RELAYS, rng)
+    let Neighbours { mut own_region, mut other_regions } = Neighbours::of(own, peers);
+    [sample(&mut own_region, OWN_REGION_RELAYS, rng), sample(&mut other_regions, OTHER_REGION_RELAYS, rng)]
+        .concat()
+}
+
+/// Selects the peers of a round in a large cluster: some live neighbours, and some of the `silent` seeds. The live
+/// nodes share the silent ones, so that each of those is contacted about once in a round.
+pub fn peers_for_round(
+    live: &[PushCandidate],
+    own: PushCandidate,
+    mut silent: Vec<NodeNumber>,
+    rng: &mut impl Random,
+) -> Vec<NodeNumber> {
+    let Neighbours { own_region, other_regions } = Neighbours::of(own, live);
+    let share = (silent.len() + rng.below(live.len() + 1)) / (live.len() + 1);
+    let neighbours = sample(&mut [own_region, other_regions].concat(), ROUND_NEIGHBOURS, rng);
+    [neighbours, sample(&mut silent, share.min(SEEDS_PER_ROUND), rng)].concat()
 }
 
 /// Removes at most `count` random elements from `from` and returns them. All elements are equally
@@ -85,9 +125,41 @@ mod tests {
         (1..=nodes).map(|n| PushCandidate { number: NodeNumber(n), region: region(n) }).collect()
     }
 
+    fn own(region: &str) -> PushCandidate {
+        PushCandidate { number: NodeNumber(1_000), region: Some(region.parse().unwrap()) }
+    }
+
+    #[test]
+    fn node_of_a_large_cluster_exchanges_only_with_neighbours_that_have_chosen_it_too() {
+        let all = cluster(100, &["iad", "ams", "nrt", "syd", "gru", "jnb", "bom", "sin", "lax", "ord"]);
+        let mut rng = Seed::new(1);
+        let mut pairs = BTreeSet::new();
+        for own in &all {
+            let peers: Vec<_> = all.iter().copied().filter(|peer| peer != own).collect();
+            for _ in 0..100 {
+                let pushes = peers_for_own_change(&peers, *own, 25, &mut rng);
+                let relays = peers_for_relay(&peers, *own, 25, &mut rng);
+                let round = peers_for_round(&peers, *own, Vec::new(), &mut rng);
+                pairs.extend([pushes, relays, round].concat().into_iter().map(|peer| (own.number, peer)));
+            }
+        }
+        assert_eq!(pairs.len(), 100 * (9 + 9));
+        assert!(pairs.iter().all(|(a, b)| pairs.contains(&(*b, *a))));
+    }
+
+    #[test]
+    fn live_nodes_share_the_silent_ones_and_a_lonely_node_contacts_three() {
+        let (live, mut rng) = (cluster(94, &["iad", "ams"]), Seed::new(1));
+        let silent: Vec<_> = (95..100).map(NodeNumber).collect();
+        let rounds = (0..9_500).flat_map(|_| peers_for_round(&live, own("iad"), silent.clone(), &mut rng));
+        let contacts = rounds.filter(|peer| silent.contains(peer)).count();
+        assert!((400..600).contains(&contacts), "{contacts}");
+        assert_eq!(peers_for_round(&[], own("iad"), silent, &mut rng).len(), 3);
+    }
+
     #[test]
     fn change_is_pushed_to_all_nodes_of_a_small_cluster() {
-        let own = Some("iad".parse().unwrap());
+        let own = own("iad");
         let mut rng = Seed::new(1);
         assert_eq!(peers_for_own_change(&cluster(24, &["iad", "ams"]), own, 25, &mut rng).len(), 24);
         assert_eq!(peers_for_relay(&cluster(24, &["iad", "ams"]), own, 25, &mut rng).len(), 1);
@@ -95,21 +167,24 @@ mod tests {
 
     #[test]
     fn change_is_pushed_to_some_nodes_per_region_in_a_large_cluster() {
-        let own: Option<RegionCode> = Some("iad".parse().unwrap());
+        let own = own("iad");
         let peers = cluster(25, &["iad", "ams", "nrt"]);
         let region = |number: &NodeNumber| peers[number.0 as usize - 1].region;
         let chosen = peers_for_own_change(&peers, own, 25, &mut Seed::new(1));
-        assert_eq!(chosen.iter().filter(|number| region(number) == own).count(), 3);
+        assert_eq!(chosen.iter().filter(|number| region(number) == own.region).count(), 3);
         assert_eq!(chosen.len(), 3 + 2);
         let relays = peers_for_relay(&peers, own, 25, &mut Seed::new(1));
-        assert!(relays.len() == 2 && relays.iter().all(|number| region(number) == own));
+        assert_eq!(
+            relays.iter().map(|number| region(number) == own.region).collect::<Vec<_>>(),
+            [true, true, false]
+        );
     }
 
     proptest! {
         #[test]
         fn chosen_nodes_are_distinct_peers(nodes in 0u32..60, seed: u64, to_all in 0usize..60) {
             let peers = cluster(nodes, &["iad", "ams", "nrt", "syd"]);
-            let own = Some("ams".parse().unwrap());
+            let own = own("ams");
             let mut rng = Seed::new(seed);
             for chosen in [
                 peers_for_own_change(&peers, own, to_all, &mut rng),
@@ -118,7 +193,7 @@ mod tests {
                 let distinct: BTreeSet<_> = chosen.iter().collect();
                 prop_assert_eq!(distinct.len(), chosen.len());
                 prop_assert!(chosen.iter().all(|number| (1..=nodes).contains(&number.0)));
-                prop_assert!(nodes == 0 || !chosen.is_empty() || peers.iter().all(|peer| peer.region != own));
+                prop_assert_eq!(chosen.is_empty(), nodes == 0);
             }
         }
     }

@@ -71,11 +71,36 @@ struct GossipSocket {
     state_changed: bool,
 }
 
+impl GossipSocket {
+    fn is_needed(&self, peer: NodeNumber, message: &ChitchatMessage) -> bool {
+        match message {
+            // chitchat's interval is fixed, and it chooses among all nodes.
+            ChitchatMessage::Syn { .. } => {
+                self.shared.with_own(|own| own.requested.remove(&peer) || !own.is_large)
+            }
+            ChitchatMessage::Ack { .. } => has_changes(message),
+            ChitchatMessage::SynAck { .. } | ChitchatMessage::BadCluster => true,
+        }
+    }
+}
+
+/// Whether the message has more than heartbeats.
+fn has_changes(message: &ChitchatMessage) -> bool {
+    /// An empty delta has only the mark of its end.
+    const EMPTY_DELTA: usize = 1;
+    match message {
+        ChitchatMessage::SynAck { delta, .. } | ChitchatMessage::Ack { delta } => {
+            delta.serialized_len() > EMPTY_DELTA
+        }
+        ChitchatMessage::Syn { .. } | ChitchatMessage::BadCluster => false,
+    }
+}
+
 #[async_trait]
 impl Socket for GossipSocket {
     /// Never returns an error, because chitchat would treat the socket as broken and stop.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        if let Some(peer) = number(to) {
+        if let Some(peer) = number(to).filter(|peer| self.is_needed(*peer, &message)) {
             count(&self.shared.counters.sent);
             let bytes = message.serialize_to_vec();
             self.shared.counters.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -97,9 +122,11 @@ impl Socket for GossipSocket {
                 continue;
             };
             count(&self.shared.counters.received);
-            let is_first = self.shared.with_heard(|heard| heard.insert(peer, Instant::now()).is_none());
+            self.shared.with_heard(|heard| heard.insert(peer, Instant::now()));
+            let is_alive = self.shared.members.borrow().get(&peer).is_some_and(|member| member.alive);
+            // In a large cluster, heartbeats alone are read at the next tick.
             self.state_changed =
-                is_first || matches!(message, ChitchatMessage::SynAck { .. } | ChitchatMessage::Ack { .. });
+                !is_alive || has_changes(&message) || !self.shared.with_own(|own| own.is_large);
             return Ok((address(peer), message));
         }
         // The channel closes only when this socket is replaced. chitchat would report an error as a

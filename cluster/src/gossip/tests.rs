@@ -116,6 +116,38 @@ async fn change_is_pushed_before_the_next_tick() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_cluster_is_quiet_and_still_spreads_a_change_at_once_and_notices_a_death() {
+    const NODES: u32 = 26;
+    const IDLE_SECONDS: u64 = 20;
+    let net = Net::new();
+    let nodes = net.cluster(NODES, TICK);
+    nodes.iter().for_each(|gossip| gossip.set_large(true));
+    until_formed(&nodes, NODES).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let sent = || nodes.iter().map(|gossip| gossip.counters().sent).sum::<u64>();
+
+    let before = sent();
+    let all_alive = |members: &Members| (1..=NODES).all(|number| is_alive(members, number));
+    assert_holds(&nodes[0], Duration::from_secs(IDLE_SECONDS), "all alive", all_alive).await;
+    assert_eq!(
+        sent() - before,
+        u64::from(NODES) * IDLE_SECONDS * 4,
+        "two exchanges of two messages each second"
+    );
+
+    let began = tokio::time::Instant::now();
+    nodes[0].set_machine(&record(5)).unwrap();
+    for gossip in &nodes {
+        until(gossip, "the Machine", |members| has_machine(members, 1, 5)).await;
+    }
+    assert!(began.elapsed() < TICK, "{:?}", began.elapsed());
+
+    net.kill(NODES).await;
+    until(&nodes[0], "the death", |members| !is_alive(members, NODES)).await;
+    assert!(began.elapsed() < Duration::from_secs(12), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn simultaneous_changes_are_pushed_together() {
     let net = Net::new();
     let nodes = net.cluster(2, NO_TICK);

@@ -69,6 +69,8 @@ struct KnownNode {
     edge: Option<EdgeReport>,
     disk: Option<DiskReport>,
     alive: bool,
+    /// When the node became known. `None` once it has been alive, or has had enough time for that.
+    new_since: Option<Instant>,
     heartbeat: (u64, u64),
     /// When the heartbeat last increased.
     advanced: Option<Instant>,
@@ -95,12 +97,15 @@ impl GossipView {
         &self.members
     }
 
-    /// Returns the other nodes that a push may reach: nodes that are alive, and seeds whose state
+    /// Returns the other nodes that a push may reach: nodes that are alive or new, and seeds whose state
     /// is unknown.
     pub(super) fn peers(&self, seeds: &BTreeSet<NodeNumber>) -> Vec<PushCandidate> {
         let unknown = seeds.iter().filter(|number| !self.nodes.contains_key(number));
         let unknown = unknown.map(|number| PushCandidate { number: *number, region: None });
-        let known = self.nodes.iter().filter(|(number, known)| **number != self.own && known.alive);
+        let known = self
+            .nodes
+            .iter()
+            .filter(|(number, known)| **number != self.own && (known.alive || known.new_since.is_some()));
         let known = known.map(|(number, known)| PushCandidate {
             number: *number,
             region: known.record.as_ref().map(|record| record.region),
@@ -110,6 +115,11 @@ impl GossipView {
 
     pub(super) fn is_alive(&self, number: NodeNumber) -> bool {
         self.nodes.get(&number).is_some_and(|known| known.alive)
+    }
+
+    /// Whether the node has just become known, and has not had enough heartbeats yet to count as alive.
+    pub(super) fn is_new(&self, number: NodeNumber) -> bool {
+        self.nodes.get(&number).is_some_and(|known| known.new_since.is_some())
     }
 
     /// Reads chitchat's state. This runs under chitchat's lock, so it only copies texts.
@@ -177,13 +187,13 @@ impl GossipView {
     }
 
     /// Updates the members. `heard` is when the last message came from each peer directly. `floor`
-    /// is how long such a message or a growing heartbeat keeps a node alive. `now_ms` is the time
-    /// on the monotonic clock in milliseconds.
+    /// is how long such a message or a growing heartbeat keeps a node alive. `confirmed_ms` is the
+    /// time on the monotonic clock, in milliseconds, from which a new heartbeat begins to age.
     pub(super) fn apply(
         &mut self,
         observations: Vec<Observation>,
         heard: &BTreeMap<NodeNumber, Instant>,
-        (now, now_ms): (Instant, u64),
+        (now, confirmed_ms): (Instant, u64),
         floor: Duration,
         counters: &Counters,
     ) -> Outcome {
@@ -192,7 +202,10 @@ impl GossipView {
         let mut live = BTreeSet::new();
         for observation in observations {
             let Observation { number, generation, heartbeat, changes, live: is_live } = observation;
-            let known = self.nodes.entry(number).or_default();
+            let known = self
+                .nodes
+                .entry(number)
+                .or_insert_with(|| KnownNode { new_since: Some(now), ..KnownNode::default() });
             if is_live {
                 live.insert(number);
             }
@@ -201,7 +214,7 @@ impl GossipView {
                 known.advanced = (known.heartbeat.1 > 0).then_some(now);
                 known.heartbeat = heartbeat;
                 if known.advanced.is_some() || is_live {
-                    known.confirmed.confirm(now_ms);
+                    known.confirmed.confirm(confirmed_ms);
                 }
             }
             if let Some(changes) = changes {
@@ -213,12 +226,15 @@ impl GossipView {
         let recent = |at: Option<&Instant>| at.is_some_and(|at| now.duration_since(*at) < floor);
         for (number, known) in &mut self.nodes {
             if *number == self.own {
-                known.confirmed.confirm(now_ms);
+                known.confirmed.confirm(confirmed_ms);
             }
             let alive = *number == self.own
                 || live.contains(number)
                 || recent(heard.get(number))
                 || (known.alive && recent(known.advanced.as_ref()));
+            if alive || !recent(known.new_since.as_ref()) {
+                known.new_since = None;
+            }
             if known.alive != alive {
                 known.alive = alive;
                 changed.insert(*number);

@@ -138,3 +138,20 @@ async fn missing_state_is_reported_at_the_deadline() {
     let unconfigured = with_machine_of_node_2(&initial_snapshot(2), 7);
     assert_eq!(missing_state(unconfigured).await, "1 configurations of Machines have not arrived");
 }
+
+#[test]
+fn node_of_a_large_cluster_asks_three_nodes_and_then_those_that_have_machines_or_are_unknown() {
+    let next = |snapshot: &Snapshot, queried: &[u32]| -> Vec<u32> {
+        let queried = queried.iter().copied().map(NodeNumber).collect();
+        next_to_ask(snapshot, OWN, &queried).into_iter().map(|number| number.0).collect()
+    };
+    assert_eq!(next(&initial_snapshot(25), &[1]).len(), 24);
+    let first = initial_snapshot(26);
+    assert_eq!(next(&first, &[1]), [2, 3, 4]);
+    assert_eq!(next(&first, &[1, 2, 3, 4]).len(), 22, "none of the three has answered");
+
+    let facts =
+        |number| testing::facts(testing::node(number, "iad"), 1, (number == 9).then(|| testing::record(5)));
+    let known = fold(&first, Changes { nodes: (2..=25).map(facts).collect(), ..Changes::default() });
+    assert_eq!(next(&known, &[1, 2, 3, 4]), [9, 26]);
+}

@@ -79,9 +79,17 @@ impl LogFiles {
         logs.iter().try_for_each(|log| self.save_log(log, &self.folder.join(log.machine.to_string())))
     }
 
+    /// Whether [`Self::save`] has nothing to do. It does not block.
+    pub(crate) fn is_saved(&self, logs: &[Arc<MachineLog>]) -> bool {
+        let machines = logs.iter().map(|log| &log.machine);
+        let is_known = |known: &Vec<MachineId>| known.iter().eq(machines);
+        self.machines.try_lock().is_ok_and(|known| known.as_ref().is_some_and(is_known))
+            && !logs.iter().any(|log| has_unsaved_lines(log))
+    }
+
     fn save_log(&self, log: &MachineLog, path: &Path) -> io::Result<()> {
         let saved = log.saved.load(Ordering::Relaxed);
-        if log.with(|lines| lines.all.back().is_none_or(|line| line.number == saved)) {
+        if !has_unsaved_lines(log) {
             return Ok(());
         }
         folder_tree::Disk::at(&self.folder)?.check_room(0)?;
@@ -99,6 +107,11 @@ impl LogFiles {
         log.saved.store(lines.last().map_or(0, |line| line.number), Ordering::Relaxed);
         Ok(())
     }
+}
+
+fn has_unsaved_lines(log: &MachineLog) -> bool {
+    let saved = log.saved.load(Ordering::Relaxed);
+    log.with(|lines| lines.all.back().is_some_and(|line| line.number != saved))
 }
 
 #[cfg(test)]

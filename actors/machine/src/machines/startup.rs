@@ -84,7 +84,7 @@ impl Machines {
         let shutdown = machines.tasks.shutdown_token().clone();
         machines.tasks.spawn(async move {
             let mut has_failed = false;
-            while shutdown.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some() {
+            while shutdown.run_until_cancelled(skein_cluster::clock::next_tick(SAVE_INTERVAL)).await.is_some() {
                 let error = this.save_logs().await.err();
                 if let Some(error) = error.as_ref().filter(|_| !has_failed) {
                     tracing::warn!(%error, "the output of Machines is not stored, and would not outlast a restart");
@@ -120,6 +120,9 @@ impl Machines {
     pub async fn save_logs(&self) -> std::io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let logs: Vec<_> = shared.table.entries().values().map(|entry| Arc::clone(&entry.log)).collect();
+        if shared.log_files.is_saved(&logs) {
+            return Ok(());
+        }
         spawn_blocking(move || shared.log_files.save(&logs)).await?
     }
 

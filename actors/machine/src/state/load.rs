@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_cluster::clock;
 use skein_model::MachineId;
 use skein_model::load::LoadClass;
 
@@ -21,7 +22,8 @@ pub(crate) async fn sample(table: Arc<MachineTable>) {
     let mut classes = BTreeMap::new();
     loop {
         let busy = take_sample(&table, &mut classes);
-        skein_cluster::clock::next_tick(if busy { INTERVAL } else { QUIET_INTERVAL }).await;
+        let quiet_interval = if classes.is_empty() { clock::IDLE_TICK } else { QUIET_INTERVAL };
+        clock::next_tick(if busy { INTERVAL } else { quiet_interval }).await;
     }
 }
 

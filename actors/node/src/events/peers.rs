@@ -7,6 +7,7 @@ use std::time::Duration;
 use skein_cluster::{Backhaul, SnapshotReader, clock};
 use skein_events::{Event, EventKind, SpanRef};
 use skein_model::suspicion::Proximity as _;
+use skein_model::suspicion::SILENCE;
 use skein_model::{NodeName, NodeNumber};
 
 /// How often the return of a peer is looked for. The backhaul does not announce it.
@@ -115,11 +116,15 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &SnapshotRea
             .collect();
         absences.observe(&peers, skein_events::now_us()).into_iter().for_each(skein_events::emit);
         let next_suspicion = others().filter_map(|(number, _)| proximity.suspect_in(*number)).min();
+        // A large cluster saves the wake-up for that while no answer is overdue, at the price of a later event.
+        let is_quiet =
+            snapshot.registry.is_large_cluster() && next_suspicion.is_some_and(|wait| wait > SILENCE);
         let is_anyone_away = peers.iter().any(|peer| peer.is_suspect || !peer.is_alive);
         drop(snapshot);
         tokio::select! {
             changed = versions.changed() => if changed.is_err() { return std::future::pending().await },
-            () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() => {}
+            () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() && !is_quiet => {}
+            () = clock::next_tick(clock::IDLE_TICK), if is_quiet => {}
             () = clock::next_tick(RETURN_INTERVAL), if is_anyone_away => {}
         }
     }

@@ -21,8 +21,8 @@ use crate::links::LinkRules;
 use crate::transport::BackhaulTransport;
 use crate::{bootstrap, files, own_address, supervised_task};
 
-/// Nodes with higher numbers gossip half as often, because updates spread fast enough in larger clusters.
-const SMALL_CLUSTER: u32 = 10;
+/// A node that starts in a cluster of more nodes gossips half as often, because changes spread fast enough there.
+const SMALL_CLUSTER: usize = 10;
 
 /// The parts that connect the node with the other nodes.
 pub(super) struct Cluster {
@@ -95,7 +95,9 @@ impl Cluster {
         // it changes anything.
         let generation = next_generation(&data_dir.join("generation.json"))?;
         let mut gossip_config = GossipConfig::new(number, generation, identity.cluster_id());
-        if number.0 > SMALL_CLUSTER {
+        // A node that has just joined does not know the others yet.
+        let nodes = if fresh { number.0 as usize } else { registry.state().nodes().count() };
+        if nodes > SMALL_CLUSTER {
             gossip_config.tick *= 2;
         }
         let gossip = Gossip::start(gossip_config, Arc::clone(&transport) as Arc<_>, &*supervisor);

@@ -27,12 +27,24 @@ pub const ADDRESSES_LEVEL: u32 = 4;
 pub const RESTARTS_LEVEL: u32 = 4;
 /// The level from which nodes ask each other for the events of Machines.
 pub const EVENTS_LEVEL: u32 = 4;
+/// The level from which the nodes of a large cluster expect fewer heartbeats from each other.
+const LARGE_CLUSTER_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
 pub const IMAGES_LEVEL: u32 = 3;
 /// The level from which the registry has releases, and nodes start standby and scheduled Machines.
 pub const RELEASES_LEVEL: u32 = 3;
 /// The level from which a cluster has backups, replaces its keys, and limits tokens.
 pub const OPERATIONS_LEVEL: u32 = 3;
+
+/// A cluster with more nodes than this is large.
+pub const LARGE_CLUSTER: usize = 25;
+
+impl Facts {
+    /// Whether the nodes gossip less often, and connect to each other only on demand.
+    pub fn is_large_cluster(&self) -> bool {
+        self.level() >= LARGE_CLUSTER_LEVEL && self.nodes().nth(LARGE_CLUSTER).is_some()
+    }
+}
 
 impl Command {
     /// The lowest level at which the registry accepts this kind of command.

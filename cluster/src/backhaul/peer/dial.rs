@@ -90,7 +90,9 @@ impl Peer {
         app: Option<AppId>,
     ) -> Result<FrameStream, OpenError> {
         let now = clock::now();
-        self.status.record_use(now);
+        if app.is_some() {
+            self.status.record_use(now);
+        }
         self.status.detector.message_sent(now);
         let mut may_retry = true;
         loop {
@@ -100,6 +102,10 @@ impl Peer {
                 return Err(OpenError::Full(self.label()));
             }
             let in_flight = InFlight::new(&conn.streams);
+            if app.is_none() {
+                // The peer is probed only while such a stream is open.
+                self.status.in_use.notify_one();
+            }
             match conn.connection.open_bi().await {
                 Ok(halves) => {
                     in_flight.record_wait(clock::now() - now);
@@ -211,9 +217,10 @@ impl Peer {
         }
     }
 
-    /// Connects to the peer again whenever there is no connection.
+    /// Connects to the peer again whenever a connection is needed and there is none.
     async fn reconnect(self: &Arc<Self>, shared: &Arc<BackhaulParts>) -> Infallible {
         let mut entropy = Entropy::default();
+        self.until_needed(shared).await;
         if shared.identity.number() > self.number {
             let changed = self.changed.notified();
             if self.current.load().is_none() {
@@ -223,6 +230,7 @@ impl Peer {
         }
         let mut pause = MIN_PAUSE;
         loop {
+            self.until_needed(shared).await;
             let began = clock::now();
             if progress::attempt("connect", self.connect(shared)).await.is_ok() {
                 self.until_disconnected().await;
@@ -231,6 +239,26 @@ impl Peer {
             let duration = clock::now().saturating_duration_since(began);
             pause = if duration > MAX_PAUSE { MIN_PAUSE } else { (pause * 2).min(MAX_PAUSE) };
             tokio::time::sleep(pause.mul_f64(0.5 + entropy.fraction() / 2.0)).await;
+        }
+    }
+
+    /// With connections on demand, waits until the peer owes an answer or restarts. It then gets no requests, so nothing
+    /// else would find out that it is back.
+    async fn until_needed(&self, shared: &BackhaulParts) {
+        let mut is_on_demand = shared.connects_on_demand.subscribe();
+        let mut dials = self.dials.subscribe();
+        loop {
+            let changed = self.changed.notified();
+            let is_restarting = self.status.restart_until_ms.load(Ordering::Relaxed) > 0;
+            if !*is_on_demand.borrow_and_update() || self.status.detector.is_waiting() || is_restarting {
+                return;
+            }
+            // The senders live as long as `self` and `shared`.
+            tokio::select! {
+                () = changed => {}
+                _ = dials.changed() => {}
+                _ = is_on_demand.changed() => {}
+            }
         }
     }
 

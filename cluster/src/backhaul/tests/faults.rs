@@ -50,6 +50,29 @@ async fn peer_is_suspect_while_its_link_is_cut() {
 }
 
 #[tokio::test]
+async fn peer_on_demand_is_dialled_for_a_query_and_then_until_it_answers() {
+    let mut cluster = Cluster::new();
+    let [a, b, c] = [1, 2, 3].map(|node| {
+        let identity = cluster.identity(node);
+        cluster.start(identity, |config| config.dial_timeout = Duration::from_millis(200))
+    });
+    for node in [&a, &b, &c] {
+        node.backhaul.connect_on_demand(true);
+        node.backhaul.set_peers(&cluster.peers);
+    }
+    a.links.set_faults(rule_for(2, cut()));
+
+    assert!(a.echo(2, "lost").await.is_err());
+    eventually(|| a.report(2), |report| report.suspect).await;
+    a.links.set_faults(BTreeMap::new());
+
+    a.until_connected(2).await;
+    assert!(!a.report(3).connected && !b.report(3).connected);
+    c.backhaul.connect_on_demand(false);
+    a.until_connected(3).await;
+}
+
+#[tokio::test]
 async fn streams_fail_on_a_cut_link_and_the_nodes_reconnect() {
     let mut cluster = Cluster::new();
     let [one, two] = [1, 2].map(|node| cluster.identity(node));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use skein_model::{NodeNumber, codec};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use ulid::Ulid;
 
@@ -56,6 +57,8 @@ pub(super) struct Links {
     own: Id,
     heartbeat: Duration,
     followers: Arc<Mutex<BTreeMap<Id, Follower>>>,
+    /// The learners of a large cluster. They need no heartbeats to keep them from elections.
+    pub(super) quiet_learners: watch::Sender<BTreeSet<Id>>,
 }
 
 struct Follower {
@@ -68,7 +71,13 @@ struct Follower {
 
 impl Links {
     pub(super) fn new(transport: Arc<dyn RaftTransport>, own: Id, heartbeat: Duration) -> Self {
-        Self { transport, own, heartbeat, followers: Arc::default() }
+        Self {
+            transport,
+            own,
+            heartbeat,
+            followers: Arc::default(),
+            quiet_learners: watch::Sender::default(),
+        }
     }
 
     pub(super) fn to(&self, target: Id) -> Link {
@@ -110,6 +119,10 @@ impl Link {
 
     pub(super) fn is_reachable(&self) -> bool {
         self.links.transport.reachable(NodeNumber(self.target))
+    }
+
+    pub(super) fn is_quiet_learner(&self) -> bool {
+        self.links.quiet_learners.borrow().contains(&self.target)
     }
 
     /// Sends a request and decodes the answer. The time for the request's bytes is added to `timeout`.

@@ -23,7 +23,7 @@ use super::candidacy::{CHECK_INTERVAL, ElectionGuard};
 use super::comparison::Comparison;
 use super::link::RaftTransport;
 use super::state_machine::Published;
-use super::types::{Id, Raft};
+use super::types::{Id, Metrics, Raft};
 use super::view::RaftView;
 use skein_cluster::clock;
 
@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MembershipChange {
-    AddLearner(Id),
+    AddLearners(BTreeSet<Id>),
     RemoveLearners(BTreeSet<Id>),
     Voters(BTreeSet<Id>),
     /// This node starts an election because the leader was removed from the cluster.
@@ -92,8 +92,11 @@ fn next(view: &RaftView, inputs: &MembershipInputs<'_>) -> Option<MembershipChan
             new_voters
         }));
     }
-    if let Some(id) = nodes.iter().find(|id| !view.voters.contains(id) && !view.learners.contains(id)) {
-        return Some(MembershipChange::AddLearner(*id));
+    // Each change is an entry that all nodes write to their disks, so nodes that join together are added together.
+    let mut new_nodes = nodes.clone();
+    new_nodes.retain(|id| !view.voters.contains(id) && !view.learners.contains(id));
+    if !new_nodes.is_empty() {
+        return Some(MembershipChange::AddLearners(new_nodes));
     }
     let voters = voters(view, inputs, &nodes);
     if voters != view.voters {
@@ -217,6 +220,9 @@ impl MembershipTask {
             if let Some(reason) = view.stopped {
                 return format!("the registry has stopped: {reason}");
             }
+            let quiet_learners =
+                if view.leads && state.is_large_cluster() { view.learners.clone() } else { BTreeSet::new() };
+            self.comparison.links.quiet_learners.send_replace(quiet_learners);
             let leaving = *self.leaving.borrow_and_update();
             let step = self.next_step(&view, &state, leaving, &mut absences);
             if let Some(step) = &step
@@ -224,11 +230,11 @@ impl MembershipTask {
             {
                 continue;
             }
-            // Reachability changes without a notification, so this also runs at a fixed interval.
+            // Reachability changes without a notification, so the leader also runs this at a fixed interval.
             let pause = tokio::time::sleep(PAUSE);
             let idle = step.is_none();
             tokio::select! {
-                () = pause => {}
+                () = pause, if view.leads || !idle => {}
                 changed = self.facts.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
                 changed = metrics.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
                 changed = self.leaving.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
@@ -244,6 +250,8 @@ async fn control_elections(
     mut candidacy: ElectionGuard,
 ) -> Infallible {
     let Comparison { raft, links, log, .. } = comparison;
+    // An earlier run of this task may have ended while the timer was off.
+    raft.runtime_config().tick(true);
     let mut standing = comparison.standing.subscribe();
     let (mut checks, mut leader_is_silent, mut was_allowed) =
         (tokio::time::interval(CHECK_INTERVAL), false, false);
@@ -255,6 +263,11 @@ async fn control_elections(
             _ = standing.changed() => false,
         };
         let view = RaftView::of(&raft.metrics());
+        if view.learners.contains(&view.me) && !view.leads {
+            (leader_is_silent, was_allowed) = (false, false);
+            rest_while_learner(raft).await;
+            continue;
+        }
         if is_due {
             let reached = view.count_reached(&*links.transport);
             leader_is_silent = candidacy.check(leader_messages.load(Ordering::Relaxed), reached);
@@ -273,13 +286,29 @@ async fn control_elections(
     }
 }
 
+/// Turns openraft's timer off until this node is no longer a learner.
+async fn rest_while_learner(raft: &Raft) {
+    raft.runtime_config().elect(false);
+    raft.runtime_config().tick(false);
+    let mut metrics = raft.metrics();
+    let is_learner = |now: &Metrics| now.membership_config.membership().learner_ids().any(|id| id == now.id);
+    if metrics.wait_for(|now| !is_learner(now)).await.is_err() {
+        // Raft has stopped, which ends the membership task.
+        std::future::pending::<()>().await;
+    }
+    raft.runtime_config().tick(true);
+}
+
 /// Takes a step. Returns whether it is done and visible in the metrics, so that the next step can
 /// follow at once.
 async fn apply_step(raft: &Raft, view: &RaftView, step: &MembershipChange) -> bool {
     tracing::debug!(?step, "the registry's members change");
     let change = async {
         let changed = match step {
-            MembershipChange::AddLearner(id) => raft.add_learner(*id, EmptyNode::new(), false).await,
+            MembershipChange::AddLearners(ids) => {
+                let nodes = ids.iter().map(|id| (*id, EmptyNode::new())).collect();
+                raft.change_membership(ChangeMembers::AddNodes(nodes), true).await
+            }
             MembershipChange::RemoveLearners(ids) => {
                 raft.change_membership(ChangeMembers::RemoveNodes(ids.clone()), true).await
             }

@@ -39,6 +39,8 @@ struct TestNetwork {
     rate: Mutex<Option<u32>>,
     /// The number of snapshot parts that were sent to each node.
     parts: Mutex<BTreeMap<NodeNumber, usize>>,
+    /// The number of appends that were sent to each node.
+    appends: Mutex<BTreeMap<NodeNumber, usize>>,
 }
 
 impl TestNetwork {
@@ -67,6 +69,9 @@ impl RaftTransport for TestTransport {
         Box::pin(async move {
             if let Ok(Request::Snapshot(_)) = codec::decode(&message) {
                 *network.parts.lock().unwrap().entry(to).or_default() += 1;
+            }
+            if let Ok(Request::Append(_)) = codec::decode(&message) {
+                *network.appends.lock().unwrap().entry(to).or_default() += 1;
             }
             if message.len() > MAX_MESSAGE {
                 return Err("the message does not fit into a frame".to_owned());

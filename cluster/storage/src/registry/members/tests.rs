@@ -59,7 +59,7 @@ fn voters<const N: usize>(ids: [Id; N]) -> Option<MembershipChange> {
 fn new_node_is_a_learner_and_two_nodes_have_one_voter() {
     assert_eq!(
         decide(&view(1, &[1], &[]), &state([1, 2, 3]), |_| true),
-        Some(MembershipChange::AddLearner(2))
+        Some(MembershipChange::AddLearners(BTreeSet::from([2, 3])))
     );
     assert_eq!(decide(&view(1, &[1], &[2]), &state([1, 2]), |_| true), None);
     assert_eq!(decide(&view(1, &[1, 2], &[]), &state([1, 2]), |_| true), voters([1]));
@@ -159,9 +159,9 @@ fn new_leader_completes_a_pending_change() {
 /// Changes the view as if Raft had made the change.
 fn apply_change(view: &mut RaftView, change: &MembershipChange) {
     match change {
-        MembershipChange::AddLearner(id) => {
-            view.learners.insert(*id);
-            view.matched.insert(*id, view.last_index);
+        MembershipChange::AddLearners(ids) => {
+            view.learners.extend(ids);
+            view.matched.extend(ids.iter().map(|id| (*id, view.last_index)));
         }
         MembershipChange::RemoveLearners(ids) => view.learners.retain(|id| !ids.contains(id)),
         MembershipChange::Voters(ids) => {

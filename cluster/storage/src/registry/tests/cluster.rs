@@ -307,3 +307,33 @@ async fn survivor_recovers_as_the_only_voter() {
     survivor.propose(app(12, "later")).await.unwrap();
     assert_eq!(survivor.status().voters, [number(2)]);
 }
+
+#[tokio::test]
+async fn learner_of_a_large_cluster_gets_few_heartbeats_and_all_changes() {
+    let (cluster, registries) = Cluster::start(4).await;
+    // The other nodes are listed and do not run.
+    for n in 5..=26 {
+        registries[0].propose(add_node(n)).await.unwrap();
+    }
+    let status = until(&registries[0], |status| status.learners.len() == 23 && status.leader.is_some()).await;
+    let voter = *status.voters.iter().find(|voter| Some(**voter) != status.leader).unwrap();
+    let learner = *status.learners.iter().min().unwrap();
+    let appends = |to| cluster.network.appends.lock().unwrap()[&to];
+
+    let mut checks = tokio::time::interval(Duration::from_millis(20));
+    let quiet = async {
+        let mut since = (appends(learner), appends(voter));
+        while appends(voter) < since.1 + 5 {
+            checks.tick().await;
+            if appends(learner) != since.0 {
+                since = (appends(learner), appends(voter));
+            }
+        }
+    };
+    tokio::time::timeout(DEADLINE, quiet)
+        .await
+        .expect("a voter gets five heartbeats while the learner gets none");
+
+    registries[0].propose(app(1, "late")).await.unwrap();
+    until_facts(&cluster.node(learner.0), has_app("late")).await;
+}
