@@ -1,6 +1,6 @@
 //! Launches a cluster and waits until it is ready.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -25,6 +25,8 @@ use crate::{egress, kept};
 
 /// The number of nodes that become voters of the registry. They start before the other nodes.
 const VOTERS: usize = 3;
+/// The number of nodes that start at the same time on a computer with few cores.
+const MIN_CONCURRENT_STARTS: usize = 12;
 /// The domain below which every app is available. Browsers and curl resolve all names below it to this computer.
 pub(crate) const BASE_DOMAIN: &str = "localhost";
 /// The lifetime of join tokens. Nodes use them directly after their start.
@@ -244,13 +246,20 @@ async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {
 
 /// Starts nodes concurrently. This uses no tasks, so that dropping the future stops all starts at once.
 async fn start_all(starter: &Starter, nodes: &[Arc<Node>]) -> Result<(), TestbedError> {
-    // More concurrent starts would only compete for the processor and delay the registry's leader.
-    let batch_size = std::thread::available_parallelism().map_or(1, usize::from) * 2;
     let (voters, others) = nodes.split_at(nodes.len().min(VOTERS - 1));
-    for nodes in std::iter::once(voters).chain(others.chunks(batch_size)) {
-        let started: Vec<StartedProcess> =
-            nodes.iter().map(|node| starter.begin(node)).collect::<Result<_, _>>()?;
-        for (node, started) in nodes.iter().zip(started) {
+    // Nodes that join together share the registry's writes and gossip's rounds. With many more at once, their dials time out.
+    let window = (std::thread::available_parallelism().map_or(1, usize::from) * 2).max(MIN_CONCURRENT_STARTS);
+    for nodes in [voters, others] {
+        let mut starting = VecDeque::new();
+        for node in nodes {
+            if starting.len() >= window
+                && let Some((oldest, started)) = starting.pop_front()
+            {
+                starter.wait_for_addresses(oldest, started).await?;
+            }
+            starting.push_back((&**node, starter.begin(node)?));
+        }
+        for (node, started) in starting {
             starter.wait_for_addresses(node, started).await?;
         }
     }
