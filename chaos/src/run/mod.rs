@@ -14,6 +14,7 @@ mod inject;
 mod load;
 mod lost_nodes;
 mod observe;
+mod pace;
 mod registry;
 mod resources;
 mod state;
@@ -59,6 +60,10 @@ pub async fn run(
     options: RunOptions,
     display: &mut dyn FnMut(RunProgress),
 ) -> Result<RunRecord, RunError> {
+    let pace = pace::Pace::of(cluster.nodes.len());
+    let mut scenario = scenario.clone();
+    scenario.expect.agree_within += pace.lateness();
+    let scenario = &scenario;
     let client = Client::internal(&cluster.api.url, &cluster.api.token);
     let targets = target::find(&client, &scenario.loads).await?;
     let clients = load::clients(&scenario.loads, &targets)?;
@@ -77,6 +82,7 @@ pub async fn run(
         context.options.scratch_app.clone(),
         context.began,
         scenario.duration,
+        pace.write_interval,
     ));
     timeline::play(&context, clients, &mut state, display).await;
 

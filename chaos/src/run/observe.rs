@@ -1,25 +1,30 @@
 //! Asks all nodes for their view of the cluster, again and again.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
 use skein_model::NodeName;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::pace::Pace;
 use crate::node_metrics::NodeMetrics;
 use crate::observation::{NodeReport, Observation};
 
-/// The shortest time between two observations.
-const INTERVAL: Duration = Duration::from_millis(250);
 /// How long a node may take to answer. A node that takes longer counts as silent in this observation.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Sends an observation at each interval, until the receiver is gone.
-pub(super) async fn observe(client: Client, began: Instant, observations: mpsc::Sender<Observation>) {
-    let mut ticks = tokio::time::interval(INTERVAL);
+pub(super) async fn observe(
+    client: Client,
+    pace: Pace,
+    began: Instant,
+    observations: mpsc::Sender<Observation>,
+) {
+    let mut ticks = tokio::time::interval(pace.observation_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut nodes = Vec::new();
     loop {
@@ -35,12 +40,18 @@ pub(super) async fn observe(client: Client, began: Instant, observations: mpsc::
     }
 }
 
-/// Asks all nodes at the same time.
+/// Asks all nodes, those of a small cluster at the same time.
 pub(super) async fn observe_once(client: &Client, nodes: &[RunningNodeJson], began: Instant) -> Observation {
     let mut reports = JoinSet::new();
+    let turns = Arc::new(Semaphore::new(Pace::of(nodes.len()).asked_at_once));
     for RunningNodeJson { name, pid, api, .. } in nodes.iter().cloned() {
         let client = client.at(&api).with_timeout(TIMEOUT);
-        reports.spawn(async move { (name, report(&client, pid, began).await) });
+        let turns = Arc::clone(&turns);
+        reports.spawn(async move {
+            // The semaphore is never closed.
+            let _turn = turns.acquire().await;
+            (name, report(&client, pid, began).await)
+        });
     }
     let mut observation = Observation { at: began.elapsed(), ..Observation::default() };
     while let Some(reported) = reports.join_next().await {

@@ -10,8 +10,6 @@ use skein_model::AppName;
 use skein_model::invariants::{Verdict, acknowledged_write_is_kept};
 use tokio::time::Instant;
 
-/// The shortest time between the moments at which two writes are due.
-const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of writes. An app has 256 secrets at most.
 const MAX_WRITES: u32 = 200;
 /// The timeout of a write. While the registry has no leader, a write waits for the next one.
@@ -30,14 +28,16 @@ pub(super) async fn make_app(client: &Client, app: &AppName) -> Result<(), CallE
     client.with_timeout(TIMEOUT).create_app(&request).ignore_body().await
 }
 
-/// Sets secrets of the app until the run is `duration` old. Returns the names of those that the API acknowledged.
+/// Sets secrets of the app, at most one in each `interval`, until the run is `duration` old.
+/// Returns the names of those that the API acknowledged.
 pub(super) async fn write(
     client: Client,
     app: AppName,
     began: Instant,
     duration: Duration,
+    interval: Duration,
 ) -> BTreeSet<String> {
-    let interval = INTERVAL.max(duration / MAX_WRITES);
+    let interval = interval.max(duration / MAX_WRITES);
     let mut acknowledged = BTreeSet::new();
     for number in 1..=MAX_WRITES {
         tokio::time::sleep_until(began + interval * number).await;

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use super::load::{self, Schedule};
+use super::pace::Pace;
 use super::state::RunState;
 use super::traffic::{Explained, FailureRef, Finished};
 use super::{Context, RunProgress, explain, inject, observe, step};
@@ -48,7 +49,8 @@ pub(super) async fn play(
     let (_load_tasks, mut finished) = start_load(context, clients);
     let (observation_sender, mut observations) = mpsc::channel(4);
     let mut observers = JoinSet::new();
-    observers.spawn(observe::observe(context.client.clone(), began, observation_sender));
+    let pace = Pace::of(context.cluster.nodes.len());
+    observers.spawn(observe::observe(context.client.clone(), pace, began, observation_sender));
 
     let mut timeline = Timeline::new(context);
     let mut seconds = tokio::time::interval_at(began + Duration::from_secs(1), Duration::from_secs(1));
