@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ractor::ActorRef;
+use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::{Backhaul, FrameStream, Peers};
 use skein_cluster::metrics::Families;
 use skein_cluster::{LocalReader, SnapshotReader, clock};
@@ -330,8 +331,13 @@ impl Edge {
     }
 
     /// Serves a request or connection that another node sent for a Machine of this node.
-    pub async fn serve_request(&self, peer: NodeNumber, preamble: Preamble, stream: FrameStream) {
-        serve::serve(&self.0.state, peer, preamble, stream).await;
+    pub fn serve_request(
+        &self,
+        peer: NodeNumber,
+        preamble: Preamble,
+        stream: FrameStream,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(serve::serve(Arc::clone(&self.0.state), peer, preamble, stream))
     }
 
     /// Handles the message that a Machine, which refused a request of this edge, has capacity again. Returns

@@ -39,8 +39,7 @@ pub struct NodeInbound {
 
 impl Inbound for NodeInbound {
     fn request(&self, peer: NodeNumber, preamble: Preamble, stream: FrameStream) -> BoxFuture<'static, ()> {
-        let edge = self.node.edge.clone();
-        Box::pin(async move { edge.serve_request(peer, preamble, stream).await })
+        self.node.edge.serve_request(peer, preamble, stream)
     }
 
     fn answer(&self, peer: NodeNumber, query: Query) -> BoxFuture<'static, Result<Bytes, String>> {

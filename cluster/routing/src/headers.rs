@@ -253,7 +253,10 @@ pub fn to_client(
     if !options.is_some_and(|options| options.pristine) {
         headers.insert(SERVER, server.clone());
         append_via(headers, version);
-        headers.insert(FLY_REQUEST_ID, request_id.clone());
+        let mut request_id = request_id.clone();
+        // No id is sent twice, so it would only push other fields out of the HPACK table (RFC 7541 section 6.2.3).
+        request_id.set_sensitive(version == Version::HTTP_2);
+        headers.insert(FLY_REQUEST_ID, request_id);
     }
     let Some(options) = options else { return };
     // The API refuses invalid names and values. Machines of early releases can still have them.

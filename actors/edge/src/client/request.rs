@@ -41,8 +41,8 @@ use crate::proxy::routing::route;
 use crate::proxy::state::ProxyState;
 use crate::proxy::{encode, expect, hosts, replay_cache};
 use crate::shared::drain::is_lasting;
-use crate::shared::trace;
 use crate::shared::trace::Trace;
+use crate::shared::{http2, trace};
 
 const MAX_ADDED_HEADERS: usize = 14;
 
@@ -142,6 +142,9 @@ fn respond(
     // Read first, because `to_client` removes the header.
     let protocol = if is_upgraded { head.headers.get(UPGRADE).cloned() } else { None };
     let changes = options.and_then(|options| options.response.as_ref());
+    if version == Version::HTTP_2 {
+        http2::copy_values(&mut head.headers);
+    }
     headers::to_client(&mut head.headers, version, &state.server, request.headers.id(), changes);
     context.status = Some(head.status.as_u16());
     if let ResponseSource::Upgraded(upgraded_machine) = source {
@@ -154,7 +157,7 @@ fn respond(
     head.version = Version::HTTP_11;
     let may_compress = options.and_then(|options| options.compress).unwrap_or(true);
     let (source, content_length) =
-        encode::compress(state, &request.method, &mut request.headers, &mut head, source, may_compress);
+        encode::compress(state, &request.method, &request.headers, &mut head, source, may_compress);
     mark_last_response(connection, version, &mut head.headers);
     let protocol = match version {
         Version::HTTP_2 if grpc::is_grpc(&head.headers) => {

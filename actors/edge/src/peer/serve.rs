@@ -2,6 +2,7 @@
 //! of a cluster. The worker handles them like those of the local edge.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{TRANSFER_ENCODING, UPGRADE};
@@ -33,7 +34,8 @@ const ADMITTED_DELAY: Duration = Duration::from_millis(5);
 
 /// Serves a request or connection that `peer` sent for a Machine of this node, or relays it to the node of the
 /// Machine.
-pub(crate) async fn serve(state: &ProxyState, peer: NodeNumber, preamble: Preamble, stream: FrameStream) {
+pub(crate) async fn serve(state: Arc<ProxyState>, peer: NodeNumber, preamble: Preamble, stream: FrameStream) {
+    let state = &*state;
     let guard = state.drain.enter();
     if let Some(to) = preamble.relay_to.filter(|to| *to != state.config.node) {
         return Box::pin(relay_stream(state, to, preamble, stream, &guard)).await;
@@ -158,7 +160,7 @@ impl UpgradedConnection {
 async fn exchange(
     state: &ProxyState,
     admitted: AdmittedRequest,
-    mut request: Request<RequestBody>,
+    mut request: Box<Request<RequestBody>>,
     mut admitted_frame: Option<Frame>,
     span: Option<&Trace>,
     sender: &mut FrameSender,
@@ -248,7 +250,7 @@ fn request(
     preamble: &Preamble,
     span: Option<&Trace>,
     receiver: &mut Option<FrameReceiver>,
-) -> Request<RequestBody> {
+) -> Box<Request<RequestBody>> {
     let mut headers = head.headers;
     match span.and_then(Trace::header) {
         Some(context) => drop(headers.insert(TRACEPARENT, context)),
@@ -266,7 +268,7 @@ fn request(
             RequestBody::empty()
         }
     };
-    let mut request = Request::new(body);
+    let mut request = Box::new(Request::new(body));
     *request.method_mut() = head.method;
     *request.uri_mut() = head.target;
     *request.headers_mut() = headers;
@@ -277,7 +279,7 @@ fn request(
 mod tests {
     use super::*;
 
-    fn size<F>(_: impl FnOnce(&'static ProxyState, NodeNumber, Preamble, FrameStream) -> F) -> usize {
+    fn size<F>(_: impl FnOnce(Arc<ProxyState>, NodeNumber, Preamble, FrameStream) -> F) -> usize {
         size_of::<F>()
     }
 

@@ -8,7 +8,7 @@
 
 use http::header::{
     ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE,
-    CONTENT_TYPE, VARY,
+    CONTENT_TYPE, IF_NONE_MATCH, VARY,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 
@@ -56,11 +56,11 @@ impl Coding {
 /// Removes `Content-Encoding: none`, with which an app turns compression off. Adds `Vary: Accept-Encoding` to
 /// every response that can be compressed, even if this client does not accept a coding.
 ///
-/// `request` returns the request headers, which are only read for responses that can be compressed. `length`
+/// `request` returns the request headers with some names, which are only read for responses that can be compressed. `length`
 /// is the length of the body in bytes, if it is known. `is_enabled` is the app's setting.
-pub fn negotiate<'a>(
+pub fn negotiate(
     method: &Method,
-    request: impl FnOnce() -> &'a HeaderMap,
+    request: impl FnOnce(&[HeaderName]) -> HeaderMap,
     status: StatusCode,
     response: &mut HeaderMap,
     length: Option<u64>,
@@ -76,7 +76,7 @@ pub fn negotiate<'a>(
         return None;
     }
     if status == StatusCode::NOT_MODIFIED {
-        describe_stored_response(request(), response);
+        describe_stored_response(&request(&[ACCEPT_ENCODING, CACHE_CONTROL, IF_NONE_MATCH]), response);
         return None;
     }
     // The length of a part, or of the empty body of a response to HEAD, says nothing about that of the whole.
@@ -91,7 +91,7 @@ pub fn negotiate<'a>(
     if !is_whole || response.contains_key(CONTENT_RANGE) {
         return None;
     }
-    accepted_coding(request())
+    accepted_coding(&request(&[ACCEPT_ENCODING, CACHE_CONTROL]))
 }
 
 fn accepted_coding(request: &HeaderMap) -> Option<Coding> {

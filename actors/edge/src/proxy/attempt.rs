@@ -186,7 +186,7 @@ impl ProxiedRequest<'_> {
         note_attempt(&span, routing);
         let body = self.reader().map_or_else(RequestBody::empty, RequestBody::buffered);
         self.on_admitted(routing);
-        let mut request = Request::new(body);
+        let mut request = Box::new(Request::new(body));
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.target(routing).clone();
         *request.headers_mut() = self.headers(routing, Some(&span));
@@ -197,7 +197,7 @@ impl ProxiedRequest<'_> {
         let (allow_continue, interim) =
             (waiting_body.map(BufferedBody::continue_callback), self.interim.clone());
         if allow_continue.is_some() || interim.is_some() {
-            hyper::ext::on_informational(&mut request, move |response| {
+            hyper::ext::on_informational(&mut *request, move |response| {
                 match (response.status(), &allow_continue) {
                     (StatusCode::CONTINUE, Some(allow_continue)) => allow_continue(),
                     (status, _) => {

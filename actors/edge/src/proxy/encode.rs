@@ -54,7 +54,7 @@ fn encoder(coding: Coding) -> Box<dyn EncodeV2 + Send> {
 pub(crate) fn compress(
     proxy_state: &Arc<ProxyState>,
     method: &Method,
-    request_headers: &mut MachineHeaders<'_>,
+    request_headers: &MachineHeaders<'_>,
     head: &mut response::Parts,
     source: ResponseSource,
     is_enabled: bool,
@@ -64,7 +64,7 @@ pub(crate) fn compress(
     let length = if source.is_end_stream() { Some(0) } else { content_length };
     let coding = encoding::negotiate(
         method,
-        || request_headers.map(),
+        |names| request_headers.select(names),
         head.status,
         &mut head.headers,
         length,

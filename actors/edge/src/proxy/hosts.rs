@@ -33,6 +33,11 @@ pub(crate) fn host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Result<Cow<'a, s
     if let (None, Some(host)) = (uri.authority(), header.and_then(parse_simple_host)) {
         return Ok(Cow::Borrowed(host));
     }
+    if let (Some(host), None) =
+        (uri.authority().and_then(|host| parse_simple_host(host.as_str().as_bytes())), header)
+    {
+        return Ok(Cow::Borrowed(host));
+    }
     let header = header.map(Authority::try_from).transpose().map_err(|_| Reply::BadHost)?;
     let authority = uri.authority().cloned().or(header).ok_or(Reply::BadHost)?;
     // Refuse user information instead of removing it: the Machine gets the whole value as `Host`.

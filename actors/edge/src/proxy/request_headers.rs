@@ -57,6 +57,11 @@ impl<'c> MachineHeaders<'c> {
         self.map.get_or_insert_default()
     }
 
+    /// The client's headers with these names. This costs much less than [`Self::map`] once the map is taken.
+    pub(crate) fn select(&self, names: &[HeaderName]) -> HeaderMap {
+        unpack(&self.copy, |name| names.iter().any(|wanted| wanted.as_str().as_bytes() == name))
+    }
+
     /// Takes the map for an attempt. The first map may have spare capacity. Later calls build the map again.
     pub(crate) fn take(&mut self) -> HeaderMap {
         self.map.take().unwrap_or_else(|| self.rebuild())
@@ -74,7 +79,7 @@ impl<'c> MachineHeaders<'c> {
     }
 
     fn rebuild(&self) -> HeaderMap {
-        let mut map = unpack(&self.copy);
+        let mut map = unpack(&self.copy, |_| true);
         // `new` has converted the same headers without an error.
         let _same: Result<(), RequestLoop> = self.convert(&mut map);
         map
@@ -98,25 +103,31 @@ fn pack(map: &HeaderMap) -> Vec<u8> {
     copy
 }
 
-fn unpack(mut copy: &[u8]) -> HeaderMap {
-    let mut map = HeaderMap::new();
-    while let Some((name, value)) = unpack_header(&mut copy) {
-        map.append(name, value);
-    }
-    map
+fn unpack(mut copy: &[u8], is_wanted: impl Fn(&[u8]) -> bool) -> HeaderMap {
+    let wanted = std::iter::from_fn(|| next_header(&mut copy)).filter(|header| is_wanted(header.name));
+    let parse = |header: PackedHeader<'_>| {
+        let mut value = HeaderValue::from_bytes(header.value).ok()?;
+        value.set_sensitive(header.is_sensitive);
+        Some((HeaderName::from_bytes(header.name).ok()?, value))
+    };
+    wanted.filter_map(parse).collect()
+}
+
+struct PackedHeader<'a> {
+    name: &'a [u8],
+    value: &'a [u8],
+    is_sensitive: bool,
 }
 
 /// The next header of a copy; `None` at its end.
-fn unpack_header(copy: &mut &[u8]) -> Option<(HeaderName, HeaderValue)> {
+fn next_header<'a>(copy: &mut &'a [u8]) -> Option<PackedHeader<'a>> {
     let (name, rest) = copy.split_first_chunk()?;
     let (value, rest) = rest.split_first_chunk()?;
     let (sensitive, rest) = rest.split_first()?;
     let (name, rest) = rest.split_at_checked(u32::from_le_bytes(*name) as usize)?;
     let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value) as usize)?;
     *copy = rest;
-    let mut value = HeaderValue::from_bytes(value).ok()?;
-    value.set_sensitive(*sensitive != 0);
-    Some((HeaderName::from_bytes(name).ok()?, value))
+    Some(PackedHeader { name, value, is_sensitive: *sensitive != 0 })
 }
 
 #[cfg(test)]
@@ -153,7 +164,9 @@ mod tests {
             let forward =
                 Forward { shared: &shared, request_id, tls: false, version: Version::HTTP_11, start_us: 7 };
             let protocol = upgrades.then_some(HeaderValue::from_static("websocket"));
+            let vias: Vec<_> = map.get_all("via").iter().cloned().collect();
             let mut machine_headers = MachineHeaders::new(map, forward, chunked, protocol).unwrap();
+            prop_assert_eq!(machine_headers.select(&[http::header::VIA]).values().cloned().collect::<Vec<_>>(), vias);
             let first = machine_headers.take();
             prop_assert!(machine_headers.map.is_none());
             prop_assert_eq!(first.contains_key(TRANSFER_ENCODING), chunked);

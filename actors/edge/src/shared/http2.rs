@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use http::{HeaderMap, HeaderValue};
 use hyper::rt::Executor;
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::TokioTimer;
@@ -85,6 +86,8 @@ impl Streams {
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
         let ended = self.ended.clone();
+        // Boxed: the task would keep room for it twice, and is copied several times before it runs.
+        let stream = Box::pin(stream);
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
@@ -95,9 +98,42 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     }
 }
 
+/// Gives each value an allocation of its own. A connection keeps the values of its responses in its HPACK table, where each
+/// would hold on to the whole buffer into which its response was read.
+pub(crate) fn copy_values(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        if let Ok(mut copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            copy.set_sensitive(value.is_sensitive());
+            *value = copy;
+        }
+    }
+}
+
 /// The protocol error for which this edge ended a client's HTTP/2 connection, if that is the cause of
 /// `error`.
 pub(crate) fn fault(error: &hyper::Error) -> Option<h2::Reason> {
     let error = std::error::Error::source(error)?.downcast_ref::<h2::Error>()?;
     error.reason().filter(|reason| error.is_library() && *reason != h2::Reason::NO_ERROR)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn copied_values_do_not_keep_the_buffer_of_their_response() {
+        let buffer = Bytes::from(b"a=1b=2".to_vec());
+        let mut headers = HeaderMap::new();
+        for range in [0..3, 3..6] {
+            headers.append("set-cookie", HeaderValue::from_maybe_shared(buffer.slice(range)).unwrap());
+        }
+        assert!(!buffer.is_unique());
+
+        copy_values(&mut headers);
+
+        assert!(buffer.is_unique());
+        assert_eq!(headers.values().collect::<Vec<_>>(), ["a=1", "b=2"]);
+    }
 }

@@ -280,7 +280,8 @@ impl AdmittedRequest {
     /// [`SendFailure`]. The permit is released.
     pub(crate) async fn send(
         mut self,
-        mut request: Request<RequestBody>,
+        // Boxed: each future that it passes through would keep room for it, and they are all copied as a whole.
+        mut request: Box<Request<RequestBody>>,
         tasks: &TaskTracker,
     ) -> Result<(Response<MachineBody>, u32), SendFailure> {
         if let Some(file) = self.machine.statics.as_ref().and_then(|files| statics::look_up(files, &request))
@@ -302,7 +303,7 @@ impl AdmittedRequest {
                 connection.send(request).await
             }
             // Boxed: this future is large, and most requests do not need it.
-            MachineStream::Http2(stream) => Box::pin(stream.send(request)).await,
+            MachineStream::Http2(stream) => Box::pin(stream.send(*request)).await,
         };
         let response = result.map_err(|mut error| {
             let unsent = error.take_message().is_some();

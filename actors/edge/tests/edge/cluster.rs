@@ -78,8 +78,7 @@ struct NodeService(Edge, OrderedChallenges);
 
 impl Inbound for NodeService {
     fn request(&self, peer: NodeNumber, preamble: Preamble, stream: FrameStream) -> BoxFuture<()> {
-        let edge = self.0.clone();
-        Box::pin(async move { edge.serve_request(peer, preamble, stream).await })
+        self.0.serve_request(peer, preamble, stream)
     }
     fn answer(&self, _: NodeNumber, query: Query) -> BoxFuture<Result<Bytes, String>> {
         let mut answer = Ok(Bytes::new());

@@ -4,6 +4,17 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Gives `negotiate` only the headers that it asks for.
+fn only(request: &HeaderMap) -> impl FnOnce(&[HeaderName]) -> HeaderMap {
+    |names| {
+        request
+            .iter()
+            .filter(|(name, _)| names.contains(name))
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect()
+    }
+}
+
 fn map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
     let mut map = HeaderMap::new();
     for (name, value) in pairs {
@@ -62,7 +73,7 @@ fn highest_weight_wins_then_the_order_of_the_proxy() {
 /// Negotiates for a response with the headers `head` and a client that accepts the three preferred codings.
 fn negotiated(method: &Method, status: u16, head: &mut HeaderMap, length: Option<u64>) -> Option<Coding> {
     let request = map(&[("accept-encoding", "gzip, br, zstd")]);
-    negotiate(method, || &request, StatusCode::from_u16(status).unwrap(), head, length, true)
+    negotiate(method, only(&request), StatusCode::from_u16(status).unwrap(), head, length, true)
 }
 
 #[test]
@@ -149,7 +160,7 @@ fn not_modified_has_the_tag_and_vary_of_the_stored_response() {
     ] {
         let (mut head, request) = (map(&[("etag", strong)]), map(&request));
         assert_eq!(
-            negotiate(&Method::GET, || &request, StatusCode::NOT_MODIFIED, &mut head, Some(0), true),
+            negotiate(&Method::GET, only(&request), StatusCode::NOT_MODIFIED, &mut head, Some(0), true),
             None
         );
         assert_eq!((head["etag"].to_str().unwrap(), head.contains_key("vary")), (tag, varies), "{request:?}");
@@ -174,7 +185,7 @@ fn compressible_response_has_vary_header_for_every_client() {
         let mut head = map(&[("content-type", "text/html")]);
         head.extend(map(vary));
         let request = map(request);
-        let coding = negotiate(&Method::GET, || &request, StatusCode::OK, &mut head, None, true);
+        let coding = negotiate(&Method::GET, only(&request), StatusCode::OK, &mut head, None, true);
         let vary = head.get_all(VARY).iter().map(|value| value.to_str().unwrap().to_owned());
         (coding, vary.collect::<Vec<_>>().join("|"))
     };
@@ -195,7 +206,7 @@ fn compressible_response_has_vary_header_for_every_client() {
         assert_eq!(negotiate_with(&gzip, &[("vary", existing)]), (Some(Coding::Gzip), existing.into()));
     }
     let (mut head, request) = (map(&[("content-type", "text/html")]), map(&gzip));
-    assert_eq!(negotiate(&Method::GET, || &request, StatusCode::OK, &mut head, None, false), None);
+    assert_eq!(negotiate(&Method::GET, only(&request), StatusCode::OK, &mut head, None, false), None);
     assert!(!head.contains_key("vary"), "the app turned compression off");
 }
 

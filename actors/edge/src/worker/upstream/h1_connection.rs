@@ -86,10 +86,10 @@ impl H1Connection {
     /// As [`SendRequest::try_send_request`].
     pub(crate) async fn send(
         &mut self,
-        request: Request<RequestBody>,
+        request: Box<Request<RequestBody>>,
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         self.subtask.unregister_task();
-        let mut answer = pin!(self.sender.try_send_request(request));
+        let mut answer = pin!(self.sender.try_send_request(*request));
         let (drive, subtask, waker, address) = (&mut self.drive, &self.subtask, &self.waker, self.address);
         std::future::poll_fn(|cx| {
             poll_with_connection(drive, subtask, waker, address, cx, |cx| answer.as_mut().poll(cx))
