@@ -146,7 +146,7 @@ release:
         build "-Cprofile-generate=$pgo/data"
         rm -rf "$pgo/data"
         # Code that these rows don't run is optimized for size.
-        rows=(hop two-hops replay cached tls-bulk tls-requests tcp-bulk datagrams dns)
+        rows=(hop tracing two-hops replay cached tls-bulk tls-requests tcp-bulk datagrams dns)
         if command -v h2load >/dev/null; then rows+=(browser); else echo "without h2load, HTTP/2 is not optimized" >&2; fi
         target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/release/skein"
         "$merge" merge -o "$pgo/skein.profdata" "$pgo"/data/*.profraw

@@ -21,6 +21,8 @@ use crate::args::INSTALLED;
 /// Proxies in front of the app, Skein first.
 pub(crate) const ONE_HOP: &[Program] =
     &[skein::ONE_HOP, nginx::PROXY, haproxy::PROXY, nginx::FEW_HEADERS, pingora::PROXY];
+/// A node that sends traces, and one that does not.
+pub(crate) const TRACING: &[Program] = &[skein::TRACED, skein::ONE_HOP];
 /// Proxies whose clients use TLS.
 pub(crate) const TLS: &[Program] = &[skein::TLS, nginx::TLS, haproxy::TLS];
 /// Proxies that relay bytes.

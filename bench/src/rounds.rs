@@ -131,8 +131,7 @@ pub(crate) fn rounds(args: &Args) -> Rounds {
 
 pub(crate) fn settings(args: &Args) -> String {
     format!(
-        "medians of {} interleaved rounds of {} s, {} keep-alive connections, 100-byte bodies, 1 core; \
-         1 % of Skein's requests traced",
+        "medians of {} interleaved rounds of {} s, {} keep-alive connections, 100-byte bodies, 1 core",
         args.rounds, args.seconds, args.connections
     )
 }

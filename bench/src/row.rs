@@ -54,6 +54,11 @@ pub(crate) const ROWS: &[Row] = &[
         measure: |args| Box::pin(throughput::latency(args)),
     },
     Row {
+        name: "tracing",
+        summary: "requests and response times with 1 % traced, beside a node without a collector",
+        measure: |args| Box::pin(throughput::tracing(args)),
+    },
+    Row {
         name: "cached",
         summary: "requests that the edge sends to the other region from its replay cache",
         measure: |args| one(throughput::cached(args)),

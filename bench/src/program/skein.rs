@@ -18,6 +18,9 @@ use crate::{Args, LOAD_CORE, PROXY_CORE, process};
 
 pub(crate) const ONE_HOP: Program =
     Program { name: "skein", start: |args, app| start_measured(args, app, &ONE_NODE) };
+/// One node that traces 1 % of the requests.
+pub(crate) const TRACED: Program =
+    Program { name: "skein", start: |args, app| start_measured(args, app, &ONE_NODE_TRACED) };
 /// One node whose clients use TLS.
 pub(crate) const TLS: Program =
     Program { name: "skein", start: |args, app| start_measured(args, app, &ONE_NODE_TLS) };
@@ -46,6 +49,8 @@ pub(crate) const MACHINE_WITH_NAMESPACES: Program =
 pub(crate) const MACHINE_WITHOUT_NAMESPACES: Program =
     Program { name: "skein", start: |args, _| start_machine(args, "portable", "127.0.0.1:$PORT") };
 
+const TRACE_SAMPLE: &str = "--trace-sample";
+
 /// The configuration of the measured app.
 pub(crate) const FLY_TOML: &str = "app = \"bench\"\n[http_service]\ninternal_port = 8080\nauto_start_machines = false\n\
                         [http_service.concurrency]\ntype = \"requests\"\nsoft_limit = 1000\n";
@@ -70,10 +75,19 @@ struct Layout {
     port: &'static str,
     toml: &'static str,
     latency: &'static str,
+    is_traced: bool,
 }
 
-const ONE_NODE: Layout =
-    Layout { label: "one hop", regions: "iad", machines: "iad", port: "80", toml: FLY_TOML, latency: "none" };
+const ONE_NODE: Layout = Layout {
+    label: "one hop",
+    regions: "iad",
+    machines: "iad",
+    port: "80",
+    toml: FLY_TOML,
+    latency: "none",
+    is_traced: false,
+};
+const ONE_NODE_TRACED: Layout = Layout { label: "traced", is_traced: true, ..ONE_NODE };
 const ONE_NODE_RAW: Layout = Layout { label: "TCP", port: "7000", toml: RAW_TOML, ..ONE_NODE };
 const FAR_NODES: Layout =
     Layout { label: "far", regions: "iad,nrt", machines: "nrt", latency: "real", ..ONE_NODE };
@@ -110,7 +124,7 @@ fn start_datagrams(args: &Args, app: SocketAddr) -> anyhow::Result<StartResult> 
 
 /// Starts a Machine that runs the app on the core of the load. `listen` is the app's address.
 fn start_machine(args: &Args, isolation: &str, listen: &str) -> anyhow::Result<StartResult> {
-    let common = ["--regions", "iad", "--latency", "none", "--no-demo", "--trace-sample", "0.01"];
+    let common = ["--regions", "iad", "--latency", "none", "--no-demo"];
     let flags = [&common[..], &["--isolation", isolation]].concat();
     let cluster = Cluster::up(&args.skein, Cores::Proxy, &flags)?;
     // Machines of a node that runs as root run as the user `nobody`, which may not have access to every
@@ -127,8 +141,10 @@ fn start_machine(args: &Args, isolation: &str, listen: &str) -> anyhow::Result<S
 }
 
 fn start_measured(args: &Args, app: SocketAddr, layout: &Layout) -> anyhow::Result<StartResult> {
-    let flags =
-        ["--regions", layout.regions, "--latency", layout.latency, "--no-demo", "--trace-sample", "0.01"];
+    let mut flags = vec!["--regions", layout.regions, "--latency", layout.latency, "--no-demo"];
+    if layout.is_traced {
+        flags.extend([TRACE_SAMPLE, "0.01"]);
+    }
     let cluster = Cluster::up(&args.skein, Cores::Proxy, &flags)?;
     let toml = cluster.home.path().join("fly.toml");
     std::fs::write(&toml, layout.toml)?;
@@ -181,8 +197,8 @@ fn with_endpoint(cluster: Cluster, name: &str, port_flags: &[&str]) -> anyhow::R
 /// The cores that a cluster uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cores {
-    /// The nodes use the core of the measured program. The launcher, with its trace collector, uses the other
-    /// core.
+    /// The nodes use the core of the measured program. As on a server they have no collector, unless
+    /// they get [`TRACE_SAMPLE`]. The launcher, with its collector, uses the other core.
     Proxy,
     /// All cores, as in normal use.
     All,
@@ -215,6 +231,10 @@ impl Cluster {
             Cores::All => process::on_cores(&[PROXY_CORE, LOAD_CORE], &cluster.skein.to_string_lossy()),
         };
         up.args(["up", "--detach", "--json"]).args(flags);
+        if cores == Cores::Proxy && !flags.contains(&TRACE_SAMPLE) {
+            // Earlier releases do not read the variable.
+            up.args([TRACE_SAMPLE, "0"]).env("OTEL_SDK_DISABLED", "true");
+        }
         cluster.command = process::command_line(&up);
         let output = cluster.output(&mut up)?;
         cluster.json = serde_json::from_str(&output).context("read what `skein up` printed")?;

@@ -29,7 +29,9 @@ pub(super) async fn idle(args: &Args) -> anyhow::Result<Vec<Report>> {
         measure(args, "idle TLS connections", Protocol::Tls, fewer)
             .await?
             .with_goal(&[INSTALLED, PACKAGED], 10.0),
-        measure(args, "idle HTTP/2 connections", Protocol::Http2, fewer).await?,
+        measure(args, "idle HTTP/2 connections", Protocol::Http2, fewer)
+            .await?
+            .with_goal(&[INSTALLED, PACKAGED], 20.0),
         measure(args, "idle WebSockets", Protocol::WebSocket, fewer).await?,
     ])
 }

@@ -91,13 +91,16 @@ pub(super) async fn nodes(args: &Args) -> anyhow::Result<Vec<Report>> {
         sleep(IDLE_TIME).await;
         loads.push(figure(100.0 * used()?.saturating_sub(before).div_duration_f64(IDLE_TIME)));
     }
-    let report = |title, unit, figures| {
+    let report = |title, unit, figures, wanted| {
         let settings =
-            format!("{count} nodes with real distances; the ratio is wanted beside the second release");
+            format!("{count} nodes with real distances; the ratio is wanted beside the third release");
         Report::new(title, unit, Better::Lower, settings)
             .with(figures, vec![])
             .with_ratios()
-            .with_wanted_ratio(BESIDE, 0.5)
+            .with_wanted_ratio(BESIDE, wanted)
     };
-    Ok(vec![report("start of many nodes", "s", starts), report("many idle nodes", "% of a core", loads)])
+    Ok(vec![
+        report("start of many nodes", "s", starts, 0.5),
+        report("many idle nodes", "% of a core", loads, 1.0 / 3.0),
+    ])
 }

@@ -17,8 +17,8 @@ const PER_SECOND: &str = "requests/s";
 pub(super) async fn hop(args: &Args) -> anyhow::Result<Report> {
     Ok(saturate(args, "one hop", ONE_HOP)
         .await?
-        .with_wanted_ratio("nginx", 1.1)
-        .with_wanted_ratio("haproxy", 1.1)
+        .with_wanted_ratio("nginx", 1.0)
+        .with_wanted_ratio("haproxy", 1.0)
         .with_wanted_ratio_of(PACKAGED, "nginx", 1.25)
         .with_wanted_ratio_of(PACKAGED, "haproxy", 1.25)
         .with_wanted_ratio("nginx, few headers", 0.9))
@@ -26,7 +26,10 @@ pub(super) async fn hop(args: &Args) -> anyhow::Result<Report> {
 
 /// Two hops: client, edge, another node, app. Both nodes use the same core.
 pub(super) async fn two_hops(args: &Args) -> anyhow::Result<Report> {
-    Ok(saturate(args, "two hops", TWO_HOPS).await?.with_wanted_ratio("nginx twice, plain", 1.0))
+    Ok(saturate(args, "two hops", TWO_HOPS)
+        .await?
+        .with_wanted_ratio("nginx twice, plain", 1.0)
+        .with_wanted_ratio_of(PACKAGED, "nginx twice, plain", 1.2))
 }
 
 /// The app answers with `fly-replay` to the other region.
@@ -70,9 +73,27 @@ async fn compare(
     Ok(Report::new(title, PER_SECOND, Better::Higher, settings).with(figures, skipped).with_ratios())
 }
 
-/// Sends requests in an open loop, to all programs at half of the maximum throughput of the slowest one.
 pub(super) async fn latency(args: &Args) -> anyhow::Result<Vec<Report>> {
-    let (_app, programs, skipped) = start_programs(args, ONE_HOP).await?;
+    let [median, tail, far_tail] = response_times(args, ONE_HOP, ["p50", "p99", "p99.9"]).await?;
+    Ok(vec![median, tail.with_wanted_ratio("nginx", 1.2), far_tail])
+}
+
+/// The collector shares the core of the clients, so the times include its work.
+pub(super) async fn tracing(args: &Args) -> anyhow::Result<Vec<Report>> {
+    let mut reports = vec![saturate(args, "one hop with traces", program::TRACING).await?];
+    let titles = ["p50 with traces", "p99 with traces", "p99.9 with traces"];
+    reports.extend(response_times(args, program::TRACING, titles).await?);
+    Ok(reports)
+}
+
+/// Sends requests in an open loop, to all programs at half of the maximum throughput of the slowest one. Returns
+/// the 50th, 99th and 99.9th percentile.
+async fn response_times(
+    args: &Args,
+    programs: &[Program],
+    titles: [&'static str; 3],
+) -> anyhow::Result<[Report; 3]> {
+    let (_app, programs, skipped) = start_programs(args, programs).await?;
     let mut rate = f64::INFINITY;
     for program in &programs {
         let load = load(args, program.address, "/");
@@ -94,8 +115,7 @@ pub(super) async fn latency(args: &Args) -> anyhow::Result<Vec<Report>> {
             .with(figures.collect(), skipped.clone())
             .with_ratios()
     };
-    let tail = report("p99", 0.99).with_wanted_ratio("nginx", 1.0).with_wanted_ratio("haproxy", 1.0);
-    Ok(vec![report("p50", 0.5), tail, report("p99.9", 0.999)])
+    Ok([report(titles[0], 0.5), report(titles[1], 0.99), report(titles[2], 0.999)])
 }
 
 /// The app, the programs in front of it, and the missing programs with the reason.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::Args;
 use crate::app::App;
+use crate::args::PACKAGED;
 use crate::program::{Running, START_TIMEOUT, TLS, start_selected};
 use crate::report::{Better, Report};
 use crate::rounds::rounds;
@@ -81,7 +82,10 @@ pub(super) async fn browser(args: &Args) -> anyhow::Result<Report> {
             .0
             .parse::<f64>()?)
     };
-    measure(args, "HTTP/2 with a browser's headers", REQUESTS, args.connections.div_ceil(4), work).await
+    let report =
+        measure(args, "HTTP/2 with a browser's headers", REQUESTS, args.connections.div_ceil(4), work)
+            .await?;
+    Ok(report.with_wanted_ratio("haproxy", 0.85).with_wanted_ratio_of(PACKAGED, "haproxy", 1.1))
 }
 
 async fn measure(
