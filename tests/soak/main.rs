@@ -19,6 +19,7 @@ mod failed_region;
 mod full_disks;
 mod hard_limit;
 mod large_bodies;
+mod large_cluster;
 mod load;
 mod load_balancing;
 mod machine_restarts;

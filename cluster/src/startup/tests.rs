@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use skein_model::MachineId;
-use skein_model::facts::Facts;
+use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
 use skein_model::machine::MachineConfig;
 use skein_model::record::MachineRecord;
 use skein_model::snapshot::{Changes, fold};
@@ -61,11 +61,12 @@ fn peers(nodes: &[(u32, Option<u64>)]) -> Arc<dyn StartupPeers> {
 fn registry(nodes: u8) -> (u64, Arc<Facts>) {
     let token = create_join_token();
     let nodes = (1..=nodes).map(|key| testing::add_node([9; 32], "iad", [key; 32]));
-    (1, Arc::new(testing::state(std::iter::once(token).chain(nodes))))
+    let newest = Command::RaiseLevel { level: NEWEST_LEVEL };
+    (1, Arc::new(testing::state([newest, token].into_iter().chain(nodes))))
 }
 
-fn create_join_token() -> skein_model::facts::Command {
-    skein_model::facts::Command::CreateJoinToken { token: testing::join_token([9; 32]) }
+fn create_join_token() -> Command {
+    Command::CreateJoinToken { token: testing::join_token([9; 32]) }
 }
 
 /// The snapshot of node 1 at its start.

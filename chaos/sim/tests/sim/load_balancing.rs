@@ -101,7 +101,10 @@ fn requests_fill_regions_by_distance_and_the_251st_waits() {
 fn hard_limit_holds_for_five_edges_with_stale_views() {
     let mut steps = app(&[(0, 3, 1)], Auto::Off);
     steps.push((8 * SECOND, load(5, 240, 10, 30)));
-    let result = run(Setup::in_regions(&["fra", "lhr", "iad", "nrt", "gru"]), steps);
+    // The farthest edge has about as many requests waiting as the usual limit allows.
+    let bounds = Bounds { service: 240, all: 240 };
+    let result =
+        run(Setup { queue_limits: bounds, ..Setup::in_regions(&["fra", "lhr", "iad", "nrt", "gru"]) }, steps);
     assert_eq!((result.counts.requests, result.counts.answered), (240, 240), "{}", result.log);
     assert!(result.counts.waited > 20, "the Machine must be near its limit: {:?}", result.counts);
     let most = result.log.lines().filter(|line| line.contains(" takes it, "));

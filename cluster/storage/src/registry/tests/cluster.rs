@@ -311,6 +311,7 @@ async fn survivor_recovers_as_the_only_voter() {
 #[tokio::test]
 async fn learner_of_a_large_cluster_gets_few_heartbeats_and_all_changes() {
     let (cluster, registries) = Cluster::start(4).await;
+    registries[0].propose(Command::RaiseLevel { level: skein_model::facts::NEWEST_LEVEL }).await.unwrap();
     // The other nodes are listed and do not run.
     for n in 5..=26 {
         registries[0].propose(add_node(n)).await.unwrap();
