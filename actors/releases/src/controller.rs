@@ -12,8 +12,7 @@ use std::time::Duration;
 use skein_model::facts::Facts;
 use skein_supervise::progress;
 use tokio::task::{self, JoinSet};
-use tokio::time::timeout_at;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use self::action::{Action, Subject};
 use self::decide::{Decision, Situation, decide};
