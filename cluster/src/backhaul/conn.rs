@@ -113,7 +113,8 @@ impl Probes {
         // answer measures the round trip.
         let last_heard = status.detector.heard_ago(now).map_or(last, |ago| now - ago);
         let due = (last_heard.max(last) + idle).min(last + idle * MAX_IDLE_INTERVALS);
-        if !has_streams {
+        // The answer to a query that was given up is never read, so only a probe can end the wait for it.
+        if !has_streams && !status.detector.is_waiting() {
             return Some(due);
         }
         // A query that has just been sent serves as a probe.

@@ -73,6 +73,30 @@ async fn peer_on_demand_is_dialled_for_a_query_and_then_until_it_answers() {
 }
 
 #[tokio::test]
+async fn query_that_is_given_up_leaves_no_suspicion() {
+    let mut cluster = Cluster::new();
+    let [a, b] = [1, 2].map(|node| {
+        let identity = cluster.identity(node);
+        cluster.start(identity, |config| config.probe_idle = DEADLINE * 2)
+    });
+    for node in [&a, &b] {
+        node.backhaul.connect_on_demand(true);
+        node.backhaul.set_peers(&cluster.peers);
+    }
+    a.echo(2, "connects").await.unwrap();
+    let peer = a.backhaul.0.peers.load().get(&number(2)).cloned().unwrap();
+
+    tokio::select! {
+        biased;
+        answer = a.echo(2, "given up") => panic!("an answer without a round trip: {answer:?}"),
+        () = std::future::ready(()) => {}
+    }
+
+    assert!(peer.status.detector.is_waiting());
+    eventually(|| peer.status.detector.is_waiting(), |is_waiting| !is_waiting).await;
+}
+
+#[tokio::test]
 async fn streams_fail_on_a_cut_link_and_the_nodes_reconnect() {
     let mut cluster = Cluster::new();
     let [one, two] = [1, 2].map(|node| cluster.identity(node));
