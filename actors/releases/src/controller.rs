@@ -78,8 +78,8 @@ pub async fn run(host: impl Host) {
         }
         let next_check = async {
             if !is_due {
-                // A change, its end and the next sweep all lead to a check.
-                let _ = timeout_at(controller.sweep_at, changes.clone().changed()).await;
+                // The check follows whether a Machine has changed, the channel has closed or a sweep is due.
+                let _changed_or_due = timeout_at(controller.sweep_at, changes.clone().changed()).await;
             }
             host.next_tick(INTERVAL).await;
         };

@@ -268,7 +268,8 @@ impl Driver<'_> {
                 (true, false) => self.relay.record_round_of_many(Instant::now(), self.view.members().len()),
             }
             let peers = shared.with_own(|own| self.view.peers(&own.seeds));
-            let (own, to_all) = (self.own(), shared.config.push_to_all);
+            let own = self.own();
+            let to_all = shared.config.push_to_all;
             let (chosen, counter) = if changed {
                 (push::peers_for_own_change(&peers, own, to_all, &mut self.rng), &shared.counters.pushes)
             } else {

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn live_nodes_share_the_silent_ones_and_a_lonely_node_contacts_three() {
-        let (live, mut rng) = (cluster(94, &["iad", "ams"]), Seed::new(1));
+        let live = cluster(94, &["iad", "ams"]);
+        let mut rng = Seed::new(1);
         let silent: Vec<_> = (95..100).map(NodeNumber).collect();
         let rounds = (0..9_500).flat_map(|_| peers_for_round(&live, own("iad"), silent.clone(), &mut rng));
         let contacts = rounds.filter(|peer| silent.contains(peer)).count();

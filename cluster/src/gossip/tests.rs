@@ -123,11 +123,11 @@ async fn large_cluster_is_quiet_and_still_spreads_a_change_at_once_and_notices_a
     let nodes = net.cluster(NODES, TICK);
     nodes.iter().for_each(|gossip| gossip.set_large(true));
     until_formed(&nodes, NODES).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    let all_alive = |members: &Members| (1..=NODES).all(|number| is_alive(members, number));
+    assert_holds(&nodes[0], Duration::from_secs(5), "all alive while the last relays end", all_alive).await;
     let sent = || nodes.iter().map(|gossip| gossip.counters().sent).sum::<u64>();
 
     let before = sent();
-    let all_alive = |members: &Members| (1..=NODES).all(|number| is_alive(members, number));
     assert_holds(&nodes[0], Duration::from_secs(IDLE_SECONDS), "all alive", all_alive).await;
     assert_eq!(
         sent() - before,

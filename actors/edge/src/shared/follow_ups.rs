@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::shared::trace::{OpenSpan, Trace};
 
-/// The most failed or retried requests of one app that an edge records in a second, whatever the sampling.
+/// Whatever the sampling, an edge records up to this many failed or retried requests of one app in a second.
 const PER_APP: u32 = 10;
 /// The same limit for all apps of an edge together.
 const PER_EDGE: u32 = 100;
