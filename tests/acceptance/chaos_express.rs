@@ -34,6 +34,18 @@ impl Express {
         run(&mut patch, COMMAND_TIMEOUT).expect_success();
     }
 
+    /// The bug shows only after the link has been given up, some 4 s into the partition. On a busy computer, the app may
+    /// stall for the rest of the example's 8 s.
+    fn lengthen_partition(&self) {
+        let path = self.folder.join("virginia-away.toml");
+        let scenario = std::fs::read_to_string(&path).unwrap();
+        let longer = scenario
+            .replace("for = \"8s\"", "for = \"20s\"")
+            .replace("duration = \"13s\"", "duration = \"25s\"");
+        assert_ne!(longer, scenario);
+        std::fs::write(path, longer).unwrap();
+    }
+
     fn run_scenario(&self, args: &[&str]) -> CommandResult {
         let mut skein = self.environment.command();
         skein.current_dir(&self.folder).args(["chaos", "run", "virginia-away.toml", "--config", "fly.toml"]);
@@ -59,6 +71,7 @@ fn write_that_a_replica_confirmed_fails_the_scenario_with_its_story() {
         Err(reason) => return skipped("Express with a bug in a scenario", &reason),
     };
     express.plant_bug();
+    express.lengthen_partition();
     let result = express.run_scenario(&[]);
     assert_eq!(result.status.code(), Some(1), "{result:#?}");
     let lines: Vec<&str> = result.stdout.lines().collect();
@@ -85,6 +98,10 @@ fn picture_of_a_report_can_be_taken() {
         Err(reason) => return skipped("picture of a report", &reason),
     };
     express.plant_bug();
+    let pictures = env("SKEIN_PICTURES").map(PathBuf::from);
+    if pictures.is_none() {
+        express.lengthen_partition();
+    }
     let report = express.environment.path().join("report.html");
     let result = express.run_scenario(&["--report", report.to_str().unwrap()]);
     assert_eq!(result.status.code(), Some(1), "{result:#?}");
@@ -96,6 +113,6 @@ fn picture_of_a_report_can_be_taken() {
         assert_eq!(overflow, json!(0), "the page fits a window of {width} pixels");
     }
     browser.wait_for("li.broken", "an acknowledged write is never lost");
-    let folder = env("SKEIN_PICTURES").map_or_else(|| express.environment.path().to_owned(), PathBuf::from);
+    let folder = pictures.unwrap_or_else(|| express.environment.path().to_owned());
     browser.take_picture(&folder.join("chaos-report.webp"));
 }
