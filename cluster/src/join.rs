@@ -38,6 +38,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The member's timeout for receiving the request, and again for delivering the answer.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a member is asked that does not answer the handshake. It may be busy, or behind a lossy link.
+const SILENT_ROUNDS: u32 = 3;
 /// The interval at which a joining node sends keep-alive packets, so that the connection does not time out
 /// while the registry decides.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
@@ -113,7 +115,7 @@ pub fn check_family(own: IpAddr, members: &[SocketAddr]) -> Result<(), OtherFami
 /// Why no member of the cluster with this authority has answered.
 pub async fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> Result<(), String> {
     let config = client_config(authority_sha256).map_err(|error| error.to_string())?;
-    let (endpoint, connection) = connect(member, config).await?;
+    let (endpoint, connection) = connect(member, config).await.map_err(|error| error.to_string())?;
     connection
         .inspect(|connection| connection.close(JOIN_ENDED, b""))
         .ok_or("it has too many connections now")?;
@@ -191,7 +193,8 @@ async fn ask_until_decided(
     let deadline = clock::now() + retries.within;
     let mut entropy = Entropy::default();
     let mut max_pause = retries.first;
-    let mut result = ask_seeds(token, request, retries.answer_timeout).await;
+    let mut silent_rounds = 0;
+    let mut result = ask_seeds(token, request, retries.answer_timeout, &mut silent_rounds).await;
     while let Err(JoinError::Undecided(reason)) = &result {
         // The random part of the pause keeps nodes that join at the same time from retrying at the
         // same time.
@@ -200,7 +203,7 @@ async fn ask_until_decided(
         tracing::warn!(reason, again_in = ?pause, "the join is not decided yet");
         let retry = async {
             tokio::time::sleep(pause).await;
-            ask_seeds(token, request, retries.answer_timeout).await
+            ask_seeds(token, request, retries.answer_timeout, &mut silent_rounds).await
         };
         match tokio::time::timeout_at(deadline.into(), retry).await {
             Ok(answer) => result = answer,
@@ -210,41 +213,64 @@ async fn ask_until_decided(
     result
 }
 
+/// Asks each member once. `silent_rounds` counts the calls in which a member did not answer the handshake.
 async fn ask_seeds(
     token: &JoinTokenText,
     request: &JoinRequest,
     answer_timeout: Duration,
+    silent_rounds: &mut u32,
 ) -> Result<JoinReply, JoinError> {
     let config = client_config(token.authority_sha256)?;
     let mut failures = Vec::new();
     let mut undecided = None;
+    let mut was_silent = false;
     for seed in &token.seeds {
         match tokio::time::timeout(answer_timeout, ask(*seed, config.clone(), request)).await {
             Ok(Ok(Ok(reply))) => return Ok(reply),
             Ok(Ok(Err(JoinRefusal::Final(reason)))) => return Err(JoinError::Refused(reason)),
             Ok(Ok(Err(JoinRefusal::NotNow(reason)))) => undecided = Some(reason),
-            Ok(Err(failure)) => failures.push(format!("{seed}: {failure}")),
+            Ok(Err(failure)) => {
+                was_silent |= matches!(failure, AskError::Silent);
+                failures.push(format!("{seed}: {failure}"));
+            }
             // The member may have admitted the node anyway. A repeated request with the same key
             // does not use the token again.
             Err(_) => undecided = Some(format!("{seed}: no answer in {answer_timeout:?}")),
         }
+    }
+    *silent_rounds += u32::from(was_silent);
+    if was_silent && *silent_rounds < SILENT_ROUNDS {
+        undecided.get_or_insert_with(|| failures.join("; "));
     }
     Err(undecided.map_or(JoinError::Unreachable(failures), JoinError::Undecided))
 }
 
 type Answer = Result<JoinReply, JoinRefusal>;
 
+/// Why a member could not be asked.
+#[derive(Debug, thiserror::Error)]
+enum AskError {
+    #[error("no answer in {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    Silent,
+    #[error("{0}")]
+    Failed(String),
+}
+
+fn failed(error: impl ToString) -> AskError {
+    AskError::Failed(error.to_string())
+}
+
 /// The connection is `None` if the member has too many.
 async fn connect(
     seed: SocketAddr,
     config: quinn::ClientConfig,
-) -> Result<(Endpoint, Option<Connection>), String> {
+) -> Result<(Endpoint, Option<Connection>), AskError> {
     let bind_address: SocketAddr = match seed {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let endpoint = Endpoint::client(bind_address).map_err(|error| error.to_string())?;
-    let connecting = endpoint.connect_with(config, seed, "join.skein").map_err(|error| error.to_string())?;
+    let endpoint = Endpoint::client(bind_address).map_err(failed)?;
+    let connecting = endpoint.connect_with(config, seed, "join.skein").map_err(failed)?;
     let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => Some(connection),
         Ok(Err(ConnectionError::ConnectionClosed(close)))
@@ -252,13 +278,17 @@ async fn connect(
         {
             None
         }
-        Ok(Err(error)) => return Err(error.to_string()),
-        Err(_) => return Err(format!("no answer in {} s", HANDSHAKE_TIMEOUT.as_secs())),
+        Ok(Err(error)) => return Err(failed(error)),
+        Err(_) => return Err(AskError::Silent),
     };
     Ok((endpoint, connection))
 }
 
-async fn ask(seed: SocketAddr, config: quinn::ClientConfig, request: &JoinRequest) -> Result<Answer, String> {
+async fn ask(
+    seed: SocketAddr,
+    config: quinn::ClientConfig,
+    request: &JoinRequest,
+) -> Result<Answer, AskError> {
     let (endpoint, Some(connection)) = connect(seed, config).await? else {
         return Ok(Err(JoinRefusal::NotNow(format!("{seed} has too many connections now"))));
     };
@@ -266,7 +296,7 @@ async fn ask(seed: SocketAddr, config: quinn::ClientConfig, request: &JoinReques
     connection.close(JOIN_ENDED, b"");
     endpoint.wait_idle().await;
     match answer {
-        Ok(bytes) => codec::decode(&bytes).map_err(|error| error.to_string()),
+        Ok(bytes) => codec::decode(&bytes).map_err(failed),
         // The member may be overloaded, and it may have admitted the node.
         Err(error) => Ok(Err(JoinRefusal::NotNow(format!("{seed}: {error}")))),
     }

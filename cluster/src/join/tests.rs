@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use skein_model::{NodeNumber, TokenId};
@@ -297,6 +298,25 @@ async fn join_is_retried_after_a_timeout() {
     let retries = Retries { answer_timeout: Duration::from_secs(2), ..retries(Duration::from_secs(60)) };
     join_within(&member.token.to_string(), args(&dir), &retries).await.unwrap();
     assert_eq!(member.backhaul.counts().joined, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_member_is_asked_three_times() {
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let token = JoinTokenText { seeds: vec![silent.local_addr().unwrap()], ..member(1, u64::MAX).token };
+
+    let error = refusal(&token).await;
+
+    assert!(
+        matches!(&error, JoinError::Unreachable(failures) if failures[0].ends_with("no answer in 4 s")),
+        "{error}"
+    );
+    // The first packets of a connection have its random id after six bytes.
+    let mut head = [0; 14];
+    let connections: BTreeSet<_> =
+        std::iter::from_fn(|| silent.recv(&mut head).ok().map(|_| head[6..].to_vec())).collect();
+    assert_eq!(connections.len(), 3);
 }
 
 #[tokio::test]
