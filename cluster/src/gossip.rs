@@ -199,7 +199,7 @@ impl Gossip {
     /// [`ValueTooLong`] if the text is too long; nothing is changed then.
     pub fn set_trouble(&self, trouble: Option<String>) -> Result<(), ValueTooLong> {
         let text = trouble.map(|trouble| entry::to_text(&trouble)).transpose()?;
-        self.write(|own| {
+        self.write_report(|own| {
             let changed = own.trouble != text;
             own.trouble = text;
             changed
@@ -221,7 +221,7 @@ impl Gossip {
     /// As [`Self::set_trouble`].
     pub fn set_disk(&self, report: DiskReport) -> Result<(), ValueTooLong> {
         let text = entry::to_text(&report)?;
-        self.write(|own| own.disk.replace(text.clone()) != Some(text));
+        self.write_report(|own| own.disk.replace(text.clone()) != Some(text));
         Ok(())
     }
 
@@ -237,6 +237,15 @@ impl Gossip {
     }
 
     fn write(&self, change: impl FnOnce(&mut OwnState) -> bool) {
+        self.write_report(|own| {
+            let changed = change(own);
+            own.is_urgent |= changed;
+            changed
+        });
+    }
+
+    /// As [`Self::write`], for a change that is not urgent.
+    fn write_report(&self, change: impl FnOnce(&mut OwnState) -> bool) {
         let changed = self.shared.with_own(|own| {
             let changed = change(own);
             own.changed |= changed;

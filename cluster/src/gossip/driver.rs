@@ -31,6 +31,9 @@ use crate::entropy::Entropy;
 /// nodes with Machines directly whether they live.
 const ACQUAINTANCE: Duration = Duration::from_secs(3);
 
+/// The time between two reads of chitchat's state while changes flood a large cluster.
+const FLOOD_COALESCE: Duration = Duration::from_millis(250);
+
 pub(super) type VersionReply = oneshot::Sender<(u64, u64)>;
 
 /// State that is kept across restarts of chitchat. The running instance holds its lock.
@@ -63,6 +66,8 @@ struct Driver<'s> {
     generation: u64,
     /// The last version of this node's state that was pushed.
     pushed: u64,
+    /// Whether an urgent change was written since then.
+    is_urgent: bool,
     relay: Relay,
     started: Instant,
     /// The earliest time of the next round in a large cluster.
@@ -99,6 +104,7 @@ pub(super) async fn run(
         rng: Entropy::default(),
         generation: *generation,
         pushed: 0,
+        is_urgent: true,
         relay: Relay::new(Instant::now()),
         started: Instant::now(),
         next_round: Instant::now(),
@@ -203,7 +209,9 @@ impl Driver<'_> {
                 }
                 Err(newer) => return End::Superseded(newer),
             }
-            next_sync = Instant::now() + shared.config.coalesce;
+            let now = Instant::now();
+            next_sync =
+                now + if self.relay.is_held_back(now) { FLOOD_COALESCE } else { shared.config.coalesce };
         }
     }
 
@@ -214,7 +222,10 @@ impl Driver<'_> {
         let shared = Arc::clone(&self.shared);
         let (observations, version, newest) = chitchat
             .with_chitchat(|chitchat| {
-                shared.with_own(|own| own.write(chitchat.self_node_state()));
+                self.is_urgent |= shared.with_own(|own| {
+                    own.write(chitchat.self_node_state());
+                    std::mem::take(&mut own.is_urgent)
+                });
                 let version = chitchat.self_node_state().max_version();
                 let newest = newest_generation(chitchat, shared.config.number);
                 (self.view.read(chitchat, &shared.counters), version, newest)
@@ -257,10 +268,10 @@ impl Driver<'_> {
         let shared = Arc::clone(&self.shared);
         let (is_large, new_seeds) = shared.with_own(|own| (own.is_large, std::mem::take(&mut own.new_seeds)));
         let is_starting = is_large && self.started.elapsed() < ACQUAINTANCE;
-        let changed = version > self.pushed;
-        self.relay.is_due |= learned || changed;
+        let changed = version > self.pushed && (self.is_urgent || !is_large);
+        self.relay.is_due |= learned || version > self.pushed;
         if (changed && !is_starting) || (self.relay.is_due && Instant::now() >= self.relay.next) {
-            self.pushed = version;
+            (self.pushed, self.is_urgent) = (version, false);
             // A push exchanges all changes, so it also serves as a relay.
             match (is_large, is_starting) {
                 (false, _) => self.relay.record_round(Instant::now()),

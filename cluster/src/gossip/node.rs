@@ -39,6 +39,9 @@ pub(super) struct OwnState {
     /// Whether an unreadable entry is published, because `skein chaos` injects that fault.
     pub(super) unreadable: bool,
     pub(super) changed: bool,
+    /// Whether a change affects where requests go. In a large cluster, only such a change is pushed to all regions: the
+    /// others, such as trouble with the registry, happen on all nodes at once.
+    pub(super) is_urgent: bool,
     pub(super) seeds: BTreeSet<NodeNumber>,
     pub(super) new_seeds: bool,
     /// Whether the driver's rounds replace chitchat's own exchanges.

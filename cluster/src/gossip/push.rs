@@ -58,6 +58,20 @@ impl Neighbours {
         };
         Self { own_region, other_regions: regions.into_values().map(of_same_rank).collect() }
     }
+
+    /// Selects `count` nodes of the own region. The first is the one that follows `own` in a ring of the region's nodes,
+    /// so that a change misses none of them. The others are random.
+    fn take_from_own_region(
+        &mut self,
+        own: NodeNumber,
+        count: usize,
+        rng: &mut impl Random,
+    ) -> Vec<NodeNumber> {
+        let region = &mut self.own_region;
+        let next = (0..region.len()).min_by_key(|index| (region[*index] < own, region[*index]));
+        let next = next.map(|index| region.swap_remove(index));
+        next.into_iter().chain(sample(region, count - 1, rng)).collect()
+    }
 }
 
 /// Selects the peers to which a node pushes its own change. In a cluster of up to `to_all` nodes, these are
@@ -71,8 +85,8 @@ pub fn peers_for_own_change(
     if peers.len() < to_all {
         return peers.iter().map(|peer| peer.number).collect();
     }
-    let Neighbours { mut own_region, other_regions } = Neighbours::of(own, peers);
-    [sample(&mut own_region, OWN_REGION_PUSHES, rng), other_regions].concat()
+    let mut neighbours = Neighbours::of(own, peers);
+    [neighbours.take_from_own_region(own.number, OWN_REGION_PUSHES, rng), neighbours.other_regions].concat()
 }
 
 /// Selects the peers to which a node relays changes that it has just received. Each receiver relays a
@@ -86,9 +100,9 @@ pub fn peers_for_relay(
     if peers.len() < to_all {
         return sample(&mut peers.iter().map(|peer| peer.number).collect(), SMALL_CLUSTER_RELAYS, rng);
     }
-    let Neighbours { mut own_region, mut other_regions } = Neighbours::of(own, peers);
-    [sample(&mut own_region, OWN_REGION_RELAYS, rng), sample(&mut other_regions, OTHER_REGION_RELAYS, rng)]
-        .concat()
+    let mut neighbours = Neighbours::of(own, peers);
+    let own_region = neighbours.take_from_own_region(own.number, OWN_REGION_RELAYS, rng);
+    [own_region, sample(&mut neighbours.other_regions, OTHER_REGION_RELAYS, rng)].concat()
 }
 
 /// Selects the peers of a round in a large cluster: some live neighbours, and some of the `silent` seeds. The live
@@ -145,6 +159,25 @@ mod tests {
         }
         assert_eq!(pairs.len(), 100 * (9 + 9));
         assert!(pairs.iter().all(|(a, b)| pairs.contains(&(*b, *a))));
+    }
+
+    #[test]
+    fn push_and_relays_miss_no_node_of_a_large_cluster() {
+        let all = cluster(90, &["iad", "ams", "nrt"]);
+        let peers_of =
+            |own: PushCandidate| all.iter().copied().filter(|peer| *peer != own).collect::<Vec<_>>();
+        let mut rng = Seed::new(1);
+        for origin in all.iter().copied() {
+            let mut informed = BTreeSet::from([origin.number]);
+            let mut receivers = peers_for_own_change(&peers_of(origin), origin, 25, &mut rng);
+            while let Some(receiver) = receivers.pop() {
+                if informed.insert(receiver) {
+                    let own = all[receiver.0 as usize - 1];
+                    receivers.extend(peers_for_relay(&peers_of(own), own, 25, &mut rng));
+                }
+            }
+            assert_eq!(informed.len(), all.len(), "from node {}", origin.number);
+        }
     }
 
     #[test]

@@ -29,6 +29,11 @@ impl Relay {
         Self { is_due: false, next: now, paid_until: now }
     }
 
+    /// Whether the next round has to wait for longer than the usual pause.
+    pub(super) fn is_held_back(&self, now: Instant) -> bool {
+        self.next > now + PAUSE
+    }
+
     pub(super) fn record_round(&mut self, now: Instant) {
         self.is_due = false;
         self.next = now + PAUSE;

@@ -148,6 +148,26 @@ async fn large_cluster_is_quiet_and_still_spreads_a_change_at_once_and_notices_a
 }
 
 #[tokio::test(start_paused = true)]
+async fn trouble_on_all_nodes_of_a_large_cluster_is_only_relayed() {
+    const NODES: u32 = 26;
+    let net = Net::new();
+    let nodes = net.cluster(NODES, TICK);
+    nodes.iter().for_each(|gossip| gossip.set_large(true));
+    until_formed(&nodes, NODES).await;
+    let all_alive = |members: &Members| (1..=NODES).all(|number| is_alive(members, number));
+    assert_holds(&nodes[0], Duration::from_secs(5), "all alive while the last pushes end", all_alive).await;
+    let pushes = || nodes.iter().map(|gossip| gossip.counters().pushes).sum::<u64>();
+    let before = pushes();
+
+    nodes.iter().for_each(|gossip| gossip.set_trouble(Some("no leader".into())).unwrap());
+
+    for gossip in &nodes {
+        until(gossip, "all troubles", |members| members.values().all(|node| node.trouble.is_some())).await;
+    }
+    assert_eq!(pushes(), before);
+}
+
+#[tokio::test(start_paused = true)]
 async fn simultaneous_changes_are_pushed_together() {
     let net = Net::new();
     let nodes = net.cluster(2, NO_TICK);
