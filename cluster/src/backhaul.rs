@@ -8,6 +8,7 @@
 mod ask;
 mod backlog;
 mod close_codes;
+mod compression;
 mod congestion;
 mod conn;
 mod counters;
@@ -249,6 +250,15 @@ impl Backhaul {
         self.0
             .connects_on_demand
             .send_if_modified(|known| std::mem::replace(known, is_on_demand) != is_on_demand);
+    }
+
+    /// Sets the peers that gossip considers dead. With connections on demand, they are dialled only when there is
+    /// something to send, and a peer that is alive again counts as one that was never used.
+    pub fn set_dead(&self, dead: &BTreeSet<NodeNumber>) {
+        let is_on_demand = *self.0.connects_on_demand.borrow();
+        for (number, peer) in self.0.peers.load().iter() {
+            peer.set_dead(is_on_demand && dead.contains(number));
+        }
     }
 
     /// Sets whether streams of new connections may have windows of more than 1 MiB. Nodes of earlier releases would fill

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use skein_cluster::link::{LinkCounts, LinkTable};
 use skein_cluster::metrics::Families;
 use skein_model::facts::Facts;
+use skein_model::facts::LARGE_CLUSTER;
 use skein_model::fault::LinkRule;
 use skein_model::region::Regions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
@@ -65,8 +66,13 @@ impl LinkRules {
     pub fn metrics(&self) -> Families {
         let counts = self.table.counts();
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let named =
-            counts.into_iter().filter_map(|(peer, counts)| Some((inner.peers.get(&peer)?.0.clone(), counts)));
+        // The samples of unused links would be most of the page in a large cluster.
+        let is_listed =
+            |counts: &LinkCounts| inner.peers.len() < LARGE_CLUSTER || *counts != LinkCounts::default();
+        let named = counts
+            .into_iter()
+            .filter(|(_, counts)| is_listed(counts))
+            .filter_map(|(peer, counts)| Some((inner.peers.get(&peer)?.0.clone(), counts)));
         let samples = named.flat_map(|(peer, counts)| {
             let LinkCounts { dropped, delayed, duplicated, reordered, throttled } = counts;
             let results = [

@@ -53,7 +53,7 @@ pub(super) fn apply_nodes(
     gossip.set_seeds(others().map(|node| node.number).collect());
 }
 
-/// Follows the registry's nodes until cancelled.
+/// Follows the registry's nodes, and their deaths, until cancelled.
 pub(super) async fn nodes(
     registry: RaftRegistry,
     own: NodeNumber,
@@ -62,15 +62,23 @@ pub(super) async fn nodes(
     gossip: Gossip,
     cancel: CancellationToken,
 ) {
-    let mut states = registry.watch();
+    let (mut states, mut members) = (registry.watch(), gossip.members());
+    states.mark_changed();
     loop {
-        let (_, state) = states.borrow_and_update().clone();
-        apply_nodes(&state, own, &backhaul, &links, &gossip);
-        progress::succeeded();
         tokio::select! {
             () = cancel.cancelled() => return,
-            changed = states.changed() => if changed.is_err() { return },
+            changed = states.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let (_, state) = states.borrow_and_update().clone();
+                apply_nodes(&state, own, &backhaul, &links, &gossip);
+            }
+            Ok(()) = members.changed() => {}
         }
+        let known = members.borrow_and_update().clone();
+        backhaul.set_dead(&known.iter().filter(|(_, node)| !node.alive).map(|(number, _)| *number).collect());
+        progress::succeeded();
     }
 }
 

@@ -133,6 +133,11 @@ impl SuspicionDetector {
         let _older = self.unanswered_since.compare_exchange(0, stamp, Ordering::Relaxed, Ordering::Relaxed);
     }
 
+    /// Forgets the messages that had no answer.
+    pub fn stop_waiting(&self) {
+        self.unanswered_since.store(0, Ordering::Relaxed);
+    }
+
     /// Marks the peer as used. Returns whether the peer had been idle.
     pub fn mark_used(&self, now: Instant) -> bool {
         let stamp = self.stamp(now);

@@ -18,7 +18,7 @@ mod query;
 mod request;
 
 pub use frame::{
-    ALPN, CREDITS_ALPN, FRAME_HEADER, Frame, FrameError, LZ4_ALPN, MAX_COPIED, MAX_DATA, MAX_FRAME,
+    ALPN, CREDITS_ALPN, FRAME_HEADER, Frame, FrameError, MAX_COPIED, MAX_DATA, MAX_FRAME, ZSTD_ALPN,
 };
 pub use head::{RequestHead, ResponseHead};
 pub use invalidation::{Invalidation, Route, SessionKey};

@@ -167,6 +167,7 @@ impl Backhaul {
             Open::Relayed(relayed) => priority(&relayed.query),
             Open::Request(_)
             | Open::Gossip(_)
+            | Open::CompressedGossip(_)
             | Open::Udp(_)
             | Open::Credits(_)
             | Open::Outbound(_)

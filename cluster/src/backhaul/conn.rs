@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quinn::Connection;
 use skein_model::NodeNumber;
-use skein_model::wire::{CREDITS_ALPN, LZ4_ALPN};
+use skein_model::wire::{CREDITS_ALPN, ZSTD_ALPN};
 use tokio::sync::Semaphore;
 
 use super::congestion::SendRate;
@@ -54,7 +54,7 @@ impl Conn {
         spare_window: &Arc<Semaphore>,
     ) -> Self {
         let protocol = tls::protocol(&connection);
-        let has_credits = matches!(protocol.as_deref(), Some(CREDITS_ALPN | LZ4_ALPN));
+        let has_credits = matches!(protocol.as_deref(), Some(CREDITS_ALPN | ZSTD_ALPN));
         let credits = has_credits.then(|| Arc::new(Credits::new(Arc::clone(spare_window))));
         let unread = Unread::new(config.max_unread_streams());
         let streams = Streams::new(config.streams, unread, credits, SendRate::of(&connection));
@@ -67,7 +67,7 @@ impl Conn {
             accepted: AtomicBool::new(false),
             streams,
             udp_share: Share::new(since),
-            reads_compressed_gossip: protocol.as_deref() == Some(LZ4_ALPN),
+            reads_compressed_gossip: protocol.as_deref() == Some(ZSTD_ALPN),
         }
     }
 
@@ -79,14 +79,21 @@ impl Conn {
 /// Decides when the next probe is due, and evaluates the answers.
 pub(super) struct Probes {
     next_number: u64,
+    /// On a connection on demand, the distance is not worth a series of probes before the peer is used. A single probe
+    /// says too little.
+    measures_when_unused: bool,
     last: Option<Instant>,
     sent: VecDeque<(u64, Instant)>,
 }
 
 impl Probes {
-    /// The first probe is due as if there had been one at `last`; without it, at once.
-    pub(super) fn new(last: Option<Instant>) -> Self {
-        Self { next_number: 0, last, sent: VecDeque::new() }
+    pub(super) fn new(is_on_demand: bool, now: Instant) -> Self {
+        Self {
+            next_number: 0,
+            measures_when_unused: !is_on_demand,
+            last: is_on_demand.then_some(now),
+            sent: VecDeque::new(),
+        }
     }
 
     /// Returns when the next probe is due, or `None` if the connection is not needed and may time
@@ -105,7 +112,8 @@ impl Probes {
         }
         let Some(last) = self.last else { return Some(now) };
         let recently_used = status.detector.used_ago(now).is_some_and(|ago| ago < IN_USE_PERIOD);
-        if recently_used || !self.sent.is_empty() || (1..FIRST_PROBES).contains(&self.next_number) {
+        let is_measuring = self.measures_when_unused && self.next_number < FIRST_PROBES;
+        if recently_used || !self.sent.is_empty() || is_measuring {
             return Some(last + busy);
         }
         // Any packet from the peer, also a probe, proves that the peer is alive, so usually only
@@ -140,6 +148,7 @@ impl Probes {
     pub(super) fn record_answer(&mut self, number: u64, status: &PeerStatus, now: Instant) {
         if let Some(index) = self.sent.iter().position(|(sent, _)| *sent == number)
             && let Some((_, sent_at)) = self.sent.drain(..=index).next_back()
+            && (self.measures_when_unused || status.detector.used_ago(now).is_some())
         {
             status.detector.record_rtt(now.saturating_duration_since(sent_at));
         }

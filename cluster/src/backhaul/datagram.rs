@@ -8,12 +8,11 @@ use super::halves::Half;
 pub(super) const HEADER_LENGTH: usize = 1;
 /// The length of the header before half of a message, in bytes.
 pub(super) const HALF_HEADER_LENGTH: usize = HEADER_LENGTH + 4;
-/// Longer gossip messages would not fit into a packet even when they are compressed.
-const MAX_COMPRESSED_GOSSIP: usize = 8 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Datagram {
     Gossip(Bytes),
+    CompressedGossip(Bytes),
     /// A probe. The peer answers with a [`Datagram::Pong`] of the same number.
     Ping(u64),
     Pong(u64),
@@ -25,6 +24,7 @@ impl Datagram {
     pub(super) fn encode(&self) -> Bytes {
         let (kind, number) = match self {
             Self::Gossip(message) => return with_kind(0, message),
+            Self::CompressedGossip(message) => return with_kind(6, message),
             Self::Udp(message) => return with_kind(3, message),
             Self::UdpHalf(Half { number, is_second, content }) => {
                 let mut bytes = BytesMut::with_capacity(HALF_HEADER_LENGTH + content.len());
@@ -42,11 +42,6 @@ impl Datagram {
         bytes.freeze()
     }
 
-    /// Another encoding of [`Self::Gossip`]. Without it, the digest of some 30 nodes fills a packet.
-    pub(super) fn compress_gossip(message: &[u8]) -> Option<Bytes> {
-        (message.len() <= MAX_COMPRESSED_GOSSIP).then(|| with_kind(6, &lz4_flex::block::compress(message)))
-    }
-
     /// Decodes a datagram; `None` if this version does not know its format.
     pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
         let kind = *bytes.first()?;
@@ -62,11 +57,7 @@ impl Datagram {
                 let content = content.split_off(HALF_HEADER_LENGTH - HEADER_LENGTH);
                 Some(Self::UdpHalf(Half { number, is_second: kind == 5, content }))
             }
-            6 => {
-                let mut message = [0; MAX_COMPRESSED_GOSSIP];
-                let length = lz4_flex::block::decompress_into(&content, &mut message).ok()?;
-                Some(Self::Gossip(Bytes::copy_from_slice(&message[..length])))
-            }
+            6 => Some(Self::CompressedGossip(content)),
             _ => None,
         }
     }
@@ -86,20 +77,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compressed_gossip_is_read_up_to_its_limit() {
-        let message = vec![7; MAX_COMPRESSED_GOSSIP];
-        let bytes = Datagram::compress_gossip(&message).unwrap();
-        assert!(bytes.len() < 100);
-        assert_eq!(Datagram::decode(bytes), Some(Datagram::Gossip(message.into())));
-        let longer = lz4_flex::block::compress(&[7; MAX_COMPRESSED_GOSSIP + 1]);
-        assert_eq!(Datagram::decode(with_kind(6, &longer)), None);
-    }
-
-    #[test]
     fn every_datagram_round_trips() {
         let message = Bytes::from_static(b"hello");
         for datagram in [
             Datagram::Gossip(message.clone()),
+            Datagram::CompressedGossip(message.clone()),
             Datagram::Ping(7),
             Datagram::Pong(u64::MAX),
             Datagram::Udp(message.clone()),
@@ -113,8 +95,7 @@ mod tests {
     proptest! {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            // Compressed gossip has many encodings.
-            if let Some(datagram) = Datagram::decode(Bytes::from(bytes.clone())) && bytes[0] != 6 {
+            if let Some(datagram) = Datagram::decode(Bytes::from(bytes.clone())) {
                 prop_assert_eq!(&datagram.encode()[..], &bytes[..]);
             }
         }

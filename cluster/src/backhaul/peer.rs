@@ -23,6 +23,7 @@ use super::close_codes::{NOT_A_MEMBER, REMOVED, REPLACED};
 use super::conn::Conn;
 use super::peers::PeerStatus;
 use super::{LinkTraffic, PeerRecord};
+use crate::clock;
 
 /// The number of gossip messages that may be in flight to a peer on streams. Further messages
 /// are dropped.
@@ -45,8 +46,10 @@ pub(super) struct Peer {
     /// The number of finished dials, and the error of the last dial.
     dials: watch::Sender<(u64, Option<String>)>,
     dialling: AtomicBool,
-    /// Notified when a connection is added or removed.
-    changed: Notify,
+    /// Whether gossip considers the peer dead. Only set with connections on demand.
+    is_dead: AtomicBool,
+    /// Notified when a connection is added or removed, and when `is_dead` changes.
+    pub(super) changed: Notify,
     queued_gossip: Mutex<VecDeque<Bytes>>,
     gossip_streams: Arc<Semaphore>,
     udp_streams: Arc<Semaphore>,
@@ -65,6 +68,7 @@ impl Peer {
             conns: Mutex::new(Vec::new()),
             dials: watch::channel((0, None)).0,
             dialling: AtomicBool::new(false),
+            is_dead: AtomicBool::new(false),
             changed: Notify::new(),
             queued_gossip: Mutex::new(VecDeque::new()),
             gossip_streams: Arc::new(Semaphore::new(MAX_GOSSIP_STREAMS)),
@@ -80,6 +84,23 @@ impl Peer {
 
     pub(super) fn is_connected(&self) -> bool {
         self.current.load().is_some()
+    }
+
+    /// Implements `Backhaul::set_dead`.
+    pub(super) fn set_dead(&self, is_dead: bool) {
+        if self.is_dead.swap(is_dead, Ordering::Relaxed) == is_dead {
+            return;
+        }
+        match (is_dead, self.is_connected()) {
+            // Probes end the connection now. Otherwise it would fail after the peer's return.
+            (true, true) => {
+                self.status.detector.message_sent(clock::now());
+                self.status.in_use.notify_one();
+            }
+            (false, false) => self.status.detector.stop_waiting(),
+            (true, false) | (false, true) => {}
+        }
+        self.changed.notify_waiters();
     }
 
     pub(super) fn traffic(&self) -> Option<LinkTraffic> {

@@ -9,9 +9,10 @@ use bytes::Bytes;
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use skein_model::NodeNumber;
-use skein_model::wire::{ALPN, CREDITS_ALPN, Frame, JOIN_ALPNS, LZ4_ALPN, Open, RefuseReason};
+use skein_model::wire::{ALPN, CREDITS_ALPN, Frame, JOIN_ALPNS, Open, RefuseReason, ZSTD_ALPN};
 
 use super::close_codes::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED};
+use super::compression;
 use super::conn::{Conn, Probes};
 use super::counters::count;
 use super::datagram::Datagram;
@@ -81,7 +82,7 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
         return;
     }
     match protocol.as_deref() {
-        Some(ALPN | CREDITS_ALPN | LZ4_ALPN) if is_own_identity(shared, &connection) => {
+        Some(ALPN | CREDITS_ALPN | ZSTD_ALPN) if is_own_identity(shared, &connection) => {
             shared.duplicate_caller.send_replace(Some(canonical(from)));
             let is_serving = u8::from(*shared.serving.borrow());
             connection.close(OWN_IDENTITY, &[&shared.process_id[..], &[is_serving]].concat());
@@ -91,7 +92,7 @@ async fn admit(shared: &Arc<BackhaulParts>, incoming: Incoming) {
                 "it proves this node's own identity: a copy of its data directory, or itself",
             );
         }
-        Some(ALPN | CREDITS_ALPN | LZ4_ALPN) => match verify_member(shared, &connection) {
+        Some(ALPN | CREDITS_ALPN | ZSTD_ALPN) => match verify_member(shared, &connection) {
             Ok(peer_identity) => {
                 endpoint::apply_member_limits(&connection, &shared.config);
                 let conn = Conn::new(
@@ -175,8 +176,7 @@ pub(super) async fn serve_connection(
     conn: &Arc<Conn>,
 ) -> ConnectionError {
     let (connection, status) = (&conn.connection, &peer.status);
-    // The distance is not worth a probe before the peer is used.
-    let mut probes = Probes::new(shared.connects_on_demand.borrow().then(clock::now));
+    let mut probes = Probes::new(*shared.connects_on_demand.borrow(), clock::now());
     let mut udp_halves = WaitingHalves::default();
     let limit = |initial| StreamLimit::new(initial, shared.config.streams, clock::now());
     let mut stream_limit = limit(endpoint::initial_streams(&shared.config));
@@ -186,7 +186,9 @@ pub(super) async fn serve_connection(
     loop {
         let intervals = (shared.config.probe_busy, shared.probe_idle());
         let now = clock::now();
-        let due = probes.next_due(conn, peer.is_current(conn), status, intervals, now);
+        let changed = peer.changed.notified();
+        let is_current = peer.is_current(conn);
+        let due = probes.next_due(conn, is_current, status, intervals, now);
         if due.is_some() && status.detector.silent_for(now) > shared.config.idle_timeout {
             connection.close(PEER_TIMED_OUT, b"no answer");
             return ConnectionError::TimedOut;
@@ -204,7 +206,14 @@ pub(super) async fn serve_connection(
             datagram = connection.read_datagram() => datagram.map(Event::Datagram),
             stream = connection.accept_bi() => stream.map(Event::Stream),
             stream = connection.accept_uni() => stream.map(Event::Message),
-            () = status.in_use.notified() => Ok(Event::Tick),
+            () = status.in_use.notified(), if is_current => {
+                if !peer.is_current(conn) {
+                    // The notification is for the connection that has taken the place of this one.
+                    status.in_use.notify_one();
+                }
+                Ok(Event::Tick)
+            }
+            () = changed, if !is_current => Ok(Event::Tick),
             () = &mut sleep => Ok(Event::Tick),
         };
         match event {
@@ -269,6 +278,13 @@ fn handle_datagram(
                 handlers.inbound.gossip(peer.number, message);
             }
         }
+        Some(Datagram::CompressedGossip(compressed)) => {
+            if let Some(handlers) = shared.handlers.get()
+                && let Some(message) = decompress_gossip(shared, &compressed)
+            {
+                handlers.inbound.gossip(peer.number, message);
+            }
+        }
         Some(Datagram::Udp(message)) => udp(message),
         Some(Datagram::UdpHalf(half)) => {
             if let Some(message) = udp_halves.join(half) {
@@ -280,6 +296,14 @@ fn handle_datagram(
             tracing::debug!(peer = %peer.number, "datagram of an unknown kind");
         }
     }
+}
+
+fn decompress_gossip(shared: &BackhaulParts, compressed: &[u8]) -> Option<Bytes> {
+    let message = compression::decompress(compressed);
+    if message.is_none() {
+        count(&shared.counters.invalid_frames);
+    }
+    message.map(Bytes::from)
 }
 
 async fn handle_stream(shared: Arc<BackhaulParts>, mut stream: FrameStream) {
@@ -311,6 +335,11 @@ async fn handle_stream(shared: Arc<BackhaulParts>, mut stream: FrameStream) {
             shared.spawn(Backhaul(Arc::clone(&shared)).relay_terminal(stream, to, terminal))
         }
         Open::Gossip(message) => handlers.inbound.gossip(stream.peer, message.into()),
+        Open::CompressedGossip(compressed) => {
+            if let Some(message) = decompress_gossip(&shared, &compressed) {
+                handlers.inbound.gossip(stream.peer, message);
+            }
+        }
         Open::Udp(message) => handlers.inbound.udp(stream.peer, message.into()),
         Open::Credits(credits) => stream.recv.pass_on_credits(&credits),
         Open::Outbound(connection) => handlers.inbound.outbound(stream.peer, connection, stream).await,
@@ -333,6 +362,13 @@ async fn handle_message(shared: Arc<BackhaulParts>, peer: Arc<Peer>, mut receive
         Ok(Ok(Some(Frame::Open(Open::Gossip(message))))) => {
             if let Some(handlers) = shared.handlers().await {
                 handlers.inbound.gossip(peer.number, message.into());
+            }
+        }
+        Ok(Ok(Some(Frame::Open(Open::CompressedGossip(compressed))))) => {
+            if let Some(handlers) = shared.handlers().await
+                && let Some(message) = decompress_gossip(&shared, &compressed)
+            {
+                handlers.inbound.gossip(peer.number, message);
             }
         }
         Ok(Ok(Some(Frame::Open(Open::Credits(credits))))) => receiver.pass_on_credits(&credits),

@@ -393,7 +393,12 @@ fn ends_message(frame: &Frame) -> bool {
     match frame {
         Frame::Trailers(_) | Frame::Reset(_) | Frame::Refused(_) | Frame::Answer(_) => true,
         Frame::Open(
-            Open::Query(_) | Open::Gossip(_) | Open::Relayed(_) | Open::Udp(_) | Open::Credits(_),
+            Open::Query(_)
+            | Open::Gossip(_)
+            | Open::CompressedGossip(_)
+            | Open::Relayed(_)
+            | Open::Udp(_)
+            | Open::Credits(_),
         ) => true,
         Frame::Open(
             Open::Request(_)

@@ -17,7 +17,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use skein_model::wire::{ALPN, CREDITS_ALPN, JOIN_ALPNS, LZ4_ALPN};
+use skein_model::wire::{ALPN, CREDITS_ALPN, JOIN_ALPNS, ZSTD_ALPN};
 
 use crate::clock;
 use crate::identity::{Identity, PeerIdentity};
@@ -181,7 +181,7 @@ pub(super) fn server(
         .map_err(unusable)?
         .with_client_cert_verifier(Arc::clone(&trust) as Arc<_>)
         .with_cert_resolver(trust);
-    config.alpn_protocols = [LZ4_ALPN, CREDITS_ALPN, ALPN]
+    config.alpn_protocols = [ZSTD_ALPN, CREDITS_ALPN, ALPN]
         .into_iter()
         .chain(JOIN_ALPNS.map(|(_, name)| name))
         .map(<[u8]>::to_vec)
@@ -203,7 +203,7 @@ pub(super) fn client(
         .dangerous()
         .with_custom_certificate_verifier(Arc::clone(&trust) as Arc<_>)
         .with_client_cert_resolver(trust);
-    config.alpn_protocols = vec![LZ4_ALPN.to_vec(), CREDITS_ALPN.to_vec(), ALPN.to_vec()];
+    config.alpn_protocols = vec![ZSTD_ALPN.to_vec(), CREDITS_ALPN.to_vec(), ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(unusable)?))
 }

@@ -119,13 +119,14 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &SnapshotRea
         // A large cluster saves the wake-up for that while no answer is overdue, at the price of a later event.
         let is_quiet =
             snapshot.registry.is_large_cluster() && next_suspicion.is_some_and(|wait| wait > SILENCE);
-        let is_anyone_away = peers.iter().any(|peer| peer.is_suspect || !peer.is_alive);
+        // The return of a dead peer changes the snapshot.
+        let is_anyone_suspect = peers.iter().any(|peer| peer.is_suspect && peer.is_alive);
         drop(snapshot);
         tokio::select! {
             changed = versions.changed() => if changed.is_err() { return std::future::pending().await },
             () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() && !is_quiet => {}
             () = clock::next_tick(clock::IDLE_TICK), if is_quiet => {}
-            () = clock::next_tick(RETURN_INTERVAL), if is_anyone_away => {}
+            () = clock::next_tick(RETURN_INTERVAL), if is_anyone_suspect => {}
         }
     }
 }

@@ -13,7 +13,7 @@ pub const ALPN: &[u8] = b"skein/1";
 /// As [`ALPN`], and both nodes keep to the [credits](Open::Credits) of streams.
 pub const CREDITS_ALPN: &[u8] = b"skein/1+credits";
 /// As [`CREDITS_ALPN`], and both nodes read compressed gossip.
-pub const LZ4_ALPN: &[u8] = b"skein/1+credits+lz4";
+pub const ZSTD_ALPN: &[u8] = b"skein/1+credits+zstd";
 /// The maximum payload of a frame, in bytes. A longer frame ends the stream with an error.
 pub const MAX_FRAME: usize = 16 << 20;
 /// The maximum payload of a `Data` frame that this build sends, in bytes.

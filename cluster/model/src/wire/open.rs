@@ -40,6 +40,9 @@ pub enum Open {
     Credits(Vec<(u64, u64)>),
     /// A terminal that the receiving node opens at this other node. The response is `Refused` if it cannot.
     RelayedTerminal(NodeNumber, Box<OpenTerminal>),
+    /// [`Self::Gossip`] as one frame of zstd. Only on connections with [`ZSTD_ALPN`](super::ZSTD_ALPN), and on a
+    /// unidirectional stream.
+    CompressedGossip(Vec<u8>),
 }
 
 /// A UDP flow from a Machine to another computer.

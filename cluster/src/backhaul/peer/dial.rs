@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Peer, preferred};
 use crate::backhaul::close_codes::{NOT_A_MEMBER, REPLACED};
+use crate::backhaul::compression;
 use crate::backhaul::conn::Conn;
 use crate::backhaul::counters::count;
 use crate::backhaul::datagram::{Datagram, HALF_HEADER_LENGTH, HEADER_LENGTH};
@@ -243,14 +244,15 @@ impl Peer {
     }
 
     /// With connections on demand, waits until the peer owes an answer or restarts. It then gets no requests, so nothing
-    /// else would find out that it is back.
+    /// else would find out that it is back. Gossip finds that out for a dead peer.
     async fn until_needed(&self, shared: &BackhaulParts) {
         let mut is_on_demand = shared.connects_on_demand.subscribe();
         let mut dials = self.dials.subscribe();
         loop {
             let changed = self.changed.notified();
             let is_restarting = self.status.restart_until_ms.load(Ordering::Relaxed) > 0;
-            if !*is_on_demand.borrow_and_update() || self.status.detector.is_waiting() || is_restarting {
+            let is_awaited = self.status.detector.is_waiting() || is_restarting;
+            if !*is_on_demand.borrow_and_update() || (is_awaited && !self.is_dead.load(Ordering::Relaxed)) {
                 return;
             }
             // The senders live as long as `self` and `shared`.
@@ -285,23 +287,22 @@ impl Peer {
             self.dial(shared);
             return;
         };
-        let datagram = if fits(&conn, &message) {
-            Some(Datagram::Gossip(message.clone()).encode())
-        } else if conn.reads_compressed_gossip {
-            Datagram::compress_gossip(&message)
-        } else {
-            None
-        };
-        // quinn refuses a datagram that is too long.
-        if datagram.is_some_and(|datagram| conn.connection.send_datagram(datagram).is_ok()) {
+        let should_compress = conn.reads_compressed_gossip && !fits(&conn, &message);
+        let compressed = should_compress.then(|| compression::compress(&message)).flatten();
+        let is_compressed = compressed.is_some();
+        let message = compressed.map_or(message, Bytes::from);
+        let datagram = if is_compressed { Datagram::CompressedGossip } else { Datagram::Gossip };
+        if fits(&conn, &message) && conn.connection.send_datagram(datagram(message.clone()).encode()).is_ok()
+        {
             return;
         }
         let Ok(permit) = Arc::clone(&self.gossip_streams).try_acquire_owned() else {
             count(&shared.counters.gossip_dropped);
             return;
         };
+        let open = if is_compressed { Open::CompressedGossip } else { Open::Gossip };
         // Gossip repeats its messages, so the loss of one does no harm.
-        shared.spawn(send_on_stream(conn, Open::Gossip(message.to_vec()), permit));
+        shared.spawn(send_on_stream(conn, open(message.to_vec()), permit));
     }
 
     /// Implements `Backhaul::send_udp`.

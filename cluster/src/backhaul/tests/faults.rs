@@ -1,6 +1,6 @@
 //! Broken links, and peers that stop and restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skein_model::fault::LinkRule;
 use skein_model::suspicion::{Proximity, SILENCE};
@@ -73,6 +73,31 @@ async fn peer_on_demand_is_dialled_for_a_query_and_then_until_it_answers() {
 }
 
 #[tokio::test]
+async fn dead_peer_on_demand_loses_its_connection_and_is_not_suspect_after_its_return() {
+    let mut cluster = Cluster::new();
+    let [a, b] = [1, 2].map(|node| {
+        let identity = cluster.identity(node);
+        cluster.start(identity, |config| {
+            (config.probe_idle, config.idle_timeout) = (DEADLINE * 2, Duration::from_secs(1));
+        })
+    });
+    for node in [&a, &b] {
+        node.backhaul.connect_on_demand(true);
+        node.backhaul.set_peers(&cluster.peers);
+    }
+    a.echo(2, "connects").await.unwrap();
+    a.links.set_faults(rule_for(2, cut()));
+
+    a.backhaul.set_dead(&BTreeSet::from([number(2)]));
+    eventually(|| a.report(2), |report| report.suspect && !report.connected).await;
+
+    a.backhaul.set_dead(&BTreeSet::new());
+    assert!(!a.report(2).suspect);
+    a.links.set_faults(BTreeMap::new());
+    assert_eq!(a.echo(2, "back").await.unwrap(), "\u{1}back");
+}
+
+#[tokio::test]
 async fn query_that_is_given_up_leaves_no_suspicion() {
     let mut cluster = Cluster::new();
     let [a, b] = [1, 2].map(|node| {
@@ -83,7 +108,9 @@ async fn query_that_is_given_up_leaves_no_suspicion() {
         node.backhaul.connect_on_demand(true);
         node.backhaul.set_peers(&cluster.peers);
     }
-    a.echo(2, "connects").await.unwrap();
+    // Each node dials, so there is a spare connection besides the one that has to probe.
+    tokio::try_join!(a.echo(2, "connects"), b.echo(1, "connects")).unwrap();
+    eventually(|| a.conns(2).len(), |conns| *conns == 2).await;
     let peer = a.backhaul.0.peers.load().get(&number(2)).cloned().unwrap();
 
     tokio::select! {

@@ -1,5 +1,7 @@
 //! Queries, streams of frames, and gossip.
 
+use skein_model::Random as _;
+use skein_model::random::Seed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::*;
@@ -190,8 +192,10 @@ async fn small_gossip_uses_datagrams_and_large_gossip_uses_streams() {
     first.sort();
     assert_eq!(first, [(number(1), "kept".into()), (number(1), "kept too".into())]);
     assert_eq!(a.backhaul.counts().gossip_dropped, 1);
-    for length in [8_000, 100_000] {
-        let large = Bytes::from(vec![5; length]);
+    // Compressed in a datagram, compressed on a stream, and as it is on a stream.
+    let mut random = Seed::new(1);
+    let noise: Vec<u8> = (0..12_000).map(|_| random.below(256) as u8).collect();
+    for large in [vec![5; 8_000], noise, vec![5; 100_000]].map(Bytes::from) {
         a.backhaul.send_gossip(number(2), large.clone());
         assert_eq!(b.received.gossip.recv().await.unwrap(), (number(1), large));
     }
