@@ -32,7 +32,18 @@ pub(crate) struct NodeReport {
     pub(crate) read_at: Duration,
 }
 
+impl NodeReport {
+    fn peer(&self, node: &str) -> Option<&NodeJson> {
+        self.peers.iter().find(|peer| peer.name.as_str() == node)
+    }
+}
+
 impl Observation {
+    /// When the last node answered. In a large cluster that can be seconds after the first.
+    pub(crate) fn ended_at(&self) -> Duration {
+        self.nodes.values().flatten().map(|report| report.read_at).fold(self.at, Duration::max)
+    }
+
     /// The report of a node, if it answered.
     pub(crate) fn report(&self, node: &str) -> Option<&NodeReport> {
         self.nodes.iter().find(|(name, _)| name.as_str() == node)?.1.as_ref()
@@ -40,13 +51,16 @@ impl Observation {
 
     /// What the node `viewer` reports about `node`.
     pub(crate) fn peer(&self, viewer: &str, node: &str) -> Option<&NodeJson> {
-        self.report(viewer)?.peers.iter().find(|peer| peer.name.as_str() == node)
+        self.report(viewer)?.peer(node)
     }
 
     /// The other nodes whose report about `node` satisfies `condition`.
     pub(crate) fn viewers(&self, node: &str, condition: impl Fn(&NodeJson) -> bool) -> Vec<&str> {
-        let others = self.nodes.keys().map(NodeName::as_str).filter(|viewer| *viewer != node);
-        others.filter(|viewer| self.peer(viewer, node).is_some_and(&condition)).collect()
+        let others = self.nodes.iter().filter(|(viewer, _)| viewer.as_str() != node);
+        let viewers = others.filter(|(_, report)| {
+            report.as_ref().and_then(|report| report.peer(node)).is_some_and(&condition)
+        });
+        viewers.map(|(viewer, _)| viewer.as_str()).collect()
     }
 
     /// The number of packets from `sender` to `receiver` with this `result` of a link rule, such as

@@ -62,7 +62,7 @@ pub async fn run(
 ) -> Result<RunRecord, RunError> {
     let pace = pace::Pace::of(cluster.nodes.len());
     let mut scenario = scenario.clone();
-    scenario.expect.agree_within += pace.lateness();
+    scenario.expect.agree_within += pace.lateness;
     let scenario = &scenario;
     let client = Client::internal(&cluster.api.url, &cluster.api.token);
     let targets = target::find(&client, &scenario.loads).await?;

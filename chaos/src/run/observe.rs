@@ -1,7 +1,6 @@
 //! Asks all nodes for their view of the cluster, again and again.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
@@ -13,9 +12,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::pace::Pace;
 use crate::node_metrics::NodeMetrics;
 use crate::observation::{NodeReport, Observation};
-
-/// How long a node may take to answer. A node that takes longer counts as silent in this observation.
-const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Sends an observation at each interval, until the receiver is gone.
 pub(super) async fn observe(
@@ -30,7 +26,7 @@ pub(super) async fn observe(
     loop {
         ticks.tick().await;
         // A restarted node may have a new address. If the testbed does not answer, the last ones are used.
-        if let Ok(cluster) = client.with_timeout(TIMEOUT).testbed().await {
+        if let Ok(cluster) = client.with_timeout(pace.timeout).testbed().await {
             nodes = cluster.nodes;
         }
         let observation = observe_once(&client, &nodes, began).await;
@@ -43,9 +39,10 @@ pub(super) async fn observe(
 /// Asks all nodes, those of a small cluster at the same time.
 pub(super) async fn observe_once(client: &Client, nodes: &[RunningNodeJson], began: Instant) -> Observation {
     let mut reports = JoinSet::new();
-    let turns = Arc::new(Semaphore::new(Pace::of(nodes.len()).asked_at_once));
+    let pace = Pace::of(nodes.len());
+    let turns = Arc::new(Semaphore::new(pace.asked_at_once));
     for RunningNodeJson { name, pid, api, .. } in nodes.iter().cloned() {
-        let client = client.at(&api).with_timeout(TIMEOUT);
+        let client = client.at(&api).with_timeout(pace.timeout);
         let turns = Arc::clone(&turns);
         reports.spawn(async move {
             // The semaphore is never closed.

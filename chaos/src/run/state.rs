@@ -174,10 +174,11 @@ impl RunState {
         let Some(healed) = self.healed.filter(|healed| observation.at > *healed) else { return };
         match observation.check_agreement() {
             Ok(()) => {
-                let after = observation.at - healed;
+                let at = observation.ended_at();
+                let after = at - healed;
                 self.end_agreement(Some(after));
                 self.note(
-                    observation.at,
+                    at,
                     TimelineEntryKind::Recovered,
                     format!("all nodes agree, {} after healing", seconds(millis(after))),
                 );
