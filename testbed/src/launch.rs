@@ -1,5 +1,6 @@
 //! Launches a cluster and waits until it is ready.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,6 +10,8 @@ use std::time::Duration;
 
 use skein_api_client::Client;
 use skein_api_types::{AuthorityJson, CreateJoinToken};
+use skein_model::NodeName;
+use skein_model::facts::LARGE_CLUSTER;
 use skein_model::isolation::Isolation;
 use tokio::time::Instant;
 
@@ -135,6 +138,7 @@ impl Testbed {
             exe: options.exe.clone(),
             upgrade_from: options.upgrade_from.clone(),
             prepare: options.prepare,
+            low_priority: nodes_with_low_priority(&options.nodes),
             progress: progress.clone(),
         });
         let (token, client) = match options.resume.as_ref().filter(|_| dir.is_kept()) {
@@ -228,6 +232,13 @@ async fn resume(
         nodes.iter().filter_map(|node| results.remove(&node.spec.name)).collect::<Result<_, _>>()?;
     let client = client(&bound.first().ok_or(SpecError::Count(0))?.api);
     Ok((token, client))
+}
+
+/// The registry's leader serves all other nodes. With the same share of a busy computer as each of a hundred nodes, it
+/// would fall behind, and their retries would keep the computer busy.
+fn nodes_with_low_priority(nodes: &[NodeSpec]) -> BTreeSet<NodeName> {
+    let learners = nodes.iter().skip(VOTERS).filter(|_| nodes.len() > LARGE_CLUSTER);
+    learners.map(|spec| spec.name.clone()).collect()
 }
 
 async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {

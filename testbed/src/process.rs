@@ -116,6 +116,21 @@ impl Process {
         self.process_state.clone()
     }
 
+    /// Lets the process and its children have about a tenth of the usual share of a busy computer.
+    pub(crate) fn lower_priority(&self) -> io::Result<()> {
+        const STEPS: i32 = 10;
+        let own = rustix::process::getpriority_process(None)?;
+        // As with a signal, the lock keeps the id from being used again.
+        with(&self.table, |table| {
+            match rustix::process::Pid::from_raw(self.pid.as_raw())
+                .filter(|_| table.live.contains_key(&self.pid))
+            {
+                Some(group) => Ok(rustix::process::setpriority_pgrp(Some(group), own + STEPS)?),
+                None => Ok(()),
+            }
+        })
+    }
+
     /// Sends a signal. Returns `false` if the process has ended.
     pub(crate) fn signal(&self, signal: Signal) -> bool {
         // The process cannot be waited for while the table is locked, so its id still refers to the same

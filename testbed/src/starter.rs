@@ -1,5 +1,6 @@
 //! Starts the process of a node, and waits until it has reported its addresses.
 
+use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::RunningNodeJson;
+use skein_model::NodeName;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -79,6 +81,8 @@ pub(crate) struct Starter {
     pub(crate) exe: PathBuf,
     pub(crate) upgrade_from: Option<PathBuf>,
     pub(crate) prepare: fn(&mut Command),
+    /// The nodes that give way to the others on a busy computer.
+    pub(crate) low_priority: BTreeSet<NodeName>,
     pub(crate) progress: Progress,
 }
 
@@ -136,6 +140,11 @@ impl Starter {
         (self.prepare)(&mut command);
         let process = self.processes.spawn(&mut command);
         let process = process.map_err(TestbedError::io(format!("run {}", program.display())))?;
+        if self.low_priority.contains(&node.spec.name)
+            && let Err(error) = process.lower_priority()
+        {
+            tracing::warn!(%error, node = %node.spec.name, "the node keeps the priority of the registry's voters");
+        }
         let process_state = process.process_state();
         node.with(|state| {
             state.process = Some(process);
