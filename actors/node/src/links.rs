@@ -5,8 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use skein_cluster::link::{LinkCounts, LinkTable};
 use skein_cluster::metrics::Families;
-use skein_model::facts::Facts;
-use skein_model::facts::LARGE_CLUSTER;
+use skein_model::facts::{Facts, LARGE_CLUSTER};
 use skein_model::fault::LinkRule;
 use skein_model::region::Regions;
 use skein_model::{NodeName, NodeNumber, RegionCode};

@@ -96,6 +96,15 @@ impl Probes {
         }
     }
 
+    pub(super) fn is_on_demand(&self) -> bool {
+        !self.measures_when_unused
+    }
+
+    /// A cluster can become small again, and a new node may take it for large at first.
+    pub(super) fn end_on_demand(&mut self) {
+        self.measures_when_unused = true;
+    }
+
     /// Returns when the next probe is due, or `None` if the connection is not needed and may time
     /// out. `is_current` says whether new streams use this connection.
     pub(super) fn next_due(

@@ -184,6 +184,9 @@ pub(super) async fn serve_connection(
     let sleep = tokio::time::sleep_until(clock::now().into());
     tokio::pin!(sleep);
     loop {
+        if probes.is_on_demand() && !*shared.connects_on_demand.borrow() {
+            probes.end_on_demand();
+        }
         let intervals = (shared.config.probe_busy, shared.probe_idle());
         let now = clock::now();
         let changed = peer.changed.notified();

@@ -73,6 +73,28 @@ async fn peer_on_demand_is_dialled_for_a_query_and_then_until_it_answers() {
 }
 
 #[tokio::test]
+async fn unused_link_is_measured_once_the_cluster_is_small() {
+    let mut cluster = Cluster::new();
+    let [a, b] = [1, 2].map(|node| {
+        let identity = cluster.identity(node);
+        cluster.start(identity, |_| {})
+    });
+    for node in [&a, &b] {
+        node.backhaul.connect_on_demand(true);
+        node.backhaul.set_peers(&cluster.peers);
+    }
+    a.echo(2, "connects").await.unwrap();
+    assert!(!a.report(2).measured);
+
+    for node in [&a, &b] {
+        node.backhaul.connect_on_demand(false);
+    }
+    b.echo(1, "wakes the connection").await.unwrap();
+
+    eventually(|| a.report(2), |report| report.measured).await;
+}
+
+#[tokio::test]
 async fn dead_peer_on_demand_loses_its_connection_and_is_not_suspect_after_its_return() {
     let mut cluster = Cluster::new();
     let [a, b] = [1, 2].map(|node| {
