@@ -129,7 +129,8 @@ pub async fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> Result<(),
 /// first request.
 ///
 /// # Errors
-/// [`JoinError`]. The refusal of a member is final; an unreachable member is skipped.
+/// [`JoinError`]. The refusal of a member is final; an unreachable member is skipped. If members are only silent, the
+/// join fails after the third round.
 pub async fn join(token: &str, args: JoinArgs) -> Result<(Identity, JoinReply), JoinError> {
     join_within(token, args, &Retries::default()).await
 }
