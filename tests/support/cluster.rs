@@ -348,7 +348,16 @@ impl Cluster {
 
     /// Returns a request to the cluster's API with the operator's token.
     pub(crate) fn api(&self, method: &str, path: &str) -> Request {
-        let url = json_string(&self.up_output["api"]["url"]);
+        self.api_request(&self.up_output["api"]["url"], method, path)
+    }
+
+    /// Like [`Self::api`], to the API of one node.
+    pub(crate) fn api_at(&self, node: &str, method: &str, path: &str) -> Request {
+        self.api_request(&self.node(node)["api"], method, path)
+    }
+
+    fn api_request(&self, url: &Value, method: &str, path: &str) -> Request {
+        let url = json_string(url);
         let address = url.trim_start_matches("http://").parse().expect("http://ip:port");
         let token = json_string(&self.up_output["api"]["token"]);
         Request::new(method, address, path).header("authorization", &format!("Bearer {token}"))
