@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
-use skein_model::NodeName;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -51,10 +50,10 @@ pub(super) async fn observe_once(client: &Client, nodes: &[RunningNodeJson], beg
         });
     }
     let mut observation = Observation { at: began.elapsed(), ..Observation::default() };
+    // A node whose task panics counts as one that did not answer.
+    observation.nodes.extend(nodes.iter().map(|node| (node.name.clone(), None)));
     while let Some(reported) = reports.join_next().await {
-        // A task only fails if it panics.
-        let reported: Option<(NodeName, Option<NodeReport>)> = reported.ok();
-        observation.nodes.extend(reported);
+        observation.nodes.extend(reported.ok());
     }
     observation
 }
