@@ -237,8 +237,10 @@ async fn resume(
 /// The registry's leader serves all other nodes. With the same share of a busy computer as each of a hundred nodes, it
 /// would fall behind, and their retries would keep the computer busy.
 fn nodes_with_low_priority(nodes: &[NodeSpec]) -> BTreeSet<NodeName> {
-    let learners = nodes.iter().skip(VOTERS).filter(|_| nodes.len() > LARGE_CLUSTER);
-    learners.map(|spec| spec.name.clone()).collect()
+    if nodes.len() <= LARGE_CLUSTER {
+        return BTreeSet::new();
+    }
+    nodes.iter().skip(VOTERS).map(|spec| spec.name.clone()).collect()
 }
 
 async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {

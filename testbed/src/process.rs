@@ -120,14 +120,13 @@ impl Process {
     pub(crate) fn lower_priority(&self) -> io::Result<()> {
         const STEPS: i32 = 10;
         let own = rustix::process::getpriority_process(None)?;
+        let group = rustix::process::Pid::from_raw(self.pid.as_raw()).ok_or(io::ErrorKind::InvalidInput)?;
         // As with a signal, the lock keeps the id from being used again.
         with(&self.table, |table| {
-            match rustix::process::Pid::from_raw(self.pid.as_raw())
-                .filter(|_| table.live.contains_key(&self.pid))
-            {
-                Some(group) => Ok(rustix::process::setpriority_pgrp(Some(group), own + STEPS)?),
-                None => Ok(()),
+            if table.live.contains_key(&self.pid) {
+                rustix::process::setpriority_pgrp(Some(group), own + STEPS)?;
             }
+            Ok(())
         })
     }
 

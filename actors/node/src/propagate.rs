@@ -62,7 +62,8 @@ pub(super) async fn nodes(
     gossip: Gossip,
     cancel: CancellationToken,
 ) {
-    let (mut states, mut members) = (registry.watch(), gossip.members());
+    let mut states = registry.watch();
+    let mut members = gossip.members();
     states.mark_changed();
     loop {
         tokio::select! {
