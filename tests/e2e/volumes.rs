@@ -167,22 +167,20 @@ fn volume_can_be_mounted_where_the_host_has_no_directory() {
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad", "--no-demo"]);
     cluster.skein(&["apps", "create", "shop"]).expect_success();
     let volume = cluster.skein_json(&["volumes", "create", "data", "-a", "shop", "--json"]);
-    let script = "echo kept > /var/lib/skein-test/deep/file; ls /var/lib | wc -l; exec sleep 1000";
+    let script =
+        "echo kept > /var/lib/skein-test/deep/file; echo entries=$(ls /var/lib | wc -l); exec sleep 1000";
     let mounts = json!([{"volume": volume["id"], "path": "/var/lib/skein-test/deep"}]);
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}, "mounts": mounts}}).to_string();
     let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).expect_success().json();
+    let visible_entries: usize = eventually("the Machine has counted the entries", TIMEOUT, || {
+        let log = cluster.skein(&["logs", "-a", "shop"]).expect_success();
+        let count = log.lines().find_map(|line| line.rsplit_once("entries=")?.1.parse().ok());
+        count.ok_or(log)
+    });
     let file = cluster.data_dir("iad-1").join("volumes").join(json_string(&volume["id"])).join("file");
-    let content = eventually("the file is on the volume", TIMEOUT, || fs::read_to_string(&file));
-    assert_eq!(content, "kept\n");
+    assert_eq!(fs::read_to_string(&file).unwrap(), "kept\n");
     assert!(!Path::new("/var/lib/skein-test").exists());
     let entries = fs::read_dir("/var/lib").unwrap().count() + 1;
-    let log = eventually("the Machine has written to its log", TIMEOUT, || {
-        match cluster.skein(&["logs", "-a", "shop"]).expect_success() {
-            log if log.is_empty() => Err(log),
-            log => Ok(log),
-        }
-    });
-    let visible_entries: usize = log.trim().rsplit(' ').next().unwrap().parse().unwrap();
     assert!(
         visible_entries + 3 >= entries,
         "the Machine sees the entries of the host's directory: {visible_entries} of {entries}"
