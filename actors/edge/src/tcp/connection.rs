@@ -118,7 +118,7 @@ pub(crate) async fn serve(
             Step::Attempt(target) => {
                 let mut in_flight =
                     state.estimates.record_sent(&target.machine, &snapshot, clock::monotonic_ms_at(now));
-                let opened = open(state, &snapshot, &target, addresses, routing.deadline()).await;
+                let opened = open(state, &snapshot, &target, addresses, routing.answer_deadline()).await;
                 let sent_at = std::mem::replace(&mut now, clock::now());
                 match opened {
                     Ok(Opened { load, machine, permit, suspended }) => {

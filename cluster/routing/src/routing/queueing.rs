@@ -1,5 +1,7 @@
 //! Waiting for a free slot at a Machine, or for the start of a Machine.
 
+use std::time::{Duration, Instant};
+
 use skein_model::code::ErrorCode;
 
 use super::preferred::PREFERRED_START;
@@ -12,7 +14,19 @@ use crate::autostop::wake::{StartDecision, WaitHistory};
 use crate::explain::Awaited;
 use crate::queue::QueueFull;
 
+/// The least time that a worker has to answer a request whose turn in the queue has come.
+const MIN_ANSWER_TIME: Duration = Duration::from_secs(2);
+
 impl<S: EdgeResources> Routing<S> {
+    /// The time until which the worker can admit or refuse the current attempt. A turn can come just before
+    /// [`Self::deadline`]. Without the answer, nobody would know whether the app has the request.
+    pub fn answer_deadline(&self) -> Instant {
+        match &self.waiting.queued {
+            Some(queued) => self.deadline.max(queued.turn_began + MIN_ANSWER_TIME),
+            None => self.deadline,
+        }
+    }
+
     /// The request's position in the queue, while it waits.
     pub fn place(&self) -> Option<&S::Place> {
         self.waiting.queued.as_ref().map(|queued| &queued.place)

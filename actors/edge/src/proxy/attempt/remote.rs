@@ -61,7 +61,7 @@ impl ProxiedRequest<'_> {
             headers.insert(EXPECT, expect::CONTINUE);
             continue_at = Some(clock::now() + expect::DECISION_TIMEOUT);
         }
-        let preamble = self.preamble(state, target, routing.deadline(), traceparent);
+        let preamble = self.preamble(state, target, routing.answer_deadline(), traceparent);
         let head = RequestHead { method: self.method.clone(), target: self.target(routing).clone(), headers };
         let reader = self.reader();
         let has_no_more_data = reader.is_none() && self.upgrade.is_none();
@@ -166,7 +166,7 @@ impl ProxiedRequest<'_> {
         let lost = |code| Failed::new(Failure::Broken { code, reached_app: true });
         let idempotent = self.method.is_idempotent();
         let mut admitted = false;
-        let mut first = path.first_frame(receiver, routing.deadline(), continue_at.is_some()).await;
+        let mut first = path.first_frame(receiver, routing.answer_deadline(), continue_at.is_some()).await;
         loop {
             let frame = match first.take() {
                 Some(frame) => frame,
@@ -177,7 +177,7 @@ impl ProxiedRequest<'_> {
                         span.fail("suspect");
                         return Err(path.failure(lost(ErrorCode::PU03), true));
                     }
-                    () = tokio::time::sleep_until(routing.deadline().into()), if !admitted => {
+                    () = tokio::time::sleep_until(routing.answer_deadline().into()), if !admitted => {
                         span.fail("timeout");
                         return Err(lost(ErrorCode::PU03));
                     }

@@ -8,6 +8,7 @@ use http::{Request, Response};
 use skein_cluster::BoxFuture;
 use skein_edge::{EdgeConfig, MachineStarter};
 use skein_model::code::ErrorCode;
+use skein_model::fault::LinkRule;
 use skein_model::machine::MachineState;
 use skein_model::{MachineId, NodeNumber};
 use skein_routing::autostop::start::{Demand, RegionalPort};
@@ -247,6 +248,29 @@ async fn replay_timeout_includes_waiting_for_capacity_or_a_start() {
                 assert_eq!(failure_field(&source.requests()[1], "reason"), "timeout", "full {full}");
             }
         }
+    }
+}
+
+/// A request in the queue asks its Machine again and again, so on a long link a refusal is under way most of the time.
+#[tokio::test]
+async fn replay_falls_back_when_its_timeout_ends_while_a_refusal_is_under_way() {
+    for instruction in
+        ["app=worker;timeout=2s;fallback=prefer_self", "app=worker;timeout=2300ms;fallback=prefer_self"]
+    {
+        let source = replaying_source(instruction).await;
+        let held = Server::with_service(|_| Box::pin(std::future::pending())).await;
+        let (cluster, edge) = source_and_workers(&source, &[held.address], ONE_REQUEST_LIMIT, |_| {}).await;
+        let mut request = request("GET", "/", "");
+        request.headers_mut().insert("host", "worker.localhost".parse().unwrap());
+        let mut clients = JoinSet::new();
+        clients.spawn(send(edge, request));
+        eventually("the Machine is full", || cluster.in_flight(MachineId::from_bits(2)) == 1).await;
+        let long = LinkRule { delay_us: 500_000, ..LinkRule::default() };
+        cluster.nodes[1].links.set_faults([(cluster.nodes[0].number, long)].into());
+
+        let response = send(edge, order_request()).await;
+        assert_eq!(response.status, 418, "{instruction}: {}", response.text());
+        assert_eq!(failure_field(&source.requests()[1], "reason"), "timeout");
     }
 }
 
