@@ -19,7 +19,7 @@ const MIN_ANSWER_TIME: Duration = Duration::from_secs(2);
 
 impl<S: EdgeResources> Routing<S> {
     /// The time until which the worker can admit or refuse the current attempt. A turn can come just before
-    /// [`Self::deadline`]. Without the answer, nobody would know whether the app has the request.
+    /// [`Self::deadline`]. Without the worker's answer, the edge cannot tell whether the app has the request.
     pub fn answer_deadline(&self) -> Instant {
         match &self.waiting.queued {
             Some(queued) => self.deadline.max(queued.turn_began + MIN_ANSWER_TIME),
