@@ -2,7 +2,9 @@
 
 set positional-arguments := true
 
-static := "-Ctarget-feature=+crt-static"
+# In a static program, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
+# instead, which can take minutes in a virtual machine without a source of entropy.
+static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
 servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: upgrades::"
 
 [private]
@@ -135,7 +137,7 @@ release:
     set -euo pipefail
     pgo="{{ justfile_directory() }}/target/pgo"
     host=$(rustc -vV | sed -n 's/^host: //p')
-    build() { RUSTFLAGS="{{ static }} $1" cargo build --release --locked --bin skein --target "$host" --target-dir "$pgo"; }
+    build() { RUSTFLAGS={{ quote(static) }}" $1" cargo build --release --locked --bin skein --target "$host" --target-dir "$pgo"; }
     if [ ! -s "$pgo/skein.profdata" ]; then
         # The tool must be of the compiler's version of LLVM.
         if ! merge=$(command -v "llvm-profdata-$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"); then
@@ -169,7 +171,7 @@ package: release
             continue
         fi
         export "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_GNU_LINKER=$cpu-linux-gnu-gcc"
-        RUSTFLAGS="{{ static }}" cargo build --release --locked --bin skein --target "$target" --target-dir target/pgo
+        RUSTFLAGS={{ quote(static) }} cargo build --release --locked --bin skein --target "$target" --target-dir target/pgo
         install "target/pgo/$target/release/skein" "$out/skein-linux-$cpu"
         packaging/pack "$out/skein-linux-$cpu" "$out" target/skein
     done
