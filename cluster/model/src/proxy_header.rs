@@ -125,7 +125,9 @@ pub fn read(bytes: &[u8]) -> Result<ParsedHeader, InvalidHeader> {
     // A header of version 2 has exactly this length. A header of version 1 ends with its line.
     let max_length = match bytes.first() {
         None => return Ok(ParsedHeader::Incomplete),
-        Some(b'P') if has_prefix(V1_PREFIX) => MAX_V1,
+        Some(b'P') if has_prefix(V1_PREFIX) => {
+            bytes.iter().take(MAX_V1).position(|&byte| byte == b'\n').map_or(MAX_V1, |end| end + 1)
+        }
         Some(b'\r') if has_prefix(V2_PREFIX) => match bytes.get(V2_FIXED_LENGTH - 2..V2_FIXED_LENGTH) {
             Some(length) => V2_FIXED_LENGTH + usize::from(u16::from_be_bytes([length[0], length[1]])),
             None => return Ok(ParsedHeader::Incomplete),
@@ -284,6 +286,14 @@ mod tests {
         assert_eq!(read(b"PROXY UNKNOWN\r\nx"), Ok(ParsedHeader::Complete(None, 15)));
         let long = b"PROXY UNKNOWN ffff:f...f:ffff ffff:f...f:ffff 65535 65535\r\n";
         assert_eq!(read(long), Ok(ParsedHeader::Complete(None, long.len())));
+    }
+
+    #[test]
+    fn line_that_ends_without_a_carriage_return_is_malformed_however_much_has_arrived() {
+        let (line, rest) = (&b"PROXY UNKNOWN a\n"[..], &b"GET / HTTP/1.1\r\n"[..]);
+        for cut in 0..=rest.len() {
+            assert_eq!(read(&[line, &rest[..cut]].concat()), Err(InvalidHeader::Malformed), "{cut}");
+        }
     }
 
     #[test]
