@@ -96,6 +96,8 @@ impl RequestHead {
         let mut decoder = HeadDecoder::new(payload)?;
         let method = decoder.read_bytes().and_then(|method| Method::from_bytes(&method).ok());
         let target = decoder.read_bytes().and_then(|target| Uri::from_maybe_shared(target).ok());
+        // No node sends a host in the target, and `encode` would lose it.
+        let target = target.filter(|target| target.authority().is_none());
         let (Some(method), Some(target)) = (method, target) else { return Err(malformed("no request line")) };
         Ok(Self { method, target, headers: decoder.headers()? })
     }
@@ -238,6 +240,23 @@ mod tests {
         }
         let read = head(&headers).unwrap().headers;
         assert_eq!((read.len(), &read["a"]), (1, &HeaderValue::from_static("3")));
+    }
+
+    #[test]
+    fn target_with_a_host_is_refused() {
+        let decode = |target: &str| {
+            let mut bytes = vec![VERSION];
+            put(&mut bytes, b"GET");
+            put(&mut bytes, target.as_bytes());
+            put_headers(&mut bytes, &HeaderMap::new());
+            RequestHead::decode(bytes.into()).map(|head| head.target.to_string())
+        };
+        for target in ["/a?b", "//example.com/a", "*"] {
+            assert_eq!(decode(target), Ok(target.to_owned()));
+        }
+        for target in ["example.com:443", "http://example.com/a"] {
+            assert_eq!(decode(target), Err(malformed("no request line")), "{target}");
+        }
     }
 
     #[test]
