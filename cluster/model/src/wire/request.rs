@@ -119,7 +119,7 @@ impl From<Refused> for WireRefusal {
 
 impl From<WireRefusal> for Refused {
     fn from(WireRefusal(reason, age_ms, load): WireRefusal) -> Self {
-        if reason == RefuseReason::Unreachable && load == u32::MAX {
+        if matches!((reason, load), (RefuseReason::LinkFull, _) | (RefuseReason::Unreachable, u32::MAX)) {
             Self { reason: RefuseReason::LinkFull, age_ms, load: 0 }
         } else {
             Self { reason, age_ms, load }
@@ -149,4 +149,16 @@ crate::formats! {
     Reset: "reset",
     Admitted: "admission",
     Refused: "refusal",
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_link_has_no_load_in_either_form() {
+        let full = Refused { reason: RefuseReason::LinkFull, age_ms: 7, load: 0 };
+        assert_eq!(Refused::from(WireRefusal::from(full.clone())), full);
+        assert_eq!(Refused::from(WireRefusal(RefuseReason::LinkFull, 7, 101)), full);
+    }
 }
