@@ -290,7 +290,8 @@ mod tests {
 
     #[test]
     fn line_that_ends_without_a_carriage_return_is_malformed_however_much_has_arrived() {
-        let (line, rest) = (&b"PROXY UNKNOWN a\n"[..], &b"GET / HTTP/1.1\r\n"[..]);
+        let line = b"PROXY UNKNOWN a\n".as_slice();
+        let rest = b"GET / HTTP/1.1\r\n";
         for cut in 0..=rest.len() {
             assert_eq!(read(&[line, &rest[..cut]].concat()), Err(InvalidHeader::Malformed), "{cut}");
         }
