@@ -5,7 +5,7 @@ use skein_model::machine::Autostop::{Off, Stop, Suspend};
 use super::*;
 
 /// The `fly.toml` of a typical Node.js (Express) web app.
-const EXPRESS: &str = include_str!("../../../fly-toml/src/tests/express.toml");
+const EXPRESS: &str = include_str!("../../../../libs/fly-toml/src/tests/express.toml");
 
 #[test]
 fn a_typical_web_app_converts_to_the_expected_machine_config() {
