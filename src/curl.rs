@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use skein_api_client::Client;
 use skein_api_types::EndpointRequest;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppName;
 use skein_model::tls::is_local;
 use skein_routing::explain::{RequestRef, lines};

@@ -24,7 +24,7 @@ use skein_api_client::{CallError, Client, MachineList, name_app};
 use skein_api_types::NodeJson;
 use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
 use skein_api_types::releases::{Change, Deployment, Options, Strategy, Target};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
 use skein_model::region::Regions;
 use skein_model::tls::is_local;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{anyhow, bail};
 use clap::Args;
 use skein_api_client::CallError;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_routing::explain::lines;
 
 use super::ctx::Ctx;

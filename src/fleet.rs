@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skein_api_client::{CallError, Client, MachineVerb};
 use skein_api_types::machines::{CreateMachine, UpdateMachine};
 use skein_api_types::releases::{GroupMount, Target};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::machine::MachineJson;
 use skein_model::{AppName, MachineId, NodeName, VolumeId};
 use skein_releases::Run;

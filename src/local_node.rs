@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use skein_api_client::Target;
 use skein_api_types::RunningNodeJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::identity::Identity;
 use skein_node::{NodeConfig, files, local_token};
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use skein_api_client::{Client, Target};
-use skein_cluster::clock;
+use skein_clock as clock;
 
 use crate::contexts::{Context, Contexts};
 use crate::ctx::Ctx;

@@ -19,7 +19,7 @@ pub(crate) use list::{list, list_with_apps, listing, print_errors, table};
 pub(crate) use run::RunArgs;
 use skein_api_client::{Call, CallError, Client, MachineVerb, Wait};
 use skein_api_types::machines::{Signal, StopMachine};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppName;
 use skein_model::machine::{GoDuration, MachineState};
 

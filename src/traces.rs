@@ -7,7 +7,7 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use skein_api_client::CallError;
 use skein_api_types::trace::{TraceFilter, TraceSummary};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppName;
 use skein_model::event::TraceKind;
 use skein_model::machine::GoDuration;

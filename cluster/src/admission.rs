@@ -123,8 +123,8 @@ mod tests {
     use ulid::Ulid;
 
     use super::*;
-    use crate::clock;
     use crate::local::Upstream;
+    use skein_clock as clock;
 
     const WEB: AppId = AppId(Ulid(1));
 

@@ -72,7 +72,8 @@ use crate::entropy::Entropy;
 use crate::identity::{Identity, certificate_name};
 use crate::link::{LinkTable, canonical};
 use crate::supervision::{TaskSupervisor, Tasks};
-use crate::{BoxFuture, clock, entropy, link};
+use crate::{BoxFuture, entropy, link};
+use skein_clock as clock;
 
 /// How many refusals in a row this node needs before it accepts that it was removed. A single
 /// member may not know yet that the key was admitted again.

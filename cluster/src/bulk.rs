@@ -11,7 +11,7 @@ use skein_model::wire::Query;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::backhaul::{AskError, Backhaul};
-use crate::clock;
+use skein_clock as clock;
 
 pub const PART_BYTES: u64 = 64 << 10;
 const PART_TIMEOUT: Duration = Duration::from_secs(30);

@@ -26,8 +26,8 @@ use skein_model::tls::is_local;
 pub use store::{CertificateError, ClusterCertificates};
 
 use crate::backhaul::tls::provider;
-use crate::clock;
 use crate::identity::DataKey;
+use skein_clock as clock;
 
 /// A certificate is replaced when its remaining lifetime is below this, a third of its lifetime.
 const RENEW_BEFORE: Duration = Duration::from_secs(10 * 24 * 3600);

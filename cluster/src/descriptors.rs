@@ -19,7 +19,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::{TcpSocket, TcpStream};
 
 pub use self::shares::{Holder, Share};
-use crate::clock;
+use skein_clock as clock;
 
 /// The use of a descriptor. When descriptors run short, the uses are refused in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,10 +22,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::clock;
 use crate::configs::Configs;
 use crate::gossip::Members;
 use crate::published_snapshot::SnapshotPublisher;
+use skein_clock as clock;
 
 /// The minimum time between two folds.
 pub const FOLD_INTERVAL: Duration = Duration::from_millis(10);

@@ -17,7 +17,7 @@ use serde::Serialize;
 use skein_api_client::Client;
 use skein_api_types::ClusterJson;
 use skein_chaos::{Lease, Outcome, RunOptions, RunRecord, builtins, parse_scenario};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppName;
 
 use self::display::{LiveDisplay, Terminal};

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use skein_api_types::LogLineJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::machine::{MachineEvent, MachineJson};
 use skein_model::{AppName, MachineId, NodeName, RequestId};
 use skein_routing::explain;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_api_types::activity::{HopEnd, RequestSummary};
 use skein_api_types::events::{MachineRow, NodeRow};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::machine::MachineState;
 use skein_model::{AppName, NodeNumber};
 

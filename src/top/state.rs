@@ -1,7 +1,7 @@
 //! The state of the view. Keys (`keys.rs`) and updates from the cluster change it, and `draw.rs` draws it. Nothing here
 //! does I/O.
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::{AppName, MachineId};
 
 use super::change::{Action, Change};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use skein_cluster::clock::unix_us;
+use skein_clock::unix_us;
 
 use crate::support::process::{ChildGuard, program};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};

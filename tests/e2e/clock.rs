@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use skein_cluster::clock::unix_ms;
+use skein_clock::unix_ms;
 use skein_cluster::identity::{Identity, expires_at_ms};
 
 use crate::support::cluster::{COMMAND_TIMEOUT, SKEIN, TestEnvironment, json_string};

@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use serde_json::Value;
-use skein_cluster::clock::unix_ms;
+use skein_clock::unix_ms;
 
 use crate::support::cluster::json_string;
 use crate::support::process::{pids_with_env, signal};

@@ -28,7 +28,7 @@ pub(crate) use skein_testing::skipped;
 /// The deadline for conditions that normally hold within a second on an idle host.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) use skein_cluster::clock::now;
+pub(crate) use skein_clock::now;
 
 /// Calls `probe` until it returns `Ok`. Panics after `deadline` with the last error.
 #[track_caller]

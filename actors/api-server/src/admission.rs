@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use skein_api_types::ASK_ANOTHER_NODE;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppId;
 use skein_node::FromPeer;
 use skein_storage::registry::{Outdated, Trouble};

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use skein_api_types::apps::{AppJson, AppList, CreateApp, CreatedApp, OrgInfo};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::facts::{App, Command, Facts, Outcome};
 use skein_model::snapshot::Snapshot;

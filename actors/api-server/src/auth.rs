@@ -5,7 +5,7 @@
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_machine::privileged::Author;
 use skein_model::facts::{App, Facts, Org, Scope, Token};
 use skein_model::{AppId, OrgId, TokenId};

@@ -13,8 +13,8 @@ use response::{detail, dns_records, summary, warning};
 use skein_api_types::certificates::{
     AcmeCertificate, CertificateCheck, CertificateDetail, CertificateList, CustomCertificate,
 };
+use skein_clock as clock;
 use skein_cluster::certificates::import;
-use skein_cluster::clock;
 use skein_model::HostName;
 use skein_model::facts::{App, Command, Facts, HostnameEntry, Source};
 use skein_model::service::ServicePorts;

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
 use skein_api_types::images::{ImageJson, PullImage, PulledImage};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_images::manifest::own_architecture;
 use skein_images::{CLUSTER_REGISTRY, Credentials, ImageError, ImageName, Pull};
 use skein_machine::MachineError;

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use skein_api_types::address_check::{check_ports_for_flycast_address, check_ports_for_shared_address};
 use skein_api_types::ips::{AllocateIp, IpJson, IpList, IpNetwork, OnServers, PRIVATE};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::{AddressKind, Allocation, App, Command, Facts, FlycastAddress, Outcome};
 use skein_model::machine::MachineConfig;
 use skein_model::region::{RegionCode, Regions};

@@ -13,7 +13,7 @@ use axum::response::Response;
 use data_encoding::BASE64;
 use serde::de::value::{Error as NameError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::sealed::secret_key_context as context;
 use skein_model::facts::{Command, KeyKind, Secret};
 use skein_model::{AppId, SecretName};

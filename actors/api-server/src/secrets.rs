@@ -11,7 +11,7 @@ use axum::response::Response;
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use skein_api_types::secrets::{SecretJson, SecretList, SetSecret, UpdateSecrets};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::identity::DataKey;
 use skein_model::facts::{Command, MAX_SECRET, Secret, SecretsChange, TENANCY_LEVEL};
 use skein_model::{AppId, SecretName};

@@ -14,7 +14,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde::Deserialize;
 use skein_api_types::volumes::{CreateVolume, VOLUME_COPY_TIMEOUT, VolumeJson};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, Facts, Volume};

@@ -283,7 +283,7 @@ impl Backups {
         };
         for entry in entries {
             // The copy of a volume has the time of modification of its original.
-            let (entry, now_s) = (entry?, skein_cluster::clock::unix_ms() as i64 / 1_000);
+            let (entry, now_s) = (entry?, skein_clock::unix_ms() as i64 / 1_000);
             if now_s - std::os::unix::fs::MetadataExt::ctime(&entry.metadata()?)
                 > BACKUP_TIMEOUT.as_secs() as i64
             {

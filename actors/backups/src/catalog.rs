@@ -18,7 +18,7 @@ use object_store::path::Path;
 use rustic_core::Id;
 use serde::{Deserialize, Serialize};
 use skein_api_types::backups::BackupJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::Facts;
 use skein_model::image::Digest;
 use skein_model::{NodeNumber, VolumeId};

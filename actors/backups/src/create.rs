@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skein_api_types::backups::BackupJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_events::EventKind;
 use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{NodeNumber, codec};

@@ -33,8 +33,7 @@ fn wanted_copies(facts: &Facts, keep: usize) -> BTreeMap<String, usize> {
 }
 
 fn is_old(object: &ObjectMeta) -> bool {
-    skein_cluster::clock::unix_ms() as i64 - object.last_modified.timestamp_millis()
-        > UNLISTED.as_millis() as i64
+    skein_clock::unix_ms() as i64 - object.last_modified.timestamp_millis() > UNLISTED.as_millis() as i64
 }
 
 impl Backups {

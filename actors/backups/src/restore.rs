@@ -68,7 +68,7 @@ impl Backups {
                 users: Default::default(),
                 tags: Default::default(),
                 sources: Default::default(),
-                used_ms: skein_cluster::clock::unix_ms(),
+                used_ms: skein_clock::unix_ms(),
                 ..Image::clone(image)
             };
             self.config.registry.propose(Command::PutImage { image }).await?;

@@ -1,6 +1,6 @@
 //! Decides when a backup is due, and which node makes it.
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::NodeNumber;
 use skein_model::facts::{BackupPlan, Facts};
 

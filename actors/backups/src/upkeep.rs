@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::BackupPlan;
 use skein_supervise::progress;
 use tokio::task::spawn_blocking;

@@ -13,7 +13,7 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use rustls::pki_types::CertificateDer;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_http::{Body, Client, ClientOptions, Proxies};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::certificates::CertificateRequest;
 use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::DataKey;
 use skein_cluster::sealed::acme_account_context as context;
-use skein_cluster::{BoxFuture, clock};
 use skein_events::EventKind;
 use skein_model::domain::due::{DueHost, Need};
 use skein_model::domain::{Configured, ExpectedRecords, Reason, Records, Trouble, due};

@@ -16,10 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ractor::ActorRef;
+use skein_clock as clock;
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::{Backhaul, FrameStream, Peers};
 use skein_cluster::metrics::Families;
-use skein_cluster::{LocalReader, SnapshotReader, clock};
+use skein_cluster::{LocalReader, SnapshotReader};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
 use skein_model::snapshot::Snapshot;

@@ -42,7 +42,7 @@ pub async fn run(images: Images, used: UsedImages, cancel: CancellationToken) {
 async fn repeat<F: Future<Output = Result<(), ImageError>>>(duty: impl Fn() -> F) {
     let mut last = Ok(());
     loop {
-        skein_cluster::clock::next_tick(INTERVAL).await;
+        skein_clock::next_tick(INTERVAL).await;
         let result = duty().await;
         progress::record(&result);
         if let Some(error) = result.as_ref().err().filter(|_| result != last) {

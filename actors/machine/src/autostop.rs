@@ -9,7 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::{BoxFuture, SnapshotReader, clock};
+use skein_clock as clock;
+use skein_cluster::{BoxFuture, SnapshotReader};
 use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{MachineId, NodeNumber, RegionCode};
 use skein_routing::autostop::start::{Demand, RegionalPort, Starter};

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 
 use serde::{Deserialize, Serialize};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::{AppName, MachineId, RegionCode};
 
 use self::exit_reason::StderrTail;

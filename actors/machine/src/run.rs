@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use skein_clock as clock;
 use skein_cluster::statics::StaticFiles;
-use skein_cluster::{BoxFuture, Upstream, clock};
+use skein_cluster::{BoxFuture, Upstream};
 use skein_model::machine::CheckStatus;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

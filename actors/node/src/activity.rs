@@ -9,8 +9,9 @@ use skein_api_types::activity::{
     Activity, MAX_REPORTED_EVENTS, NodeReport, PeerState, RecentEvents, Reporter, Tables, Traffic,
 };
 use skein_api_types::events::EventRow;
+use skein_clock as clock;
+use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::{Backhaul, PeerReport, Peers};
-use skein_cluster::{SnapshotReader, clock};
 use skein_edge::Edge;
 use skein_model::NodeNumber;
 use skein_model::region::Regions;

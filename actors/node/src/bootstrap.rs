@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::Context as _;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::Identity;
 use skein_cluster::join::{self, JoinArgs};

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_machine::privileged::Author;
 use skein_machine::{MachineError, Machines, Update};
 use skein_model::MachineId;

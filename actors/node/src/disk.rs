@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use folder_tree::Disk;
+use skein_clock as clock;
+use skein_cluster::SnapshotReader;
 use skein_cluster::gossip::Gossip;
-use skein_cluster::{SnapshotReader, clock};
 use skein_machine::{LayerWatch, Machines};
 use skein_model::disk::{DiskReport, VolumeSizes};
 use skein_model::facts::{DISKS_LEVEL, Facts};

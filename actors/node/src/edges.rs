@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::descriptors::DescriptorUse;
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::metrics::Durations;

@@ -6,7 +6,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::clock;
+use skein_clock as clock;
+use skein_cluster::certificate_time;
 use skein_cluster::identity::{Identity, expires_at_ms};
 use skein_model::facts::{Facts, Source};
 use skein_model::{HostName, NodeNumber};
@@ -95,7 +96,7 @@ pub(super) async fn run(registry: RaftRegistry, identity: Arc<Identity>, cancel:
 async fn check_node_certificates(identity: &Identity) -> Infallible {
     let mut checked_ms = 0;
     loop {
-        let now_ms = clock::node_certificate_time_ms();
+        let now_ms = certificate_time::node_certificate_time_ms();
         if now_ms.abs_diff(checked_ms) >= DAY_MS {
             warn_about_node_certificates(identity, now_ms);
             checked_ms = now_ms;

@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use skein_clock as clock;
+use skein_cluster::Gossip;
+use skein_cluster::certificate_time;
 use skein_cluster::certificates::ClusterCertificates;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{Gossip, clock};
 use skein_dns::DnsServer;
 use skein_machine::Machines;
 use skein_model::node_faults::NodeFaults;
@@ -50,7 +52,7 @@ impl InjectedFaults {
         self.gossip.set_unreadable(faults.unreadable_gossip);
         self.stall.set(if faults.stalled { 1.0 } else { faults.overloaded });
         self.publish_status.set_frozen(faults.frozen);
-        clock::set_node_certificate_age_days(faults.certificate_age_days);
+        certificate_time::set_node_certificate_age_days(faults.certificate_age_days);
         *current = faults;
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::STALE_VIEW;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::gossip::Gossip;
 use skein_cluster::publish::PublishStatus;
 use skein_edge::Edge;

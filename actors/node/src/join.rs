@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 
+use skein_clock as clock;
 use skein_cluster::backhaul::JoinPolicy;
 use skein_cluster::identity::{Authority, DataKey};
 use skein_cluster::join::check_family;
-use skein_cluster::{BoxFuture, clock, token};
+use skein_cluster::{BoxFuture, token};
 use skein_model::facts::{Command, Outcome, Refusal};
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest};
 use skein_storage::registry::{ProposeError, RaftRegistry};

@@ -5,8 +5,9 @@ use std::os::fd::OwnedFd;
 use std::process::Stdio;
 use std::time::Duration;
 
+use skein_clock as clock;
+use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Backhaul;
-use skein_cluster::{SnapshotReader, clock};
 use skein_edge::Edge;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::cgroups::Cgroups;

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
+use skein_clock as clock;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::certificates::RootCa;
 use skein_cluster::identity::{Authority, DataKey, Identity, is_due_for_renewal};
-use skein_cluster::{clock, sealed};
+use skein_cluster::sealed;
 use skein_model::facts::{AppAuthority, Command, NewAuthorities};
 use skein_model::wire::{ClusterKeys, Query};
 use skein_model::{NodeName, NodeNumber, codec};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::servers::{LinkCheckJson, LinkQualityJson};
-use skein_cluster::{clock, echo, join};
+use skein_clock as clock;
+use skein_cluster::{echo, join};
 use skein_model::NodeNumber;
 use skein_model::facts::Node;
 use skein_model::suspicion::Proximity as _;

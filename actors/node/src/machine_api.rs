@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use http::Request;
 use http::header::AUTHORIZATION;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::descriptors::DescriptorUse;
 use skein_cluster::identity::DataKey;
 use skein_http::ServerOptions;

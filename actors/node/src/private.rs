@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use skein_clock as clock;
 use skein_cluster::identity::Identity;
 use skein_cluster::mesh::MeshSocket;
-use skein_cluster::{LinkTable, SnapshotReader, clock};
+use skein_cluster::{LinkTable, SnapshotReader};
 use skein_edge::Edge;
 use skein_model::NodeNumber;
 use skein_model::key::WireGuardEndpoint;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::publish::PublishStatus;
 use skein_edge::Edge;
 use skein_model::NodeNumber;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::supervision::{self, TaskSupervisor};
 use skein_supervise::progress::{self, Progress};
 use skein_supervise::{

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::metrics::Durations;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::Facts;
 use skein_model::image::Digest;
 use skein_model::machine::{MachineConfig, MachineJson};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::releases::{Target, find};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::{Facts, ReleasedMachine};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeNumber};

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::interface::Interface;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{NodeLabel, NodeName, NodeNumber};

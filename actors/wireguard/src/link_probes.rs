@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::NodeNumber;
 use skein_supervise::progress;
 

@@ -13,7 +13,7 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::PublicKey;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::mesh::MeshSocket;
 use skein_model::NodeNumber;
 use tokio_util::sync::CancellationToken;

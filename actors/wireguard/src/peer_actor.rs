@@ -184,7 +184,7 @@ impl PeerActors {
     /// Tells the actors of users' computers where their datagrams come from. Never returns.
     pub(crate) async fn follow_roaming(&self) {
         loop {
-            skein_cluster::clock::next_tick(ROAM_INTERVAL).await;
+            skein_clock::next_tick(ROAM_INTERVAL).await;
             for (remote, at) in self.mesh.computer_addresses() {
                 if let Some((_, address)) = self.actors().get(&remote)
                     && let Some(old) = address.orders()
@@ -218,7 +218,7 @@ fn send_changes(peer: &PeerAddress, old: TunnelEndpoint, new: TunnelEndpoint) {
 
 #[cfg(test)]
 mod tests {
-    use skein_cluster::clock;
+    use skein_clock as clock;
     use skein_model::NodeNumber;
     use skein_model::key::WireGuardEndpoint;
     use skein_model::sixpn::FIRST_PEER;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use ractor::ActorRef;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::interface::Interface;
 use skein_cluster::metrics::Families;
 use skein_model::policy::{Direction, RuleRef, Transport};

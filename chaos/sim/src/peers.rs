@@ -27,7 +27,7 @@ pub struct Clock {
 
 impl Default for Clock {
     fn default() -> Self {
-        Self { epoch: skein_cluster::clock::now(), now: AtomicU64::new(0) }
+        Self { epoch: skein_clock::now(), now: AtomicU64::new(0) }
     }
 }
 

@@ -17,7 +17,7 @@ use super::parts::BackhaulParts;
 use super::share::{Priority, SMALL_BYTES};
 use super::stream::{FrameStream, StreamError};
 use super::{AskError, Backhaul, OpenError, stream};
-use crate::clock;
+use skein_clock as clock;
 
 /// The longest time that a relaying node waits for an answer, whatever deadline the query has.
 const MAX_RELAY_TIME: Duration = Duration::from_secs(120);

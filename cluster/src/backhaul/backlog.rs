@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn lasting_backlog_refuses_only_the_app_that_makes_it() {
         let backlog = Arc::default();
-        let start = crate::clock::now();
+        let start = skein_clock::now();
         for burst in [start, start + MAX_WAIT * 10] {
             let _quiet = add(&backlog, QUIET, 2, 30_000);
             let mut busy = add(&backlog, BUSY, 40, 30_000);
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn few_large_responses_refuse_nothing() {
         let backlog = Arc::default();
-        let start = crate::clock::now();
+        let start = skein_clock::now();
         let _large = add(&backlog, BUSY, MIN_STREAMS - 1, RATE);
         assert!(
             !backlog.is_full_for(BUSY, RATE, start) && !backlog.is_full_for(BUSY, RATE, start + MAX_WAIT)

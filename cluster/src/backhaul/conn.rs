@@ -19,7 +19,7 @@ use super::tls;
 use super::types::BackhaulConfig;
 use super::unread::Unread;
 use super::window::Credits;
-use crate::clock;
+use skein_clock as clock;
 
 /// The number of unanswered probes that are remembered.
 const MAX_PENDING_PROBES: usize = 16;

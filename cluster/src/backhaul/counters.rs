@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::clock;
+use skein_clock as clock;
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {

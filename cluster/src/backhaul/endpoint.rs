@@ -19,7 +19,8 @@ use tokio_util::task::TaskTracker;
 
 use super::{BackhaulConfig, congestion, window};
 use crate::identity::Identity;
-use crate::{clock, link};
+use crate::link;
+use skein_clock as clock;
 
 /// The maximum size of the datagrams that a connection queues in each direction, in bytes. When a queue
 /// is full, its oldest datagrams are dropped.

@@ -14,7 +14,7 @@ use super::backlog::BacklogEntry;
 use super::share::{Priority, SMALL_BYTES};
 use super::streams::{InFlight, Streams};
 use super::window::{FIRST_WINDOW, SendWindow};
-use crate::clock;
+use skein_clock as clock;
 
 /// The local user of the stream cancelled it.
 pub(super) const CANCELLED: VarInt = VarInt::from_u32(0x10);

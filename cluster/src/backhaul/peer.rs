@@ -23,7 +23,7 @@ use super::close_codes::{NOT_A_MEMBER, REMOVED, REPLACED};
 use super::conn::Conn;
 use super::peers::PeerStatus;
 use super::{LinkTraffic, PeerRecord};
-use crate::clock;
+use skein_clock as clock;
 
 /// The number of gossip messages that may be in flight to a peer on streams. Further messages
 /// are dropped.

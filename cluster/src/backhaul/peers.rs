@@ -12,7 +12,7 @@ use skein_model::suspicion::{Proximity, SuspicionDetector};
 use skein_model::{NodeNumber, RegionCode};
 use tokio::sync::Notify;
 
-use crate::clock;
+use skein_clock as clock;
 
 /// The assumed round trip to a node whose region is not known.
 const UNKNOWN_RTT: Duration = Duration::from_millis(100);

@@ -25,8 +25,9 @@ use super::streams::InFlight;
 use super::unverified::{UnverifiedLimit, Verdict};
 use super::{ask, endpoint, tls};
 use crate::identity::{PeerIdentity, UnreadableCertificate};
+use crate::join;
 use crate::link::canonical;
-use crate::{clock, join};
+use skein_clock as clock;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of the first frame of a stream. It is long because the frame may need many

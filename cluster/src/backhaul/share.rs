@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn share_allows_a_burst_and_then_its_part_of_the_rate() {
-        let start = crate::clock::now();
+        let start = skein_clock::now();
         let share = Share::new(start);
         let taken = |ms| {
             let now = start + Duration::from_millis(ms);

@@ -21,7 +21,7 @@ use super::peers::PeerStatus;
 use super::share::Priority;
 use super::streams::{InFlight, LinkWait};
 use super::window::ReceiveWindow;
-use crate::clock;
+use skein_clock as clock;
 
 /// The peer sent an invalid or unexpected frame.
 pub(super) const INVALID_FRAME: VarInt = VarInt::from_u32(0x11);

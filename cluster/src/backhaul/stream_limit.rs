@@ -38,7 +38,7 @@ mod tests {
 
     /// The limit after 1,000 streams a second.
     fn grown(open: usize, rtt_ms: u64) -> Option<u32> {
-        let start = crate::clock::now();
+        let start = skein_clock::now();
         let mut limit = StreamLimit::new(512, 10_000, start);
         let ms = Duration::from_millis;
         (0..5_000).filter_map(|at| limit.on_stream(open, ms(rtt_ms), start + ms(at))).max()

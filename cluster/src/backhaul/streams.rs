@@ -12,7 +12,7 @@ use super::congestion::SendRate;
 use super::share::Share;
 use super::unread::Unread;
 use super::window::Credits;
-use crate::clock;
+use skein_clock as clock;
 
 #[derive(Debug)]
 pub(super) struct Streams {

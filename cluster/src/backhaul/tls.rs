@@ -19,7 +19,7 @@ use rustls::{ClientConfig, DistinguishedName, Error, RootCertStore, ServerConfig
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skein_model::wire::{ALPN, CREDITS_ALPN, JOIN_ALPNS, ZSTD_ALPN};
 
-use crate::clock;
+use crate::certificate_time;
 use crate::identity::{Identity, PeerIdentity};
 
 /// The error if the node's key and certificates cannot be used for TLS.
@@ -43,7 +43,7 @@ struct NodeTime;
 
 impl TimeProvider for NodeTime {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_millis(clock::node_certificate_time_ms())))
+        Some(UnixTime::since_unix_epoch(Duration::from_millis(certificate_time::node_certificate_time_ms())))
     }
 }
 

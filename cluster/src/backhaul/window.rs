@@ -210,7 +210,7 @@ impl SendWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
+    use skein_clock as clock;
 
     const RTT: Duration = Duration::from_millis(150);
 

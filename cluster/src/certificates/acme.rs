@@ -87,7 +87,7 @@ pub fn challenge_certificate(host: &HostName, digest: &str) -> Result<Arc<Certif
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
+    use skein_clock as clock;
 
     #[test]
     fn issued_certificate_is_accepted_only_for_its_key_and_host() {

@@ -17,8 +17,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use skein_model::facts::AppAuthority;
 use time::{Duration, OffsetDateTime};
 
-use crate::clock;
 use crate::identity::{DataKey, OpenError, certificate_pem};
+use skein_clock as clock;
 
 /// The file with the key of a saved root, as PKCS#8.
 const KEY_FILE: &str = "key.der";

@@ -16,8 +16,8 @@ use skein_model::{AppId, HostName};
 use super::import::key_context;
 use super::{LocalCertificates, RootError};
 use crate::backhaul::tls::provider;
-use crate::clock;
 use crate::identity::DataKey;
+use skein_clock as clock;
 
 /// Why an existing certificate cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

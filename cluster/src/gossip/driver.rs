@@ -24,8 +24,8 @@ use super::relay::Relay;
 use super::socket::{MessageQueue, SocketProvider};
 use super::view::{GossipView, number_of};
 use super::{push, socket};
-use crate::clock;
 use crate::entropy::Entropy;
+use skein_clock as clock;
 
 /// For this long after its start, a node of a large cluster pushes its many changes together, and asks the
 /// nodes with Machines directly whether they live.

@@ -17,7 +17,7 @@ use ulid::Ulid;
 use x509_parser::extensions::GeneralName;
 
 use super::{AUTHORITY_CONTEXT, DataKey, IdentityError, KEY_FILE, certificate_name, files, sha256};
-use crate::clock;
+use skein_clock as clock;
 
 /// The lifetime of the authority's certificate.
 const AUTHORITY_YEARS: i64 = 30;

@@ -107,8 +107,8 @@ impl Identity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
     use crate::identity::is_due_for_renewal;
+    use skein_clock as clock;
 
     fn settings(authority: &Authority, data_key: &DataKey) -> Settings {
         let (certificate, authority_key) = (authority.certificate().to_vec(), authority.seal(data_key));

@@ -4,11 +4,12 @@ use std::sync::Mutex;
 use skein_model::{NodeNumber, TokenId};
 
 use super::*;
+use crate::BoxFuture;
 use crate::backhaul::{Backhaul, BackhaulConfig, FrameStream, Inbound};
 use crate::identity::Authority;
 use crate::link::LinkTable;
 use crate::token::read_credentials;
-use crate::{BoxFuture, clock};
+use skein_clock as clock;
 
 struct NoInbound;
 

@@ -12,7 +12,7 @@ use quinn::udp::{EcnCodepoint, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc;
 
-use crate::clock;
+use skein_clock as clock;
 
 /// The maximum number of delayed bytes. Further packets are dropped, as in a router with a full
 /// queue.

@@ -17,7 +17,7 @@ use redb::{BackendError, Database, DatabaseError, StorageBackend};
 use skein_model::node_faults::DiskFaults;
 use tokio::sync::watch;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::metrics::Durations;
 
 /// The free space, in bytes, below which a disk counts as full. A transaction writes some tens of

@@ -63,9 +63,10 @@ use types::{Raft, Types};
 use view::RaftView;
 
 use crate::database;
+use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::metrics::Durations;
 use skein_cluster::supervision::TaskSupervisor;
-use skein_cluster::{BoxFuture, clock};
 
 /// How long the other nodes may take to elect a leader and replace the votes of a node that leaves.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);

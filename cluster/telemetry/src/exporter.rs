@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::metrics::Families;
 use skein_model::attr;
 use skein_model::event::{AppLabel, Event, EventKind};

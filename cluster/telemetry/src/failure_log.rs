@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use skein_cluster::clock;
+use skein_clock as clock;
 
 /// The minimum time between two warnings about a collector, in milliseconds.
 const WARNING_INTERVAL_MS: u64 = 60_000;

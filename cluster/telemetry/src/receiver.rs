@@ -18,7 +18,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::metrics::Families;
 use skein_model::MachineId;
 use skein_otlp::{Call, Limits, Refusal};

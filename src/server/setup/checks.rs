@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use skein_api_types::servers::ServerSettingsJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::identity::{certificate_from_pem, cluster_id};
 
 use crate::server::protocol::{DATA_DIR, Member, Request};

@@ -8,7 +8,7 @@ use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
 use prost::Message as _;
-use skein_cluster::clock::unix_ms;
+use skein_clock::unix_ms;
 
 use super::{deploy, id_of, up};
 use crate::sixpn::run_in_machine;

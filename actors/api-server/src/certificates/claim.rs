@@ -1,6 +1,6 @@
 //! Ownership of host names: the first app to claim a name gets it, unless another app proves ownership through DNS.
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::domain::{ExpectedRecords, Proof, Records, due};
 use skein_model::facts::{Command, Facts, HostnameEntry};
 use skein_model::tls::is_local;

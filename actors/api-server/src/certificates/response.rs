@@ -6,8 +6,8 @@ use skein_api_types::certificates::{
     AcmeChallenge, CertificateDetail, CertificateEntry, CertificateSummary, DnsRecords, DnsRequirements,
     Issued, Ownership, Validation, ValidationError,
 };
+use skein_clock as clock;
 use skein_cluster::certificates::{KeyKind, describe, missing_issuer};
-use skein_cluster::clock;
 use skein_model::domain::{Configured, ExpectedRecords, Records};
 use skein_model::facts::{AddressKind, Certificate, Facts, HostnameEntry, Issuance, Source};
 

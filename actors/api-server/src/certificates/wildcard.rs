@@ -3,8 +3,8 @@
 use axum::extract::State;
 use axum::response::Response;
 use skein_api_types::certificates::{CertificateDetail, CustomCertificate};
+use skein_clock as clock;
 use skein_cluster::certificates::import;
-use skein_cluster::clock;
 use skein_model::HostName;
 use skein_model::facts::{Command, Facts, Source, WILDCARD_OWNER};
 

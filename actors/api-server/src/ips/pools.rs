@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use ipnet::IpNet;
 use skein_api_types::ips::{AddedPool, ChangePool, PoolJson, PoolList};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::{Command, Pools, is_placeholder};
 
 use super::claims::allows_claims;

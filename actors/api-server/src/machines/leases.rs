@@ -5,7 +5,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use skein_cluster::{clock, entropy};
+use skein_clock as clock;
+use skein_cluster::entropy;
 use skein_model::MachineId;
 
 use super::target::TargetMachine;

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use serde::Serialize;
 use skein_api_types::machines::UNKNOWN_NODES;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::App;
 use skein_model::machine::{ImageRef, MachineConfig, MachineJson, MachineState};
 use skein_model::region::RegionCode;

@@ -3,7 +3,7 @@
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use skein_api_types::machines::UNREACHABLE;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::App;
 use skein_model::machine::MachineJson;
 use skein_model::snapshot::{MachineView, NodeView};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::OrdMap;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::{Command, Facts};
 use skein_model::machine::MachineJson;
 use skein_model::record::MachineRecord;

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::identity::Identity;
 use skein_model::AppId;
 use skein_node as node;

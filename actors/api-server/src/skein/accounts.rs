@@ -8,7 +8,7 @@ use axum::response::Response;
 use skein_api_types::{
     CreateJoinToken, CreateOrg, CreateToken, JoinTokenJson, ListedJoinTokenJson, OrgJson, TokenJson,
 };
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::{self, Entropy};
 use skein_cluster::token::JoinTokenText;
 use skein_model::facts::{Command, Facts, JoinToken, Org, Scope, Token, TokenLimits};

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_dns::{DnsClient, QueryResult, QueryType};
 use skein_model::facts::{AddressPair, Command, EgressPair, Facts, Outcome};
 use skein_model::isolation::Isolation;

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Serialize;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_model::{MachineId, NodeName, NodeNumber};

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use skein_api_types::LogLineJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::{AppId, MachineId, RegionCode};
 use skein_node::NodeHandle;
 

@@ -6,10 +6,12 @@ use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use folder_tree::Disk;
+use skein_clock as clock;
 use skein_cluster::backhaul::{LinkTraffic, PeerReport};
+use skein_cluster::certificate_time;
+use skein_cluster::descriptors;
 use skein_cluster::identity::expires_at_ms;
 use skein_cluster::metrics::Families;
-use skein_cluster::{clock, descriptors};
 use skein_model::build::Build;
 use skein_node::{ApiTask, NodeHandle, policies};
 use skein_storage::registry::Outdated;
@@ -211,11 +213,10 @@ fn add_backhaul(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_backhaul_failed_dials", help, [(vec![], counts.failed_dials)]);
     let ends_ms =
         [node.identity.authority_certificate(), node.identity.certificate()].map(|der| expires_at_ms(&der));
-    let remaining = ends_ms
-        .into_iter()
-        .flatten()
-        .min()
-        .map(|end_ms| (vec![], (end_ms as f64 - clock::node_certificate_time_ms() as f64) / 1e3));
+    let remaining =
+        ends_ms.into_iter().flatten().min().map(|end_ms| {
+            (vec![], (end_ms as f64 - certificate_time::node_certificate_time_ms() as f64) / 1e3)
+        });
     let help = "Time until this node's certificate or the cluster's authority expires.";
     families.gauges("skein_node_certificate_expires_seconds", help, remaining);
 }

@@ -8,7 +8,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use skein_api_types::actors::ActorTreeJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_events::EventKind;
 use skein_model::NodeNumber;
 use skein_model::facts::Command;

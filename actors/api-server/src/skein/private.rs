@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use data_encoding::BASE64;
 use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::{Command, Facts, NewPeer, Outcome, Peer};
 use skein_model::snapshot::Snapshot;
 use skein_model::{NetworkName, NodeNumber, PeerName, sixpn};

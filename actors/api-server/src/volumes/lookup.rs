@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::volumes::VolumeJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::facts::{Facts, Volume};
 use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::snapshot::Snapshot;

@@ -10,7 +10,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use skein_api_types::volumes::{VOLUME_COPY_TIMEOUT, VolumeSnapshotJson};
 use skein_backups::Original;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_machine::{VolumeCopy, VolumeSnapshot};
 use skein_model::facts::{Facts, OPERATIONS_LEVEL, Volume};
 use skein_model::{NodeNumber, SnapshotId, VolumeId};

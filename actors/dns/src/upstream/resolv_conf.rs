@@ -40,7 +40,7 @@ impl ResolvConf {
             if let Some(upstream) = self.reload(FileVersion::now(), Upstream::system) {
                 return upstream;
             }
-            skein_cluster::clock::next_tick(CHECK_INTERVAL).await;
+            skein_clock::next_tick(CHECK_INTERVAL).await;
         }
     }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Version};
 use http_body::{Body, Frame, SizeHint};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_routing::headers::clean_trailers;
 
 pub(crate) use self::request_body::{RequestBody, UnsentBody};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use http::header::{HOST, USER_AGENT};
 use http::{HeaderValue, Method, Uri, request};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::code::ErrorCode;
 use skein_model::event::TraceKind;
 use skein_model::{AppName, OrgId, RequestId, attr};

@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_splice::Stream;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use config::config;
 use rustls::{HandshakeKind, ProtocolVersion, ServerConfig};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppId;
 use skein_model::code::ErrorCode;
 use skein_model::service::HandlerChain;

@@ -166,7 +166,7 @@ impl Supervised for ConnectionHandler {
 
 #[cfg(test)]
 mod tests {
-    use skein_cluster::clock;
+    use skein_clock as clock;
 
     use super::*;
 

@@ -174,7 +174,7 @@ impl Supervised for Listener {
 mod tests {
     use std::time::Duration;
 
-    use skein_cluster::clock;
+    use skein_clock as clock;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_routing::replay;
 use skein_routing::replay::cache::cache_fields::CacheFields;

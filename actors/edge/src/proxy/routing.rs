@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use http::StatusCode;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::attr;
 use skein_model::code::ErrorCode;

@@ -9,9 +9,10 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use http::HeaderValue;
+use skein_clock as clock;
 use skein_cluster::backhaul::{Backhaul, Peers};
 use skein_cluster::entropy::Entropy;
-use skein_cluster::{LocalReader, SnapshotReader, clock};
+use skein_cluster::{LocalReader, SnapshotReader};
 use skein_model::event::TraceKind;
 use skein_model::region::Regions;
 use skein_model::sampling::Sampler;

@@ -1,7 +1,7 @@
 //! Waits before the next routing decision: in the queue, until a Machine has capacity or has started, or for a
 //! fixed pause.
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::attr;
 use skein_model::snapshot::Snapshot;
 use skein_routing::routing::{Routing, Wait, Woken};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::MachineId;
 use skein_model::snapshot::{MachineView, Snapshot};
 use skein_routing::estimate::{AttemptEnd, Estimate, Estimates};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::metrics::Table;
 use skein_model::AppName;
 use skein_model::event::{SpanId, SpanRef, TraceKind};

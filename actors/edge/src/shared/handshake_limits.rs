@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::AppId;
 use skein_model::tls::limit::{Buckets, client_key};
 

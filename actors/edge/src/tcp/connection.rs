@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::admission::AdmissionRequest;
 use skein_cluster::backhaul::{OpenError, raw_stream};
 use skein_cluster::entropy::Entropy;
 use skein_cluster::metrics::MachineConnection;
-use skein_cluster::{BoxFuture, clock};
 use skein_model::code::ErrorCode;
 use skein_model::load::Permit;
 use skein_model::machine::{HttpOptions, MachineConfig};

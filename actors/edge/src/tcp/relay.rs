@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::UPGRADE;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::Random as _;
 use skein_splice::{Progress, ReadBuffer, Side, Stream, splice_with};

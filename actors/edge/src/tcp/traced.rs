@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::code::ErrorCode;
 use skein_model::event::TraceKind;
 use skein_model::sixpn::FlowAddresses;

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Instant;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::code::ErrorCode;
 use skein_model::service::PublicPort;

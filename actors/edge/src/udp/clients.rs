@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skein_clock as clock;
 use skein_cluster::backhaul::enlarge_buffers;
-use skein_cluster::clock;
 use skein_model::attr;
 use skein_model::event::TraceKind;
 use skein_model::facts::OPERATIONS_LEVEL;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::descriptors::DescriptorShortage;
 use skein_model::udp::{Direction, FlowKey, MAX_PAYLOAD, ServiceDatagram};
 use skein_model::{MachineId, NodeNumber};

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use skein_clock as clock;
 use skein_cluster::admission::AdmissionRequest;
 use skein_cluster::backhaul::Backhaul;
-use skein_cluster::{LocalMachine, LocalReader, clock};
+use skein_cluster::{LocalMachine, LocalReader};
 use skein_model::region::Regions;
 use skein_model::wire::{FreeSlot, Query, Target};
 use skein_model::{MachineId, NodeNumber, RegionCode, codec};

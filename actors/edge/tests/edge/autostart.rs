@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::BackhaulConfig;
-use skein_cluster::{BoxFuture, clock};
 use skein_edge::{EdgeConfig, MachineStarter};
 use skein_model::machine::MachineState;
 use skein_model::machine::MachineState::{Started, Starting, Stopped};

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use skein_clock as clock;
 use skein_cluster::backhaul::{Backhaul, BackhaulConfig, FrameStream, Inbound, JoinPolicy, PeerRecord};
 use skein_cluster::identity::{Authority, DataKey, Identity};
 use skein_cluster::link::LinkTable;
-use skein_cluster::{
-    LocalMachine, LocalPublisher, SnapshotPublisher, Upstream, clock, local, published_snapshot,
-};
+use skein_cluster::{LocalMachine, LocalPublisher, SnapshotPublisher, Upstream, local, published_snapshot};
 use skein_edge::{Edge, EdgeConfig};
 use skein_model::age::Confirmed;
 use skein_model::facts::{AddressKind, Challenge, Command, Facts, Outcome, Proposal, Scope, Settings, Token};

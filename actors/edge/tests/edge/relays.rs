@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use skein_clock as clock;
 use skein_cluster::backhaul::BackhaulConfig;
-use skein_cluster::clock;
 use skein_model::fault::LinkRule;
 use skein_model::suspicion::{Proximity as _, RELAY_RETRY};
 use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, Target};

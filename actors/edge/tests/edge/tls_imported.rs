@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::version::{TLS12, TLS13};
+use skein_clock as clock;
 use skein_cluster::certificates::{ClusterCertificates, RootCa, import};
-use skein_cluster::clock;
 use skein_cluster::identity::DataKey;
 use skein_model::AppId;
 use skein_model::domain::Proof;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ractor::ActorRef;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::machine::{MachineConfig, MachineState};
 
 use super::metadata;

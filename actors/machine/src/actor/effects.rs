@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::ActorRef;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::load::Slots;
 use skein_model::machine::MachineState;
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ractor::{ActorRef, RpcReplyPort};
-use skein_cluster::{BoxFuture, clock};
+use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_model::machine::MachineState;
 use tokio::task::AbortHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
+use skein_clock as clock;
 use skein_cluster::interface::NetworkMember;
-use skein_cluster::{LastExit, LocalMachine, Upstream, clock};
+use skein_cluster::{LastExit, LocalMachine, Upstream};
 use skein_model::load::Slots;
 use skein_model::machine::{MachineEvent, MachineState};
 use skein_model::sixpn::PrivateAddress;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use skein_cluster::{LocalMachine, SnapshotReader, clock};
+use skein_clock as clock;
+use skein_cluster::{LocalMachine, SnapshotReader};
 use skein_model::MachineId;
 use skein_model::machine::MachineState;
 use skein_routing::autostop::stop::{MachineActivity, StopRefusal, check_stop};

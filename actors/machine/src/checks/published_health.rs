@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     fn now() -> Instant {
-        skein_cluster::clock::now()
+        skein_clock::now()
     }
 
     const fn s(seconds: u64) -> Duration {

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use skein_cluster::{Destination, Upstream, clock};
+use skein_clock as clock;
+use skein_cluster::{Destination, Upstream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::codec::CodecError;
 
 use crate::protocol::{self, FromInit, ToInit};

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{self, Pid};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::sockets::MAX_BATCH;
 
 use super::adopt::AdoptionSocket;

@@ -12,7 +12,7 @@ fn settings(json: &str) -> Settings {
 }
 
 fn now() -> Instant {
-    skein_cluster::clock::now()
+    skein_clock::now()
 }
 
 /// A lifecycle at a virtual time, with the effects that it has ordered.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use folder_tree::{Capture, IdShift, Moment};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::{AppId, SnapshotId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_model::machine::{MachineJson, MachineState};
 

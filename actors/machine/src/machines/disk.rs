@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use folder_tree::Disk;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::machine::MachineState;
 use skein_model::{MachineId, VolumeId};
 use skein_storage::database::{MIN_FREE_SPACE, free_space, release_reserve};

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use procfs::net::DeviceStatus;
+use skein_clock as clock;
+use skein_cluster::Upstream;
 use skein_cluster::metrics::{Families, Labels};
-use skein_cluster::{Upstream, clock};
 use skein_model::MachineId;
 use tokio::task::spawn_blocking;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use skein_cluster::{LocalMachine, clock};
+use skein_clock as clock;
+use skein_cluster::LocalMachine;
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::record::MachineRecord;
 use skein_model::{AppId, AppName, ConfigHash, MachineId, RegionCode};

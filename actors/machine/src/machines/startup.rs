@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::{LocalPublisher, clock};
+use skein_clock as clock;
+use skein_cluster::LocalPublisher;
 use skein_model::MachineId;
 use skein_model::machine::MachineState;
 use skein_model::record::MachineRecord;
@@ -84,7 +85,7 @@ impl Machines {
         let shutdown = machines.tasks.shutdown_token().clone();
         machines.tasks.spawn(async move {
             let mut has_failed = false;
-            while shutdown.run_until_cancelled(skein_cluster::clock::next_tick(SAVE_INTERVAL)).await.is_some() {
+            while shutdown.run_until_cancelled(skein_clock::next_tick(SAVE_INTERVAL)).await.is_some() {
                 let error = this.save_logs().await.err();
                 if let Some(error) = error.as_ref().filter(|_| !has_failed) {
                     tracing::warn!(%error, "the output of Machines is not stored, and would not outlast a restart");

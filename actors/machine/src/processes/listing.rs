@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn process_is_listed_with_its_listening_sockets() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let now = skein_cluster::clock::unix_ms() / 1_000;
+        let now = skein_clock::unix_ms() / 1_000;
         let own = read(std::process::id().try_into().unwrap(), now).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         // Other tests of this process may listen, too.

@@ -6,9 +6,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skein_clock as clock;
+use skein_cluster::LocalPublisher;
 use skein_cluster::entropy::Entropy;
 use skein_cluster::metrics::Families;
-use skein_cluster::{LocalPublisher, clock};
 use skein_model::{MachineId, Random, VersionId, VolumeId};
 use tokio::sync::Mutex;
 

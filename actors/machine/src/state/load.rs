@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::MachineId;
 use skein_model::load::LoadClass;
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::configs::hash_of;
 use skein_model::machine::{CheckStatus, MachineConfig, MachineEvent, MachineJson, MachineState};
 use skein_model::{

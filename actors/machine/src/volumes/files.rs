@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use folder_tree::unfinished_name;
-use skein_cluster::clock;
+use skein_clock as clock;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 

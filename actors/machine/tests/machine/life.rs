@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigHandler, Signal, signal};
 use serde_json::json;
-use skein_cluster::{Upstream, clock};
+use skein_clock as clock;
+use skein_cluster::Upstream;
 use skein_machine::{MachineError, Update, WaitFor};
 use skein_model::machine::MachineState::{Destroyed, LaunchFailed, Started, Stopped};
 

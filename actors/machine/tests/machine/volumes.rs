@@ -247,7 +247,7 @@ impl Drop for Immutable {
 async fn counted_age_of_a_snapshot_survives_a_restart() {
     let node = node().await;
     node.machines.create_snapshot(&volume(1)).await.unwrap();
-    skein_cluster::clock::set_ahead_ms(2 * DAY.as_millis() as i64);
+    skein_clock::set_ahead_ms(2 * DAY.as_millis() as i64);
     let count_after = async |node: &Node, elapsed| {
         node.machines.count_snapshot_age(elapsed).await.unwrap();
         node.machines.remove_old_snapshots(|_| false).await.unwrap();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 use skein_machine::Machines;
 use skein_model::facts::{Command, EgressPair, Facts};

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::{Backhaul, SnapshotReader, clock};
+use skein_clock as clock;
+use skein_cluster::{Backhaul, SnapshotReader};
 use skein_events::{Entry, Event};
 use skein_machine::Machines;
 use skein_model::event::{KnownFault, Link, TraceKind};

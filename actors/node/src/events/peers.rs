@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skein_cluster::{Backhaul, SnapshotReader, clock};
+use skein_clock as clock;
+use skein_cluster::{Backhaul, SnapshotReader};
 use skein_events::{Event, EventKind, SpanRef};
 use skein_model::suspicion::Proximity as _;
 use skein_model::suspicion::SILENCE;

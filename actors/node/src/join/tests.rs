@@ -3,9 +3,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skein_clock as clock;
+use skein_cluster::Tasks;
 use skein_cluster::barrier::BarrierPeers;
 use skein_cluster::identity::{Identity, NodeKey};
-use skein_cluster::{Tasks, clock};
 use skein_model::facts::{JoinToken, Scope, Settings, Token};
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeNumber, OrgId, TokenId};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use ractor::ActorRef;
+use skein_clock as clock;
 use skein_cluster::backhaul::{Backhaul, BackhaulConfig};
-use skein_cluster::clock;
 use skein_cluster::gossip::{Gossip, GossipConfig};
 use skein_cluster::identity::Identity;
 use skein_cluster::link::LinkTable;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::PoisonError;
 
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_model::policy::Transport;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{NodeNumber, sixpn};

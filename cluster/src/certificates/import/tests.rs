@@ -2,7 +2,7 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use time::Duration;
 
 use super::*;
-use crate::clock;
+use skein_clock as clock;
 
 const RSA: (&str, &str) = (include_str!("testdata/rsa.pem"), include_str!("testdata/rsa.key"));
 /// A key file in the format of `openssl ecparam`, with the curve's parameters before the key. The

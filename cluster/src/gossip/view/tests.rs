@@ -5,8 +5,8 @@ use data_encoding::BASE64URL_NOPAD;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock;
 use crate::gossip::net::{node, record};
+use skein_clock as clock;
 
 const FLOOR: Duration = Duration::from_secs(2);
 

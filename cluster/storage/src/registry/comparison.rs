@@ -25,7 +25,7 @@ use super::standing::{Divergence, Outdated, OwnRegistry, Report, Standing, contr
 use super::state_machine::AppliedLog;
 use super::types::{Id, Raft, Types};
 use super::view::RaftView;
-use skein_cluster::clock;
+use skein_clock as clock;
 
 /// How long a starting node waits for the reports of the others.
 const SURVEY_TIME: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use super::disk::{Disk, DiskError, Meta, set_meta};
 use super::log::{Log, VOTE, last_below};
 use super::mark::{Confirmed, Mark};
 use super::state_machine::StateMachine;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 
 /// The number of the node that the file belongs to.

@@ -16,7 +16,8 @@ use ulid::Ulid;
 use super::message::{Request, Response};
 use super::transfer::transfer_time;
 use super::types::{Id, Types};
-use skein_cluster::{BoxFuture, clock};
+use skein_clock as clock;
+use skein_cluster::BoxFuture;
 
 /// The timeout of an append, besides the time for its bytes: a round trip and a write to the follower's disk.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);

@@ -25,7 +25,7 @@ use super::link::RaftTransport;
 use super::state_machine::Published;
 use super::types::{Id, Metrics, Raft};
 use super::view::RaftView;
-use skein_cluster::clock;
+use skein_clock as clock;
 
 /// The number of log entries that a node may lack without being far behind.
 const MAX_LAG: u64 = 100;

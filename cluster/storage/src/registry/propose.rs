@@ -19,7 +19,7 @@ use super::transfer::transfer_time;
 use super::types::Id;
 use super::view::RaftView;
 use super::{RaftRegistry, Trouble};
-use skein_cluster::clock;
+use skein_clock as clock;
 
 /// How often a proposal may be forwarded on its way to the leader.
 const MAX_HOPS: u8 = 2;

@@ -24,7 +24,7 @@ use super::state_machine::APPLIED;
 use super::types::{Entry, Id};
 use super::{RegistryError, file};
 use crate::database;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 
 /// The registry of a stopped node, opened for a recovery.

@@ -14,7 +14,7 @@ use super::link::{CallError, Link};
 use super::message::{Request, Response, SnapshotPart};
 use super::transfer::BATCH_BYTES;
 use super::types::{Id, Raft, Snapshot, SnapshotFacts};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 
 /// The timeout of one part, besides the time for its bytes.

@@ -16,7 +16,7 @@ use ulid::Ulid;
 use super::digest::{Digest, Digests};
 use super::disk::{Disk, DiskError, FACTS, Meta, set_meta};
 use super::types::{Applied, Entry, Id, Position, Snapshot, SnapshotFacts, SnapshotMeta, Types, disk_failed};
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_cluster::entropy::Entropy;
 
 /// The last applied entry, and the membership at that time.

@@ -2,7 +2,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use super::*;
-use skein_cluster::clock;
+use skein_clock as clock;
 
 fn store() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();

@@ -5,7 +5,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use skein_cluster::clock;
+use skein_clock as clock;
 use tokio::sync::Notify;
 
 use crate::environment::SignalSettings;

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_otlp::proto::logs::v1::LogRecord;
 use skein_otlp::proto::resource::v1::Resource;
 use tonic::{Code, Status};

@@ -10,7 +10,7 @@ use serde_json::Value;
 use skein_api_types::SnapshotJson;
 use skein_api_types::activity::{Scope, View};
 use skein_api_types::events::EventJson;
-use skein_cluster::clock;
+use skein_clock as clock;
 use skein_dashboard::SecretFilter;
 use skein_dashboard::shape::{self, select};
 use skein_model::facts;

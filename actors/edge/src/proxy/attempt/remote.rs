@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use http::header::EXPECT;
 use http::{StatusCode, response};
+use skein_clock as clock;
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, OpenError, StreamError};
-use skein_cluster::clock;
 use skein_model::attr;
 use skein_model::code::ErrorCode;
 use skein_model::snapshot::Snapshot;

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use skein_clock as clock;
 use skein_cluster::descriptors::DescriptorShortage;
 use skein_cluster::metrics::MachineConnection;
-use skein_cluster::{Destination, LocalMachine, clock};
+use skein_cluster::{Destination, LocalMachine};
 use skein_model::code::ErrorCode;
 use skein_model::wire::RefuseReason;
 use tokio::net::TcpStream;

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use skein_cluster::{Destination, clock};
+use skein_clock as clock;
+use skein_cluster::Destination;
 use tokio_util::task::TaskTracker;
 
 use crate::worker::upstream::h1_connection::H1Connection;

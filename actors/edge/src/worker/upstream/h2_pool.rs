@@ -15,7 +15,8 @@ use hyper::client::conn::TrySendError;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use skein_cluster::{Destination, LocalMachine, clock};
+use skein_clock as clock;
+use skein_cluster::{Destination, LocalMachine};
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::{RequestBody, UnsentBody};

@@ -83,7 +83,7 @@ fn only_top_level_checks_for_readiness_decide_routing() {
 }
 
 fn now() -> Instant {
-    skein_cluster::clock::now()
+    skein_clock::now()
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Reads the system's clocks. The rest of this crate gets the time as a parameter, from here, or from
+//! Reads the system's clocks. Other code gets the time as a parameter, from here, or from
 //! [`tokio::time`], which tests can pause.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
@@ -59,20 +59,6 @@ pub fn unix_ms() -> u64 {
 pub fn unix_us() -> u64 {
     let unix_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
     unix_us.saturating_add_signed(AHEAD_US.load(Ordering::Relaxed))
-}
-
-/// The milliseconds that are added to the clock when the certificates of nodes are checked. The value is 0 except while
-/// `skein chaos` injects old certificates.
-static NODE_CERTIFICATE_AGE_MS: AtomicU64 = AtomicU64::new(0);
-
-/// Makes this process check the certificates of nodes as if `days` more days had passed.
-pub fn set_node_certificate_age_days(days: u32) {
-    NODE_CERTIFICATE_AGE_MS.store(u64::from(days) * 24 * 3600 * 1000, Ordering::Relaxed);
-}
-
-/// Returns the time with which the validity of nodes' certificates is compared, in milliseconds since 1970.
-pub fn node_certificate_time_ms() -> u64 {
-    unix_ms() + NODE_CERTIFICATE_AGE_MS.load(Ordering::Relaxed)
 }
 
 /// Formats milliseconds since 1970 as RFC 3339, without trailing zeros in the fraction of a second.
