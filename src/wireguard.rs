@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use data_encoding::BASE64;
 use skein_api_client::Client;
 use skein_api_types::private::{CreatePeer, GatewayJson, PeerJson};
-use skein_cluster::entropy;
+use skein_entropy as entropy;
 use skein_model::{NetworkName, OrgSlug, PeerName, sixpn};
 use skein_wireguard::MeshSecret;
 

@@ -68,12 +68,13 @@ pub use types::{
     PeerRecord,
 };
 
-use crate::entropy::Entropy;
 use crate::identity::{Identity, certificate_name};
 use crate::link::{LinkTable, canonical};
 use crate::supervision::{TaskSupervisor, Tasks};
-use crate::{BoxFuture, entropy, link};
+use crate::{BoxFuture, link};
 use skein_clock as clock;
+use skein_entropy as entropy;
+use skein_entropy::Entropy;
 
 /// How many refusals in a row this node needs before it accepts that it was removed. A single
 /// member may not know yet that the key was admitted again.

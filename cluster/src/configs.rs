@@ -23,8 +23,8 @@ use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::BoxFuture;
-use crate::entropy::Entropy;
 use crate::published_snapshot::SnapshotReader;
+use skein_entropy::Entropy;
 
 /// Configurations with their hashes.
 pub type Configs = Vec<(ConfigHash, Arc<MachineConfig>)>;

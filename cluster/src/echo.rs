@@ -13,7 +13,7 @@ use rustix::net::sockopt::{
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-use crate::entropy;
+use skein_entropy as entropy;
 
 /// No message of WireGuard begins with these bytes.
 const PROBE: &[u8; 8] = b"skein-p?";

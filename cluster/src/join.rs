@@ -24,10 +24,10 @@ use skein_model::{NodeName, Random as _, RegionCode, codec};
 
 use crate::backhaul::tls::{provider, unusable, verifies_tls13_signatures};
 use crate::backhaul::{Counters, JOIN_ENDED, JoinPolicy, TlsError};
-use crate::entropy::Entropy;
 use crate::identity::{Identity, IdentityError, NodeKey, sha256};
 use crate::token::{InvalidToken, JoinTokenText};
 use skein_clock as clock;
+use skein_entropy::Entropy;
 
 /// The maximum size of a join request, in bytes.
 const REQUEST_LIMIT: usize = 16 << 10;

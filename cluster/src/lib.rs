@@ -14,7 +14,6 @@ pub mod configs;
 pub mod descriptors;
 pub mod disk;
 pub mod echo;
-pub mod entropy;
 pub mod gossip;
 pub mod identity;
 pub mod interface;

@@ -10,8 +10,8 @@ use quinn::AsyncUdpSocket;
 use quinn::udp::RecvMeta;
 
 use crate::backhaul::{Backhaul, enlarge_buffers};
-use crate::entropy::Entropy;
 use crate::{LinkTable, link, packet_batch};
+use skein_entropy::Entropy;
 
 /// The size of the receive buffer, in bytes. The kernel can return many datagrams of one sender at
 /// once.

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use skein_api_types::apps::{AppJson, AppList, CreateApp, CreatedApp, OrgInfo};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::{App, Command, Facts, Outcome};
 use skein_model::snapshot::Snapshot;
 use skein_model::{AppId, AppName, NetworkName};

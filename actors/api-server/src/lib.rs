@@ -41,7 +41,7 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use error::ApiError;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::{RequestId, TokenId};
 use skein_node::{Api, NodeHandle};
 use state::{ApiState, READ_YOUR_WRITES};

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::Command;
 use skein_model::policy::explain::explain;
 use skein_model::policy::{Direction, NetworkPolicy, PortRange, Rule, Selector, Transport};

@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use skein_api_types::releases::{Change, ReleaseJson, Scope, Target};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_machine::validate::check_and_set_defaults;
 use skein_model::facts::{

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use skein_api_types::volumes::{CreateVolume, VOLUME_COPY_TIMEOUT, VolumeJson};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, Facts, Volume};
 use skein_model::{AppId, NodeNumber, VolumeId};

@@ -14,7 +14,7 @@ use folder_tree::{Disk, IdShift, unfinished_name};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use skein_api_types::backups::BACKUP_TIMEOUT;
 use skein_cluster::bulk::{PART_BYTES, Parts};
-use skein_cluster::entropy;
+use skein_entropy as entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::Volume;
 use skein_model::wire::Query;

@@ -11,7 +11,7 @@ use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::{hkdf, hmac};
 use serde::{Deserialize, Serialize};
-use skein_cluster::entropy;
+use skein_entropy as entropy;
 use x25519_dalek::{SharedSecret, StaticSecret};
 
 use crate::error::BackupError;

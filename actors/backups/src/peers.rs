@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skein_api_types::backups::BACKUP_TIMEOUT;
-use skein_cluster::{BoxFuture, entropy};
+use skein_cluster::BoxFuture;
+use skein_entropy as entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, DISKS_LEVEL, Volume};
 use skein_model::wire::Query;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use skein_cluster::entropy;
+use skein_entropy as entropy;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest};
 use skein_model::{AppId, NodeNumber, OrgId};

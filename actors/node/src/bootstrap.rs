@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
 use skein_cluster::identity::Identity;
 use skein_cluster::join::{self, JoinArgs};
+use skein_entropy::Entropy;
 use skein_model::OrgId;
 use skein_model::facts::{Command, NEWEST_LEVEL, Settings};
 use skein_storage::database;

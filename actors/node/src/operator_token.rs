@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::{Command, Scope, Token};
 use skein_model::{NodeNumber, TokenId};
 use skein_storage::registry::RaftRegistry;

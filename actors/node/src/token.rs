@@ -19,7 +19,7 @@ pub struct TokenText {
 impl TokenText {
     /// Creates a token with this id and a new secret.
     pub fn generate(id: TokenId) -> Self {
-        Self { id, secret: skein_cluster::entropy::secret() }
+        Self { id, secret: skein_entropy::secret() }
     }
 
     /// Parses a token; `None` when `text` is not one.

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use skein_cluster::{entropy, packet_batch};
+use skein_cluster::packet_batch;
+use skein_entropy as entropy;
 use skein_model::sixpn;
 use skein_model::sixpn::FlowAddresses;
 use skein_splice::Stream;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::Random;
 use skein_model::random::Seed;
 use skein_sim::run::{Plan, shrink};

@@ -31,7 +31,6 @@ pub mod node_faults;
 mod node_label;
 pub mod policy;
 pub mod proxy_header;
-pub mod random;
 pub mod record;
 pub mod region;
 pub mod relay;
@@ -60,3 +59,4 @@ pub use id::{
 pub use node_label::NodeLabel;
 pub use random::Random;
 pub use region::RegionCode;
+pub use skein_random as random;

@@ -24,8 +24,8 @@ use super::relay::Relay;
 use super::socket::{MessageQueue, SocketProvider};
 use super::view::{GossipView, number_of};
 use super::{push, socket};
-use crate::entropy::Entropy;
 use skein_clock as clock;
+use skein_entropy::Entropy;
 
 /// For this long after its start, a node of a large cluster pushes its many changes together, and asks the
 /// nodes with Machines directly whether they live.

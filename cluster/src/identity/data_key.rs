@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 
-use crate::entropy;
+use skein_entropy as entropy;
 
 /// The first byte of encrypted data. The nonce, the ciphertext and the tag follow.
 const FORMAT: u8 = 1;

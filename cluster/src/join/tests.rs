@@ -117,7 +117,7 @@ fn member_with(uses: u32, expires_ms: u64, undecided: u32, silent: u32) -> Membe
         seeds: vec![backhaul.local_addr()],
         authority_sha256: founder.authority_sha256(),
         id: TokenId(ulid::Ulid(5)),
-        secret: crate::entropy::secret(),
+        secret: skein_entropy::secret(),
     };
     let policy = TestPolicy {
         founder: Arc::clone(&founder),

@@ -16,8 +16,8 @@ use skein_model::fault::PacketVerdict;
 
 use super::queue::{DelayedBatch, Queue, queue};
 use super::{LinkTable, ShapedLink, canonical};
-use crate::entropy::Entropy;
 use skein_clock as clock;
+use skein_entropy::Entropy;
 
 /// The maximum delay that a rate limit may add. Further packets are dropped, as in a router with a
 /// full buffer.

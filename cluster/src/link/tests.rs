@@ -6,8 +6,8 @@ use skein_model::fault::LinkRule;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::entropy::Entropy;
 use skein_clock as clock;
+use skein_entropy::Entropy;
 
 const PEER: NodeNumber = NodeNumber(2);
 const TIMEOUT: Duration = Duration::from_secs(20);

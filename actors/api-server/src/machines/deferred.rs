@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::{App, Command, Deferred, MAX_DEFERRED_CONFIG, Work};
 use skein_model::{AppId, MachineId, NodeNumber, TokenId};
 

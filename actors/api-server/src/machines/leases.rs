@@ -6,7 +6,7 @@ use axum::response::Response;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use skein_clock as clock;
-use skein_cluster::entropy;
+use skein_entropy as entropy;
 use skein_model::MachineId;
 
 use super::target::TargetMachine;

@@ -13,7 +13,7 @@ use skein_api_types::machines::{CreateMachine, StopMachine, UpdateMachine};
 use skein_api_types::releases::GroupMount;
 use skein_api_types::volumes::{CreateVolume, VOLUME_COPY_TIMEOUT, VolumeJson};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::{App, Work};
 use skein_model::isolation::Isolation;
 use skein_model::machine::{GoDuration, MachineJson};

@@ -6,8 +6,8 @@ use ring::signature::{
     self, ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ED25519, EcdsaKeyPair, Ed25519KeyPair,
     KeyPair, UnparsedPublicKey,
 };
-use skein_cluster::entropy;
 use skein_cluster::identity::DataKey;
+use skein_entropy as entropy;
 use skein_model::facts::KeyKind;
 
 use super::xaes;

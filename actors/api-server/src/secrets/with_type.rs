@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
-use skein_cluster::entropy;
+use skein_entropy as entropy;
 use skein_model::AppId;
 use skein_model::facts::Facts;
 

@@ -9,8 +9,8 @@ use skein_api_types::{
     CreateJoinToken, CreateOrg, CreateToken, JoinTokenJson, ListedJoinTokenJson, OrgJson, TokenJson,
 };
 use skein_clock as clock;
-use skein_cluster::entropy::{self, Entropy};
 use skein_cluster::token::JoinTokenText;
+use skein_entropy::{self as entropy, Entropy};
 use skein_model::facts::{Command, Facts, JoinToken, Org, Scope, Token, TokenLimits};
 use skein_model::{NodeNumber, OrgId, TokenId};
 use skein_node::TokenText;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_api_types::backups::{AttachmentJson, RestoreBackup, RestoredJson, RestoredVolumeJson};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::{Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::snapshot::{MachineView, Snapshot};
 use skein_model::{MachineId, NodeNumber, VolumeId};

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, requ
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, Port};
 use skein_model::service::HandlerChain;

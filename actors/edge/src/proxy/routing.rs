@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use http::StatusCode;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::attr;
 use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, MachineConfig};

@@ -17,8 +17,8 @@ use rustls::KeyLog;
 use rustls::crypto::ring::Ticketer;
 use rustls::server::ProducesTickets;
 use skein_clock as clock;
-use skein_cluster::entropy;
 use skein_cluster::identity::DataKey;
+use skein_entropy as entropy;
 use skein_model::AppId;
 
 /// How long a key encrypts new tickets, in milliseconds: six hours. It decrypts them for another six hours.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use http::header::UPGRADE;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::Random as _;
 use skein_splice::{Progress, ReadBuffer, Side, Stream, splice_with};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};

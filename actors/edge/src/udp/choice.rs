@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::time::Instant;
 
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::code::ErrorCode;
 use skein_model::service::PublicPort;
 use skein_model::snapshot::{AppView, Snapshot};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::machine::{MachineJson, MachineState};
 
 use super::handle::Machines;

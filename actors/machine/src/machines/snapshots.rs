@@ -11,7 +11,7 @@ use std::time::Duration;
 use folder_tree::IdShift;
 use serde::{Deserialize, Serialize};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::Volume;
 use skein_model::{AppId, SnapshotId, VolumeId};
 

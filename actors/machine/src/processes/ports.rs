@@ -53,7 +53,7 @@ fn try_reserve(port: u16) -> Option<ReservedPort> {
 
 #[cfg(test)]
 mod tests {
-    use skein_cluster::entropy::Entropy;
+    use skein_entropy::Entropy;
 
     use super::*;
 

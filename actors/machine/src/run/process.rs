@@ -6,9 +6,9 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skein_cluster::entropy::Entropy;
 use skein_cluster::statics::StaticFiles;
 use skein_cluster::{NamespaceSockets, OwnAddresses, Upstream};
+use skein_entropy::Entropy;
 use skein_images::ids::ALL_IDS;
 use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_model::isolation::Isolation;
@@ -114,7 +114,7 @@ pub(super) fn prepare(
     let launch = Launch {
         process: process.clone(),
         adopt_grace_ms: shared.config.adopt_grace.as_millis() as u64,
-        secret: skein_cluster::entropy::secret(),
+        secret: skein_entropy::secret(),
         adopt_at: adopt_at(shared, stored),
         inside,
         kill_signal: settings.kill_signal,

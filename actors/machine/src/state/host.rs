@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use skein_clock as clock;
 use skein_cluster::LocalPublisher;
-use skein_cluster::entropy::Entropy;
 use skein_cluster::metrics::Families;
+use skein_entropy::Entropy;
 use skein_model::{MachineId, Random, VersionId, VolumeId};
 use tokio::sync::Mutex;
 

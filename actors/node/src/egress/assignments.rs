@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_machine::Machines;
 use skein_model::facts::{Command, EgressPair, Facts};
 use skein_model::record::MachineRecord;

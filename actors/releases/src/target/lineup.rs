@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_api_types::releases::{Assignment, Group, Scope, Strategy, Target};
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::{MachineId, ProcessGroup, Random as _, VolumeId};
 
 use super::counts::Counts;

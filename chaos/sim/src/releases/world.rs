@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::facts::{Command, Facts, NEWEST_LEVEL, Proposal, Refusal};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VolumeId};

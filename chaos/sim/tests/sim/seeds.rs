@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 use skein_model::Random;
 use skein_sim::run::{Plan, shrink};
 

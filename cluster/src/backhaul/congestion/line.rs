@@ -18,7 +18,7 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use skein_model::Random as _;
 use tokio::time::{Instant, Sleep};
 
-use crate::entropy::Entropy;
+use skein_entropy::Entropy;
 
 /// What the line does in each direction.
 #[derive(Debug, Clone, Copy)]

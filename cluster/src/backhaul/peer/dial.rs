@@ -24,9 +24,9 @@ use crate::backhaul::share::Priority;
 use crate::backhaul::stream::{FrameStream, StreamError};
 use crate::backhaul::streams::InFlight;
 use crate::backhaul::{OpenError, halves, serve};
-use crate::entropy::Entropy;
 use crate::identity::certificate_name;
 use skein_clock as clock;
+use skein_entropy::Entropy;
 
 /// The number of gossip messages that are kept while the peer is being dialled.
 const MAX_QUEUED_GOSSIP: usize = 2;

@@ -207,7 +207,7 @@ async fn random_packets_do_not_disturb_connections() {
     a.until_connected(2).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = cluster.peers[&number(1)].addr;
-    let mut random = crate::entropy::Entropy::seeded(11);
+    let mut random = skein_entropy::Entropy::seeded(11);
     for length in 0..1_300usize {
         use skein_model::Random;
         let bytes: Vec<u8> = (0..length).map(|_| random.next_u64() as u8).collect();

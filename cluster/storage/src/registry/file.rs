@@ -13,7 +13,7 @@ use super::log::{Log, VOTE, last_below};
 use super::mark::{Confirmed, Mark};
 use super::state_machine::StateMachine;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 
 /// The number of the node that the file belongs to.
 const OWNER: Meta<u32> = Meta::new("node");

@@ -14,7 +14,7 @@ use super::link::RaftTransport;
 use super::snapshots::SnapshotReceiver;
 use super::state_machine::Published;
 use super::types::Raft;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 
 /// A node's registry. Clones share it.
 #[derive(Clone)]

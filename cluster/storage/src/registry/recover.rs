@@ -25,7 +25,7 @@ use super::types::{Entry, Id};
 use super::{RegistryError, file};
 use crate::database;
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 
 /// The registry of a stopped node, opened for a recovery.
 pub struct Recovery {

@@ -15,7 +15,7 @@ use super::message::{Request, Response, SnapshotPart};
 use super::transfer::BATCH_BYTES;
 use super::types::{Id, Raft, Snapshot, SnapshotFacts};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 
 /// The timeout of one part, besides the time for its bytes.
 const PART_TIMEOUT: Duration = Duration::from_secs(20);

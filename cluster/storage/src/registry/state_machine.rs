@@ -17,7 +17,7 @@ use super::digest::{Digest, Digests};
 use super::disk::{Disk, DiskError, FACTS, Meta, set_meta};
 use super::types::{Applied, Entry, Id, Position, Snapshot, SnapshotFacts, SnapshotMeta, Types, disk_failed};
 use skein_clock as clock;
-use skein_cluster::entropy::Entropy;
+use skein_entropy::Entropy;
 
 /// The last applied entry, and the membership at that time.
 pub(super) const APPLIED: Meta<Position> = Meta::new("applied");

@@ -1,7 +1,7 @@
-//! Random numbers: a fast generator, which implements core's [`Random`], and random bytes for secrets.
+//! Random numbers: a fast generator, which implements [`Random`], and random bytes for secrets.
 
 use ring::rand::{SecureRandom, SystemRandom};
-use skein_model::Random;
+use skein_random::Random;
 
 /// A fast generator for load balancing, jitter and ids. It is not suitable for secrets: its default seed
 /// comes from the time and the thread.
