@@ -16,7 +16,7 @@ use ring::digest::{SHA256, digest};
 use skein_model::machine::MachineConfig;
 use skein_model::snapshot::Snapshot;
 use skein_model::{ConfigHash, NodeNumber, Random};
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::sync::mpsc;
 use tokio::task::{self, AbortHandle, JoinSet};
 use tokio::time::{self, Instant};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skein_clock as clock;
 use skein_model::facts::BackupPlan;
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 

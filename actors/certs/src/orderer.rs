@@ -23,8 +23,8 @@ use skein_model::facts::{
     Source,
 };
 use skein_model::{AppId, HostName, NodeNumber, Random as _};
+use skein_progress as progress;
 use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
-use skein_supervise::progress;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,7 @@ use skein_model::facts::{Command, Facts, Image, Release, Work};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, NodeNumber, OrgId};
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 

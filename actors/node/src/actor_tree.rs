@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ractor::ActorRef;
 use skein_api_types::actors::{ActorJson, ActorStatus, ProgressJson, SupervisorJson};
 use skein_cluster::metrics::Families;
-use skein_supervise::progress::ProgressReport;
+use skein_progress::ProgressReport;
 use skein_supervise::{ChildReport, ChildStatus, SupervisorMessage};
 
 /// Names by which scenarios for earlier versions crash what the controller does.

@@ -8,8 +8,8 @@ use skein_cluster::certificates::{RootCa, RootError};
 use skein_cluster::identity::DataKey;
 use skein_model::NodeNumber;
 use skein_model::facts::{Command, Refusal};
+use skein_progress as progress;
 use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before the leader retries, and before a node checks again whether it is the leader.

@@ -18,7 +18,7 @@ use skein_events::{Entry, Event, EventKind, Journal, SpanRef};
 use skein_model::NodeName;
 use skein_model::event::{FaultNews, KnownFault, Link, TraceKind};
 use skein_model::facts::Facts;
-use skein_supervise::progress;
+use skein_progress as progress;
 use skein_telemetry::{Exporter, Signal};
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -11,8 +11,8 @@ use skein_cluster::certificate_time;
 use skein_cluster::identity::{Identity, expires_at_ms};
 use skein_model::facts::{Facts, Source};
 use skein_model::{HostName, NodeNumber};
+use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The interval between checks of the certificates of host names.

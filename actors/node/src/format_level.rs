@@ -6,8 +6,8 @@ use skein_cluster::backhaul::Backhaul;
 use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeNumber, codec};
+use skein_progress as progress;
 use skein_storage::registry::{RaftRegistry, Registry as _};
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before nodes are asked again, and before a node checks again whether it is the leader.

@@ -13,8 +13,8 @@ use skein_clock as clock;
 use skein_cluster::gossip::Gossip;
 use skein_cluster::publish::PublishStatus;
 use skein_edge::Edge;
+use skein_progress as progress;
 use skein_storage::registry::{Outdated, RaftRegistry};
-use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -11,7 +11,7 @@ use skein_cluster::backhaul::Backhaul;
 use skein_edge::Edge;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::cgroups::Cgroups;
-use skein_supervise::progress;
+use skein_progress as progress;
 use socket_keeper::{HOLD_TIME, KeptSockets, Notice};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;

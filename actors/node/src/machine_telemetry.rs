@@ -10,8 +10,8 @@ use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_cluster::identity::DataKey;
 use skein_machine::TelemetryReceiver;
 use skein_model::{MachineId, NodeName, RegionCode};
+use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::progress;
 use skein_telemetry::{Exporter, MACHINE_HEADER, Receiver, Sender, Senders};
 use tokio_util::sync::CancellationToken;
 

@@ -9,8 +9,8 @@ use skein_clock as clock;
 use skein_entropy::Entropy;
 use skein_model::facts::{Command, Scope, Token};
 use skein_model::{NodeNumber, TokenId};
+use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 use crate::{OPERATOR_TOKEN, TokenText, files};

@@ -9,8 +9,8 @@ use skein_cluster::{Backhaul, DuplicateProcess};
 use skein_model::facts::{Command, Entrance, Facts, OPERATIONS_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeName, NodeNumber, codec};
+use skein_progress as progress;
 use skein_storage::registry::{RaftRegistry, Registry as _};
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before a failed update of the registry is retried.

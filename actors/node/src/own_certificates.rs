@@ -7,8 +7,8 @@ use skein_cluster::SnapshotReader;
 use skein_model::NodeNumber;
 use skein_model::facts::{ADDRESSES_LEVEL, Command, Facts};
 use skein_model::snapshot::Snapshot;
+use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 /// The least time between two looks at all apps.

@@ -15,8 +15,9 @@ use skein_model::NodeNumber;
 use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::snapshot::Snapshot;
+use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::{SupervisorMessage, TaskGroup, progress};
+use skein_supervise::{SupervisorMessage, TaskGroup};
 use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
 

@@ -9,8 +9,8 @@ use skein_machine::Machines;
 use skein_model::NodeNumber;
 use skein_model::facts::{Facts, LARGE_CLUSTER};
 use skein_model::key::NodeRecord;
+use skein_progress as progress;
 use skein_storage::registry::{RaftRegistry, Registry as _};
-use skein_supervise::progress;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

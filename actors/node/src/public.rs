@@ -13,7 +13,7 @@ use skein_model::facts::{AddressKind, MAX_PUBLIC_PORTS};
 use skein_model::service::PublicPort;
 use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{AppName, NodeNumber, OrgId};
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use skein_clock as clock;
 use skein_cluster::supervision::{self, TaskSupervisor};
-use skein_supervise::progress::{self, Progress};
+use skein_progress::{self as progress, Progress};
 use skein_supervise::{
     ActorTasks, AddError, Child, OnRestartLimit, RestartLimit, RestartPolicy, Supervised, SupervisorMessage,
 };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skein_model::facts::{Command, Facts, Release};
 use skein_model::{AppId, NodeNumber};
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ractor::{Actor, ActorCell, RpcReplyPort, SpawnErr};
 
 use crate::policy::{RestartLimit, RestartPolicy};
-use crate::progress::Progress;
+use skein_progress::Progress;
 
 /// Starts a child that is linked to the given supervisor.
 pub type Start =

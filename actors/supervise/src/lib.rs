@@ -8,7 +8,6 @@ mod actor_tasks;
 mod address;
 mod child;
 mod policy;
-pub mod progress;
 mod report;
 mod supervisor;
 mod task_group;

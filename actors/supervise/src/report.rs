@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::progress::ProgressReport;
+use skein_progress::ProgressReport;
 
 /// How long the children of a supervisor may take to describe themselves.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);

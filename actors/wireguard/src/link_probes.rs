@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_clock as clock;
 use skein_model::NodeNumber;
-use skein_supervise::progress;
+use skein_progress as progress;
 
 use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;

@@ -10,7 +10,7 @@ use chitchat::{
 };
 use skein_model::NodeNumber;
 use skein_model::key::GossipKey;
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time;
 use tokio::time::{Instant, MissedTickBehavior};

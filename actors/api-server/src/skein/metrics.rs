@@ -37,7 +37,7 @@ pub(crate) fn export_task(node: &NodeHandle) -> Option<(&'static str, ApiTask)> 
         Box::pin(async move {
             loop {
                 exporter.send_metrics(&collect(&node).await);
-                skein_supervise::progress::succeeded();
+                skein_progress::succeeded();
                 tokio::time::sleep(interval).await;
             }
         })

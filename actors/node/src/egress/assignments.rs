@@ -14,8 +14,8 @@ use skein_model::facts::{Command, EgressPair, Facts};
 use skein_model::record::MachineRecord;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
+use skein_progress as progress;
 use skein_storage::registry::Registry as _;
-use skein_supervise::progress;
 use skein_wireguard::PacketRouter;
 use tokio_util::sync::CancellationToken;
 

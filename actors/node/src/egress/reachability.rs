@@ -11,8 +11,8 @@ use skein_machine::Machines;
 use skein_model::facts::{EgressPair, Facts};
 use skein_model::wire::{EgressOffer, Query};
 use skein_model::{MachineId, NodeNumber, codec};
+use skein_progress as progress;
 use skein_storage::registry::Registry as _;
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 use super::Egress;

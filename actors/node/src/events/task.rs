@@ -1,7 +1,7 @@
 //! The task that watches the peers and the registry's leader, follows requests up, and saves the journal.
 
+use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;
-use skein_supervise::progress;
 use tokio_util::sync::CancellationToken;
 
 use super::causes::CauseFinder;

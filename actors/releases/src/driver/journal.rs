@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_model::facts::{Command, Release, ReleaseProgress};
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::fleet::Host;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skein_model::wire::{Frame, Open};
 use skein_model::{AppId, Random};
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 

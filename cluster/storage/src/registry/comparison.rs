@@ -12,7 +12,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{LogId, LogIdOptionExt as _, RaftLogReader as _, Vote};
 use skein_model::NodeNumber;
 use skein_model::facts::NEWEST_LEVEL;
-use skein_supervise::progress;
+use skein_progress as progress;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
