@@ -17,7 +17,8 @@ use skein_model::{AppId, MachineId, NetworkId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::{BoxFuture, offload, packet_batch, tun};
+use crate::{BoxFuture, packet_batch};
+use skein_tun::{self as tun, offload};
 
 /// The number of packets after which the task that reads an interface yields to others.
 const BURST: usize = 64;

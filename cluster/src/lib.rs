@@ -25,7 +25,6 @@ pub mod mesh;
 pub mod metrics;
 #[cfg(target_os = "linux")]
 pub mod netlink;
-mod offload;
 pub mod packet_batch;
 pub mod publish;
 pub mod published_snapshot;
@@ -35,7 +34,6 @@ pub mod startup;
 pub mod statics;
 pub mod supervision;
 pub mod token;
-pub mod tun;
 
 pub use backhaul::{
     Backhaul, BackhaulConfig, DuplicateProcess, FrameStream, Inbound, JoinPolicy, PeerRecord, Peers,

@@ -15,7 +15,7 @@ use quinn::AsyncUdpSocket;
 use quinn::udp::Transmit;
 use tokio::io::unix::AsyncFd;
 
-use crate::offload::{self, Joined};
+use skein_tun::offload::{self, Joined};
 
 /// The most bytes of datagrams in one system call.
 const MAX_BYTES: usize = 65_000;

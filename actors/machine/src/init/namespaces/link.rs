@@ -9,8 +9,8 @@ use std::os::fd::OwnedFd;
 
 use nix::net::if_::if_nametoindex;
 use skein_cluster::netlink::Netlink;
-pub(super) use skein_cluster::tun::open_device;
 use skein_model::sixpn;
+pub(super) use skein_tun::open_device;
 
 const NAME: &str = "eth0";
 /// The index of the loopback interface, which is the first one in every network namespace.
@@ -20,7 +20,7 @@ const LOOPBACK: u32 = 1;
 const QUEUE_LENGTH: u32 = 2_048;
 
 pub(super) fn make_interface(device: &OwnedFd) -> io::Result<()> {
-    skein_cluster::tun::make_interface(device, NAME, true)
+    skein_tun::make_interface(device, NAME, true)
 }
 
 /// Adds the addresses, brings the interface up, and adds default routes: the node routes all packets.

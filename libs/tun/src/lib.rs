@@ -1,5 +1,7 @@
 //! Makes TUN interfaces. Such an interface disappears when its descriptor is closed.
 
+pub mod offload;
+
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -26,7 +28,7 @@ pub fn make_interface(device: &OwnedFd, interface: &str, has_header: bool) -> io
 }
 
 /// Whether packets have a header for offloads. The interfaces of Machines that an earlier release has started have none.
-pub(crate) fn has_header(device: &OwnedFd) -> bool {
+pub fn has_header(device: &OwnedFd) -> bool {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: 0 },
@@ -42,7 +44,7 @@ pub(crate) fn has_header(device: &OwnedFd) -> bool {
 }
 
 /// Lets the kernel leave checksums and the segmentation of TCP to the reader.
-pub(crate) fn enable_offloads(device: &OwnedFd) -> io::Result<()> {
+pub fn enable_offloads(device: &OwnedFd) -> io::Result<()> {
     let offloads = libc::c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6);
     #[allow(unsafe_code, reason = "the call takes a number")]
     let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOFFLOAD, offloads) };

@@ -2,9 +2,9 @@
 //! checksums to the reader. Such a packet follows a `virtio_net_hdr`. Machines choose all of these bytes.
 
 /// The length of a `virtio_net_hdr`: flags, kind of segmentation, and four numbers of 16 bits.
-pub(crate) const HEADER: usize = 10;
+pub const HEADER: usize = 10;
 /// The longest packet, with its header.
-pub(crate) const MAX_FRAME: usize = HEADER + IPV6_HEADER + u16::MAX as usize;
+pub const MAX_FRAME: usize = HEADER + IPV6_HEADER + u16::MAX as usize;
 
 const NEEDS_CHECKSUM: u8 = 1;
 const NO_SEGMENTS: u8 = 0;
@@ -83,7 +83,7 @@ impl Layout {
 
 /// Calls `take` with the packets that the kernel would have sent without offloads. Returns `None`, and makes no call, if
 /// the header does not fit the packet.
-pub(crate) fn split(frame: &mut [u8], take: &mut dyn FnMut(&[u8])) -> Option<()> {
+pub fn split(frame: &mut [u8], take: &mut dyn FnMut(&[u8])) -> Option<()> {
     let (header, packet) = frame.split_first_chunk_mut::<HEADER>()?;
     let number = |at: usize| usize::from(u16::from_ne_bytes([header[at], header[at + 1]]));
     let (size, start, field) = (number(4), number(6), number(6) + number(8));
@@ -125,7 +125,7 @@ fn segment(layout: Layout, packet: &mut [u8], size: usize, take: &mut dyn FnMut(
 
 /// Consecutive segments of one TCP connection, as one packet.
 #[derive(Debug, Default)]
-pub(crate) struct Joined {
+pub struct Joined {
     /// The header and the packet; empty without segments.
     frame: Vec<u8>,
     layout: Layout,
@@ -135,7 +135,7 @@ pub(crate) struct Joined {
 
 impl Joined {
     /// Adds a packet if it is plain data of TCP with a right checksum, and is the first one or continues the others.
-    pub(crate) fn add(&mut self, packet: &[u8]) -> bool {
+    pub fn add(&mut self, packet: &[u8]) -> bool {
         let Some(layout) = Self::layout_of_data(packet) else { return false };
         let is_first = self.frame.is_empty();
         if !(is_first || self.continues_with(packet, layout))
@@ -187,7 +187,7 @@ impl Joined {
     }
 
     /// Calls `write` with the header and the packet, if there is one, and begins anew.
-    pub(crate) fn finish(&mut self, write: impl FnOnce(&[u8])) {
+    pub fn finish(&mut self, write: impl FnOnce(&[u8])) {
         let Some((header, packet)) = self.frame.split_first_chunk_mut::<HEADER>() else { return };
         let Layout { is_ipv4, tcp, payload } = self.layout;
         if packet.len() > payload + self.size {
