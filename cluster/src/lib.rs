@@ -23,8 +23,6 @@ pub mod local;
 pub mod locks;
 pub mod mesh;
 pub mod metrics;
-#[cfg(target_os = "linux")]
-pub mod netlink;
 pub mod packet_batch;
 pub mod publish;
 pub mod published_snapshot;

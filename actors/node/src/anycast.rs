@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use skein_cluster::netlink::Netlink;
 use skein_model::edges::Route;
 use skein_model::facts::{Facts, is_placeholder};
+use skein_netlink::Netlink;
 use skein_tun as tun;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;

@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use skein_cluster::netlink::Netlink;
 use skein_model::sixpn::outside;
+use skein_netlink::{Netlink, Route};
 
 /// Checks an address outside the private network that a Machine connects to from this computer, against this computer's
 /// current routes.
@@ -15,7 +15,12 @@ pub(super) fn check(to: SocketAddr) -> io::Result<SocketAddr> {
     let ip = to.ip().to_canonical();
     let netlink = Netlink::open()
         .inspect_err(|error| tracing::warn!(%error, "Machines reach nothing outside: this computer's routes can't be read"))?;
-    outside::check(ip, netlink.route_to(ip)?).map_err(|reason| {
+    let route = match netlink.route_to(ip)? {
+        Route::Unicast { prefix_bits } => outside::Route::Unicast { prefix_bits },
+        Route::Local => outside::Route::Local,
+        Route::Group => outside::Route::Group,
+    };
+    outside::check(ip, route).map_err(|reason| {
         tracing::debug!(%ip, %reason, "a connection of a Machine to a forbidden address was refused");
         io::Error::new(io::ErrorKind::HostUnreachable, reason)
     })?;
@@ -27,5 +32,5 @@ pub(super) fn check(to: SocketAddr) -> io::Result<SocketAddr> {
 /// # Errors
 /// If no route leads to the address.
 pub(super) fn is_own(ip: IpAddr) -> io::Result<bool> {
-    Ok(!ip.is_loopback() && !ip.is_unspecified() && Netlink::open()?.route_to(ip)? == outside::Route::Local)
+    Ok(!ip.is_loopback() && !ip.is_unspecified() && Netlink::open()?.route_to(ip)? == Route::Local)
 }

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::{fs, io};
 
-use skein_cluster::netlink::Netlink;
 use skein_model::NodeNumber;
 use skein_model::facts::Facts;
 use skein_model::service::PublicPort;
+use skein_netlink::Netlink;
 
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;

@@ -6,7 +6,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use skein_cluster::netlink::{HostAddress, Netlink};
+use skein_netlink::{HostAddress, Netlink};
 
 /// The source address of a connection to `to`: the one that the kernel chooses or, if that is reserved, another one of
 /// the same interface.

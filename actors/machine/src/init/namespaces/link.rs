@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 
 use nix::net::if_::if_nametoindex;
-use skein_cluster::netlink::Netlink;
 use skein_model::sixpn;
+use skein_netlink::Netlink;
 pub(super) use skein_tun::open_device;
 
 const NAME: &str = "eth0";

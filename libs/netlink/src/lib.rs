@@ -20,12 +20,22 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::sys::socket::{self, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType};
-use skein_model::sixpn::outside::Route;
 
 /// Flags of a request that adds something and is acknowledged.
 const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
 /// The same for a request that may be repeated.
 const REPLACE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
+
+/// The route of the host's kernel to an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// Through an interface, by a route whose network prefix has this many bits; 0 for the default route.
+    Unicast { prefix_bits: u8 },
+    /// To the host itself: an address of an interface, a route of type `local`, or an anycast address.
+    Local,
+    /// To several hosts: broadcast or multicast.
+    Group,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostAddress {
