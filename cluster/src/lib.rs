@@ -11,7 +11,6 @@ pub mod certificate_time;
 pub mod certificates;
 pub mod computer;
 pub mod configs;
-pub mod descriptors;
 pub mod disk;
 pub mod echo;
 pub mod gossip;

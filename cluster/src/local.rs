@@ -19,10 +19,10 @@ use skein_model::{AppId, MachineId};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::descriptors::{DescriptorUse, connect};
 use crate::metrics::MachineCounters;
 use crate::sockets::NamespaceSockets;
 use crate::statics::StaticFiles;
+use skein_descriptors::{DescriptorUse, connect};
 
 /// How the proxy reaches a Machine's process.
 #[derive(Debug, Clone)]
@@ -81,7 +81,7 @@ impl Upstream {
     ///
     /// # Errors
     /// An error from the kernel, or a
-    /// [`DescriptorShortage`](crate::descriptors::DescriptorShortage). There is no timeout; the
+    /// [`DescriptorShortage`](skein_descriptors::DescriptorShortage). There is no timeout; the
     /// caller must set one.
     pub async fn connect(&self, to: Destination) -> io::Result<TcpStream> {
         match self {

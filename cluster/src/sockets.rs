@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Notify;
 
-use crate::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_descriptors::{DescriptorShortage, DescriptorUse};
 
 /// The size of the first batch. It doubles whenever a connection finds no spare socket. An idle
 /// Machine keeps this number of the node's descriptors open.

@@ -187,7 +187,7 @@ impl ClusterArgs {
             nodes,
             exe: std::env::current_exe().context("find this program")?,
             upgrade_from: None,
-            prepare: skein_cluster::descriptors::restore_limits,
+            prepare: skein_descriptors::restore_limits,
             latency: match self.latency {
                 None | Some(Latency::Real) => skein_testbed::Latency::Real,
                 Some(Latency::None) => skein_testbed::Latency::None,

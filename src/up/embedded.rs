@@ -44,7 +44,7 @@ pub(crate) struct EmbeddedOptions {
 
 pub(crate) fn prepare_process() -> anyhow::Result<()> {
     descriptors::close_all_on_exec().context("keep the launcher's open files from the nodes")?;
-    skein_cluster::descriptors::raise_limit().context("raise the limit of open files")?;
+    skein_descriptors::raise_limit().context("raise the limit of open files")?;
     skein_testbed::adopt_orphans().context("become the parent of dead nodes' remaining processes")
 }
 
@@ -65,7 +65,7 @@ impl EmbeddedCluster {
                 nodes: nodes.clone(),
                 exe: std::env::current_exe().context("find this program")?,
                 upgrade_from: upgrade_from.clone(),
-                prepare: skein_cluster::descriptors::restore_limits,
+                prepare: skein_descriptors::restore_limits,
                 latency,
                 isolation,
                 trace_sample: None,

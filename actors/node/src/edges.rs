@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::descriptors::DescriptorUse;
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::metrics::Durations;
+use skein_descriptors::DescriptorUse;
 use skein_dns::Dns;
 use skein_events::EventKind;
 use skein_model::NodeNumber;

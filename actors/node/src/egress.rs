@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::Backhaul;
-use skein_cluster::descriptors::{self, DescriptorUse};
+use skein_descriptors::{self as descriptors, DescriptorUse};
 use skein_entropy::Entropy;
 use skein_machine::EgressAddresses;
 use skein_model::facts::{AddressPair, Command, EgressPair};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_cluster::LocalReader;
-use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
 use skein_cluster::identity::DataKey;
+use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_machine::TelemetryReceiver;
 use skein_model::{MachineId, NodeName, RegionCode};
 use skein_progress as progress;

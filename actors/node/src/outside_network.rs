@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::ConnectInfo;
-use skein_cluster::descriptors::{self, DescriptorUse};
 use skein_cluster::local::LocalMachine;
 use skein_cluster::{BoxFuture, LocalReader, Peers, SnapshotReader, Upstream};
+use skein_descriptors::{self as descriptors, DescriptorUse};
 use skein_dns::{Dns, DnsClient, Transport};
 use skein_edge::Edge;
 use skein_http::ServerOptions;

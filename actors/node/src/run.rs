@@ -20,7 +20,8 @@ mod shutdown;
 mod sockets;
 
 use anyhow::Context as _;
-use skein_cluster::{descriptors, published_snapshot};
+use skein_cluster::published_snapshot;
+use skein_descriptors as descriptors;
 use skein_events::EventKind;
 use skein_model::build::Build;
 use skein_model::snapshot::Snapshot;

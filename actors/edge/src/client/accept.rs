@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skein_cluster::BoxFuture;
-use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_model::AppId;
 use skein_model::service::HandlerChain;
 use skein_model::snapshot::Snapshot;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skein_clock as clock;
-use skein_cluster::descriptors::DescriptorShortage;
+use skein_descriptors::DescriptorShortage;
 use skein_model::udp::{Direction, FlowKey, MAX_PAYLOAD, ServiceDatagram};
 use skein_model::{MachineId, NodeNumber};
 use socket2::SockRef;

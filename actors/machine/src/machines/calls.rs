@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Value;
-use skein_cluster::descriptors::DescriptorUse;
+use skein_descriptors::DescriptorUse;
 use skein_model::MachineId;
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::node_faults::MachineFaults;

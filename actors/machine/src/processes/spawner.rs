@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 
-use skein_cluster::descriptors;
+use skein_descriptors as descriptors;
 use tokio::net::UnixStream;
 use tokio::process::Child;
 use tokio::runtime::Handle;

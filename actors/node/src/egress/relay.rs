@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skein_cluster::backhaul::{FrameSender, FrameStream, OpenError, raw_stream};
-use skein_cluster::descriptors::{Holder, Share};
+use skein_descriptors::{Holder, Share};
 use skein_model::code::ErrorCode;
 use skein_model::facts::{AddressPair, EgressPair};
 use skein_model::policy::Transport;
@@ -95,7 +95,7 @@ impl Egress {
             tracing::warn!(%machine, node = %peer, "a Machine without an egress address of this node wanted to use one");
             return refuse(stream.send, RefuseReason::Unknown).await;
         };
-        let Some(_share) = Share::take(Holder::Remote(machine)) else {
+        let Some(_share) = Share::take(Holder::Remote(machine.bits())) else {
             return refuse(stream.send, reason(&io::ErrorKind::ConnectionRefused.into())).await;
         };
         let carried = match connection.transport {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use skein_certs::{AcmeConfig, Resolver};
-use skein_cluster::descriptors;
+use skein_descriptors as descriptors;
 use skein_model::RegionCode;
 use skein_model::region::Regions;
 use skein_storage::store::Store;

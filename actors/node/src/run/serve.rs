@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skein_api_types::RunningNodeJson;
 use skein_cluster::barrier;
-use skein_cluster::descriptors::{DescriptorShortage, DescriptorUse};
+use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_supervise::TaskGroup;
 use tokio::time::Instant;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use skein_clock as clock;
-use skein_cluster::descriptors::DescriptorShortage;
 use skein_cluster::metrics::MachineConnection;
 use skein_cluster::{Destination, LocalMachine};
+use skein_descriptors::DescriptorShortage;
 use skein_model::code::ErrorCode;
 use skein_model::wire::RefuseReason;
 use tokio::net::TcpStream;

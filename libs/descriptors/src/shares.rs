@@ -7,16 +7,14 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::{Mutex, PoisonError};
 
-use skein_model::MachineId;
-
 static SHARES: Mutex<Shares> = Mutex::new(Shares { held: BTreeMap::new(), sum: 0 });
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holder {
     /// A Machine or a WireGuard peer of this node, by its private address.
     Local(Ipv6Addr),
-    /// A Machine that uses an egress address of this node.
-    Remote(MachineId),
+    /// A Machine that uses an egress address of this node, by the bits of its id.
+    Remote(u64),
 }
 
 #[derive(Default)]
@@ -74,7 +72,7 @@ mod tests {
 
     #[test]
     fn machines_that_leak_leave_room_for_others_and_get_back_what_they_close() {
-        let holder = |number| Holder::Remote(MachineId::from_bits(number));
+        let holder = Holder::Remote;
         let leak = |shares: &mut Shares, number| {
             (0..9_999).take_while(|_| shares.take(holder(number), 4_096)).count()
         };
