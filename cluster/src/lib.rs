@@ -19,7 +19,6 @@ pub mod interface;
 pub mod join;
 pub mod link;
 pub mod local;
-pub mod locks;
 pub mod mesh;
 pub mod metrics;
 pub mod packet_batch;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use skein_cluster::SnapshotReader;
 use skein_cluster::backhaul::Backhaul;
-use skein_cluster::locks::Locks;
+use skein_locks::Locks;
 use skein_model::facts::Facts;
 use skein_model::image::{Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;

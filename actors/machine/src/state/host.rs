@@ -22,7 +22,7 @@ use crate::processes::spawner::Spawner;
 use crate::volumes::files::Measurement;
 use crate::volumes::mounted::MountedVolumes;
 use crate::volumes::{SNAPSHOTS, VOLUMES};
-use skein_cluster::locks::Locks;
+use skein_locks::Locks;
 
 /// The table of node-wide values.
 pub(crate) const META: &str = "machine_meta";
