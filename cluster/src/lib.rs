@@ -9,7 +9,6 @@ pub mod barrier;
 pub mod bulk;
 pub mod certificate_time;
 pub mod certificates;
-pub mod computer;
 pub mod configs;
 pub mod disk;
 pub mod echo;

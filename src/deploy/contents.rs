@@ -8,10 +8,10 @@ use fly_toml::AppConfig;
 use skein_api_client::Client;
 use skein_api_types::StatusJson;
 use skein_app_config::stated_guest;
-use skein_cluster::computer;
 use skein_machine::APP_FOLDER;
 use skein_model::AppName;
 use skein_model::machine::{FOLDER_KEY, ImageRef, Init, MachineConfig, MachineJson};
+use skein_node::host_id;
 
 use super::args::Deploy;
 use super::environment::environment_in;
@@ -49,7 +49,7 @@ impl Contents {
         sources: Sources<'_>,
         existing: &[MachineJson],
     ) -> anyhow::Result<Self> {
-        let is_local = status.computer.is_some() && status.computer == computer::id();
+        let is_local = status.computer.is_some() && status.computer == host_id::read();
         let project =
             if deploy.external.is_some() { Project::external(sources) } else { Project::read(sources) };
         let origin = origin_of(status, deploy, sources, project.as_ref().ok(), (is_local, existing))?;

@@ -7,6 +7,7 @@ pub mod convergence;
 pub mod faults;
 pub mod files;
 pub mod handle;
+pub mod host_id;
 pub mod inbound;
 pub mod keys;
 pub mod link_check;

@@ -11,13 +11,13 @@ use skein_api_types::certificates::ExpiringJson;
 use skein_api_types::{AuthorityJson, NodeJson, STALE_VIEW, SeenMachineJson, StatusJson};
 use skein_clock as clock;
 use skein_cluster::certificates::root_pem;
-use skein_cluster::computer;
 use skein_images::manifest::own_architecture;
 use skein_model::build::Build;
 use skein_model::edges::Unready;
 use skein_model::facts::{IMAGES_LEVEL, Node, RELEASES_LEVEL};
 use skein_model::suspicion::Proximity;
 use skein_model::{MachineId, NodeNumber};
+use skein_node::host_id;
 use skein_storage::registry::Outdated;
 
 use crate::ApiState;
@@ -61,7 +61,7 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         image_architecture: (facts.level() >= IMAGES_LEVEL).then(|| own_architecture().to_owned()),
         has_releases: facts.level() >= RELEASES_LEVEL,
         has_rollouts: facts.level() >= skein_model::facts::ROLLOUTS_LEVEL,
-        computer: computer::id().filter(|_| facts.nodes().all(is_here)),
+        computer: host_id::read().filter(|_| facts.nodes().all(is_here)),
         backup_trouble: facts
             .backup_plan()
             .filter(|_| caller.is_operator())
