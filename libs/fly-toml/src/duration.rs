@@ -65,7 +65,8 @@ impl std::fmt::Display for GoDuration {
             return write!(f, "{}{name}", nanos as f64 / unit as f64);
         }
         let seconds = self.0.as_secs();
-        let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+        let hours = seconds / 3600;
+        let minutes = seconds / 60 % 60;
         if hours > 0 {
             write!(f, "{hours}h")?;
         }

@@ -51,7 +51,8 @@ impl<'a> Fields<'a> {
         kept: &mut BTreeMap<String, Json>,
         report: &mut Report<'_>,
     ) -> Vec<Fields<'a>> {
-        let (mut list, mut tables) = (Vec::new(), Vec::new());
+        let mut list = Vec::new();
+        let mut tables = Vec::new();
         for item in names.iter().filter_map(|name| self.take(name)).collect::<Vec<_>>() {
             report.check_setting(Setting::Kept(names[0]), item.span(), &item.path);
             for mut fields in item.tables(report) {

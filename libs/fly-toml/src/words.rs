@@ -68,7 +68,8 @@ pub(crate) fn shell_syntax(line: &str) -> Option<&str> {
     if let Some((name, _)) = first_word.split_once('=').filter(|(name, _)| is_name(name)) {
         return Some(&first_word[..=name.len()]);
     }
-    let (mut quote, mut chars) = (None, line.char_indices());
+    let mut quote = None;
+    let mut chars = line.char_indices();
     while let Some((at, c)) = chars.next() {
         match (quote, c) {
             (Some(open), c) if c == open => quote = None,

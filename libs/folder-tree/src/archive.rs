@@ -342,7 +342,8 @@ mod tests {
     #[test]
     fn unpacked_folder_has_the_links_holes_modes_and_times_of_the_original() {
         let folder = tempfile::tempdir().unwrap();
-        let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+        let from = folder.path().join("from");
+        let to = folder.path().join("to");
         fs::create_dir_all(from.join("inner/empty")).unwrap();
         let sparse = File::create(from.join("inner/sparse")).unwrap();
         sparse.write_all_at(b"data", 1 << 30).unwrap();
@@ -396,7 +397,8 @@ mod tests {
     #[test]
     fn stream_that_is_cut_off_or_names_another_folder_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+        let from = folder.path().join("from");
+        let to = folder.path().join("to");
         fs::create_dir(&from).unwrap();
         fs::write(from.join("abcdefgh"), "text").unwrap();
         let bytes = packed(&from);

@@ -110,7 +110,8 @@ fn read_attributes(file: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         Ok(0) | Err(Errno::NOTSUP) => return Ok(Vec::new()),
         result => result?,
     };
-    let (mut names, mut value) = (vec![0u8; MAX_ATTRIBUTE], vec![0u8; MAX_ATTRIBUTE]);
+    let mut names = vec![0u8; MAX_ATTRIBUTE];
+    let mut value = vec![0u8; MAX_ATTRIBUTE];
     let length = listxattr(file, &mut names[..])?;
     let mut names: Vec<&[u8]> =
         names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();

@@ -48,7 +48,8 @@ impl Root {
     }
 
     fn resolve(&self, path: &Path, flags: OFlags) -> io::Result<File> {
-        let (path, flags) = (Path::new("/").join(path), flags | OFlags::RDONLY | OFlags::CLOEXEC);
+        let path = Path::new("/").join(path);
+        let flags = flags | OFlags::RDONLY | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let tries = std::iter::repeat_with(|| openat2(&self.0, &path, flags, Mode::empty(), resolve));
         let opened = tries.take(MAX_TRIES).find(|opened| !matches!(opened, Err(Errno::AGAIN)));
@@ -131,15 +132,18 @@ mod tests {
     #[test]
     fn links_and_dots_stay_in_the_root() {
         let dir = tempfile::tempdir().unwrap();
-        let (inside, outside) = (dir.path().join("root"), dir.path().join("outside"));
+        let inside = dir.path().join("root");
+        let outside = dir.path().join("outside");
         fs::create_dir(&inside).unwrap();
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("secret"), "x").unwrap();
         symlink(&outside, inside.join("absolute")).unwrap();
         symlink("../outside", inside.join("relative")).unwrap();
         symlink("loop/a", inside.join("loop")).unwrap();
-        let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let (root, owner) = (Root::open(&inside).unwrap(), Owner { uid, gid });
+        let uid = rustix::process::geteuid().as_raw();
+        let gid = rustix::process::getegid().as_raw();
+        let root = Root::open(&inside).unwrap();
+        let owner = Owner { uid, gid };
 
         for link in ["absolute", "relative", "../outside"].map(Path::new) {
             assert_eq!(root.read(&link.join("secret"), 9).unwrap(), None, "{link:?}");

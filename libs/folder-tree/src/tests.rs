@@ -121,7 +121,9 @@ fn cancelled_copy_does_not_get_its_name() {
 /// The number of a file's pages that are not on the disk yet; `None` before Linux 6.5.
 fn dirty_pages(path: &Path) -> Option<u64> {
     const SYS_CACHESTAT: libc::c_long = 451;
-    let (file, whole_file, mut counts) = (File::open(path).unwrap(), [0u64; 2], [0u64; 5]);
+    let file = File::open(path).unwrap();
+    let whole_file = [0u64; 2];
+    let mut counts = [0u64; 5];
     #[allow(unsafe_code, reason = "both arrays have the layout of the structs that `cachestat` takes")]
     let result = unsafe {
         libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), whole_file.as_ptr(), counts.as_mut_ptr(), 0)

@@ -85,7 +85,8 @@ mod tests {
                 sender.send(hyper::upgrade::on(request)).await.unwrap();
                 StatusCode::SWITCHING_PROTOCOLS
             });
-            let ((client, server), mut tasks) = (tokio::io::duplex(1_024), JoinSet::new());
+            let (client, server) = tokio::io::duplex(1_024);
+            let mut tasks = JoinSet::new();
             let options = ServerOptions { allows_upgrades, ..ServerOptions::default() };
             tasks.spawn(serve_connection(server, router, |_| (), options));
             let request = Request::get("/").header("connection", "upgrade").header("upgrade", "tcp");

@@ -52,7 +52,8 @@ pub struct Netlink(OwnedFd);
 impl Netlink {
     /// Opens a socket in the network namespace of this thread.
     pub fn open() -> io::Result<Self> {
-        let (family, protocol) = (socket::AddressFamily::Netlink, SockProtocol::NetlinkRoute);
+        let family = socket::AddressFamily::Netlink;
+        let protocol = SockProtocol::NetlinkRoute;
         Ok(Self(socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?))
     }
 
@@ -165,7 +166,8 @@ impl Netlink {
     #[expect(clippy::wildcard_enum_match_arm, reason = "a list has no other messages")]
     pub fn addresses(&self) -> io::Result<Vec<HostAddress>> {
         self.send(RouteNetlinkMessage::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
-        let (mut addresses, mut datagram) = (Vec::new(), vec![0; 32 << 10]);
+        let mut addresses = Vec::new();
+        let mut datagram = vec![0; 32 << 10];
         loop {
             let read = socket::recv(self.0.as_raw_fd(), &mut datagram, MsgFlags::empty())?;
             let mut rest = &datagram[..read];

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn equal_seeds_give_equal_streams_and_children_differ() {
-        let (mut a, mut b) = (Seed::new(7), Seed::new(7));
+        let mut a = Seed::new(7);
+        let mut b = Seed::new(7);
         assert_eq!(a.next_u64(), b.next_u64());
         assert_ne!(Seed::new(7).child("x").next_u64(), Seed::new(7).child("y").next_u64());
     }

@@ -139,7 +139,9 @@ mod tests {
         for shuts_down in [true, false] {
             // Three bytes at a time, so that lengths are split, too.
             let (near, far) = duplex(3);
-            let (mut near, mut far, mut received) = (Framed::new(near), Framed::new(far), Vec::new());
+            let mut near = Framed::new(near);
+            let mut far = Framed::new(far);
+            let mut received = Vec::new();
             let sending = async {
                 near.write_all(&sent).await.unwrap();
                 if shuts_down { near.shutdown().await } else { near.flush().await }.unwrap();

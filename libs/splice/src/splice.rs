@@ -174,7 +174,9 @@ impl<'a> Splice<'a> {
         if error.kind() != io::ErrorKind::BrokenPipe {
             self.ends(failed).0.incoming.mark_source_reset();
         }
-        let (mut is_copied, mut seen, mut stalls_at) = (false, None, Instant::now() + STALL_TIMEOUT);
+        let mut is_copied = false;
+        let mut seen = None;
+        let mut stalls_at = Instant::now() + STALL_TIMEOUT;
         while Instant::now() < stalls_at {
             if is_copied {
                 sleep(ACKNOWLEDGEMENT_INTERVAL).await;
@@ -186,7 +188,8 @@ impl<'a> Splice<'a> {
                 }
             }
             let (end, other) = self.ends(failed);
-            let (last_write, unacknowledged) = (end.incoming.last_write(), other.stream.unacknowledged());
+            let last_write = end.incoming.last_write();
+            let unacknowledged = other.stream.unacknowledged();
             let has_arrived = match unacknowledged {
                 Some(bytes) => bytes == 0,
                 None => last_write.is_none_or(|at| at.elapsed() >= RESET_DELAY),
@@ -220,7 +223,8 @@ mod tests {
 
     /// A client and a server, and the task that splices their connections.
     async fn spliced() -> (TcpStream, TcpStream, JoinSet<io::Result<()>>) {
-        let ((client, client_side), (server_side, server)) = (connection().await, connection().await);
+        let (client, client_side) = connection().await;
+        let (server_side, server) = connection().await;
         let mut task = JoinSet::new();
         task.spawn(splice(client_side, server_side));
         (client, server, task)

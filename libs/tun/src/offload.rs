@@ -86,7 +86,9 @@ impl Layout {
 pub fn split(frame: &mut [u8], take: &mut dyn FnMut(&[u8])) -> Option<()> {
     let (header, packet) = frame.split_first_chunk_mut::<HEADER>()?;
     let number = |at: usize| usize::from(u16::from_ne_bytes([header[at], header[at + 1]]));
-    let (size, start, field) = (number(4), number(6), number(6) + number(8));
+    let size = number(4);
+    let start = number(6);
+    let field = number(6) + number(8);
     match header[1] {
         NO_SEGMENTS => {
             if header[0] & NEEDS_CHECKSUM != 0 {
@@ -104,8 +106,9 @@ pub fn split(frame: &mut [u8], take: &mut dyn FnMut(&[u8])) -> Option<()> {
 }
 
 fn segment(layout: Layout, packet: &mut [u8], size: usize, take: &mut dyn FnMut(&[u8])) {
-    let (headers, length, Layout { tcp, payload, .. }) =
-        (packet[..layout.payload].to_vec(), packet.len(), layout);
+    let headers = packet[..layout.payload].to_vec();
+    let length = packet.len();
+    let Layout { tcp, payload, .. } = layout;
     for (index, offset) in (0..length - payload).step_by(size).enumerate() {
         // The headers overwrite the end of the previous segment, so the payload is not copied.
         let end = length.min(offset + payload + size);
@@ -169,11 +172,13 @@ impl Joined {
     }
 
     fn continues_with(&self, packet: &[u8], layout: Layout) -> bool {
-        let (joined, Layout { tcp, payload, is_ipv4 }) = (&self.frame[HEADER..], self.layout);
+        let joined = &self.frame[HEADER..];
+        let Layout { tcp, payload, is_ipv4 } = self.layout;
         if layout != self.layout {
             return false;
         }
-        let (length, more) = (joined.len() - payload, packet.len() - payload);
+        let length = joined.len() - payload;
+        let more = packet.len() - payload;
         // All fields but lengths, checksums, IPv4's id, and TCP's sequence number and flags.
         let ip = if is_ipv4 { [0..2, 6..10, 12..tcp] } else { [0..4, 6..8, 8..tcp] };
         let equal =

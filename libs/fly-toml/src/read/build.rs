@@ -67,7 +67,9 @@ pub(super) fn experimental(mut fields: Fields<'_>, config: &mut AppConfig, repor
         let item: Option<Item<'_>> = fields.take(name);
         item.map(|item| command(&item, report)).unwrap_or_default()
     };
-    let (cmd, entrypoint, exec) = (words("cmd"), words("entrypoint"), words("exec"));
+    let cmd = words("cmd");
+    let entrypoint = words("entrypoint");
+    let exec = words("exec");
     if let Some(item) = fields.take("kill_timeout") {
         let timeout = kill_timeout(&item, report);
         if config.kill_timeout.is_some() {

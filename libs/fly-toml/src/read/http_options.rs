@@ -45,8 +45,10 @@ fn replay_cache(mut fields: Fields<'_>, report: &mut Report<'_>) -> ReplayCacheR
         }
         item
     };
-    let (path_prefix, name) = (required("path_prefix"), required("name"));
-    let (kind, ttl_seconds) = (required("type"), required("ttl_seconds"));
+    let path_prefix = required("path_prefix");
+    let name = required("name");
+    let kind = required("type");
+    let ttl_seconds = required("ttl_seconds");
     let path_prefix = path_prefix.and_then(|item| {
         let path = item.string("a path such as \"/api\", perhaps behind a host", report)?;
         report.check_setting(Setting::ReplayCachePath(&path), item.span(), &item.path);

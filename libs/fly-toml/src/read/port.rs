@@ -110,7 +110,8 @@ fn handlers(fields: &mut Fields<'_>, udp: bool, report: &mut Report<'_>) -> Opti
 pub(super) fn tls_options(item: &Item<'_>, report: &mut Report<'_>) -> Option<TlsOptions> {
     let mut fields = item.fields(report)?;
     let mut list = |name| fields.take(name).and_then(|item| item.strings("a list of strings", report));
-    let (alpn, versions) = (list("alpn"), list("versions"));
+    let alpn = list("alpn");
+    let versions = list("versions");
     let default_self_signed = fields.take("default_self_signed").and_then(|item| item.boolean(report));
     fields.finish(report);
     let options = TlsOptions { alpn, versions, default_self_signed, ..TlsOptions::default() };

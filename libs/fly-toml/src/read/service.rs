@@ -26,7 +26,8 @@ pub(super) fn http_service(
 ) -> HttpService {
     let settings = settings(&mut fields, positions, report);
     for port in [80, 443] {
-        let (span, path) = (fields.span.clone(), fields.path.clone());
+        let span = fields.span.clone();
+        let path = fields.path.clone();
         positions.ports.push(PortClaim { udp: false, range: port..=port, span, path });
     }
     let mut service = HttpService {
@@ -155,7 +156,8 @@ fn concurrency(item: &Item<'_>, report: &mut Report<'_>) -> Option<Concurrency> 
             });
             let mut limit =
                 |name| fields.take(name).and_then(|item: Item<'_>| item.positive_integer(u32::MAX, report));
-            let (soft_limit, hard_limit) = (limit("soft_limit"), limit("hard_limit"));
+            let soft_limit = limit("soft_limit");
+            let hard_limit = limit("hard_limit");
             fields.finish(report);
             Concurrency { kind: kind.unwrap_or_default(), soft_limit, hard_limit }
         }

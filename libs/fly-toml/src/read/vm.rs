@@ -52,7 +52,8 @@ fn size(item: &Item<'_>, report: &mut Report<'_>) -> Option<String> {
     let text = item.string("a size such as \"shared-cpu-1x\"", report)?;
     if preset(&text).is_none() {
         let names: Vec<&str> = presets().map(|preset| preset.name).collect();
-        let (list, hint) = (names.join(", "), did_you_mean(&text, names.iter().copied()));
+        let list = names.join(", ");
+        let hint = did_you_mean(&text, names.iter().copied());
         let message = format!("there is no size {:?}{hint}; the sizes are {list}", short(&text));
         report.error(item.span(), &item.path, message);
         return None;

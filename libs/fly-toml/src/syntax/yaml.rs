@@ -109,7 +109,9 @@ impl Builder<'_, '_> {
             Event::Alias(anchor) => self.alias(anchor, span),
             Event::SequenceStart(anchor, _) => self.begin(anchor, span, Kind::List(Vec::new())),
             Event::MappingStart(anchor, _) => {
-                let (entries, names, merged) = (Vec::new(), BTreeSet::new(), Vec::new());
+                let entries = Vec::new();
+                let names = BTreeSet::new();
+                let merged = Vec::new();
                 self.begin(anchor, span, Kind::Table { entries, names, merged, key: None })
             }
             Event::SequenceEnd | Event::MappingEnd => {

@@ -157,7 +157,8 @@ fn mount_that_creates_no_volume_is_a_warning() {
         assert!(loaded.is_valid(), "{mount}: {:#?}", loaded.diagnostics);
         loaded.diagnostics_of(Severity::Warning).map(|d| format!("{}: {}", d.key_path, d.message)).collect()
     };
-    let (source, destination) = ("source = \"data\"\n", "destination = \"/data\"\n");
+    let source = "source = \"data\"\n";
+    let destination = "destination = \"/data\"\n";
     assert_eq!(warnings(destination), ["mounts[0]: a mount without `source` has no effect"]);
     assert_eq!(warnings(source), ["mounts[0]: a mount without `destination` has no effect"]);
     let complete = format!("{source}{destination}");

@@ -25,8 +25,8 @@ fn packet(is_ipv4: bool, port: u16, sequence: i32, control: TcpControl, payload:
         timestamp: None,
         payload,
     };
-    let (ip, checks) =
-        (IpRepr::new(from, to, IpProtocol::Tcp, tcp.buffer_len(), 64), ChecksumCapabilities::default());
+    let ip = IpRepr::new(from, to, IpProtocol::Tcp, tcp.buffer_len(), 64);
+    let checks = ChecksumCapabilities::default();
     let mut bytes = vec![0; ip.buffer_len()];
     ip.emit(&mut bytes[..], &checks);
     tcp.emit(&mut TcpPacket::new_unchecked(&mut bytes[ip.header_len()..]), &from, &to, &checks);
@@ -48,7 +48,8 @@ proptest! {
             let control = if (index + 1) * size >= data.len() { TcpControl::Psh } else { TcpControl::None };
             packet(is_ipv4, 1, first.wrapping_add((index * size) as i32), control, chunk)
         }).collect();
-        let (mut joined, mut frame) = (Joined::default(), Vec::new());
+        let mut joined = Joined::default();
+        let mut frame = Vec::new();
         prop_assert!(segments.iter().all(|segment| joined.add(segment)));
         joined.finish(|bytes| frame = bytes.to_vec());
         let packets = split_all(frame);
