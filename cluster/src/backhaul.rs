@@ -230,7 +230,8 @@ impl Backhaul {
             });
             shared.proximity.get_or_insert(*number, Some(record.region));
             if peer.register(record.clone()) {
-                let (peer, task_shared) = (Arc::clone(peer), Arc::clone(shared));
+                let peer = Arc::clone(peer);
+                let task_shared = Arc::clone(shared);
                 let task = move |cancel| -> BoxFuture<'static, Result<(), String>> {
                     Box::pin(Arc::clone(&peer).keep_connected(Arc::clone(&task_shared), cancel))
                 };

@@ -80,15 +80,18 @@ impl Parts {
         bytes: Range<u64>,
         query: impl Fn(u64, u32) -> Query + Send + Sync + 'static,
     ) -> Self {
-        let (window, asked, tasks) = (Window::new(), VecDeque::new(), TaskTracker::new());
+        let window = Window::new();
+        let asked = VecDeque::new();
+        let tasks = TaskTracker::new();
         Self { backhaul, node, rest: bytes, query: Box::new(query), window, asked, tasks }
     }
 
     /// The next part; `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Bytes, AskError>> {
         while !self.rest.is_empty() && self.asked.len() < self.window.parts {
-            let (backhaul, node, length) =
-                (self.backhaul.clone(), self.node, PART_BYTES.min(self.rest.end - self.rest.start));
+            let backhaul = self.backhaul.clone();
+            let node = self.node;
+            let length = PART_BYTES.min(self.rest.end - self.rest.start);
             let query = (self.query)(self.rest.start, length as u32);
             self.asked.push_back(AbortOnDropHandle::new(self.tasks.spawn(async move {
                 let began = clock::now();

@@ -38,7 +38,8 @@ pub fn answer(datagram: &[u8]) -> Option<Vec<u8>> {
 /// When this computer can't send to the address.
 pub async fn path_mtu(to: SocketAddr) -> io::Result<Option<u16>> {
     let (socket, header_bytes) = open(to).await?;
-    let (nonce, mut largest) = (entropy::secret::<14>(), None);
+    let nonce = entropy::secret::<14>();
+    let mut largest = None;
     for _ in 0..ROUNDS {
         for size in SIZES.into_iter().filter(|size| Some(*size) > largest) {
             let mut probe = [&PROBE[..], &nonce, &size.to_be_bytes()].concat();
@@ -49,7 +50,8 @@ pub async fn path_mtu(to: SocketAddr) -> io::Result<Option<u16>> {
                 sent => sent?,
             };
         }
-        let (deadline, mut answer) = (Instant::now() + ROUND_TIME, [0; LENGTH]);
+        let deadline = Instant::now() + ROUND_TIME;
+        let mut answer = [0; LENGTH];
         while let Ok(received) = timeout_at(deadline, socket.recv_from(&mut answer)).await {
             let size = answer[..received?.0].strip_prefix(ANSWER).and_then(|rest| rest.strip_prefix(&nonce));
             largest = largest.max(size.and_then(|size| size.try_into().ok()).map(u16::from_be_bytes));

@@ -117,7 +117,8 @@ impl Gossip {
             counters: Counters::default(),
             cancel: cancel.clone(),
         });
-        let (task_shared, task_state) = (Arc::clone(&shared), Arc::clone(&restart_state));
+        let task_shared = Arc::clone(&shared);
+        let task_state = Arc::clone(&restart_state);
         let task = move |cancel| -> BoxFuture<'static, Result<(), String>> {
             Box::pin(driver::run(
                 Arc::clone(&task_shared),

@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn text_has_cumulative_buckets_and_escaped_labels() {
-        let (table, mut families) = (Table::<u16, Durations>::default(), Families::default());
+        let table = Table::<u16, Durations>::default();
+        let mut families = Families::default();
         table.of(&200).add(Duration::from_millis(3));
         table.of(&200).add(Duration::from_secs(60));
         let status = |(status, times): (&u16, &Arc<Durations>)| {

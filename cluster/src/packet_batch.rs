@@ -61,8 +61,8 @@ pub fn run<T>(work: impl FnOnce() -> T) -> T {
 impl Batch {
     fn send_datagrams(&mut self) {
         let Some((socket, destination, size)) = self.path.take() else { return };
-        let (contents, segment_size) =
-            (&self.datagrams[..], Some(size).filter(|size| *size < self.datagrams.len()));
+        let contents = &self.datagrams[..];
+        let segment_size = Some(size).filter(|size| *size < self.datagrams.len());
         if let Err(error) =
             socket.try_send(&Transmit { destination, ecn: None, contents, segment_size, src_ip: None })
         {

@@ -134,7 +134,8 @@ impl std::fmt::Debug for SnapshotBuilder {
 impl SnapshotBuilder {
     /// Starts with an empty snapshot.
     pub fn new(status: Arc<PublishStatus>) -> Self {
-        let (last, folded) = (Snapshot::default(), Members::new());
+        let last = Snapshot::default();
+        let folded = Members::new();
         Self { last, folded, fold, spare: SPARE_CONFIGS, status }
     }
 
@@ -179,7 +180,9 @@ impl SnapshotBuilder {
     }
 
     async fn follow(mut self, mut inputs: Inputs, publisher: SnapshotPublisher, cancel: CancellationToken) {
-        let (mut members_open, mut registry_open, mut configs_open) = (true, true, true);
+        let mut members_open = true;
+        let mut registry_open = true;
+        let mut configs_open = true;
         let mut arrived = Vec::new();
         let mut next_fold = Instant::now();
         let mut fold_due = false;

@@ -61,7 +61,8 @@ pub fn reseal(fact: &mut Fact, from: &DataKey, to: &DataKey) -> Result<bool, Ope
 
 /// Divides items into groups that each fit into a proposal.
 pub fn batches<T>(items: Vec<T>, fact_of: impl Fn(&T) -> &Fact) -> Vec<Vec<T>> {
-    let (mut batches, mut room) = (Vec::<Vec<T>>::new(), 0);
+    let mut batches = Vec::<Vec<T>>::new();
+    let mut room = 0;
     for item in items {
         let size = codec::encode(fact_of(&item)).len();
         match batches.last_mut().filter(|_| size <= room) {

@@ -60,7 +60,8 @@ pub async fn until_complete(
 ) -> Result<(), Incomplete> {
     let joined = |snapshot: &Snapshot| snapshot.registry.node(own).is_some().then_some(());
     until(reader, deadline, joined).await.ok_or(Incomplete::Registry)?;
-    let (mut queried, mut live) = (BTreeSet::from([own]), BTreeSet::from([own]));
+    let mut queried = BTreeSet::from([own]);
+    let mut live = BTreeSet::from([own]);
     loop {
         // Facts that arrive meanwhile may add more nodes.
         let unqueried = next_to_ask(&reader.load(), own, &queried);

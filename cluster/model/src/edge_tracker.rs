@@ -84,7 +84,8 @@ impl EdgeTracker {
         let has_anycast = settings.is_some_and(|settings| !is_placeholder(settings.shared_v4.into()));
         let mut edges = Edges::default();
         for node in facts.nodes() {
-            let (number, member) = (node.number, members.get(&node.number));
+            let number = node.number;
+            let member = members.get(&node.number);
             let report = if number == own { Some(own_report) } else { member.and_then(|member| member.edge) };
             let reported = match (member, report) {
                 (Some(member), _) if member.record.draining => Some(Unready::Draining),

@@ -288,7 +288,8 @@ mod tests {
     }
 
     fn answer_in_paris(states: [Option<Unready>; 4], is_ipv4: bool) -> Vec<u32> {
-        let (regions, edges) = (Regions::default(), edges(states));
+        let regions = Regions::default();
+        let edges = edges(states);
         let (chosen, _) = edges.answer(&regions, regions.place("cdg".parse().unwrap()), is_ipv4);
         chosen.iter().map(|known| known.edge.node.0).collect()
     }

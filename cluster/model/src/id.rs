@@ -393,7 +393,8 @@ pub struct RequestId {
 impl From<RequestId> for HeaderValue {
     fn from(id: RequestId) -> Self {
         // The `std::fmt` machinery is several times slower, and every request needs this value.
-        let (mut text, mut ulid) = ([0; ulid::ULID_LEN + 1 + 8], [0; ulid::ULID_LEN]);
+        let mut text = [0; ulid::ULID_LEN + 1 + 8];
+        let mut ulid = [0; ulid::ULID_LEN];
         let region = id.region.as_str().as_bytes();
         let end = ulid::ULID_LEN + 1 + region.len();
         text[..ulid::ULID_LEN].copy_from_slice(id.ulid.array_to_str(&mut ulid).as_bytes());

@@ -110,7 +110,8 @@ pub struct PullProgress {
 impl fmt::Display for PullProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let megabytes = |bytes: u64| bytes as f64 / 1e6;
-        let (done, total) = (megabytes(self.done_bytes), megabytes(self.total_bytes));
+        let done = megabytes(self.done_bytes);
+        let total = megabytes(self.total_bytes);
         write!(f, "{} {}: {done:.1} of {total:.1} MB", self.step, self.image)
     }
 }

@@ -222,7 +222,9 @@ mod tests {
     #[test]
     fn freed_slot_is_reserved_for_the_waiting_edge() {
         const HARD: Option<u32> = Some(1);
-        let (near, far, now) = (NodeNumber(1), NodeNumber(2), crate::testing::instant());
+        let near = NodeNumber(1);
+        let far = NodeNumber(2);
+        let now = crate::testing::instant();
         let slots = Arc::new(Slots::default());
         let freed = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&freed);

@@ -87,7 +87,8 @@ fn same_family(ProxiedAddresses { source, destination }: ProxiedAddresses) -> (S
         IpAddr::V4(ip) => SocketAddr::new(ip.to_ipv6_mapped().into(), end.port()),
         IpAddr::V6(_) => end,
     };
-    let (source, destination) = (canonical(source), canonical(destination));
+    let source = canonical(source);
+    let destination = canonical(destination);
     if source.is_ipv4() == destination.is_ipv4() {
         return (source, destination);
     }
@@ -155,7 +156,8 @@ pub fn read(bytes: &[u8]) -> Result<ParsedHeader, InvalidHeader> {
 /// checksum if there is one. The data is not checked if the connection is the sender's own or the address
 /// family is unspecified.
 fn has_valid_fields(header: &[u8]) -> bool {
-    let (is_local, family) = (header[V2_FIXED_LENGTH - 4] & 0xf == 0, header[V2_FIXED_LENGTH - 3] >> 4);
+    let is_local = header[V2_FIXED_LENGTH - 4] & 0xf == 0;
+    let family = header[V2_FIXED_LENGTH - 3] >> 4;
     let addresses = match family {
         1 => 12,
         2 => 36,
@@ -258,7 +260,8 @@ mod tests {
             assert_eq!(read(&with_fields(broken)), Err(InvalidHeader::Malformed), "{broken:?}");
         }
         let mut with_checksum = with_fields(&[3, 0, 4, 0, 0, 0, 0, 1, 0, 2, b'h', b'2']);
-        let (sum, at) = (crc32c::crc32c(&with_checksum).to_be_bytes(), with_checksum.len() - 9);
+        let sum = crc32c::crc32c(&with_checksum).to_be_bytes();
+        let at = with_checksum.len() - 9;
         with_checksum[at..at + 4].copy_from_slice(&sum);
         assert!(is_accepted(&with_checksum));
         *with_checksum.last_mut().unwrap() = b'3';

@@ -158,8 +158,10 @@ pub struct Place {
 impl Place {
     /// The great-circle distance in kilometres.
     pub fn distance_km(self, other: Self) -> f64 {
-        let (la, lb) = (self.latitude.to_radians(), other.latitude.to_radians());
-        let (dlat, dlon) = (lb - la, (other.longitude - self.longitude).to_radians());
+        let la = self.latitude.to_radians();
+        let lb = other.latitude.to_radians();
+        let dlat = lb - la;
+        let dlon = (other.longitude - self.longitude).to_radians();
         let h = (dlat / 2.0).sin().powi(2) + la.cos() * lb.cos() * (dlon / 2.0).sin().powi(2);
         2.0 * 6371.0 * h.sqrt().min(1.0).asin()
     }

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn nodes_in_the_regions_of_the_ends_come_last() {
-        let (iad, nrt): (RegionCode, RegionCode) = ("iad".parse().unwrap(), "nrt".parse().unwrap());
+        let iad: RegionCode = "iad".parse().unwrap();
+        let nrt: RegionCode = "nrt".parse().unwrap();
         let order = |ends: [RegionCode; 2]| {
             let rank = |(number, region): (u32, &str)| {
                 let candidate = (NodeNumber(number), region.parse().unwrap());

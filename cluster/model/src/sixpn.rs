@@ -88,7 +88,8 @@ impl PrivateAddress {
     pub fn of(address: Ipv6Addr) -> Option<Self> {
         let [prefix, n1, n2, h1, h2, m1, m2, _] = address.segments();
         let join = |high: u16, low: u16| (u32::from(high) << 16) | u32::from(low);
-        let (network, node) = (NetworkId(join(n1, n2)), NodeNumber(join(h1, h2)));
+        let network = NetworkId(join(n1, n2));
+        let node = NodeNumber(join(h1, h2));
         (prefix == PREFIX).then(|| Self { network, node, number: join(m1, m2) })
     }
 

@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn free_slot_is_reserved_for_the_next_edge() {
-        let (mut reservations, at) = (SlotReservations::default(), clock());
+        let mut reservations = SlotReservations::default();
+        let at = clock();
         assert!(reservations.try_claim(NEAR, 1, at(0)) && reservations.is_idle());
         reservations.record_refusal(FAR, at(0));
         reservations.record_refusal(NEAR, at(10));
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn unused_reservations_and_inactive_edges_expire() {
-        let (mut reservations, at) = (SlotReservations::default(), clock());
+        let mut reservations = SlotReservations::default();
+        let at = clock();
         reservations.record_refusal(FAR, at(0));
         assert_eq!(reservations.offer(1, at(0)), [FAR]);
         assert!(!reservations.try_claim(NEAR, 1, at(0) + RESERVATION - Duration::from_millis(1)));
@@ -132,7 +134,8 @@ mod tests {
 
     #[test]
     fn edge_uses_its_oldest_reservation_first() {
-        let (mut reservations, at) = (SlotReservations::default(), clock());
+        let mut reservations = SlotReservations::default();
+        let at = clock();
         reservations.record_refusal(NEAR, at(0));
         reservations.record_refusal(FAR, at(0));
         assert_eq!(reservations.offer(2, at(0)), [NEAR, FAR]);
@@ -147,7 +150,8 @@ mod tests {
 
     #[test]
     fn slots_are_shared_evenly_between_waiting_edges() {
-        let (mut reservations, at) = (SlotReservations::default(), clock());
+        let mut reservations = SlotReservations::default();
+        let at = clock();
         let mut slots_taken = [0; 3];
         for now in (0..300).map(at) {
             for edge in 1..=3 {

@@ -212,7 +212,8 @@ mod tests {
 
     #[test]
     fn peer_is_suspect_only_if_silent_with_an_unanswered_message() {
-        let (rtt, long) = (Duration::from_millis(80), Duration::from_secs(2));
+        let rtt = Duration::from_millis(80);
+        let long = Duration::from_secs(2);
         assert!(is_suspect(Some(long), long, rtt));
         assert!(!is_suspect(None, long, rtt), "silence on an idle link is normal");
         assert!(!is_suspect(Some(long), Duration::from_millis(10), rtt), "a message arrived recently");

@@ -287,7 +287,8 @@ pub(crate) fn by_load(a: &Candidate<'_>, b: &Candidate<'_>) -> Ordering {
     // Compares load ÷ soft limit without fractions: a/b < c/d if and only if a·d < c·b. A soft limit of 0
     // counts as 1.
     let weight = |c: &Candidate<'_>| (u64::from(c.load), u64::from(c.limits.soft.max(1)));
-    let ((la, sa), (lb, sb)) = (weight(a), weight(b));
+    let (la, sa) = weight(a);
+    let (lb, sb) = weight(b);
     (la * sb).cmp(&(lb * sa))
 }
 

@@ -36,7 +36,8 @@ impl RetryBudget {
     pub fn try_retry(&self, now_ms: u64) -> bool {
         let current = self.bucket(now_ms);
         let oldest = (now_ms / 1_000 + 2).saturating_sub(WINDOW as u64);
-        let (mut requests, mut retries) = (0u32, 0u32);
+        let mut requests = 0u32;
+        let mut retries = 0u32;
         for bucket in self.0.iter().filter(|bucket| bucket.second.load(Ordering::Relaxed) >= oldest) {
             requests = requests.saturating_add(bucket.requests.load(Ordering::Relaxed));
             retries = retries.saturating_add(bucket.retries.load(Ordering::Relaxed));

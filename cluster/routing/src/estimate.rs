@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn requests_since_the_last_response_are_added_to_the_worker_count() {
-        let (estimate, state_ms) = (Estimate::default(), 1);
+        let estimate = Estimate::default();
+        let state_ms = 1;
         estimate.record_sent(state_ms, 1);
         estimate.record_worker_count(5, 1_000);
         estimate.record_sent(state_ms, 1);
@@ -190,7 +191,8 @@ mod tests {
 
     #[test]
     fn estimate_of_an_unknown_machine_is_forgotten_once_it_has_no_requests() {
-        let (mut estimates, machine) = (Estimates::default(), MachineId::from_bits(1));
+        let mut estimates = Estimates::default();
+        let machine = MachineId::from_bits(1);
         estimates.get_or_create(machine).record_sent(1, 1);
         estimates.retain_known(|_| false);
         assert_eq!(estimates.len(), 1);

@@ -136,7 +136,9 @@ impl SharedHeaders {
     /// `client` is the client's address as seen by the edge, `public` the address and port that the client
     /// dialled, and `region` the edge's region.
     pub fn new(client: SocketAddr, public: SocketAddr, region: RegionCode) -> Self {
-        let (client, port, public) = (client.ip(), public.port(), public.ip());
+        let client = client.ip();
+        let port = public.port();
+        let public = public.ip();
         Self {
             client: header_value(client.to_string()),
             chain: header_value(format!("{client}, {public}")),
@@ -192,7 +194,9 @@ pub struct RequestLoop(pub usize);
 /// [`RequestLoop`] if the request has already passed this cluster [`MAX_PASSES`] times.
 pub fn to_machine(headers: &mut HeaderMap, forward: &Forward<'_>) -> Result<(), RequestLoop> {
     // One pass over the existing headers is cheaper than a lookup for each name that could occur.
-    let (mut has_via, mut has_forwarded_for, mut unwanted) = (false, false, false);
+    let mut has_via = false;
+    let mut has_forwarded_for = false;
+    let mut unwanted = false;
     for name in headers.keys() {
         match name.as_str() {
             "via" => has_via = true,

@@ -70,7 +70,8 @@ impl Backhaul {
         query: Query,
         deadline: Instant,
     ) -> Result<Bytes, AskError> {
-        let (was_relayed, direct_error) = (AtomicBool::new(false), OnceLock::new());
+        let was_relayed = AtomicBool::new(false);
+        let direct_error = OnceLock::new();
         let failure = |error: AskError| match was_relayed.load(Ordering::Relaxed) {
             true => AskError::Timeout(self.label(to)),
             false => error,
@@ -113,7 +114,8 @@ impl Backhaul {
 
     /// Returns the connected peers that may reach `to`, ordered from best to worst.
     pub(super) fn relay_candidates(&self, to: NodeNumber) -> Vec<NodeNumber> {
-        let (peers, proximity) = (self.0.peers.load(), &*self.0.proximity);
+        let peers = self.0.peers.load();
+        let proximity = &*self.0.proximity;
         let Some(region) = peers.get(&to).and_then(|peer| peer.region()) else { return Vec::new() };
         let others = peers
             .values()

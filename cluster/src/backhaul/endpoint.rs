@@ -81,7 +81,8 @@ impl QuicSettings {
         // QUIC renews its window in eighths, so it needs that much more.
         let stream_window = if has_wide_windows { window::MAX_WINDOW / 4 * 5 } else { window::FIRST_WINDOW };
         let paths = [false, true].map(|is_loopback| {
-            let (mut client, mut server) = (client.clone(), server.clone());
+            let mut client = client.clone();
+            let mut server = server.clone();
             let transport = || transport(config, stream_window, is_loopback);
             client.transport_config(Arc::new(transport()));
             server.transport_config(Arc::new(unverified(transport()))).migration(false);

@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn unmeasured_nodes_have_the_distance_of_their_regions() {
         let regions = Arc::new(Regions::default());
-        let (iad, nrt): (RegionCode, RegionCode) = ("iad".parse().unwrap(), "nrt".parse().unwrap());
+        let iad: RegionCode = "iad".parse().unwrap();
+        let nrt: RegionCode = "nrt".parse().unwrap();
         let peers = Peers::new(NodeNumber(1), iad, Arc::clone(&regions));
         peers.get_or_insert(NodeNumber(2), Some(nrt));
         assert_eq!(peers.rtt(NodeNumber(2)).as_millis(), regions.simulated_rtt(iad, nrt).as_millis());

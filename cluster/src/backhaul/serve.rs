@@ -176,7 +176,8 @@ pub(super) async fn serve_connection(
     peer: &Arc<Peer>,
     conn: &Arc<Conn>,
 ) -> ConnectionError {
-    let (connection, status) = (&conn.connection, &peer.status);
+    let connection = &conn.connection;
+    let status = &peer.status;
     let mut probes = Probes::new(*shared.connects_on_demand.borrow(), clock::now());
     let mut udp_halves = WaitingHalves::default();
     let limit = |initial| StreamLimit::new(initial, shared.config.streams, clock::now());

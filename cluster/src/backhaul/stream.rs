@@ -158,7 +158,8 @@ impl FrameSender {
     /// # Errors
     /// The same as [`Self::send`].
     pub async fn send_all(&mut self, frames: impl IntoIterator<Item = Frame>) -> Result<(), StreamError> {
-        let (mut chunks, mut bytes) = (Vec::new(), Vec::with_capacity(INITIAL_CAPACITY));
+        let mut chunks = Vec::new();
+        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         for frame in frames {
             push_chunks(frame, &mut bytes, &mut chunks);
         }
@@ -263,7 +264,8 @@ struct Reads {
 
 impl Reads {
     fn record(&mut self, stream: &RecvStream, length: usize) {
-        let (now, detector) = (clock::now(), &self.status.detector);
+        let now = clock::now();
+        let detector = &self.status.detector;
         detector.record_message(now);
         if let Some(credits) = &self.in_flight.streams.credits {
             self.window.record(length, stream.id(), credits, (now, detector.rtt()));

@@ -79,7 +79,8 @@ mod tests {
             let unread = Arc::clone(&unread);
             tasks.spawn(async move { unread.until_reset_needed().await })
         };
-        let (first, second) = (wait(), wait());
+        let first = wait();
+        let second = wait();
         tokio::time::sleep(BLOCKED_AFTER * 3).await;
         assert!(!first.is_finished() && !second.is_finished());
         let third = wait();

@@ -216,8 +216,9 @@ mod tests {
 
     /// Reads 32 MiB, in pieces of 64 KiB with this pause between them.
     fn read(spare: &Arc<Semaphore>, pause: Duration) -> ReceiveWindow {
-        let (mut window, start, mut credit) =
-            (ReceiveWindow::default(), clock::now(), u64::from(FIRST_WINDOW));
+        let mut window = ReceiveWindow::default();
+        let start = clock::now();
+        let mut credit = u64::from(FIRST_WINDOW);
         for piece in 0..512 {
             credit = window.advance(64 << 10, spare, start + pause * piece, RTT).unwrap_or(credit);
             assert!((window.read + 1..=window.read + u64::from(window.size())).contains(&credit));

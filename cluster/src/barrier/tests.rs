@@ -160,7 +160,8 @@ async fn nodes_that_are_behind_at_the_deadline_are_named() {
     let up_to_date = |node, version| (NodeNumber(node), (versions_of(node, version, 2), reader.clone()));
     let nodes = BTreeMap::from([up_to_date(3, 1), (NodeNumber(2), (versions_of(2, 7, 2), remote_reader))]);
     let peers = Peers { nodes, ..Peers::default() };
-    let (start, deadline) = (Instant::now(), in_five_seconds());
+    let start = Instant::now();
+    let deadline = in_five_seconds();
     let error = run(&reader, versions_of(1, 5, 3), &peers, deadline).await.unwrap_err();
     assert!(start.elapsed() >= Duration::from_secs(5));
     assert_eq!(error.behind.iter().map(|behind| behind.node.number).collect::<Vec<_>>(), [NodeNumber(2)]);
@@ -176,7 +177,8 @@ async fn nodes_that_are_behind_at_the_deadline_are_named() {
 #[tokio::test(start_paused = true)]
 async fn node_that_dies_during_the_barrier_is_left_out() {
     let (publisher, reader) = published_snapshot::channel(snapshot(3, &[(1, 5, true), (2, 7, true)]));
-    let (peers, deadline) = (Peers::default(), in_five_seconds());
+    let peers = Peers::default();
+    let deadline = in_five_seconds();
     let run = run(&reader, versions_of(1, 5, 3), &peers, deadline);
     tokio::pin!(run);
     assert!(time::timeout(Duration::from_secs(1), &mut run).await.is_err());
@@ -244,7 +246,8 @@ async fn all_nodes_have_a_change_after_the_barrier() {
         let registry = watch::Sender::new((1, Arc::new(Facts::default())));
         let (publisher, reader) = published_snapshot::channel(Snapshot::default());
         let configs = mpsc::channel(1).1;
-        let (members, registry_facts) = (gossip.members(), registry.subscribe());
+        let members = gossip.members();
+        let registry_facts = registry.subscribe();
         let inputs = Inputs { members, registry: registry_facts, cached_configs: Vec::new(), configs };
         tasks.spawn(publish::run(inputs, publisher, Arc::default(), CancellationToken::new()));
         TestNode { gossip, reader, registry }

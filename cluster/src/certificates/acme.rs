@@ -92,7 +92,8 @@ mod tests {
     #[test]
     fn issued_certificate_is_accepted_only_for_its_key_and_host() {
         let host: HostName = "www.example.org".parse().unwrap();
-        let (data_key, now_ms) = (DataKey::generate(), clock::unix_ms());
+        let data_key = DataKey::generate();
+        let now_ms = clock::unix_ms();
         let request = CertificateRequest::new(&host).unwrap();
         // The request contains the key and the name, which is all that an authority needs.
         let mut csr = rcgen::CertificateSigningRequestParams::from_der(&request.csr.clone().into()).unwrap();

@@ -105,8 +105,8 @@ pub fn import(
     let leaf_index = chain.iter().position(|certificate| check_key_match(certificate, &key).is_ok());
     let chain = chain::sort(chain, leaf_index.unwrap_or(0));
     let leaf = parse(&chain[0])?;
-    let (not_before_ms, not_after_ms) =
-        (unix_ms(leaf.validity().not_before.timestamp()), unix_ms(leaf.validity().not_after.timestamp()));
+    let not_before_ms = unix_ms(leaf.validity().not_before.timestamp());
+    let not_after_ms = unix_ms(leaf.validity().not_after.timestamp());
     if not_after_ms <= now_ms {
         return Err(ImportError::Expired(format_date(not_after_ms)));
     }

@@ -67,10 +67,12 @@ fn is_trusted(root: &RootCa, key: &CertifiedKey, name: &str) -> bool {
 
 #[test]
 fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
-    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
+    let root = RootCa::generate("localhost").unwrap();
+    let key = DataKey::generate();
     let state = registry("localhost", Some(root.seal(&key)));
     // The second edge has loaded the registry from a snapshot, like a node that joined later.
-    let (first_edge, second_edge) = (edge(state.clone(), &key), edge(Facts::from_facts(state.facts()), &key));
+    let first_edge = edge(state.clone(), &key);
+    let second_edge = edge(Facts::from_facts(state.facts()), &key);
     let first = first_edge.certificate("hello.localhost").unwrap().unwrap();
     assert!(
         Arc::ptr_eq(&first, &first_edge.certificate("hello.localhost").unwrap().unwrap()),
@@ -107,7 +109,8 @@ fn root_is_limited_to_names_below_the_base_domain() {
 
 #[test]
 fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
-    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
+    let root = RootCa::generate("localhost").unwrap();
+    let key = DataKey::generate();
     let sealed = root.seal(&key);
     let public = edge(registry("example.com", Some(sealed.clone())), &key);
     assert!(public.certificate("hello.example.com").unwrap().is_none());
@@ -123,7 +126,8 @@ fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
 
 #[test]
 fn facts_contain_no_plain_text_key_of_the_root() {
-    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
+    let root = RootCa::generate("localhost").unwrap();
+    let key = DataKey::generate();
     let secret = root.secret();
     let facts = registry("localhost", Some(root.seal(&key))).facts();
     let bytes: Vec<u8> = facts.iter().flat_map(skein_model::codec::encode).collect();
@@ -133,7 +137,8 @@ fn facts_contain_no_plain_text_key_of_the_root() {
 
 #[test]
 fn self_signed_certificate_is_cached_and_not_trusted() {
-    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
+    let root = RootCa::generate("localhost").unwrap();
+    let key = DataKey::generate();
     let edge = edge(registry("localhost", Some(root.seal(&key))), &key);
     let issued = edge.0.self_signed().unwrap();
     assert!(Arc::ptr_eq(&issued, &edge.0.self_signed().unwrap()));
@@ -142,7 +147,8 @@ fn self_signed_certificate_is_cached_and_not_trusted() {
 
 #[test]
 fn certificate_is_renewed_in_the_last_third_of_its_lifetime() {
-    let (root, key) = (RootCa::generate("localhost").unwrap(), DataKey::generate());
+    let root = RootCa::generate("localhost").unwrap();
+    let key = DataKey::generate();
     let edge = edge(registry("localhost", None), &key);
     let mut cached = edge.0.load_key(root.certify("hello.localhost").unwrap()).unwrap();
     assert!(cached.is_fresh());

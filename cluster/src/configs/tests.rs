@@ -63,7 +63,8 @@ fn script(answers: &[(u32, &[Option<Bytes>])]) -> Arc<Script> {
 
 #[tokio::test(start_paused = true)]
 async fn request_is_repeated_until_the_right_configuration_arrives() {
-    let (good, other) = (json("skein/hello"), json("skein/other"));
+    let good = json("skein/hello");
+    let other = json("skein/other");
     let hash = hash_of(&good);
     let script = script(&[(1, &[None, Some(other), Some(Bytes::new()), Some(good)])]);
     let (_tasks, publisher, mut fetched, counters) = start(snapshot_using(&[(1, true)], hash), &script);
@@ -139,7 +140,8 @@ async fn new_or_returning_owner_is_asked_without_a_pause() {
     assert_eq!(before.elapsed(), Duration::ZERO);
 
     let mut retry = ConfigRetry::default();
-    let (first, second) = (NodeNumber(1), NodeNumber(2));
+    let first = NodeNumber(1);
+    let second = NodeNumber(2);
     let owners = [(first, false), (second, true)];
     assert_eq!(retry.next(&owners, false), Some(second));
     retry.record_failure(second);

@@ -90,13 +90,15 @@ impl Net {
 
     /// Cuts the link between two nodes, in both directions.
     pub(crate) fn cut_link(&self, a: u32, b: u32) {
-        let (a, b) = (NodeNumber(a), NodeNumber(b));
+        let a = NodeNumber(a);
+        let b = NodeNumber(b);
         self.state.lock().unwrap().cut.extend([(a, b), (b, a)]);
     }
 
     /// Restores the link between two nodes, in both directions.
     pub(crate) fn restore_link(&self, a: u32, b: u32) {
-        let (a, b) = (NodeNumber(a), NodeNumber(b));
+        let a = NodeNumber(a);
+        let b = NodeNumber(b);
         self.state.lock().unwrap().cut.retain(|pair| ![(a, b), (b, a)].contains(pair));
     }
 

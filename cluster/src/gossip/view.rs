@@ -263,10 +263,13 @@ pub(super) fn number_of(id: &ChitchatId) -> Option<NodeNumber> {
 
 impl KnownNode {
     fn facts(&self) -> Option<NodeFacts> {
-        let (generation, version, alive) = (self.generation, self.version, self.alive);
+        let generation = self.generation;
+        let version = self.version;
+        let alive = self.alive;
         let record = self.record.clone()?;
         let confirmed = Arc::clone(&self.confirmed);
-        let (machines, trouble) = (self.machines.clone(), self.trouble.clone());
+        let machines = self.machines.clone();
+        let trouble = self.trouble.clone();
         Some(NodeFacts {
             record,
             generation,

@@ -147,7 +147,8 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError::NotMade`] for a name that certificates can't have.
     pub fn certify_api(&self, names: Vec<String>) -> Result<CertifiedKey, AuthorityError> {
-        let (key, mut params) = (NodeKey::generate()?, params(API_YEARS, "Skein API")?);
+        let key = NodeKey::generate()?;
+        let mut params = params(API_YEARS, "Skein API")?;
         params.subject_alt_names = CertificateParams::new(names).map_err(not_made)?.subject_alt_names;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

@@ -126,7 +126,8 @@ impl DataKey {
         let (&FORMAT, payload) = sealed.split_first().ok_or(OpenError)? else { return Err(OpenError) };
         let (nonce, body) = payload.split_first_chunk::<NONCE_LEN>().ok_or(OpenError)?;
         let open = |key: &[u8; 32]| {
-            let (mut bytes, nonce) = (body.to_vec(), Nonce::assume_unique_for_key(*nonce));
+            let mut bytes = body.to_vec();
+            let nonce = Nonce::assume_unique_for_key(*nonce);
             let plain = cipher(key).open_in_place(nonce, Aad::from(context.as_ref()), &mut bytes).ok()?.len();
             bytes.truncate(plain);
             Some(bytes)

@@ -39,7 +39,8 @@ pub(super) fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Identity
 
 fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityFileError> {
     fs::create_dir_all(dir).map_err(io_error("create", dir))?;
-    let (path, temporary) = (dir.join(name), dir.join(format!(".{name}.tmp")));
+    let path = dir.join(name);
+    let temporary = dir.join(format!(".{name}.tmp"));
     // A temporary file left by a crash may have another mode.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != ErrorKind::NotFound => {

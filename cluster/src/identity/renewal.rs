@@ -69,7 +69,8 @@ impl Identity {
 
     /// Whether the authority with this certificate was replaced, as far as this node knows.
     pub fn has_replaced(&self, authority: &[u8]) -> bool {
-        let (known, current) = (self.known_keys.load(), self.authority_certificate());
+        let known = self.known_keys.load();
+        let current = self.authority_certificate();
         let position = |authority: &[u8]| known.iter().position(|keys| keys.authority == authority);
         position(authority).zip(position(&current)).is_some_and(|(other, current)| other < current)
     }
@@ -81,7 +82,8 @@ impl Identity {
     /// [`IdentityError`]; nothing has changed then.
     pub fn renew(&self, data_dir: &Path, settings: &Settings) -> Result<bool, IdentityError> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let (known, current) = (self.known_keys.load(), self.cluster_keys());
+        let known = self.known_keys.load();
+        let current = self.cluster_keys();
         let Some(keys) = known.iter().chain([&current]).find(|keys| keys.authority == settings.authority)
         else {
             return Ok(false);
@@ -111,7 +113,8 @@ mod tests {
     use skein_clock as clock;
 
     fn settings(authority: &Authority, data_key: &DataKey) -> Settings {
-        let (certificate, authority_key) = (authority.certificate().to_vec(), authority.seal(data_key));
+        let certificate = authority.certificate().to_vec();
+        let authority_key = authority.seal(data_key);
         Settings { authority: certificate, authority_key, ..skein_testing::settings() }
     }
 
@@ -119,10 +122,12 @@ mod tests {
     fn offered_keys_apply_once_the_registry_has_them_and_outlast_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let identity = Identity::create_cluster(folder.path(), "iad-1".parse().unwrap()).unwrap();
-        let (old, cluster, shared) =
-            (identity.cluster_keys(), identity.cluster_id(), identity.data_key().clone());
+        let old = identity.cluster_keys();
+        let cluster = identity.cluster_id();
+        let shared = identity.data_key().clone();
         let sealed_before = shared.seal("secret", b"before");
-        let (authority, new_key) = (Authority::succeed(&old.authority).unwrap(), DataKey::generate());
+        let authority = Authority::succeed(&old.authority).unwrap();
+        let new_key = DataKey::generate();
         let settings = settings(&authority, &new_key);
         assert_eq!(identity.renew(folder.path(), &settings), Ok(false), "the key was not offered");
 

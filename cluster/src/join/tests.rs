@@ -177,7 +177,8 @@ async fn wrong_secret_and_expired_token_are_refused_with_the_reason() {
 
 #[tokio::test]
 async fn secret_is_sent_only_to_members_of_the_pinned_authority() {
-    let (impostor, member) = (member(9, u64::MAX), member(9, u64::MAX));
+    let impostor = member(9, u64::MAX);
+    let member = member(9, u64::MAX);
     let misdirected = JoinTokenText { seeds: vec![impostor.backhaul.local_addr()], ..member.token.clone() };
     let error = refusal(&misdirected).await;
     assert!(matches!(&error, JoinError::Unreachable(failures) if failures.len() == 1), "{error}");

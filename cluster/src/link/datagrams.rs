@@ -153,7 +153,8 @@ mod tests {
 
     #[tokio::test]
     async fn datagrams_arrive_after_the_queue_was_empty() {
-        let (sender, receiver) = (socket(), socket());
+        let sender = socket();
+        let receiver = socket();
         let to = receiver.local_addr().unwrap();
         for round in 0..20_u8 {
             sender.try_send(&transmit(to, &[round])).unwrap();

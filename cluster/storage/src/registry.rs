@@ -123,19 +123,22 @@ impl RaftRegistry {
     ) -> Result<Self, RegistryError> {
         let raft_config =
             config.raft().validate().map_err(|error| RegistryError::Config(error.to_string()))?;
-        let (path, node) = (config.path.clone(), config.node);
+        let path = config.path.clone();
+        let node = config.node;
         if !config.create && !database::exists(&path) {
             return Err(RegistryError::Missing { path, node });
         }
         let (log, state_machine) = file::open(path.clone(), node).await?;
-        let (disk, end) = (Arc::clone(&log.disk), log.mark.end());
+        let disk = Arc::clone(&log.disk);
+        let end = log.mark.end();
         if end.is_restored() && end.confirmed.alone {
             disk.close().await;
             let [stored, confirmed] =
                 [end.stored, end.confirmed.last].map(|last| last.map_or(0, |last| last.index));
             return Err(RegistryError::Restored { path, stored, confirmed });
         }
-        let (published, publisher) = (state_machine.watch(), state_machine.publisher());
+        let published = state_machine.watch();
+        let publisher = state_machine.publisher();
         let links = Links::new(Arc::clone(&transport), node.0, config.heartbeat);
         let raft = Raft::new(node.0, Arc::new(raft_config), links.clone(), log.clone(), state_machine)
             .await
@@ -144,7 +147,8 @@ impl RaftRegistry {
         raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
         let standing = watch::Sender::new(Standing::new(clock::now()));
         let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
-        let (stop, leader_messages) = (CancellationToken::new(), Arc::<AtomicU64>::default());
+        let stop = CancellationToken::new();
+        let leader_messages = Arc::<AtomicU64>::default();
         let running = Arc::new(tokio::sync::Mutex::new(()));
         let leaving = watch::Sender::new(false);
         let membership = members::MembershipTask {
@@ -269,12 +273,14 @@ impl RaftRegistry {
         if self.0.disk.disk_space.is_full() && !matches!(request, Request::Propose { .. } | Request::Report) {
             return Err(Trouble::DiskFull.to_string());
         }
-        let (raft, comparison) = (&self.0.raft, &self.0.comparison);
+        let raft = &self.0.raft;
+        let comparison = &self.0.comparison;
         let response = match request {
             Request::Append(request) => self.append(request).await?,
             Request::Vote(request) => {
                 // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
-                let (last, own) = (request.last_log_id, comparison.log.mark.end());
+                let last = request.last_log_id;
+                let own = comparison.log.mark.end();
                 if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
                     return Err("the candidate may lack entries that this node has confirmed".to_owned());
                 }

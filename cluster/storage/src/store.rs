@@ -159,7 +159,9 @@ impl Store {
         key: &str,
         value: &T,
     ) -> Result<(), StoreError> {
-        let (table, key, bytes) = (table.to_owned(), key.to_owned(), codec::encode(value));
+        let table = table.to_owned();
+        let key = key.to_owned();
+        let bytes = codec::encode(value);
         self.blocking(move |store| store.put_bytes(&table, &key, &bytes)).await
     }
 
@@ -187,7 +189,8 @@ impl Store {
     where
         T: Encoded + DeserializeOwned + Send + 'static,
     {
-        let (table, key) = (table.to_owned(), key.to_owned());
+        let table = table.to_owned();
+        let key = key.to_owned();
         self.blocking(move |store| {
             let Some(bytes) = store.get_bytes(&table, &key)? else { return Ok(None) };
             codec::decode(&bytes).map(Some).map_err(|cause| StoreError::Row { table, key, cause })
@@ -197,7 +200,8 @@ impl Store {
 
     /// Removes a row durably and returns whether it existed.
     pub async fn delete(&self, table: &str, key: &str) -> Result<bool, StoreError> {
-        let (table, key) = (table.to_owned(), key.to_owned());
+        let table = table.to_owned();
+        let key = key.to_owned();
         self.blocking(move |store| store.delete_row(&table, &key)).await
     }
 

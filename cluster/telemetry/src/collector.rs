@@ -92,7 +92,8 @@ impl Collector {
 
     /// The scheme, host and port of the collector, for the log. The rest of the URL may hold a secret.
     pub(super) fn origin(&self) -> String {
-        let (scheme, host) = (self.url.scheme_str().unwrap_or_default(), self.url.host().unwrap_or_default());
+        let scheme = self.url.scheme_str().unwrap_or_default();
+        let host = self.url.host().unwrap_or_default();
         let port = self.url.port().map(|port| format!(":{port}")).unwrap_or_default();
         format!("{scheme}://{host}{port}")
     }

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn lines_for_a_full_pipe_are_kept_in_order_or_counted() {
-        let ((reader, writer), (report, losses)) = (io::pipe().unwrap(), std::sync::mpsc::channel());
+        let (reader, writer) = io::pipe().unwrap();
+        let (report, losses) = std::sync::mpsc::channel();
         let queue = LogQueue::start(writer, move |count| report.send(count).unwrap()).unwrap();
         let count = 3 * MAX_QUEUED_BYTES / 1_000;
 
@@ -106,7 +107,8 @@ mod tests {
         let reading = std::thread::spawn(|| numbers.collect::<Vec<_>>());
         queue.wait_until_written(TIMEOUT);
         (&*queue).write_all(b"end\n").unwrap();
-        let (written, dropped) = (reading.join().unwrap(), losses.try_iter().sum::<u64>() as usize);
+        let written = reading.join().unwrap();
+        let dropped = losses.try_iter().sum::<u64>() as usize;
         assert!(written.is_sorted() && written.len() >= count / 3 && dropped > 0, "{dropped} dropped");
         assert_eq!(written.len() + dropped, count);
     }

@@ -23,11 +23,14 @@ fn map(entries: &[(&str, Vec<u8>)]) -> Vec<u8> {
 
 /// The bytes of a database that has each IPv4 network, such as `192.0.2.0/24`, at the place of a region.
 pub fn geo_database(networks: &[(&str, &str)]) -> Vec<u8> {
-    let (mut tree, mut data) = (vec![[Branch::Empty; 2]], Vec::new());
+    let mut tree = vec![[Branch::Empty; 2]];
+    let mut data = Vec::new();
     for (network, region) in networks {
         let (ip, bits) = network.split_once('/').unwrap();
-        let (ip, bits) = (ip.parse::<Ipv4Addr>().unwrap().to_bits(), bits.parse::<u32>().unwrap());
-        let (mut node, side) = (0, |depth: u32| (ip >> (31 - depth)) as usize & 1);
+        let ip = ip.parse::<Ipv4Addr>().unwrap().to_bits();
+        let bits = bits.parse::<u32>().unwrap();
+        let mut node = 0;
+        let side = |depth: u32| (ip >> (31 - depth)) as usize & 1;
         for depth in 0..bits - 1 {
             if let Branch::Node(next) = tree[node][side(depth)] {
                 node = next;

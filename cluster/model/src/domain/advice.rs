@@ -8,7 +8,8 @@ use crate::id::quote_wildcard;
 impl Trouble {
     /// A description of the problem in one line.
     pub fn message(&self, expected: &ExpectedRecords) -> String {
-        let (host, detail) = (&expected.bare, &self.detail);
+        let host = &expected.bare;
+        let detail = &self.detail;
         let with_detail =
             |text: &str| if detail.is_empty() { text.to_owned() } else { format!("{text}: {detail}") };
         match self.reason {

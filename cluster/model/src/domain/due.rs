@@ -201,7 +201,8 @@ pub fn after_check(
     now_ms: u64,
 ) -> Issuance {
     let Some(last) = last else {
-        let (failures, limited_ms) = (0, None);
+        let failures = 0;
+        let limited_ms = None;
         return Issuance {
             host: host.clone(),
             failures,

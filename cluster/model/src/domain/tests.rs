@@ -190,7 +190,8 @@ fn host(name: &str) -> HostName {
 }
 
 fn certificate(name: &str, source: Source) -> Certificate {
-    let (chain, key) = (vec![], vec![]);
+    let chain = vec![];
+    let key = vec![];
     Certificate {
         host: host(name),
         source,
@@ -209,7 +210,8 @@ fn hostname(name: &str, acme: bool) -> Fact {
 #[test]
 fn actions_for_host_names_are_due_in_order() {
     let failed = |name: &str, reason, next_ms| {
-        let (host, trouble) = (host(name), Trouble::new(reason, ""));
+        let host = host(name);
+        let trouble = Trouble::new(reason, "");
         let last = due::after_failure(None, &host, trouble, Configured::default(), None, (0, 0));
         Fact::Issuance(Issuance { next_ms, ..last })
     };
@@ -283,7 +285,8 @@ fn rate_limit_of_an_authority_is_respected() {
 
 #[test]
 fn check_by_a_user_advances_the_next_attempt_within_rate_limits() {
-    let (host, now) = (host("a.example.org"), 100 * DAY);
+    let host = host("a.example.org");
+    let now = 100 * DAY;
     let none = Configured::default();
     let failed =
         |reason, limited| due::after_failure(None, &host, Trouble::new(reason, ""), none, limited, (now, 0));
@@ -313,7 +316,8 @@ fn check_by_a_user_advances_the_next_attempt_within_rate_limits() {
 proptest! {
     #[test]
     fn retry_delays_stay_within_their_bounds(failures: u32, random: u64) {
-        let (dns_failure, validation_failure) = (wait_ms(Reason::NoRecords, failures, random), wait_ms(Reason::Unconnected, failures, random));
+        let dns_failure = wait_ms(Reason::NoRecords, failures, random);
+        let validation_failure = wait_ms(Reason::Unconnected, failures, random);
         prop_assert!((15_000..=75 * 60_000).contains(&dns_failure));
         prop_assert!((15 * 60_000..=15 * 3_600_000).contains(&validation_failure));
         prop_assert!(wait_ms(Reason::NoRecords, failures, 0) <= wait_ms(Reason::NoRecords, failures.saturating_add(1), 0));

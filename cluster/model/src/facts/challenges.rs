@@ -50,7 +50,8 @@ impl Facts {
     /// when the name exists but has no TXT record. Every name below an app's id exists, because resolvers
     /// query one label after another (RFC 9156).
     pub fn acme_txt(&self, name: &str) -> Option<Vec<&str>> {
-        let (name, zone) = (name.to_ascii_lowercase(), self.acme_zone()?.to_ascii_lowercase());
+        let name = name.to_ascii_lowercase();
+        let zone = self.acme_zone()?.to_ascii_lowercase();
         let Some(below) = name.strip_suffix(&zone)?.strip_suffix('.') else {
             return (name == zone).then(Vec::new);
         };

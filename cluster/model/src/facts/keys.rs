@@ -22,7 +22,8 @@ impl Facts {
         if let Some(release) = self.releases.values().find(|release| !release.status.has_ended()) {
             return Err(Refusal::ReleaseUnderWay(release.number));
         }
-        let (authority, authority_key) = (new.nodes.certificate.clone(), new.nodes.key.clone());
+        let authority = new.nodes.certificate.clone();
+        let authority_key = new.nodes.key.clone();
         self.put(Fact::Settings(Settings { authority, authority_key, ..settings.clone() }), changed);
         self.put(Fact::AppAuthority(new.apps.clone()), changed);
         self.put(Fact::PrivateAuthority(new.private.clone()), changed);

@@ -74,7 +74,8 @@ mod tests {
 
     fn add(name: &str, key: u8, node: u32) -> Command {
         let network = NetworkName::default_network();
-        let (name, node) = (name.parse().unwrap(), NodeNumber(node));
+        let name = name.parse().unwrap();
+        let node = NodeNumber(node);
         Command::AddPeer { peer: NewPeer { org: ORG, network, name, node, key: [key; 32] } }
     }
 
@@ -86,7 +87,8 @@ mod tests {
             key: [9; 32],
             backhaul: "127.0.0.1:1".parse().unwrap(),
         };
-        let (mut state, mut request) = (testing::state([node]), 100);
+        let mut state = testing::state([node]);
+        let mut request = 100;
         let mut apply = |state: &mut Facts, command: Command| {
             request += 1;
             let proposal = Proposal { request: ulid::Ulid(request), now_ms: 5, command };

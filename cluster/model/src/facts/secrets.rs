@@ -84,7 +84,8 @@ mod tests {
     const APP: AppId = AppId(Ulid(5));
 
     fn secret(name: &str, at: u64) -> Secret {
-        let (name, digest) = (name.parse().unwrap(), at.to_string());
+        let name = name.parse().unwrap();
+        let digest = at.to_string();
         Secret { app: APP, name, sealed: vec![1, 2], digest, created_ms: at, updated_ms: at, key: None }
     }
 

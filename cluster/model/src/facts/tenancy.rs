@@ -32,7 +32,8 @@ impl Facts {
         if self.app(app).is_some_and(|app| !self.is_tenant(app.org)) {
             return BTreeSet::new();
         }
-        let (current, chosen) = (self.digests_of(app), self.operator_digests_of(app));
+        let current = self.digests_of(app);
+        let chosen = self.operator_digests_of(app);
         let names = current.keys().chain(chosen.keys());
         names.filter(|name| current.get(name) != chosen.get(name)).cloned().collect()
     }
@@ -109,7 +110,8 @@ mod tests {
     const RAISE: Command = Command::RaiseLevel { level: TENANCY_LEVEL };
 
     fn token(read_only: bool) -> Command {
-        let (scope, name) = (Scope::Org(ORG), String::new());
+        let scope = Scope::Org(ORG);
+        let name = String::new();
         Command::CreateToken {
             token: Token { id: TOKEN, hash: [0; 32], scope, read_only, name, created_ms: 0 },
         }

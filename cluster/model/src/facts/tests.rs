@@ -341,7 +341,8 @@ fn commands() -> impl Strategy<Value = Command> {
             &format!("2001:db8::/{v6}")
         )),
         (app(), host_name(), source(), any::<u64>()).prop_map(|(app, host, source, not_after_ms)| {
-            let (chain, key) = (vec![vec![1]], vec![2]);
+            let chain = vec![vec![1]];
+            let key = vec![2];
             let certificate =
                 Certificate { host, source, chain, key, not_before_ms: 0, not_after_ms, created_ms: 0 };
             Command::PutCertificate { app, certificate }

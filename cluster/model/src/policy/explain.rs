@@ -64,7 +64,8 @@ pub fn explain(
     let registry = &snapshot.registry;
     let machine = snapshot.machine(machine)?;
     let app = registry.app(machine.record.app)?;
-    let (ip, port) = (to.ip().to_canonical(), (protocol, to.port()));
+    let ip = to.ip().to_canonical();
+    let port = (protocol, to.port());
     let is_node_server = ip == sixpn::NAMESERVER || ip == sixpn::server(app.network);
     let private = match ip {
         IpAddr::V6(ip) => PrivateAddress::of(ip),
@@ -160,7 +161,8 @@ fn explain_machine(
     let Some((app, machine)) = receiver else {
         return explanation.deny(format!("no Machine has the address {ip}"));
     };
-    let (id, region) = (machine.record.id, machine.region);
+    let id = machine.record.id;
+    let region = machine.region;
     explanation.step(format!("{ip} is Machine {id} of app {} in {region}", app.name));
     explanation.apply_policies(snapshot, app, machine, Direction::Ingress, port);
 }
@@ -198,7 +200,8 @@ fn check_policies(
         let policy = selected.clone().find(|policy: &&NetworkPolicy| policy.id == rule.policy);
         policy.map_or_else(|| rule.policy.to_string(), |policy| format!("{:?}", policy.name))
     };
-    let (id, number) = (machine.record.id, port.1);
+    let id = machine.record.id;
+    let number = port.1;
     let protocol = match port.0 {
         Transport::Tcp => "tcp",
         Transport::Udp => "udp",
@@ -256,7 +259,8 @@ mod tests {
                 updated_ms: 0,
             },
         };
-        let (shop, db) = (AppId(Ulid(1)), AppId(Ulid(2)));
+        let shop = AppId(Ulid(1));
+        let db = AppId(Ulid(2));
         let registry = testing::state([
             testing::create_app(shop, "shop"),
             testing::create_app(db, "db"),

@@ -9,7 +9,8 @@ use crate::testing;
 
 fn record(id: u64, app: u128, config: u8, started: bool) -> Arc<MachineRecord> {
     let state = if started { MachineState::Started } else { MachineState::Stopped };
-    let (app, config) = (AppId(Ulid(app)), ConfigHash([config; 16]));
+    let app = AppId(Ulid(app));
+    let config = ConfigHash([config; 16]);
     Arc::new(MachineRecord { app, config, state, ..testing::record(id) })
 }
 
@@ -278,7 +279,9 @@ proptest! {
         let mut snapshot = Snapshot::default();
         let mut last_nodes = std::collections::BTreeMap::new();
         let mut all = Changes::default();
-        let (mut apps, mut assigned, mut removed) = (vec![], 0, vec![]);
+        let mut apps = vec![];
+        let mut assigned = 0;
+        let mut removed = vec![];
         for (version, step) in (1u64..).zip(steps) {
             let mut changes = Changes::default();
             let registered = matches!(step, Step::Registry(_) | Step::Admit | Step::Remove(_));

@@ -118,7 +118,9 @@ mod tests {
         fn window_of_one_second_has_at_most_twice_the_rate(
             steps in proptest::collection::vec((0u64..SECOND / 4, 0u32..4), 1..200), rate in 1u32..20,
         ) {
-            let (mut limit, mut now, mut passed) = (buckets(rate, 4), 0, Vec::new());
+            let mut limit = buckets(rate, 4);
+            let mut now = 0;
+            let mut passed = Vec::new();
             for (step, key) in steps {
                 now += step;
                 if limit.take(key, now) {

@@ -81,7 +81,8 @@ impl RequestHead {
         bytes.push(VERSION);
         put(bytes, self.method.as_str().as_bytes());
         // `Uri::path` returns `/` for a target like `?b`.
-        let (path, query) = (self.target.path(), self.target.query());
+        let path = self.target.path();
+        let query = self.target.query();
         put_length(bytes, path.len() + query.map_or(0, |query| 1 + query.len()));
         bytes.extend_from_slice(path.as_bytes());
         if let Some(query) = query {
@@ -119,7 +120,8 @@ impl ResponseHead {
         let Some(&[s0, s1, l0, l1, l2, l3, head_only @ (0 | 1)]) = decoder.read_array() else {
             return Err(malformed("no valid status"));
         };
-        let (status, load) = (u16::from_le_bytes([s0, s1]), u32::from_le_bytes([l0, l1, l2, l3]));
+        let status = u16::from_le_bytes([s0, s1]);
+        let load = u32::from_le_bytes([l0, l1, l2, l3]);
         Ok(Self { status, headers: decoder.headers()?, load, is_head_only: head_only == 1 })
     }
 }
@@ -181,7 +183,8 @@ impl HeadDecoder {
             let &[byte] = self.read_array()?;
             length |= usize::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                let (begin, end) = (self.position, self.position + length);
+                let begin = self.position;
+                let end = self.position + length;
                 self.position = end;
                 return (end <= self.payload.len()).then(|| self.payload.slice(begin..end));
             }

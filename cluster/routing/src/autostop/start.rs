@@ -167,7 +167,9 @@ impl Starter {
         let demand = self.demand(now, regional_port);
         let Some(app) = snapshot.apps.get(&app) else { return Vec::new() };
         self.update_attempts(now, app.machines.values());
-        let (mut running, mut starting, mut stopped) = (Vec::new(), Vec::new(), Vec::new());
+        let mut running = Vec::new();
+        let mut starting = Vec::new();
+        let mut stopped = Vec::new();
         for machine in app.machines.values().filter(|machine| machine.region == region) {
             match self.status(machine, port, snapshot) {
                 Some(MachineStatus::Running(machine)) => running.push(machine),

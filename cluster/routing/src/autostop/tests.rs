@@ -93,7 +93,8 @@ fn single_machine_stops_only_when_idle_and_above_the_minimum() {
 
 #[test]
 fn batch_and_interval_let_500_idle_machines_stop_within_a_minute() {
-    let (interval, batch) = (Duration::from_secs(5), 50);
+    let interval = Duration::from_secs(5);
+    let batch = 50;
     let mut running_machines: Vec<_> = (1..=500).map(|id| running(id, 0, 0)).collect();
     let mut elapsed = Duration::ZERO;
     while !running_machines.is_empty() {
@@ -112,7 +113,9 @@ fn service_without_autostop_keeps_its_machine_running() {
         let services: Vec<_> = services.iter().map(|settings| service(settings)).collect();
         idle_action(&config(&format!(r#"{{"services":[{}]}}"#, services.join(","))))
     };
-    let (stop, suspend, off) = (r#","autostop":"stop""#, r#","autostop":"suspend""#, r#","autostop":"off""#);
+    let stop = r#","autostop":"stop""#;
+    let suspend = r#","autostop":"suspend""#;
+    let off = r#","autostop":"off""#;
     assert_eq!(idle_action_of(&[stop]), Some(IdleAction::Stop));
     assert_eq!(idle_action_of(&[suspend, suspend]), Some(IdleAction::Suspend));
     assert_eq!(idle_action_of(&[suspend, stop]), Some(IdleAction::Stop), "suspended only if all say so");
@@ -144,7 +147,8 @@ fn traffic_starts_a_machine_unless_autostart_is_off() {
 }
 
 fn stopped_machine(id: u64, suspended: bool, start_ms: u32) -> StoppedMachine {
-    let (id, node) = (MachineId::from_bits(id), NodeNumber(1));
+    let id = MachineId::from_bits(id);
+    let node = NodeNumber(1);
     StoppedMachine { id, node, soft: 20, suspended, start_ms }
 }
 
@@ -355,7 +359,8 @@ fn repeated_demand_of_five_edges_starts_each_machine_once() {
     let mut machines = vec![machine(1, "iad", Started)];
     machines.extend((2..=5).map(|id| machine(id, "iad", Stopped)));
     machines.push(machine(6, "nrt", Stopped));
-    let (mut starter, begin) = (Starter::default(), testing::instant());
+    let mut starter = Starter::default();
+    let begin = testing::instant();
     let mut started = Vec::new();
     // Five edges report 60 requests in total, again and again, while no Machine has started yet.
     for round in 0..20u32 {
@@ -375,7 +380,8 @@ fn repeated_demand_of_five_edges_starts_each_machine_once() {
 
 #[test]
 fn demand_of_an_edge_expires_and_replaces_its_previous_report() {
-    let (mut starter, begin) = (Starter::default(), testing::instant());
+    let mut starter = Starter::default();
+    let begin = testing::instant();
     for waiting in [50, 7] {
         starter.report_demand(begin, NodeNumber(1), regional_port(), Demand { waiting, in_flight: 0 });
     }
@@ -394,7 +400,8 @@ fn demand_of_an_edge_expires_and_replaces_its_previous_report() {
 
 #[test]
 fn failed_start_is_replaced_by_another_and_retried_later() {
-    let (mut starter, begin) = (Starter::default(), testing::instant());
+    let mut starter = Starter::default();
+    let begin = testing::instant();
     let report_waiting_request = |starter: &mut Starter, now| {
         starter.report_demand(now, NodeNumber(1), regional_port(), Demand { waiting: 1, in_flight: 0 });
     };
@@ -418,7 +425,8 @@ fn failed_start_is_replaced_by_another_and_retried_later() {
 
 #[test]
 fn start_counts_as_capacity_until_the_machine_is_healthy() {
-    let (mut starter, begin) = (Starter::default(), testing::instant());
+    let mut starter = Starter::default();
+    let begin = testing::instant();
     starter.report_demand(begin, NodeNumber(1), regional_port(), Demand { waiting: 1, in_flight: 0 });
     let unhealthy = TestMachine { change: |record| record.healthy = false, ..machine(1, "iad", Started) };
     let other = machine(2, "iad", Stopped);
@@ -438,7 +446,8 @@ fn start_counts_as_capacity_until_the_machine_is_healthy() {
 
 #[test]
 fn machine_that_ran_and_stopped_can_be_started_again_at_once() {
-    let (mut starter, begin) = (Starter::default(), testing::instant());
+    let mut starter = Starter::default();
+    let begin = testing::instant();
     starter.report_demand(begin, NodeNumber(1), regional_port(), Demand { waiting: 1, in_flight: 0 });
     assert_eq!(due_starts(&mut starter, begin, &[machine(1, "iad", Stopped)]), [1]);
     assert!(starter.has_attempts());
@@ -459,7 +468,8 @@ fn machine_that_traffic_may_not_start_stays_stopped() {
         machine(3, "iad", Failed),
         machine(4, "nrt", Stopped),
     ];
-    let (mut starter, begin) = (Starter::default(), testing::instant());
+    let mut starter = Starter::default();
+    let begin = testing::instant();
     starter.report_demand(begin, NodeNumber(1), regional_port(), Demand { waiting: 100, in_flight: 0 });
     assert!(due_starts(&mut starter, begin, &never).is_empty());
 }
@@ -497,7 +507,8 @@ fn decide_after_refusals(
     wait_history: WaitHistory,
 ) -> StartDecision {
     let snapshot = snapshot(machines);
-    let (regions, proximity) = (Regions::default(), RoundTrips(|node| u64::from(node - 1) * 50));
+    let regions = Regions::default();
+    let proximity = RoundTrips(|node| u64::from(node - 1) * 50);
     let app = &snapshot.apps[&WEB];
     let verdicts = balance::verdicts(app, &snapshot, 80, constraint, &proximity, &Default::default(), 1);
     let usable: Vec<_> = verdicts.iter().filter_map(|(_, verdict)| verdict.ok()).collect();

@@ -49,7 +49,8 @@ fn pick_any<'a>(candidates: &[Candidate<'a>], rng: &mut Seed) -> Option<Pick<'a>
 
 #[test]
 fn round_trip_within_a_region_counts_only_below_the_soft_limits() {
-    let (near, far) = (view(1, "iad"), view(2, "iad"));
+    let near = view(1, "iad");
+    let far = view(2, "iad");
     let picked = |near_load, far_load| {
         let candidates = [candidate(&near, 0, near_load, 20, 9_000), candidate(&far, 8, far_load, 20, 9_000)];
         pick_any(&candidates, &mut Seed::new(1)).unwrap().candidate.machine.record.id
@@ -110,7 +111,8 @@ fn worked_example_of_the_documentation_holds() {
 
 #[test]
 fn suspect_or_dead_node_is_used_only_as_last_resort() {
-    let (near, far) = (view(1, "iad"), view(2, "nrt"));
+    let near = view(1, "iad");
+    let far = view(2, "nrt");
     let mut rng = Seed::new(1);
     let mut candidates = [candidate(&near, 1, 0, 20, 25), candidate(&far, 150, 19, 20, 25)];
     candidates[0].suspect = true;
@@ -123,7 +125,8 @@ fn suspect_or_dead_node_is_used_only_as_last_resort() {
 
 #[test]
 fn ejected_machine_is_used_only_as_last_resort() {
-    let (near, far) = (view(1, "iad"), view(2, "nrt"));
+    let near = view(1, "iad");
+    let far = view(2, "nrt");
     let mut rng = Seed::new(1);
     let mut candidates = [candidate(&near, 1, 0, 20, 25), candidate(&far, 150, 19, 20, 25)];
     candidates[0].is_ejected = true;
@@ -135,7 +138,9 @@ fn ejected_machine_is_used_only_as_last_resort() {
 
 #[test]
 fn silent_machine_is_avoided_only_inside_its_region() {
-    let (near, same, far) = (view(1, "iad"), view(2, "iad"), view(3, "nrt"));
+    let near = view(1, "iad");
+    let same = view(2, "iad");
+    let far = view(3, "nrt");
     let mut rng = Seed::new(1);
     let mut candidates =
         [candidate(&near, 1, 0, 20, 25), candidate(&same, 1, 22, 20, 25), candidate(&far, 150, 0, 20, 25)];
@@ -152,7 +157,8 @@ fn silent_machine_is_avoided_only_inside_its_region() {
 
 #[test]
 fn machine_with_old_data_is_used_only_as_last_resort() {
-    let (near, far) = (view(1, "iad"), view(2, "nrt"));
+    let near = view(1, "iad");
+    let far = view(2, "nrt");
     let mut rng = Seed::new(1);
     let mut candidates = [candidate(&near, 1, 0, 20, 25), candidate(&far, 150, 19, 20, 25)];
     candidates[0].age = MAX_FRESH_AGE;
@@ -167,7 +173,8 @@ fn machine_with_old_data_is_used_only_as_last_resort() {
 
 #[test]
 fn requested_machine_or_region_is_never_replaced() {
-    let (a, b) = (view(1, "iad"), view(2, "nrt"));
+    let a = view(1, "iad");
+    let b = view(2, "nrt");
     let regions = Regions::default();
     let mut rng = Seed::new(1);
     let only_b = [candidate(&b, 150, 0, 20, 25)];
@@ -191,7 +198,9 @@ fn requested_machine_or_region_is_never_replaced() {
 
 #[test]
 fn next_preferred_region_is_used_when_the_first_one_has_no_room() {
-    let (near, first, second) = (view(1, "iad"), view(2, "nrt"), view(3, "lhr"));
+    let near = view(1, "iad");
+    let first = view(2, "nrt");
+    let second = view(3, "lhr");
     let prefer = Constraint { prefer: vec!["nrt".into(), "lhr".into()], ..Constraint::default() };
     let picked = |candidates: &[Candidate<'_>]| {
         let pick = pick(candidates, &prefer, &Regions::default(), &mut Seed::new(1)).unwrap();
@@ -213,7 +222,8 @@ fn next_preferred_region_is_used_when_the_first_one_has_no_room() {
 
 #[test]
 fn equally_near_and_loaded_machines_share_requests() {
-    let (a, b) = (view(1, "iad"), view(2, "iad"));
+    let a = view(1, "iad");
+    let b = view(2, "iad");
     let candidates = [candidate(&a, 1, 5, 20, 25), candidate(&b, 6, 5, 20, 25)];
     let mut rng = Seed::new(9);
     let first_count = (0..1_000)

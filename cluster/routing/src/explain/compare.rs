@@ -53,7 +53,8 @@ impl<'a> Comparison<'a> {
         if !self.within.is_empty() && !self.within.iter().any(is_named) {
             return Some(NotChosenReason::Elsewhere);
         }
-        let (other_tier, chosen_tier) = (balance::tier(other), balance::tier(chosen));
+        let other_tier = balance::tier(other);
+        let chosen_tier = balance::tier(chosen);
         if other_tier != chosen_tier {
             return Some(match () {
                 () if other_tier.0 != chosen_tier.0 => NotChosenReason::Dead,

@@ -185,7 +185,8 @@ impl DecisionLog<'_> {
     /// sums up these attempts.
     pub fn queued(self, took: Duration, turn: bool, start: Option<Awaited>) {
         let Self { steps, at_us } = self;
-        let (took_us, turns) = (micros(took), u32::from(turn));
+        let took_us = micros(took);
+        let turns = u32::from(turn);
         let is_wait_or_boundary = |step: &RecordedStep| {
             matches!(
                 step,
@@ -200,8 +201,10 @@ impl DecisionLog<'_> {
         if let Some(last) = last
             && let Some(RecordedStep::Queued(before)) = steps.steps.get(last)
         {
-            let (took_us, turns) = (before.took_us.saturating_add(took_us), before.turns + turns);
-            let (start, mut failed_attempts) = (start.or(before.start), before.failed_attempts);
+            let took_us = before.took_us.saturating_add(took_us);
+            let turns = before.turns + turns;
+            let start = start.or(before.start);
+            let mut failed_attempts = before.failed_attempts;
             for step in steps.steps.drain(last + 1..) {
                 steps.listed -= step.listed();
                 if let RecordedStep::Failed(Failed { machine, failure, is_reserved, .. }) = step {
@@ -274,7 +277,8 @@ impl DecisionLog<'_> {
 
     /// Records an event of the replay cache for the key `of`, with details in `more`.
     pub fn cached(self, what: CacheEvent, of: &str, more: &str) {
-        let (of, more) = (bounded(of, MAX_TEXT / 2), bounded(more, MAX_TEXT / 2));
+        let of = bounded(of, MAX_TEXT / 2);
+        let more = bounded(more, MAX_TEXT / 2);
         self.steps.push(RecordedStep::Cached(Cached { at_us: self.at_us, what, of, more }));
     }
 

@@ -147,7 +147,8 @@ fn failed_attempts_are_one_wait_until_a_replay() {
     let machine = view(1, "iad");
     let verdicts = [(&machine, Ok(candidate(&machine, 0, 25)))];
     let (mut steps, _) = decide(&verdicts, &Constraint::default(), 1);
-    let (ms, regions) = (Duration::from_millis, Regions::default());
+    let ms = Duration::from_millis;
+    let regions = Regions::default();
     let full = Failure::Refused(RefuseReason::Full);
     for turn in 1..=300 {
         steps.at(ms(turn)).queued(ms(1), true, None);
@@ -196,7 +197,8 @@ fn failed_attempts_are_one_wait_until_a_replay() {
 /// The text must not say "at its hard limit" next to a load below the limit.
 #[test]
 fn refusal_with_a_reserved_slot_is_not_reported_as_hard_limit() {
-    let (machine, ms) = (view(1, "iad"), Duration::from_millis);
+    let machine = view(1, "iad");
+    let ms = Duration::from_millis;
     let verdicts = [(&machine, Ok(candidate(&machine, 0, 0)))];
     let (mut steps, _) = decide(&verdicts, &Constraint::default(), 1);
     let full = Failure::Refused(RefuseReason::Full);
@@ -267,7 +269,8 @@ fn machine_in_an_earlier_preferred_region_has_the_reason_why_that_region_was_ski
 
 #[test]
 fn record_text_has_all_steps_in_order() {
-    let (near, far) = (view(1, "iad"), view(2, "lhr"));
+    let near = view(1, "iad");
+    let far = view(2, "lhr");
     let verdicts = [
         (&near, Ok(candidate(&near, 0, 2))),
         (&far, Ok(Candidate { age: Duration::from_millis(1_500), ..candidate(&far, 76, 0) })),
@@ -284,7 +287,8 @@ fn record_text_has_all_steps_in_order() {
     steps.at(Duration::from_millis(90)).replay_requested(&far, 1, Ok((&replay, Form::Json)));
     steps.at(Duration::from_millis(99)).replay_requested(&far, 2, Err((ErrorCode::PA03, Some("no"))));
     steps.at(Duration::from_millis(99)).preferred_unavailable("x");
-    let (took, id) = (Duration::from_millis(7), near.record.id);
+    let took = Duration::from_millis(7);
+    let id = near.record.id;
     steps.at(Duration::from_millis(99)).returned_to_origin(id, Reason::Timeout, ErrorCode::PR04, took);
     let mut record = request_record(7, steps);
     record.edge = Some("iad-1".parse().unwrap());
@@ -477,7 +481,8 @@ fn decision_names_the_replay_cache_entry_that_it_followed() {
         .at(Duration::ZERO)
         .replayed_from_cache(&Arc::new(CachedReplay::new("/x/*", &"app=target".repeat(50))));
     for _ in 0..2 {
-        let (constraint, regions) = (Constraint::default(), Regions::default());
+        let constraint = Constraint::default();
+        let regions = Regions::default();
         steps.at(Duration::ZERO).decided(&verdicts, Ok(&pick), &constraint, &regions);
         let cache_lines =
             lines(&request_record(1, steps.clone()), "").into_iter().filter(|line| line.contains("cache"));

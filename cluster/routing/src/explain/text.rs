@@ -86,7 +86,8 @@ fn step_text(step: &RecordedStep) -> (String, Vec<String>) {
             (text, more.into_iter().collect())
         }
         RecordedStep::Replayed(replayed) => {
-            let (machine, region) = (replayed.machine, replayed.region);
+            let machine = replayed.machine;
+            let region = replayed.region;
             let text = format!("{machine} ({region}) answered after {}", time(replayed.at_us.into()));
             let form = match replayed.form {
                 Form::Header => "",
@@ -96,7 +97,9 @@ fn step_text(step: &RecordedStep) -> (String, Vec<String>) {
         }
         RecordedStep::NotReplayed(refused) => {
             let why = refused.why.as_deref().map(|why| format!(": {why}")).unwrap_or_default();
-            let (machine, region, code) = (refused.machine, refused.region, refused.code);
+            let machine = refused.machine;
+            let region = refused.region;
+            let code = refused.code;
             let text = format!("{machine} ({region}) answered a replay that is not followed");
             (format!("{text} ({code}){why}"), Vec::new())
         }
@@ -110,7 +113,8 @@ fn step_text(step: &RecordedStep) -> (String, Vec<String>) {
         ),
         RecordedStep::FellBack(fallback) => {
             let ReplayFallback { machine, reason, code, took_us, .. } = fallback;
-            let (reason, took) = (reason.as_str(), time((*took_us).into()));
+            let reason = reason.as_str();
+            let took = time((*took_us).into());
             let text = format!(
                 "the replay failed ({code}, {reason}) after {took}: back to {machine}, which asked for it"
             );

@@ -145,7 +145,8 @@ fn new_request_waits_only_behind_requests_with_the_same_filter() {
 
 #[test]
 fn request_that_excludes_a_machine_does_not_block_others_from_it() {
-    let (one, two) = (MachineId::from_bits(1), MachineId::from_bits(2));
+    let one = MachineId::from_bits(1);
+    let two = MachineId::from_bits(2);
     let constraint = Constraint { exclude: vec![two, one], ..Constraint::default() };
     let elsewhere = MachineFilter::new(&constraint, &[two]);
     assert_eq!(

@@ -87,7 +87,8 @@ impl FallbackTarget {
             Some((machine, region)) => (machine.to_string(), region.to_string()),
             None => (self.instance.clone(), self.region.clone()),
         };
-        let (reason, elapsed) = (reason.as_str(), elapsed.as_millis());
+        let reason = reason.as_str();
+        let elapsed = elapsed.as_millis();
         format!(
             "instance={instance};app={target};region={region};replay_source={source};reason={reason};elapsed_ms={elapsed}"
         )

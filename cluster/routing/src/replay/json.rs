@@ -47,7 +47,8 @@ pub fn parse(bytes: &[u8], regions: &Regions) -> Result<Replay, ReplayError> {
 }
 
 fn transform(fields: Fields<'_>) -> Result<Transform, ReplayError> {
-    let (delete, set) = ("transform.delete_headers", "transform.set_headers");
+    let delete = "transform.delete_headers";
+    let set = "transform.set_headers";
     let mut transform = Transform {
         path: fields.text("transform.path")?.map(value::path).transpose()?,
         ..Transform::default()

@@ -60,7 +60,8 @@ impl<S: EdgeResources> Routing<S> {
         };
         let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
-        let (constraint, picked_ref) = (&self.route.constraint, picked.as_ref().map_err(|code| *code));
+        let constraint = &self.route.constraint;
+        let picked_ref = picked.as_ref().map_err(|code| *code);
         let log = self.log.at(inputs.now.saturating_duration_since(self.arrival.began_at));
         log.decided(&verdicts, picked_ref, constraint, inputs.regions);
         inputs.shared.on_decision(&DecisionReport {

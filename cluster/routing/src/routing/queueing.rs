@@ -62,7 +62,8 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Keeps the request's position in the queue, or adds the request.
     fn enter_queue(&mut self, inputs: &RoutingInputs<'_, S>) -> Result<(), QueueFull> {
-        let (filter, now) = (self.machine_filter(), inputs.now);
+        let filter = self.machine_filter();
+        let now = inputs.now;
         if let Some(queued) = &mut self.waiting.queued {
             queued.turn_wait_began = now;
             queued.place.keep_waiting(filter);

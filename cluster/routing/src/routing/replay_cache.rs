@@ -33,7 +33,8 @@ impl<S: EdgeResources> Routing<S> {
         headers: &HeaderMap,
         inputs: &RoutingInputs<'_, S>,
     ) {
-        let (origin, key) = (cache_state.origin, &cache_state.key);
+        let origin = cache_state.origin;
+        let key = &cache_state.key;
         if let Some(entry) = inputs.shared.find_cached_replay(origin, key, inputs.now_ms) {
             let session = key.session.as_ref().filter(|_| entry.is_of_session());
             let may_skip = session.map_or(entry.allow_bypass, |session| session.allow_bypass);
@@ -91,7 +92,8 @@ impl<S: EdgeResources> Routing<S> {
         }
         let Some(cache_state) = &mut self.cache_state else { return false };
         let Some(entry) = cache_state.hit.take() else { return false };
-        let (origin, selection) = (cache_state.origin, cache_state.selection.clone());
+        let origin = cache_state.origin;
+        let selection = cache_state.selection.clone();
         inputs.shared.forget_entry(origin, &entry);
         self.log(inputs.now).cached(
             CacheEvent::TargetUnavailable,
@@ -113,7 +115,9 @@ impl<S: EdgeResources> Routing<S> {
         key: impl FnOnce(&AppView) -> Option<CacheKey>,
         inputs: &RoutingInputs<'_, S>,
     ) -> Status {
-        let (app, mark, replay) = (accepted.app, self.arrival.mark, &accepted.replay);
+        let app = accepted.app;
+        let mark = self.arrival.mark;
+        let replay = &accepted.replay;
         let new_state = || {
             Some(ReplayCacheState::new(
                 app,
@@ -167,7 +171,8 @@ impl<S: EdgeResources> Routing<S> {
             Ok(None) => return,
             Err(why) => return self.log(inputs.now).cached(CacheEvent::NotCached, "", &why.to_string()),
         };
-        let (ttl, scope) = (format!("for {} s", plan.ttl_secs), plan.scope_text(key));
+        let ttl = format!("for {} s", plan.ttl_secs);
+        let scope = plan.scope_text(key);
         let result = inputs.shared.cache_replay(*origin, key, (plan, replay), source, *mark, inputs.now_ms);
         let log = self.log(inputs.now);
         match result {

@@ -137,7 +137,8 @@ impl<S: EdgeResources> Routing<S> {
         let replay = replay::read(instruction.form, text, inputs.regions)
             .map_err(|error| RoutingError::invalid_replay(error.to_string()))?;
         let path = replay.transform.as_ref().and_then(|transform| transform.path.as_ref());
-        let (length, limit) = (path.map_or(0, |path| path.as_str().len()), instruction.max_path);
+        let length = path.map_or(0, |path| path.as_str().len());
+        let limit = instruction.max_path;
         if length > limit {
             let why = format!("transform.path is {length} bytes long; the limit is {limit} bytes");
             return Err(RoutingError::invalid_replay(why));
@@ -221,7 +222,9 @@ impl<S: EdgeResources> Routing<S> {
             self.deadline = until.map_or(self.deadline, |until| until.min(self.deadline));
             self.replay.until = Some(self.deadline);
         }
-        let (replays, attempts, since) = (self.replay.count, self.history.attempts, inputs.now);
+        let replays = self.replay.count;
+        let attempts = self.history.attempts;
+        let since = inputs.now;
         self.replay.fallback = fallback_target.map(|fallback_target| {
             Box::new(FallbackRoute { fallback_target, replays, since, attempts, source_rewrite })
         });

@@ -217,8 +217,8 @@ fn inputs<'a>(
 #[test]
 fn each_machine_is_tried_once_and_the_last_failure_is_reported() {
     let mut test = Test::plain(&["iad", "iad"]);
-    let (first, second) =
-        (test.attempt_and_fail(BROKEN).unwrap(), test.attempt_and_fail(Failure::Unreachable).unwrap());
+    let first = test.attempt_and_fail(BROKEN).unwrap();
+    let second = test.attempt_and_fail(Failure::Unreachable).unwrap();
     assert_ne!(first, second);
     assert_eq!(test.next_machine(), Err(ErrorCode::PU03));
 }
@@ -272,8 +272,8 @@ fn failures_consume_the_retry_budget_and_refusals_do_not() {
 fn machine_is_tried_directly_after_failed_relays() {
     let mut test = Test::plain(&["iad", "lhr"]);
     let unreached = Failure::Refused(RefuseReason::Unreachable);
-    let (first, second) =
-        (test.attempt_and_fail(unreached).unwrap(), test.attempt_and_fail(unreached).unwrap());
+    let first = test.attempt_and_fail(unreached).unwrap();
+    let second = test.attempt_and_fail(unreached).unwrap();
     assert_ne!(first, second, "another Machine comes first");
     assert!(
         test.attempt_and_fail(Failure::Unreachable).is_ok()

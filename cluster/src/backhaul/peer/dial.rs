@@ -65,7 +65,8 @@ impl Peer {
         for message in self.take_queued_gossip() {
             self.send_gossip(shared, message);
         }
-        let (peer, task_shared) = (Arc::clone(self), Arc::clone(shared));
+        let peer = Arc::clone(self);
+        let task_shared = Arc::clone(shared);
         shared.spawn_on(&shared.cores.current_core(), async move {
             let reason = tokio::select! {
                 biased;
@@ -156,7 +157,8 @@ impl Peer {
         if self.dialling.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (peer, task_shared) = (Arc::clone(self), Arc::clone(shared));
+        let peer = Arc::clone(self);
+        let task_shared = Arc::clone(shared);
         shared.spawn_on(shared.cores.next(), async move {
             let result = tokio::select! {
                 result = peer.dial_once(&task_shared) => result,

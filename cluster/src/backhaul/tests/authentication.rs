@@ -188,7 +188,8 @@ async fn removed_member_is_disconnected_until_it_is_admitted_again() {
 async fn dial_fails_when_another_member_answers() {
     let mut cluster = Cluster::new();
     let [one, two, three] = [1, 2, 3].map(|node| cluster.identity(node));
-    let (a, _b) = (cluster.start(one, |_| {}), cluster.start(two, |_| {}));
+    let a = cluster.start(one, |_| {});
+    let _b = cluster.start(two, |_| {});
     let c = cluster.start(three, |_| {});
     let mut peers = cluster.peers.clone();
     peers[&number(2)].addr = c.backhaul.local_addr();
@@ -229,13 +230,14 @@ async fn replaced_authority_is_accepted_only_for_the_keys_that_the_registry_list
     assert!(minted.echo(1, "before").await.is_ok(), "the authority vouches for a node that has just joined");
 
     let folder = tempfile::tempdir().unwrap();
-    let (authority, key) =
-        (Authority::succeed(cluster.authority.certificate()).unwrap(), crate::identity::DataKey::generate());
+    let authority = Authority::succeed(cluster.authority.certificate()).unwrap();
+    let key = crate::identity::DataKey::generate();
     let offered = skein_model::wire::ClusterKeys {
         data_key: key.expose(),
         authority: authority.certificate().to_vec(),
     };
-    let (authority_key, certificate) = (authority.seal(&key), offered.authority.clone());
+    let authority_key = authority.seal(&key);
+    let certificate = offered.authority.clone();
     a.identity.accept_keys(folder.path(), offered).unwrap();
     let settings =
         skein_model::facts::Settings { authority: certificate, authority_key, ..skein_testing::settings() };

@@ -150,7 +150,8 @@ async fn streams_fail_on_a_cut_link_and_the_nodes_reconnect() {
     let mut cluster = Cluster::new();
     let [one, two] = [1, 2].map(|node| cluster.identity(node));
     let short_timeout = |config: &mut BackhaulConfig| config.idle_timeout = Duration::from_millis(700);
-    let (a, mut b) = (cluster.start(one, short_timeout), cluster.start(two, short_timeout));
+    let a = cluster.start(one, short_timeout);
+    let mut b = cluster.start(two, short_timeout);
     a.backhaul.set_peers(&cluster.peers);
     b.backhaul.set_peers(&cluster.peers);
     let mut stream = a.backhaul.open(number(2), preamble()).await.unwrap();
@@ -193,7 +194,8 @@ async fn round_trip_is_estimated_from_the_region_until_it_is_measured() {
     // The link is cut, so the round trip cannot be measured.
     a.links.set_faults(rule_for(2, cut()));
     a.backhaul.set_peers(&cluster.peers);
-    let (iad, nrt) = ("iad".parse().unwrap(), "nrt".parse().unwrap());
+    let iad = "iad".parse().unwrap();
+    let nrt = "nrt".parse().unwrap();
     let report = a.report(2);
     assert!(!report.measured && report.rtt == Regions::default().simulated_rtt(iad, nrt), "{report:?}");
 }

@@ -29,7 +29,8 @@ fn stop_machine() -> Query {
 
 /// A hint of one free slot. A duplicate would wake two waiting requests.
 fn slot_hint() -> Query {
-    let (app, machine) = (skein_model::AppId(ulid::Ulid(9)), "148e21ea7de089".parse().unwrap());
+    let app = skein_model::AppId(ulid::Ulid(9));
+    let machine = "148e21ea7de089".parse().unwrap();
     Query::SlotFree(FreeSlot { app, machine, service: 0, load: 0 })
 }
 

@@ -113,7 +113,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new() -> Self {
-        let (authority, data_key) = (Authority::generate().unwrap(), DataKey::generate());
+        let authority = Authority::generate().unwrap();
+        let data_key = DataKey::generate();
         Self { authority, data_key, peers: OrdMap::new() }
     }
 
@@ -138,7 +139,8 @@ impl Cluster {
         let (gossip, received_gossip) = mpsc::unbounded_channel();
         let (threads, received_threads) = mpsc::unbounded_channel();
         backhaul.serve(Arc::new(Handler { requests, gossip, threads }), Arc::new(RefuseJoins));
-        let (addr, key_hash) = (backhaul.local_addr(), identity.key_hash());
+        let addr = backhaul.local_addr();
+        let key_hash = identity.key_hash();
         self.peers
             .insert(identity.number(), PeerRecord { name: identity.name().clone(), addr, region, key_hash });
         let received =

@@ -213,7 +213,8 @@ async fn requests_run_on_the_cores_and_queries_on_the_main_runtime() {
     let thread = builder.spawn(move || core.block_on(stopped.cancelled())).unwrap();
 
     let mut cluster = Cluster::new();
-    let (one, two) = (cluster.identity(1), cluster.identity(2));
+    let one = cluster.identity(1);
+    let two = cluster.identity(2);
     let a = cluster.start(one, |_| {});
     let mut b = cluster.start(two, |config| config.cores = vec![handle]);
     for node in [&a, &b] {
@@ -289,7 +290,9 @@ async fn paused_stream_takes_one_window_and_its_writer_learns_of_its_end() {
     let (_cluster, [a, mut b]) = Cluster::start_nodes();
     let outgoing = a.backhaul.open(number(2), preamble()).await.unwrap();
     let (_, _, incoming) = b.received.requests.recv().await.unwrap();
-    let (mut writer, piece, mut written) = (outgoing.send.into_raw(), vec![0; 4 << 10], 0);
+    let mut writer = outgoing.send.into_raw();
+    let piece = vec![0; 4 << 10];
+    let mut written = 0;
     while let Ok(length) = tokio::time::timeout(Duration::from_millis(500), writer.write(&piece)).await {
         written += length.unwrap();
     }
@@ -308,9 +311,10 @@ async fn window_grows_over_a_distance_with_losses_and_returns_its_memory() {
     eventually(|| b.backhaul.0.peers.load()[&number(1)].status.detector.rtt(), |rtt| rtt.as_millis() > 200)
         .await;
     let spare = || b.backhaul.0.spare_window.available_permits();
-    let (before, outgoing) = (spare(), a.backhaul.open(number(2), preamble()).await.unwrap());
-    let (mut writer, mut reader) =
-        (outgoing.send.into_raw(), b.received.requests.recv().await.unwrap().2.recv.into_raw());
+    let before = spare();
+    let outgoing = a.backhaul.open(number(2), preamble()).await.unwrap();
+    let mut writer = outgoing.send.into_raw();
+    let mut reader = b.received.requests.recv().await.unwrap().2.recv.into_raw();
     let piece = vec![0; 64 << 10];
     let writing = async {
         loop {

@@ -61,10 +61,11 @@ fn valid_certificate_is_imported_with_its_key_encrypted() {
 #[test]
 fn import_errors_name_the_cause() {
     let good = self_signed(&["www.example.org"], -1, 30);
-    let (pem, key) = (good.0.as_str(), good.1.as_str());
+    let pem = good.0.as_str();
+    let key = good.1.as_str();
     let other = self_signed(&["www.example.org"], -1, 30);
-    let (expired, not_yet_valid) =
-        (self_signed(&["www.example.org"], -9, -1), self_signed(&["www.example.org"], 1, 30));
+    let expired = self_signed(&["www.example.org"], -9, -1);
+    let not_yet_valid = self_signed(&["www.example.org"], 1, 30);
     let key_broken_off = &key[..key.len() - 30];
     let pem_broken_off = &pem[..pem.len() / 2];
     let second_broken_off = format!("{pem}{}", &other.0[..other.0.len() / 2]);

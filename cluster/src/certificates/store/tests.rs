@@ -24,7 +24,8 @@ impl Fixture {
         let facts = registry("localhost", Some(RootCa::generate("localhost").unwrap().seal(&key)));
         let edge = ClusterCertificates::new(key.clone());
         let mut fixture = Self { facts, edge, key, request: 100 };
-        let (name, network) = ("web".parse().unwrap(), "default".parse().unwrap());
+        let name = "web".parse().unwrap();
+        let network = "default".parse().unwrap();
         fixture.apply(Command::CreateApp { id: APP, name, org: OrgId(Ulid(1)), network });
         fixture
     }

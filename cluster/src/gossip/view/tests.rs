@@ -46,7 +46,8 @@ fn apply(
 
 #[tokio::test]
 async fn malformed_entry_is_counted_and_the_other_entries_are_kept() {
-    let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
     let mut future = skein_model::codec::encode(&record(7));
     future[0] = 9;
     let entries = vec![
@@ -66,7 +67,8 @@ async fn malformed_entry_is_counted_and_the_other_entries_are_kept() {
 
 #[tokio::test]
 async fn trouble_of_a_node_is_shown_until_it_is_withdrawn() {
-    let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
     let trouble = (GossipKey::Trouble, entry::to_text(&"its disk is full".to_owned()).unwrap());
     let mut trouble_after = |version, entries| {
         apply(&mut view, vec![observation(2, 1, version, entries)], Instant::now(), &counters);
@@ -79,7 +81,8 @@ async fn trouble_of_a_node_is_shown_until_it_is_withdrawn() {
 
 #[tokio::test]
 async fn malformed_node_record_keeps_the_previous_one() {
-    let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
     let now = Instant::now();
     apply(&mut view, vec![observation(2, 1, 2, vec![node_entry(2), machine_entry(5)])], now, &counters);
     let entries = vec![(GossipKey::Node, "%%".to_owned()), machine_entry(6)];
@@ -107,7 +110,8 @@ async fn unknown_keys_and_invalid_node_ids_are_counted_once() {
         let seeds = tokio::sync::watch::channel(Default::default()).1;
         Chitchat::with_chitchat_id_and_seeds(config, seeds, keys.to_vec())
     };
-    let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
     let id = |text: &str| ChitchatId::new(text, 1, socket::address(NodeNumber(2)));
     let keys = ["node", "m/00000000000005", "x/new"];
     let texts = [node_entry(2).1, machine_entry(5).1, "?".to_owned()];
@@ -129,8 +133,10 @@ async fn unknown_keys_and_invalid_node_ids_are_counted_once() {
 
 #[tokio::test]
 async fn unchanged_machine_record_is_shared_between_generations() {
-    let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
-    let (now, machine) = (Instant::now(), MachineId::from_bits(5));
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
+    let now = Instant::now();
+    let machine = MachineId::from_bits(5);
     apply(&mut view, vec![observation(2, 1, 2, vec![node_entry(2), machine_entry(5)])], now, &counters);
     let first = Arc::clone(&view.members()[&NodeNumber(2)].machines[&machine]);
     apply(&mut view, vec![observation(2, 2, 2, vec![node_entry(2), machine_entry(5)])], now, &counters);
@@ -141,7 +147,8 @@ async fn unchanged_machine_record_is_shared_between_generations() {
 
 #[tokio::test(start_paused = true)]
 async fn growing_heartbeat_keeps_a_node_alive_but_does_not_revive_it() {
-    let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
     let start = Instant::now();
     let heartbeat_only = |live, heartbeat| Observation {
         number: NodeNumber(2),
@@ -177,7 +184,8 @@ proptest! {
             0..12,
         ),
     ) {
-        let (mut view, counters) = (GossipView::new(NodeNumber(1)), Counters::default());
+        let mut view = GossipView::new(NodeNumber(1));
+        let counters = Counters::default();
         let present = (0..4).map(MachineId::from_bits).collect();
         let changes = Some(NodeChanges { version: 9, entries, present, in_trouble: false });
         let observation = Observation { number: NodeNumber(2), generation: 1, live: true, heartbeat: (1, 1), changes };

@@ -47,8 +47,10 @@ async fn unused_configuration_is_removed_after_ten_minutes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("configs");
     let (mut cache, _) = ConfigCache::open(&path).await.unwrap();
-    let (used, unused) = (config_entry("skein/used"), config_entry("skein/unused"));
-    let (used_hash, unused_hash) = (used.0, unused.0);
+    let used = config_entry("skein/used");
+    let unused = config_entry("skein/unused");
+    let used_hash = used.0;
+    let unused_hash = unused.0;
     cache.write(vec![used, unused]).await.unwrap();
 
     let start = Instant::now();
@@ -69,7 +71,8 @@ async fn damaged_configuration_is_dropped_and_the_others_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("configs");
     let (mut cache, _) = ConfigCache::open(&path).await.unwrap();
-    let (good, other) = (config_entry("skein/good"), config_entry("skein/other"));
+    let good = config_entry("skein/good");
+    let other = config_entry("skein/other");
     // A damaged entry: the hash of one configuration with the JSON of another.
     let hash_mismatch = (config_entry("skein/wrong").0, other.1);
     let good_hash = good.0;

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn voter_is_lost_after_continuous_absence() {
-        let (mut absences, mut now) = (Absences::default(), instant());
+        let mut absences = Absences::default();
+        let mut now = instant();
         check_repeatedly(&mut absences, &mut now, LIMIT, &[2]);
         assert_eq!(
             absences.longer_than(LIMIT),
@@ -67,7 +68,8 @@ mod tests {
 
     #[test]
     fn outages_of_an_unstable_link_do_not_add_up() {
-        let (mut absences, mut now) = (Absences::default(), instant());
+        let mut absences = Absences::default();
+        let mut now = instant();
         for _ in 0..10 {
             check_repeatedly(&mut absences, &mut now, LIMIT / 2, &[2]);
             check_repeatedly(&mut absences, &mut now, Duration::from_millis(250), &[]);
@@ -77,7 +79,8 @@ mod tests {
 
     #[test]
     fn time_while_the_leader_is_suspended_does_not_count() {
-        let (mut absences, mut now) = (Absences::default(), instant());
+        let mut absences = Absences::default();
+        let mut now = instant();
         check_repeatedly(&mut absences, &mut now, Duration::from_secs(1), &[2]);
         now += 100 * LIMIT;
         check_repeatedly(&mut absences, &mut now, Duration::from_secs(1), &[2]);

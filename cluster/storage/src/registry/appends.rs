@@ -63,8 +63,8 @@ impl Appends {
     }
 
     async fn send_or_join(&mut self, link: &Link, request: AppendEntriesRequest<Types>) -> Answer {
-        let (start, last) =
-            ((request.vote, request.prev_log_id), request.entries.last().map(|entry| entry.log_id));
+        let start = (request.vote, request.prev_log_id);
+        let last = request.entries.last().map(|entry| entry.log_id);
         let in_flight = if last.is_some() { &mut self.entries } else { &mut self.heartbeats };
         if in_flight.start != start || in_flight.tasks.is_empty() {
             *in_flight = InFlight { start, last, tasks: JoinSet::new() };

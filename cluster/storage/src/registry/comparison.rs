@@ -64,7 +64,8 @@ impl Comparison {
     }
 
     pub(super) fn outdated(&self) -> Option<Outdated> {
-        let (view, applied) = (self.view(), self.applied());
+        let view = self.view();
+        let applied = self.applied();
         self.confirm_as_leader(&view, &applied);
         let own = OwnRegistry {
             log: self.log.mark.end(),
@@ -181,7 +182,8 @@ impl Comparison {
 
     async fn keep_surveying(&self) -> Infallible {
         loop {
-            let (view, own) = (self.view(), self.log.mark.end());
+            let view = self.view();
+            let own = self.log.mark.end();
             let mut others: BTreeSet<Id> = view.voters.union(&view.learners).copied().collect();
             if own.is_restored() {
                 others.extend(&self.standing.borrow().callers);
@@ -231,7 +233,8 @@ impl Comparison {
     }
 
     async fn keep_current(&self) -> Infallible {
-        let (mut metrics, mut failures) = (self.raft.metrics(), 0);
+        let mut metrics = self.raft.metrics();
+        let mut failures = 0;
         loop {
             let view = self.view();
             let is_current =
@@ -266,8 +269,9 @@ impl Comparison {
         let Some(node) = leader.filter(|leader| others.contains(leader)).or(in_turn).or(leader) else {
             return false;
         };
-        let (asked_at, applied_before, patience) =
-            (clock::now(), self.applied().last(), self.bound / CONFIRMATIONS);
+        let asked_at = clock::now();
+        let applied_before = self.applied().last();
+        let patience = self.bound / CONFIRMATIONS;
         let report = match ask(&self.links.to(node), patience).await {
             Ok(report) => report,
             Err(error) => {

@@ -24,7 +24,8 @@ const FILE_ID: Meta<Ulid> = Meta::new("file");
 pub(super) async fn open(path: PathBuf, node: NodeNumber) -> Result<(Log, StateMachine), RegistryError> {
     let (disk, state_machine) = on_thread(&path, move |path| load(path, node)).await?;
     let file = file_id(&disk, node).await.map_err(|error| failed(&path, error))?;
-    let (applied, opened) = (state_machine.watch_applied(), Arc::clone(&disk));
+    let applied = state_machine.watch_applied();
+    let opened = Arc::clone(&disk);
     let facts = Arc::clone(&applied.borrow());
     let mark = on_thread(&path, move |path| {
         let vote = opened.meta(&VOTE).map_err(|error| failed(path, error))?.unwrap_or_default();

@@ -175,7 +175,8 @@ impl Link {
         &self,
         request: AppendEntriesRequest<Types>,
     ) -> Result<AppendEntriesResponse<Id>, CallError> {
-        let (vote, sent) = (request.vote, clock::now());
+        let vote = request.vote;
+        let sent = clock::now();
         let Response::Append(answer, file_id) = self.call(&Request::Append(request), APPEND_TIMEOUT).await?
         else {
             return Err(self.unexpected());

@@ -59,7 +59,8 @@ impl Log {
         let disk = Arc::clone(&self.disk);
         let read = move || {
             disk.read(|transaction| {
-                let (mut entries, mut size) = (Vec::new(), 0);
+                let mut entries = Vec::new();
+                let mut size = 0;
                 for row in transaction.open_table(LOG)?.range(bounds)? {
                     let (index, bytes) = row?;
                     size += bytes.value().len();
@@ -145,7 +146,9 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let (mut rows, mut last, mut alone) = (Vec::new(), None, None);
+        let mut rows = Vec::new();
+        let mut last = None;
+        let mut alone = None;
         for entry in entries {
             rows.push((entry.log_id.index, ENTRY.encode(&entry)));
             last = Some(entry.log_id);

@@ -174,7 +174,8 @@ impl MembershipTask {
         let _running = running.lock().await;
         let stop = self.stop.clone();
         let comparison = self.comparison.clone();
-        let (leader_messages, candidacy) = (Arc::clone(&self.leader_messages), self.candidacy.clone());
+        let leader_messages = Arc::clone(&self.leader_messages);
+        let candidacy = self.candidacy.clone();
         tokio::select! {
             () = stop.cancelled() => Ok(()),
             () = cancel.cancelled() => Ok(()),
@@ -253,8 +254,9 @@ async fn control_elections(
     // An earlier run of this task may have ended while the timer was off.
     raft.runtime_config().tick(true);
     let mut standing = comparison.standing.subscribe();
-    let (mut checks, mut leader_is_silent, mut was_allowed) =
-        (tokio::time::interval(CHECK_INTERVAL), false, false);
+    let mut checks = tokio::time::interval(CHECK_INTERVAL);
+    let mut leader_is_silent = false;
+    let mut was_allowed = false;
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let is_due = tokio::select! {

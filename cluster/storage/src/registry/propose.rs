@@ -194,7 +194,8 @@ impl RaftRegistry {
             let minority = self.minority(&self.view());
             match (failure, minority) {
                 (NotAccepted::NoMajority { reached, voters }, _) => {
-                    let (reached, voters) = (reached as usize, voters as usize);
+                    let reached = reached as usize;
+                    let voters = voters as usize;
                     return Err(ProposeError::NoMajority { reached, voters });
                 }
                 (NotAccepted::Stopped(reason), _) => return Err(ProposeError::Stopped(reason)),

@@ -95,7 +95,8 @@ impl Recovery {
         let own = self.node.0;
         let membership =
             Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode::new())]));
-        let (now_ms, mut entropy) = (clock::unix_ms(), Entropy::default());
+        let now_ms = clock::unix_ms();
+        let mut entropy = Entropy::default();
         let proposals = commands.into_iter().map(|command| {
             let request = Ulid::from_parts(now_ms, u128::from(entropy.next_u64()));
             EntryPayload::Normal(Proposal { request, now_ms, command })

@@ -165,7 +165,8 @@ impl RaftStateMachine<Types> for StateMachine {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let (mut applied, mut rows) = (self.current(), Vec::new());
+        let mut applied = self.current();
+        let mut rows = Vec::new();
         let answers = entries.into_iter().map(|entry| applied.apply(entry, &mut rows)).collect();
         let position = applied.position.clone();
         self.disk

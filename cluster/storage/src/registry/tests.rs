@@ -65,7 +65,8 @@ impl RaftTransport for TestTransport {
         message: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
-        let (network, from) = (Arc::clone(&self.network), self.from);
+        let network = Arc::clone(&self.network);
+        let from = self.from;
         Box::pin(async move {
             if let Ok(Request::Snapshot(_)) = codec::decode(&message) {
                 *network.parts.lock().unwrap().entry(to).or_default() += 1;

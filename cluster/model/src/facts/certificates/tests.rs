@@ -18,7 +18,8 @@ fn app(id: u128) -> AppId {
 }
 
 fn certificate(name: &str, source: Source, not_after_ms: u64) -> Certificate {
-    let (chain, key) = (vec![vec![1]], vec![source as u8]);
+    let chain = vec![vec![1]];
+    let key = vec![source as u8];
     Certificate { host: host(name), source, chain, key, not_before_ms: 0, not_after_ms, created_ms: 5 }
 }
 
@@ -51,7 +52,8 @@ impl Fixture {
         let org = OrgId(Ulid(1));
         fixture.apply(Command::Init { settings, org, slug: "personal".parse().unwrap(), token }).unwrap();
         for (id, name) in [(1, "web"), (2, "api")] {
-            let (name, network) = (name.parse().unwrap(), "default".parse().unwrap());
+            let name = name.parse().unwrap();
+            let network = "default".parse().unwrap();
             fixture.apply(Command::CreateApp { id: app(id), name, org, network }).unwrap();
         }
         fixture
@@ -216,7 +218,8 @@ fn host_name_moves_to_another_app_only_with_a_proof() {
     fixture.claim(1, "www.example.org", None).unwrap();
     let taken = Err(Refusal::HostnameTaken("www.example.org".into()));
     assert_eq!(fixture.claim(2, "www.example.org", None), taken);
-    let (name, proof) = (host("www.example.org"), Some(Proof::Text));
+    let name = host("www.example.org");
+    let proof = Some(Proof::Text);
     let stale = Command::ClaimHostname { app: app(2), name, acme: true, proof, from: Some(app(3)) };
     assert_eq!(fixture.apply(stale), taken, "the proof was compared with another app's claim");
     fixture.put(1, "www.example.org", Source::Custom, DAY).unwrap();

@@ -19,7 +19,8 @@ fn hostname(name: &str, app: AppId) -> HostnameEntry {
 }
 
 fn challenge(host: &str, kind: ChallengeKind, answer: &str) -> Challenge {
-    let (host, token) = (host.parse().unwrap(), "token".to_owned());
+    let host = host.parse().unwrap();
+    let token = "token".to_owned();
     Challenge { host, kind, token, answer: answer.to_owned(), created_ms: 0 }
 }
 

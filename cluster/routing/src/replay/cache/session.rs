@@ -122,7 +122,8 @@ pub fn session<'a>(
 pub fn cookie<'h>(header: &'h [u8], name: &[u8]) -> Option<&'h [u8]> {
     header.split(|byte| *byte == b';').find_map(|pair| {
         let equals = pair.iter().position(|byte| *byte == b'=')?;
-        let (cookie_name, value) = (pair[..equals].trim_ascii(), pair[equals + 1..].trim_ascii());
+        let cookie_name = pair[..equals].trim_ascii();
+        let value = pair[equals + 1..].trim_ascii();
         (cookie_name == name && !value.is_empty()).then_some(value)
     })
 }
@@ -214,7 +215,8 @@ mod tests {
         assert_eq!(one, material("a", "/x/y", &[("cookie", b"b=c;session_id=s ; session_id=t")]));
         assert_ne!(one, material("b", "/", &[("cookie", b"session_id=s")]));
         assert_ne!(one, material("a", "/", &[("cookie", b"session_id=\"s\"")]));
-        let (api, two) = (("authorization", &b"s"[..]), ("authorization", &b"t"[..]));
+        let api = ("authorization", &b"s"[..]);
+        let two = ("authorization", &b"t"[..]);
         assert_ne!(one, material("a", "/api", &[api]));
         assert_ne!(material("a", "/api", &[api, two]), material("a", "/api", &[api]));
         assert_ne!(material("a", "/api", &[api, two]), material("a", "/api", &[("authorization", b"st")]));

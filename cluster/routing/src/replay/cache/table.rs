@@ -256,7 +256,8 @@ impl Table {
 
     fn forget_by(&mut self, app: AppId, forget: impl FnOnce(&mut App, u64)) -> usize {
         self.mark += 1;
-        let (mark, entries_before) = (self.mark, self.entries);
+        let mark = self.mark;
+        let entries_before = self.entries;
         self.change(app, |app| forget(app, mark));
         let forgotten = entries_before - self.entries;
         // The record of invalidations uses memory, too.
@@ -314,7 +315,8 @@ impl Table {
     /// Changes an app's data and updates the totals.
     fn change(&mut self, id: AppId, change: impl FnOnce(&mut App)) {
         let mut app = self.apps.get(&id).cloned().unwrap_or_default();
-        let (entries, bytes) = (app.by_expiry.len(), app.bytes);
+        let entries = app.by_expiry.len();
+        let bytes = app.bytes;
         change(&mut app);
         self.entries = self.entries + app.by_expiry.len() - entries;
         self.bytes = self.bytes + app.bytes - bytes;

@@ -198,10 +198,8 @@ proptest! {
         let header: Vec<String> = fields.iter().map(|(name, text)| format!("{name}=\"{text}\"")).collect();
         let object: Map<String, Value> =
             fields.iter().map(|(name, text)| ((*name).to_owned(), Value::from(text.clone()))).collect();
-        let (header, json) = (
-            header::parse(header.join(";").as_bytes(), &Regions::default()),
-            read(&Value::Object(object).to_string()),
-        );
+        let header = header::parse(header.join(";").as_bytes(), &Regions::default());
+        let json = read(&Value::Object(object).to_string());
         // If there are several errors, the two forms may report different ones.
         prop_assert_eq!(header.ok(), json.ok());
     }

@@ -112,7 +112,8 @@ fn surplus_lost_voter_is_dropped_without_replacement() {
 #[test]
 fn leaving_leader_hands_over_to_a_node_that_caught_up() {
     let leave = |view: &RaftView, nodes: &[Id], reachable: &dyn Fn(Id) -> bool| {
-        let (state, lost) = (state(nodes.iter().copied()), BTreeSet::new());
+        let state = state(nodes.iter().copied());
+        let lost = BTreeSet::new();
         next(view, &MembershipInputs { state: &state, target_voters: 3, reachable, lost, leaving: true })
     };
     assert_eq!(leave(&view(1, &[1], &[2]), &[1, 2], &|_| true), voters([2]));

@@ -44,7 +44,8 @@ fn surveyed(reports: impl IntoIterator<Item = (Id, Report)>) -> Standing {
 
 #[test]
 fn facts_are_trusted_only_within_the_bound_after_a_confirmation() {
-    let (start, own) = (instant(), member(log(10, 10)));
+    let start = instant();
+    let own = member(log(10, 10));
     let mut standing = Standing::new(start);
     assert_eq!(standing.outdated(&own, BOUND, start), Some(Outdated::Starting));
     assert_eq!(standing.outdated(&own, BOUND, start + BOUND + SECOND), Some(Outdated::Behind(BOUND)));
@@ -56,8 +57,10 @@ fn facts_are_trusted_only_within_the_bound_after_a_confirmation() {
 
 #[test]
 fn single_node_needs_no_confirmation_and_a_node_without_facts_is_never_trusted() {
-    let (start, own) = (instant(), OwnRegistry { is_alone: true, ..member(log(10, 10)) });
-    let (standing, later) = (Standing::new(start), start + BOUND * 9);
+    let start = instant();
+    let own = OwnRegistry { is_alone: true, ..member(log(10, 10)) };
+    let standing = Standing::new(start);
+    let later = start + BOUND * 9;
     assert_eq!(standing.outdated(&own, BOUND, later), None);
     let empty = OwnRegistry { is_listed: false, ..own };
     assert_eq!(standing.outdated(&empty, BOUND, later), Some(Outdated::NeverReceived));
@@ -72,7 +75,8 @@ fn node_takes_no_part_in_elections_before_it_has_asked_the_others() {
 
 #[test]
 fn restored_node_votes_as_if_it_had_what_it_has_confirmed() {
-    let (standing, own) = (surveyed([]), log(10, 20));
+    let standing = surveyed([]);
+    let own = log(10, 20);
     assert!(!standing.may_campaign(&own));
     assert!(!standing.may_vote_for(Some(entry(1, 19)), &own));
     assert!(standing.may_vote_for(Some(entry(1, 20)), &own));
@@ -81,7 +85,8 @@ fn restored_node_votes_as_if_it_had_what_it_has_confirmed() {
 
 #[test]
 fn uncommitted_entries_of_others_count_only_while_their_voter_answers() {
-    let (own, voters) = (log(10, 10), [1, 2, 3]);
+    let own = log(10, 10);
+    let voters = [1, 2, 3];
     let mut standing = surveyed([(2, report(&voters, 12, 14)), (4, report(&voters, 12, 16))]);
     assert!(!standing.may_vote_for(Some(entry(1, 13)), &own));
     assert!(standing.may_vote_for(Some(entry(1, 14)), &own), "node 4 has no vote and can't be elected");
@@ -93,7 +98,8 @@ fn uncommitted_entries_of_others_count_only_while_their_voter_answers() {
 #[test]
 fn only_voter_takes_lost_entries_from_the_node_that_has_most() {
     let reports = BTreeMap::from([(2, report(&[1], 10, 12)), (3, report(&[1], 10, 11))]);
-    let (standing, own) = (surveyed(reports.clone()), log(10, 10));
+    let standing = surveyed(reports.clone());
+    let own = log(10, 10);
     assert!(!standing.may_campaign(&own));
     let only_voter = OwnRegistry { is_only_voter: true, ..member(own) };
     assert_eq!(standing.outdated(&only_voter, BOUND, instant()), Some(Outdated::Restored));

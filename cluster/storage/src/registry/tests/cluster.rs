@@ -84,8 +84,8 @@ async fn write_succeeds_although_the_voters_answer_late() {
         let leader = until(&registries[0], |s| s.leader.is_some()).await.leader.unwrap();
         let leader_registry = registries.iter().find(|r| r.0.config.node == leader).unwrap();
         *cluster.network.one_way.lock().unwrap() = DEADLINE;
-        let (grace, mut metrics) =
-            (leader_registry.0.config.majority_grace(), leader_registry.0.raft.metrics());
+        let grace = leader_registry.0.config.majority_grace();
+        let mut metrics = leader_registry.0.raft.metrics();
         let silent = |ack: Option<u64>| ack.is_some_and(|ago| u128::from(ago) > grace.as_millis());
         let lapsed = metrics
             .wait_for(|now| silent(now.millis_since_quorum_ack) || now.current_leader != Some(leader.0));
@@ -194,7 +194,8 @@ async fn node_with_an_older_copy_of_its_file_catches_up() {
     let (cluster, registries) = Cluster::start(3).await;
     let leader = until(&registries[0], |s| s.leader.is_some()).await.leader.unwrap();
     let (leaders, followers): (Vec<_>, Vec<_>) = registries.iter().partition(|r| r.0.config.node == leader);
-    let (node, path) = (followers[0].0.config.node.0, &followers[0].0.config.path);
+    let node = followers[0].0.config.node.0;
+    let path = &followers[0].0.config.path;
     cluster.stop(node).await;
     let copy = std::fs::read(path).unwrap();
     let follower = cluster.open(node).await;

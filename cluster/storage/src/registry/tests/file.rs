@@ -32,7 +32,8 @@ async fn single_node_keeps_its_facts_after_a_restart() {
     assert_eq!(*registry.state(), Facts::default());
     registry.bootstrap(bootstrap_commands()).await.unwrap();
     registry.propose(app(10, "web")).await.unwrap();
-    let (facts, applied) = (registry.state(), registry.applied());
+    let facts = registry.state();
+    let applied = registry.applied();
     registry.shutdown().await;
     let restarted = open_single_node(dir.path()).await;
     assert_eq!(restarted.state(), facts, "the facts are readable at once");

@@ -127,7 +127,8 @@ async fn restored_voter_elects_no_node_that_lacks_what_it_has_confirmed() {
 
     backup.put_back();
     cluster.tune = short_writes;
-    let (restored, away) = (cluster.open(restored).await, cluster.open(away).await);
+    let restored = cluster.open(restored).await;
+    let away = cluster.open(away).await;
     assert_eq!(restored.outdated(), Some(Outdated::Restored));
     assert_eq!(away.propose(app(11, "never")).await, Err(ProposeError::Timeout));
 

@@ -22,7 +22,8 @@ async fn start(nodes: u32, level: u32) -> (Cluster, Vec<u32>) {
 async fn node_that_is_cut_off_is_outdated_until_it_has_caught_up() {
     let check = async |level, position: usize| {
         let (cluster, nodes) = start(3, level).await;
-        let (cut_off, other) = (cluster.node(nodes[position]), cluster.node(nodes[2]));
+        let cut_off = cluster.node(nodes[position]);
+        let other = cluster.node(nodes[2]);
         cluster.isolate(nodes[position]);
         other.propose(app(10, "missed")).await.unwrap();
         until_outdated(&cut_off, |outdated| *outdated == BEHIND).await;
@@ -51,7 +52,8 @@ async fn node_without_a_link_to_the_leader_is_current_until_it_misses_an_entry()
     let (cluster, nodes) = start(4, NEWEST_LEVEL).await;
     let leader = cluster.node(nodes[0]);
     let learner = cluster.node(leader.status().learners[0].0);
-    let (one, other) = (leader.0.config.node, learner.0.config.node);
+    let one = leader.0.config.node;
+    let other = learner.0.config.node;
     until_facts(&learner, |state| *state == *leader.state()).await;
     cluster.network.cut.lock().unwrap().extend([(one, other), (other, one)]);
     let later = Some(clock::now() + BOUND);

@@ -127,7 +127,8 @@ fn longest_path_is_found_until_it_expires() {
 #[test]
 fn session_entry_wins_over_a_path_of_equal_length() {
     let mut table = table(100, 1 << 20);
-    let (own, other) = (with_session("/x/y", "/x", 1), with_session("/x/y", "/x", 2));
+    let own = with_session("/x/y", "/x", 1);
+    let other = with_session("/x/y", "/x", 2);
     table.put(app(1), &own, path("/x", 10), "all", 0);
     table.put(app(1), &own, session(10), "own", 0);
     assert_eq!(table.target(app(1), &own, 0), Some("own"));
