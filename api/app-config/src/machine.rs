@@ -67,7 +67,8 @@ fn vm_section<'a>(file: &'a AppConfig, group: &str) -> Option<&'a VmSection> {
 
 /// The size of a process group without the defaults for what the file leaves out, which must not become limits.
 pub fn stated_guest(file: &AppConfig, group: &str) -> Option<Guest> {
-    let (section, guest) = (vm_section(file, group)?, guest(file, group)?);
+    let section = vm_section(file, group)?;
+    let guest = guest(file, group)?;
     Some(if section.size.is_some() {
         guest
     } else {

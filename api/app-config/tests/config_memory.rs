@@ -57,7 +57,8 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 /// Runs `work`. Returns the maximum number of bytes that it held at the same time, the sum of its allocations,
 /// and its result.
 fn measure<T>(work: impl FnOnce() -> T) -> (usize, usize, T) {
-    let (held_before, allocated) = (HELD.load(Relaxed), ALLOCATED.load(Relaxed));
+    let held_before = HELD.load(Relaxed);
+    let allocated = ALLOCATED.load(Relaxed);
     PEAK.store(held_before, Relaxed);
     let result = work();
     (PEAK.load(Relaxed) - held_before, ALLOCATED.load(Relaxed) - allocated, result)

@@ -207,8 +207,9 @@ impl Client {
     }
 
     fn describe(&self, path: &str) -> Box<FailedCall> {
-        let (api, path, is_pinned) =
-            (self.url().to_owned(), path.to_owned(), self.target.authority.is_some());
+        let api = self.url().to_owned();
+        let path = path.to_owned();
+        let is_pinned = self.target.authority.is_some();
         Box::new(FailedCall { api, path, is_internal: self.is_internal, is_pinned, body: String::new() })
     }
 }

@@ -122,7 +122,9 @@ async fn call_goes_to_the_next_node_unless_the_first_may_have_carried_it_out() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (down, breaking, working) = (bind().await, bind().await, bind().await);
+    let down = bind().await;
+    let breaking = bind().await;
+    let working = bind().await;
     let [down_url, breaking_url, working_url] =
         [&down, &breaking, &working].map(|node| format!("http://{}", node.local_addr().unwrap()));
     drop(down);

@@ -74,7 +74,8 @@ pub fn unidentified_ports<'a>(configs: impl IntoIterator<Item = &'a MachineConfi
 
 /// Returns whether at least one port identifies the app, and the ports that do not.
 fn classify_ports<'a>(configs: impl IntoIterator<Item = &'a MachineConfig>) -> (bool, Option<Ports>) {
-    let (mut identified, mut unidentified) = (false, Vec::new());
+    let mut identified = false;
+    let mut unidentified = Vec::new();
     for service in configs.into_iter().flat_map(|config| &config.services) {
         for port in service.ports.iter().filter(|port| !port.range().is_empty()) {
             let identified_by =

@@ -173,7 +173,8 @@ pub(super) mod tests {
 
     #[test]
     fn replayed_and_relayed_request_has_a_hop_for_each_attempt() {
-        let (machine, region) = (MachineId::from_bits(3), "nrt".parse().unwrap());
+        let machine = MachineId::from_bits(3);
+        let region = "nrt".parse().unwrap();
         let failure = Failure::Unreachable;
         let steps = smallvec![
             decided(3),

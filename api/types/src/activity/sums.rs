@@ -41,7 +41,8 @@ impl Sums {
     /// `None` without responses.
     pub fn quantile_ms(&self, share: f64) -> Option<f64> {
         let rank = share * self.requests() as f64;
-        let (mut below, mut lower) = (0.0, 0.0);
+        let mut below = 0.0;
+        let mut lower = 0.0;
         for (index, count) in self.latencies.into_iter().enumerate() {
             // The last bucket has no upper bound, so its lower bound represents all of it.
             let upper = LATENCY_BUCKETS.get(index).copied().unwrap_or(lower);
@@ -84,7 +85,8 @@ mod tests {
 
     #[test]
     fn difference_to_earlier_sums_counts_only_new_responses() {
-        let (then, now) = (sums(1, &[(0, 5)]), sums(2, &[(0, 7), (3, 1)]));
+        let then = sums(1, &[(0, 5)]);
+        let now = sums(2, &[(0, 7), (3, 1)]);
         assert_eq!(now.since(&then), sums(1, &[(0, 2), (3, 1)]));
         let restarted = sums(0, &[(0, 3)]);
         assert_eq!(restarted.since(&then), restarted, "a restarted node counts from 0 again");

@@ -51,7 +51,9 @@ impl Tables {
         is_silent: impl Fn(NodeNumber) -> bool,
     ) -> Self {
         let registry = &snapshot.registry;
-        let (mut places, mut nodes, mut machines) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut places = BTreeMap::new();
+        let mut nodes = BTreeMap::new();
+        let mut machines = BTreeMap::new();
         for (number, node) in &snapshot.nodes {
             let region = node.record.region;
             if let Some(place) = regions.get(region) {
@@ -247,7 +249,8 @@ mod tests {
 
     #[test]
     fn rows_of_other_organizations_are_left_out_even_when_they_are_removed() {
-        let (own, other) = (OrgId(Ulid(1)), OrgId(Ulid(2)));
+        let own = OrgId(Ulid(1));
+        let other = OrgId(Ulid(2));
         let app = |org, name: &str| Owned {
             org: Some(org),
             row: (name.parse().unwrap(), AppRow { org: None, release: None }),

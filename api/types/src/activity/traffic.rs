@@ -130,7 +130,8 @@ impl Traffic {
             link.mbit = std::mem::take(&mut link.sent_bytes) as f64 * 8e-3 / length_ms.max(1) as f64;
         }
         let in_flight = self.in_flight.values().flatten().copied().collect();
-        let (apps, nodes) = (std::mem::take(&mut self.apps), std::mem::take(&mut self.nodes));
+        let apps = std::mem::take(&mut self.apps);
+        let nodes = std::mem::take(&mut self.nodes);
         Period { length_ms, apps, nodes, in_flight }
     }
 
