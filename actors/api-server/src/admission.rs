@@ -302,10 +302,11 @@ mod tests {
             frees_space: false,
         };
         let change = Call { rule, is_safe: false, from_peer: false };
-        let (read, forwarded) = (Call { is_safe: true, ..change }, Call { from_peer: true, ..change });
+        let read = Call { is_safe: true, ..change };
+        let forwarded = Call { from_peer: true, ..change };
         let repair = Call { rule: Rule { repairs: true, ..rule }, ..change };
-        let (behind, full) =
-            (Doubt::Outdated(Outdated::Behind(Duration::ZERO)), Doubt::Disk(Trouble::DiskFull));
+        let behind = Doubt::Outdated(Outdated::Behind(Duration::ZERO));
+        let full = Doubt::Disk(Trouble::DiskFull);
         assert_eq!(admitted(&behind, change), [false, false, true]);
         for call in [read, forwarded, repair] {
             assert_eq!(admitted(&behind, call), [true, false, true], "{call:?}");

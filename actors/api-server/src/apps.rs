@@ -49,7 +49,8 @@ fn app_json(facts: &Facts, snapshot: &Snapshot, app: &App) -> AppJson {
 }
 
 async fn list(State(state): State<ApiState>, caller: Caller, params: Params) -> Result<Response, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let org = caller.org(&facts, params.get("org_slug"))?.id;
     // Only databases that the platform manages have roles, so a filter by role matches no app.
     let is_any_role = params.get("app_role").is_none();
@@ -63,7 +64,8 @@ async fn show(
     caller: Caller,
     Path(app): Path<String>,
 ) -> Result<Response, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     Ok(ok(&app_json(&facts, &snapshot, caller.app(&facts, &app)?)))
 }
 

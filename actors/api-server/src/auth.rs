@@ -52,7 +52,8 @@ impl Caller {
     /// Authenticates the caller from the request's headers, by an API token or by the token that a node adds for a
     /// Machine.
     pub(crate) fn authenticate(state: &ApiState, headers: &HeaderMap) -> Result<Self, ApiError> {
-        let (facts, data_key) = (state.facts(), state.node().identity.data_key());
+        let facts = state.facts();
+        let data_key = state.node().identity.data_key();
         if let Some(token) = bearer(headers).and_then(|text| ReleaseToken::verify(data_key, text)) {
             let org = facts
                 .app(token.app)

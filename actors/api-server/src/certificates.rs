@@ -74,7 +74,8 @@ async fn list(
     let limit = params.get("limit").map(str::parse::<usize>).transpose();
     let limit = limit.map_err(|_| ApiError::bad_request("limit must be a number"))?;
     let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
-    let (filter, cursor) = (params.get("filter").unwrap_or(""), params.get("cursor").unwrap_or(""));
+    let filter = params.get("filter").unwrap_or("");
+    let cursor = params.get("cursor").unwrap_or("");
     Ok(ok(&page(&facts, app, filter, cursor, limit, clock::unix_ms())))
 }
 

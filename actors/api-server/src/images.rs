@@ -62,7 +62,8 @@ impl<'a> ImageRequest<'a> {
         if !config.names_image() || config.metadata.contains_key(EXTERNAL_KEY) {
             return Ok(None);
         }
-        let (node, name) = (self.state.node(), config.image.parse::<ImageName>());
+        let node = self.state.node();
+        let name = config.image.parse::<ImageName>();
         let same_name = previous.filter(|previous| previous.image == config.image);
         let earlier = same_name.and_then(MachineConfig::pinned_image);
         let earlier = earlier.and_then(|image| self.state.facts().image(self.app.id, image.digest).cloned());
@@ -220,7 +221,8 @@ async fn list(
     Path(app): Path<String>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let (app, needed) = (caller.accessible_app(&facts, &app)?.id, state.node().images.needed(&facts));
+    let app = caller.accessible_app(&facts, &app)?.id;
+    let needed = state.node().images.needed(&facts);
     let mut images: Vec<_> = facts.images_of(app).collect();
     images.sort_by_key(|image| std::cmp::Reverse(image.created_ms));
     let json = |image: &Arc<Image>| ImageJson {

@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn lease_expires_by_the_monotonic_clock() {
-        let (mut leases, machine) = (Leases::default(), MachineId::from_bits(1));
+        let mut leases = Leases::default();
+        let machine = MachineId::from_bits(1);
         for unix in [0, 5_000_000] {
             leases.take(machine, None, 30, Now { monotonic: 100, unix }, || lease("a")).unwrap();
             assert_eq!(leases.allows(machine, None, 130), Err(LeaseError::Held(unix + 30)));
@@ -141,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_lease_keeps_others_out_until_it_is_released_or_expires() {
-        let (mut leases, machine) = (Leases::default(), MachineId::from_bits(1));
+        let mut leases = Leases::default();
+        let machine = MachineId::from_bits(1);
         assert_eq!(leases.allows(machine, None, 100), Ok(()));
         let held = leases.take(machine, None, 30, at(100), || lease("a")).unwrap();
         assert_eq!(held.expires_at, 1_130);

@@ -32,7 +32,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn name_is_locked_until_its_guard_is_dropped() {
-        let (names, app) = (NameLocks::default(), AppId(ulid::Ulid(1)));
+        let names = NameLocks::default();
+        let app = AppId(ulid::Ulid(1));
         let first = names.lock(app, "db").await;
         let second = tokio::time::timeout(Duration::from_secs(60), names.lock(app, "db"));
         assert!(second.await.is_err(), "the name is taken");

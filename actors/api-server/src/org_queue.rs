@@ -54,7 +54,9 @@ mod tests {
 
     #[test]
     fn calls_beyond_the_limits_wait_or_are_refused_and_other_organizations_go_on() {
-        let (queues, busy, other) = (OrgQueues::default(), OrgId(Ulid(1)), OrgId(Ulid(2)));
+        let queues = OrgQueues::default();
+        let busy = OrgId(Ulid(1));
+        let other = OrgId(Ulid(2));
         let mut context = Context::from_waker(Waker::noop());
         let mut calls: Vec<_> = (0..MAX_CALLS).map(|_| Box::pin(queues.enter(busy))).collect();
         let mut results: Vec<_> = calls.iter_mut().map(|call| call.as_mut().poll(&mut context)).collect();

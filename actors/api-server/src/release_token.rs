@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn only_a_token_of_this_cluster_is_read() {
-        let (own, other) = (DataKey::from_bytes([1; 32]), DataKey::from_bytes([2; 32]));
+        let own = DataKey::from_bytes([1; 32]);
+        let other = DataKey::from_bytes([2; 32]);
         let token =
             ReleaseToken { app: AppId(ulid::Ulid(5)), number: 2, node: NodeNumber(1), is_operator: false };
         let text = token.sign(&own);

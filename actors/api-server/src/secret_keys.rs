@@ -214,7 +214,9 @@ async fn store(
     kind: KeyKind,
     value: &[u8],
 ) -> Result<Response, ApiError> {
-    let (name, key, now) = (secrets::parse_name(name)?, Key::new(kind, value)?, clock::unix_ms());
+    let name = secrets::parse_name(name)?;
+    let key = Key::new(kind, value)?;
+    let now = clock::unix_ms();
     let stored = stored_form(kind, value, state.facts().level());
     let sealed = state.node().identity.data_key().seal(context(app, &name), &stored);
     let secret = Secret {

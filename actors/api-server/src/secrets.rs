@@ -48,7 +48,8 @@ fn secret_json(secret: &Secret) -> SecretJson {
 /// Encrypts a value.
 fn seal(key: &DataKey, app: AppId, name: SecretName, value: &str) -> Result<Secret, ApiError> {
     if value.len() > MAX_SECRET {
-        let (length, limit) = (value.len(), MAX_SECRET);
+        let length = value.len();
+        let limit = MAX_SECRET;
         return Err(ApiError::unprocessable(format!(
             "the secret {name} has {length} bytes, but the maximum is {limit}: store a file of that size on a volume"
         )));
@@ -248,7 +249,8 @@ mod tests {
 
     #[test]
     fn secret_is_decrypted_only_by_its_cluster_and_under_its_name() {
-        let (key, other) = (DataKey::from_bytes([1; 32]), DataKey::from_bytes([2; 32]));
+        let key = DataKey::from_bytes([1; 32]);
+        let other = DataKey::from_bytes([2; 32]);
         let secret = Arc::new(sealed(&key, "A", "line 1\nline 2").unwrap());
         assert!(!secret.sealed.windows(6).any(|part| part == b"line 1"));
         assert_eq!(environment(&key, [&secret].into_iter())["A"], "line 1\nline 2");

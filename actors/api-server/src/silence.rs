@@ -22,7 +22,8 @@ pub(super) struct OtherNodes {
 
 impl OtherNodes {
     pub(super) fn of(state: &ApiState) -> Self {
-        let (mut nodes, snapshot) = (Self::default(), state.node().reader.load());
+        let mut nodes = Self::default();
+        let snapshot = state.node().reader.load();
         let facts = state.facts();
         // Gossip may be ahead of the registry.
         let mut numbers: Vec<_> =

@@ -58,7 +58,8 @@ async fn list(
     caller: Caller,
     Path(app): Path<String>,
 ) -> Result<Response, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let app = caller.accessible_app(&facts, &app)?.id;
     let mut volumes: Vec<VolumeJson> =
         facts.volumes_of(app).map(|volume| volume_json(&facts, &snapshot, volume)).collect();

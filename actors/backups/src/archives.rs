@@ -65,7 +65,8 @@ async fn remove(path: PathBuf) -> io::Result<()> {
 impl Backups {
     /// Answers [`Query::Archive`].
     pub async fn answer_part(&self, name: u64, offset: u64, length: u32) -> Result<Bytes, String> {
-        let (path, mut bytes) = (self.path(name), vec![0; u64::from(length).min(PART_BYTES) as usize]);
+        let path = self.path(name);
+        let mut bytes = vec![0; u64::from(length).min(PART_BYTES) as usize];
         let read = move || File::open(path)?.read_exact_at(&mut bytes, offset).map(|()| bytes.into());
         let part = spawn_blocking(read).await.map_err(|error| error.to_string())?;
         part.map_err(|error| error.to_string())
@@ -283,7 +284,8 @@ impl Backups {
         };
         for entry in entries {
             // The copy of a volume has the time of modification of its original.
-            let (entry, now_s) = (entry?, skein_clock::unix_ms() as i64 / 1_000);
+            let entry = entry?;
+            let now_s = skein_clock::unix_ms() as i64 / 1_000;
             if now_s - std::os::unix::fs::MetadataExt::ctime(&entry.metadata()?)
                 > BACKUP_TIMEOUT.as_secs() as i64
             {

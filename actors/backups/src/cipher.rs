@@ -180,7 +180,8 @@ pub(crate) struct Sealer {
 impl Sealer {
     pub(crate) fn new(public: PublicKey, name: &str) -> Self {
         let fresh = BackupKey::generate();
-        let (agreed, fresh) = (fresh.0.diffie_hellman(&public.0.into()), fresh.public().0);
+        let agreed = fresh.0.diffie_hellman(&public.0.into());
+        let fresh = fresh.public().0;
         let chunks = Chunks::new(agreed.as_bytes(), &fresh, public, name);
         Self { chunks, header: [&MAGIC[..], &fresh].concat(), pending: Vec::new() }
     }
@@ -188,11 +189,12 @@ impl Sealer {
     /// Returns the next bytes of the object. `None` ends it.
     pub(crate) fn push(&mut self, plain: Option<&[u8]>) -> Vec<u8> {
         self.pending.extend_from_slice(plain.unwrap_or_default());
-        let (mut sealed, whole) =
-            (std::mem::take(&mut self.header), self.pending.len() / CHUNK_BYTES * CHUNK_BYTES);
+        let mut sealed = std::mem::take(&mut self.header);
+        let whole = self.pending.len() / CHUNK_BYTES * CHUNK_BYTES;
         let (full, rest) = self.pending.split_at(whole);
         for chunk in full.chunks(CHUNK_BYTES).chain(plain.is_none().then_some(rest)) {
-            let (nonce, mut chunk) = (self.chunks.next_nonce(chunk.len() < CHUNK_BYTES), chunk.to_vec());
+            let nonce = self.chunks.next_nonce(chunk.len() < CHUNK_BYTES);
+            let mut chunk = chunk.to_vec();
             let result = self.chunks.key.seal_in_place_append_tag(nonce, Aad::empty(), &mut chunk);
             result.expect("invariant: a chunk is far below the cipher's limit");
             sealed.append(&mut chunk);
@@ -229,7 +231,8 @@ impl Opener {
             self.pending.drain(..HEADER_BYTES);
         }
         let Some(chunks) = &mut self.chunks else { return (!is_end).then(Vec::new) };
-        let (mut plain, size) = (Vec::new(), CHUNK_BYTES + TAG_BYTES);
+        let mut plain = Vec::new();
+        let size = CHUNK_BYTES + TAG_BYTES;
         let whole = self.pending.len() / size * size;
         let (full, rest) = self.pending.split_at_mut(whole);
         for chunk in full.chunks_mut(size).chain(is_end.then_some(rest)) {
@@ -261,7 +264,8 @@ mod tests {
     fn object_of_any_length_opens_only_with_its_key_and_name() {
         let key = BackupKey::generate();
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, 2 * CHUNK_BYTES + 5] {
-            let (plain, sealed) = (vec![7; length], seal(&key, &vec![7; length]));
+            let plain = vec![7; length];
+            let sealed = seal(&key, &vec![7; length]);
             assert_eq!(sealed.len() as u64, sealed_size(length as u64));
             assert!(open(&key, "name", &sealed) == Some(plain), "{length}");
             assert!(

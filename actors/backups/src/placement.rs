@@ -147,7 +147,8 @@ mod tests {
             };
             names.iter().zip(1..).map(node).collect()
         };
-        let (former, new) = (nodes(former), nodes(new));
+        let former = nodes(former);
+        let new = nodes(new);
         let places = place(&former.iter().collect::<Vec<_>>(), &new.iter().collect::<Vec<_>>(), any_region)?;
         Ok(places.values().map(|number| number.0).collect())
     }

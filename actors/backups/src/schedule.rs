@@ -59,7 +59,8 @@ mod tests {
             complete_ms: None,
             failure: None,
         };
-        let (mut attempts, mut reported) = (Vec::new(), Vec::new());
+        let mut attempts = Vec::new();
+        let mut reported = Vec::new();
         for hour in 0..75 {
             if is_due(&plan, None, hour * HOUR) {
                 attempts.push(hour);

@@ -220,7 +220,8 @@ impl Authority {
                 ChallengeKind::Http01 => key.as_str().to_owned(),
                 ChallengeKind::TlsAlpn01 | ChallengeKind::Dns01 => key.dns_value(),
             };
-            let (host, token) = (host.clone(), challenge.token.clone());
+            let host = host.clone();
+            let token = challenge.token.clone();
             publish(Challenge { host, kind, token, answer, created_ms: now_ms })
                 .await
                 .map_err(OrderError::Trouble)?;

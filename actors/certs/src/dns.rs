@@ -67,7 +67,8 @@ impl Resolver {
     /// Looks up all records of a host name that are needed to check and certify it.
     pub async fn records(&self, host: &HostName) -> Records {
         let bare = host.as_str().trim_start_matches("*.");
-        let (challenge, owner) = (format!("_acme-challenge.{bare}"), format!("_fly-ownership.{bare}"));
+        let challenge = format!("_acme-challenge.{bare}");
+        let owner = format!("_fly-ownership.{bare}");
         let (a, aaaa, delegation, ownership, soa) = tokio::join!(
             self.look_up(host.as_str(), RecordType::A),
             self.look_up(host.as_str(), RecordType::AAAA),

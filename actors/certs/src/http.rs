@@ -59,8 +59,8 @@ impl HttpClient for Http {
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let (response, retry_at_ms) =
-            (self.client.request(request.map(Body::new)), Arc::clone(&self.retry_at_ms));
+        let response = self.client.request(request.map(Body::new));
+        let retry_at_ms = Arc::clone(&self.retry_at_ms);
         let exchange = async move {
             let (head, body) = response.await.map_err(|error| Error::Other(Box::new(error)))?.into_parts();
             // In other responses `Retry-After` is the polling interval, which `instant_acme` handles.

@@ -97,8 +97,11 @@ impl Orderer {
     /// Processes host names until cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
         let mut states = self.registry.watch();
-        let (mut work, mut busy) = (JoinSet::new(), BTreeSet::new());
-        let (mut lease_end_ms, mut renewals, mut window_queries) = (0, Renewals::default(), JoinSet::new());
+        let mut work = JoinSet::new();
+        let mut busy = BTreeSet::new();
+        let mut lease_end_ms = 0;
+        let mut renewals = Renewals::default();
+        let mut window_queries = JoinSet::new();
         loop {
             let (_, facts) = states.borrow_and_update().clone();
             let now_ms = clock::unix_ms();
@@ -131,7 +134,9 @@ impl Orderer {
                 if lease_end_ms > now_ms {
                     for due in ready.into_iter().take(MAX_CONCURRENT.saturating_sub(work.len())) {
                         busy.insert(due.host.clone());
-                        let (this, due, facts) = (Arc::clone(&self), due.clone(), Arc::clone(&facts));
+                        let this = Arc::clone(&self);
+                        let due = due.clone();
+                        let facts = Arc::clone(&facts);
                         work.spawn(progress::inherit(async move {
                             this.process_host(&due, &facts).await;
                             due.host
@@ -266,16 +271,22 @@ impl Orderer {
         failed: Option<OrderFailure>,
         configured: Configured,
     ) {
-        let (host, now_ms) = (&pending.host, clock::unix_ms());
+        let host = &pending.host;
+        let now_ms = clock::unix_ms();
         let Some(OrderFailure { trouble, retry_at_ms, .. }) = failed else {
-            let (host, trouble, limited_ms) = (host.clone(), None, None);
-            let (failures, next_ms, at_ms) = (0, 0, now_ms);
+            let host = host.clone();
+            let trouble = None;
+            let limited_ms = None;
+            let failures = 0;
+            let next_ms = 0;
+            let at_ms = now_ms;
             let issuance = Issuance { host, failures, next_ms, trouble, limited_ms, configured, at_ms };
             self.propose_or_log(Command::PutIssuance { issuance }).await;
             return;
         };
         let random = Entropy::default().next_u64();
-        let (message, code) = (trouble.message(&pending.expected), trouble.reason.code());
+        let message = trouble.message(&pending.expected);
+        let code = trouble.reason.code();
         let issuance = due::after_failure(
             pending.last.as_deref(),
             host,
@@ -330,7 +341,8 @@ impl Orderer {
         let replaced = facts
             .certificate(pending.host.as_str(), Source::Acme)
             .and_then(|certificate| certificate.chain.first());
-        let (mut challenge_types, mut tries) = (challenge_types.iter().peekable(), 0);
+        let mut challenge_types = challenge_types.iter().peekable();
+        let mut tries = 0;
         let mut last_failure = None;
         while let Some(challenge_type) = challenge_types.peek() {
             let authority = self.authority().await?;

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn each_host_name_may_fail_five_times_an_hour() {
-        let (host, other) = ("a.example.org".parse().unwrap(), "b.example.org".parse().unwrap());
+        let host = "a.example.org".parse().unwrap();
+        let other = "b.example.org".parse().unwrap();
         let mut limit = ValidationLimit::default();
         let minute = |n: u64| n * 60_000;
         for n in [0, 0, 0, 15, 15] {

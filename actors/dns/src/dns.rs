@@ -109,7 +109,8 @@ impl Dns {
         proximity: Arc<dyn Proximity + Send + Sync>,
     ) -> Self {
         let waiting = WaitingQueries::new(config.max_waiting_per_client);
-        let (forwarder, counters) = (ArcSwap::default(), Counters::default());
+        let forwarder = ArcSwap::default();
+        let counters = Counters::default();
         let steering = Steering::new(config.region);
         let sampler = config.sampling.map(Sampler::new);
         Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters, steering, sampler }))
@@ -239,7 +240,8 @@ impl Dns {
         origin: Origin,
     ) -> (Answer, Option<u8>) {
         let labels: Vec<&[u8]> = name.iter().collect();
-        let (steering, scope) = (&self.0.steering, Cell::new(None));
+        let steering = &self.0.steering;
+        let scope = Cell::new(None);
         let edges = steering.edges.load();
         let addresses = |is_ipv4| {
             let client = steering.locate(origin);
@@ -273,7 +275,8 @@ impl Dns {
         snapshot: &Snapshot,
         edges: Option<&dyn Fn(bool) -> Vec<IpAddr>>,
     ) -> Answer {
-        let (DnsConfig { servers, authorities, .. }, known) = (&self.0.config, self.0.steering.edges.load());
+        let DnsConfig { servers, authorities, .. } = &self.0.config;
+        let known = self.0.steering.edges.load();
         let servers = if servers.is_empty() { &known.name_servers } else { servers };
         let zone = PublicZone { serial: snapshot.applied as u32, servers, authorities, edges };
         dns::answer_public(question, &snapshot.registry, zone)

@@ -85,12 +85,14 @@ pub(crate) async fn serve(dns: &Dns, sockets: &Sockets, client: DnsClient) -> io
 }
 
 async fn serve_udp(dns: &Dns, socket: Arc<UdpSocket>, client: DnsClient) {
-    let (mut queries, mut responses) = (Queries::new(), Vec::with_capacity(batch::MAX_QUERIES));
+    let mut queries = Queries::new();
+    let mut responses = Vec::with_capacity(batch::MAX_QUERIES);
     // The size is bounded: all these queries belong to the same client, and the limit of waiting queries
     // applies.
     let mut waiting = JoinSet::new();
     let rate = dns.config().responses_per_second.filter(|_| client.network().is_none());
-    let (mut limit, began) = (rate.map(RateLimit::new), Instant::now());
+    let mut limit = rate.map(RateLimit::new);
+    let began = Instant::now();
     loop {
         if let Err(error) = socket.async_io(Interest::READABLE, || queries.receive(socket.as_raw_fd())).await
         {
@@ -138,7 +140,8 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, client: DnsClient) {
                     dns.limit(&[], false);
                     continue;
                 }
-                let (dns, entry) = (dns.clone(), Arc::clone(entry));
+                let dns = dns.clone();
+                let entry = Arc::clone(entry);
                 open.spawn(async move {
                     if let Err(error) = dns.serve_connection(stream, client.at(from.ip())).await {
                         tracing::debug!(%error, %from, "a DNS connection broke");
@@ -163,7 +166,9 @@ impl Dns {
         client: DnsClient,
     ) -> io::Result<()> {
         // The limit of a client's waiting queries bounds the tasks.
-        let (mut received, mut waiting, mut is_reading) = (Vec::new(), JoinSet::new(), true);
+        let mut received = Vec::new();
+        let mut waiting = JoinSet::new();
+        let mut is_reading = true;
         // Bytes alone do not extend this time, so that a client cannot keep a connection by sending slowly.
         let mut idle_at = Instant::now() + IDLE_TIMEOUT;
         loop {

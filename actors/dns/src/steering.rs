@@ -100,7 +100,8 @@ impl Steering {
 
     /// The edges for a client, and the reasons. `version` is that of the addresses of edges in the answer, if it has such.
     pub(crate) fn explain(&self, origin: Origin, is_ipv4: Option<bool>) -> (Vec<NodeName>, Vec<String>) {
-        let (edges, client) = (self.edges.load(), self.locate(origin));
+        let edges = self.edges.load();
+        let client = self.locate(origin);
         let mut reasons: Vec<String> =
             self.places.problem.load().iter().map(|problem| problem.to_string()).collect();
         reasons.push(match (client.evidence, client.place) {

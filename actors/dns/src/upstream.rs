@@ -168,7 +168,8 @@ mod tests {
     #[test]
     fn cname_chain_precedes_the_records_of_its_target() {
         let address = Record::from_rdata(name("c."), 60, RData::A(A(Ipv4Addr::LOCALHOST)));
-        let (first, second) = (alias("a.", "b."), alias("B.", "c."));
+        let first = alias("a.", "b.");
+        let second = alias("B.", "c.");
         let is_own = |_: &Name| false;
         let mut answers = Vec::new();
         let found = vec![address.clone(), second.clone(), first.clone()];
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn chain_ends_at_a_name_of_this_cluster() {
-        let (first, second) = (alias("a.", "b.internal."), alias("b.internal.", "c."));
+        let first = alias("a.", "b.internal.");
+        let second = alias("b.internal.", "c.");
         let address = Record::from_rdata(name("c."), 60, RData::A(A(Ipv4Addr::LOCALHOST)));
         let is_own = |target: &Name| *target == name("b.internal.");
         let mut answers = Vec::new();

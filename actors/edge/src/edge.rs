@@ -148,12 +148,13 @@ impl Edge {
     /// `bind` or, without it, a free port of loopback: on `::1` for an IPv6 address if the host has it, else
     /// on 127.0.0.1. A second call with the same public address returns the same listener.
     pub async fn map(&self, public: SocketAddr, bind: Option<SocketAddr>) -> Result<SocketAddr, MapError> {
-        let (key, mut listeners) = (ListenerKey::Mapped(public), self.0.listeners.lock().await);
+        let key = ListenerKey::Mapped(public);
+        let mut listeners = self.0.listeners.lock().await;
         if let Some(listener) = listeners.open.get(&key) {
             return Ok(listener.bound);
         }
-        let (v4, v6): (SocketAddr, SocketAddr) =
-            ((Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into());
+        let v4: SocketAddr = (Ipv4Addr::LOCALHOST, 0).into();
+        let v6: SocketAddr = (Ipv6Addr::LOCALHOST, 0).into();
         let own_family = if public.is_ipv6() { v6 } else { v4 };
         let bind_error =
             |error: io::Error| MapError::Bind { bind: bind.unwrap_or(v4), reason: error.to_string() };
@@ -180,7 +181,8 @@ impl Edge {
     /// with a PROXY header, and returns its local address. The header names the client. A second call with
     /// the same public address returns the same listener.
     pub async fn map_with_proxy_header(&self, public: SocketAddr) -> Result<SocketAddr, MapError> {
-        let (key, mut listeners) = (ListenerKey::WithProxyHeader(public), self.0.listeners.lock().await);
+        let key = ListenerKey::WithProxyHeader(public);
+        let mut listeners = self.0.listeners.lock().await;
         if let Some(listener) = listeners.open.get(&key) {
             return Ok(listener.bound);
         }
@@ -198,7 +200,8 @@ impl Edge {
     /// is its public address; a destination outside the cluster's address pools is treated as the shared
     /// address.
     pub async fn listen(&self, bind: SocketAddr) -> Result<(), MapError> {
-        let (key, mut listeners) = (ListenerKey::Bound(bind), self.0.listeners.lock().await);
+        let key = ListenerKey::Bound(bind);
+        let mut listeners = self.0.listeners.lock().await;
         if listeners.is_shutting_down {
             return Err(MapError::Closing);
         }
@@ -305,7 +308,8 @@ impl Edge {
         port: Arc<dyn Port>,
         bound: SocketAddr,
     ) -> Result<(), MapError> {
-        let (supervisor, accepting) = (self.supervisor().await?, self.0.state.accepting.subscribe());
+        let supervisor = self.supervisor().await?;
+        let accepting = self.0.state.accepting.subscribe();
         let listener = ListenerHandle::start(supervisor, key.actor_name(), (port, bound), accepting).await;
         listeners.open.insert(key, listener.map_err(not_started)?);
         Ok(())

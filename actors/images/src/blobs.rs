@@ -24,7 +24,9 @@ pub fn digest_of(bytes: &[u8]) -> Digest {
 
 /// The digest and the size of everything that a reader has.
 pub(crate) fn measure(mut reader: impl Read) -> io::Result<Blob> {
-    let (mut context, mut buffer, mut size) = (Context::new(&SHA256), vec![0; BATCH_BYTES], 0);
+    let mut context = Context::new(&SHA256);
+    let mut buffer = vec![0; BATCH_BYTES];
+    let mut size = 0;
     while let length @ 1.. = reader.read(&mut buffer)? {
         context.update(&buffer[..length]);
         size += length as u64;
@@ -165,7 +167,8 @@ impl PartialBlob {
     /// # Errors
     /// When the disk is full. The bytes so far are removed then.
     pub async fn flush(&mut self) -> Result<(), ImageError> {
-        let (file, pending) = (Arc::clone(&self.file), std::mem::take(&mut self.pending));
+        let file = Arc::clone(&self.file);
+        let pending = std::mem::take(&mut self.pending);
         let write = move || check_space(&file).and_then(|()| Ok((&*file).write_all(&pending)?));
         let written = spawn_blocking(write).await?;
         if written.is_err() {

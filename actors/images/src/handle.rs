@@ -106,7 +106,8 @@ impl Images {
 
     /// The other live nodes that `select` accepts. Those that answer come first, the nearest first.
     pub(crate) fn live_peers(&self, select: impl Fn(NodeNumber) -> bool) -> Vec<NodeNumber> {
-        let (facts, peers) = (self.facts(), self.0.config.backhaul.proximity());
+        let facts = self.facts();
+        let peers = self.0.config.backhaul.proximity();
         let others = facts.nodes().map(|node| node.number).filter(|node| *node != self.0.config.node);
         let mut live: Vec<_> = others.filter(|node| self.is_alive(*node) && select(*node)).collect();
         live.sort_by_cached_key(|node| (peers.suspect(*node), peers.rtt(*node)));

@@ -35,7 +35,8 @@ pub fn range_count() -> u32 {
 fn ranges_in(map: &str) -> u32 {
     let of_line = |line: &str| {
         let mut numbers = line.split_whitespace().map(str::parse::<u32>);
-        let (first, count) = (numbers.next()?.ok()?, numbers.nth(1)?.ok()?);
+        let first = numbers.next()?.ok()?;
+        let count = numbers.nth(1)?.ok()?;
         let end = first.saturating_add(count).min(ALL_IDS.end);
         (first <= ALL_IDS.start).then(|| end.saturating_sub(ALL_IDS.start) / IDS_PER_RANGE)
     };

@@ -81,7 +81,8 @@ impl Manifest {
             Err(error) => return invalid(format!("can't be read: {error}")),
         };
         let is = |media_type| document.media_type.as_deref() == Some(media_type);
-        let (is_docker_image, is_docker_index) = (is(DOCKER_MANIFEST), is(DOCKER_INDEX));
+        let is_docker_image = is(DOCKER_MANIFEST);
+        let is_docker_index = is(DOCKER_INDEX);
         match (document.schema_version, document.config, document.manifests) {
             (2, None, Some(parts)) if parts.len() > MAX_LAYERS => {
                 invalid(format!("has more than {MAX_LAYERS} platforms"))

@@ -87,7 +87,8 @@ impl FromStr for ImageName {
         if tag.is_some_and(|tag| !is_tag(tag)) {
             return Err(invalid("a tag has up to 128 letters, digits, dots, dashes and underscores"));
         }
-        let (registry, tag) = (registry.map(str::to_ascii_lowercase), tag.map(str::to_owned));
+        let registry = registry.map(str::to_ascii_lowercase);
+        let tag = tag.map(str::to_owned);
         Ok(Self { registry, repository: repository.to_owned(), tag, digest })
     }
 }

@@ -37,8 +37,8 @@ impl Images {
             return Ok(());
         }
         let total = missing.iter().map(|blob| blob.size).sum();
-        let (this, progress) =
-            (self.clone(), self.0.transfers.begin(app, image.to_string(), "fetching", total));
+        let this = self.clone();
+        let progress = self.0.transfers.begin(app, image.to_string(), "fetching", total);
         self.detached(async move {
             for blob in missing {
                 let before = progress.done();
@@ -56,9 +56,12 @@ impl Images {
         sender: Option<NodeNumber>,
         progress: &Arc<Progress>,
     ) -> Result<(), ImageError> {
-        let (name, before) = (blob.digest.hex(), progress.done());
+        let name = blob.digest.hex();
+        let before = progress.done();
         let _lock = self.0.transfer_locks.lock(name.clone()).await;
-        let (mut reason, mut idle_rounds, mut furthest) = ("no live node has it".to_owned(), 0, 0);
+        let mut reason = "no live node has it".to_owned();
+        let mut idle_rounds = 0;
+        let mut furthest = 0;
         while !self.0.store.has(&blob) {
             if idle_rounds == MAX_IDLE_ROUNDS {
                 return Err(ImageError::Unavailable(format!(

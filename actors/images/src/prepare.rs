@@ -43,7 +43,9 @@ pub struct Scratch {
 impl Images {
     /// The image with this name that the app's organization has. With `is_repository`, the name may be that of an app.
     pub fn find(&self, app: AppId, name: &ImageName, is_repository: bool) -> Option<Arc<Image>> {
-        let (facts, source, version) = (self.facts(), name.to_string(), name.version());
+        let facts = self.facts();
+        let source = name.to_string();
+        let version = name.version();
         let org = facts.app(app)?.org;
         let repository =
             facts.app_by_name(&name.repository).filter(|other| is_repository && other.org == org);
@@ -106,7 +108,9 @@ impl Images {
         owner: Option<Owner>,
         user: Option<String>,
     ) -> Result<PreparedImage, ImageError> {
-        let (image, org, this) = (self.image(app, digest)?, self.org_of(app)?, self.clone());
+        let image = self.image(app, digest)?;
+        let org = self.org_of(app)?;
+        let this = self.clone();
         let (process, layers) = self.read(&image).await?;
         let (ownership, tree, found) = spawn_blocking(move || {
             let ownership =

@@ -240,7 +240,8 @@ impl Remote {
     }
 
     fn refusal(&self, status: StatusCode) -> ImageError {
-        let (name, host) = (&self.name, self.name.host());
+        let name = &self.name;
+        let host = self.name.host();
         match status.as_u16() {
             401 | 403 if self.credentials.is_some() => ImageError::Denied(format!(
                 "{host} refuses your credentials for {name}, or has no such image; renew them with `docker login {host}`"

@@ -20,7 +20,8 @@ use crate::queries::{ImageQuery, TRANSFER_TIMEOUT};
 impl Images {
     /// The blob, if the organization has it and a live node can provide it.
     pub fn find_blob(&self, org: OrgId, digest: Digest) -> Option<Blob> {
-        let (facts, here) = (self.facts(), self.0.store.size(digest));
+        let facts = self.facts();
+        let here = self.0.store.size(digest);
         let listed =
             facts.images_of_org(org).flat_map(|image| &image.blobs).find(|blob| blob.digest == digest);
         match listed {
@@ -40,7 +41,8 @@ impl Images {
     /// # Errors
     /// When the node's disk fails.
     pub fn restore_blob(&self, org: OrgId, blob: Blob) -> Result<Option<PartialBlob>, ImageError> {
-        let (store, name) = (&self.0.store, format!("restored-{}", blob.digest.hex()));
+        let store = &self.0.store;
+        let name = format!("restored-{}", blob.digest.hex());
         if store.has(&blob) {
             store.grant(org, blob.digest)?;
             return Ok(None);
@@ -98,8 +100,11 @@ impl Images {
         tag: Option<String>,
         source: Option<String>,
     ) -> Result<(Digest, u64), ImageError> {
-        let (org, digest, (manifest, _)) = (self.org_of(app)?, digest_of(bytes), Manifest::parse(bytes)?);
-        let (parts, blobs) = (self.parts_of(app, &manifest)?, manifest.blobs());
+        let org = self.org_of(app)?;
+        let digest = digest_of(bytes);
+        let (manifest, _) = Manifest::parse(bytes)?;
+        let parts = self.parts_of(app, &manifest)?;
+        let blobs = manifest.blobs();
         for blob in &blobs {
             match self.find_blob(org, blob.digest) {
                 Some(found) if found == *blob => {}

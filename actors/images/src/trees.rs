@@ -58,7 +58,8 @@ pub(crate) struct Trees {
 
 impl Trees {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
-        let (trees, runs) = (create_private(folder.join("trees"))?, create_private(folder.join("runs"))?);
+        let trees = create_private(folder.join("trees"))?;
+        let runs = create_private(folder.join("runs"))?;
         Ok(Self { trees, runs, ranges: Mutex::new(folder.join("ranges.json")) })
     }
 

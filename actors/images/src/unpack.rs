@@ -28,7 +28,8 @@ pub(crate) fn unpack(
     progress: &Progress,
 ) -> Result<(), ImageError> {
     ownership.on_server(0, 0).apply(&File::open(folder)?, 0o755)?;
-    let (root, totals) = (Root::open(folder)?, Totals::default());
+    let root = Root::open(folder)?;
+    let totals = Totals::default();
     for (number, path) in (1..).zip(layers) {
         let applied =
             Layer::new(&root, ownership).and_then(|layer| layer.apply(File::open(path)?, &totals, progress));

@@ -108,7 +108,8 @@ impl Images {
     }
 
     async fn make_copies(&self) -> Result<(), ImageError> {
-        let (facts, own) = (self.facts(), self.0.config.node);
+        let facts = self.facts();
+        let own = self.0.config.node;
         let live = facts.nodes().map(|node| node.number).filter(|node| self.is_alive(*node)).collect();
         let mut result = Ok(());
         for image in
@@ -123,12 +124,16 @@ impl Images {
         let Some(facts) = self.current_facts().filter(|facts| facts.images().next().is_some()) else {
             return Ok(());
         };
-        let (node, registry, used) = (self.0.config.node, &self.0.config.registry, used());
-        let (this, known) = (self.clone(), Arc::clone(&facts));
+        let node = self.0.config.node;
+        let registry = &self.0.config.registry;
+        let used = used();
+        let this = self.clone();
+        let known = Arc::clone(&facts);
         let is_held = move |image: &Arc<Image>| image.blobs.iter().all(|blob| this.0.store.has(blob));
         let held: Vec<bool> = spawn_blocking(move || known.images().map(is_held).collect()).await?;
         for (image, holds) in facts.images().zip(held) {
-            let (app, digest) = (image.app, image.digest);
+            let app = image.app;
+            let digest = image.digest;
             let uses = used.contains(&(app, digest));
             if (holds, uses) != (image.holders.contains(&node), image.users.contains(&node)) {
                 registry.propose(Command::SetImageRoles { app, digest, node, holds, uses }).await?;
@@ -169,7 +174,8 @@ impl Images {
     }
 
     async fn sweep(&self, used: &UsedImages) -> Result<(), ImageError> {
-        let (this, used) = (self.clone(), Arc::clone(used));
+        let this = self.clone();
+        let used = Arc::clone(used);
         Ok(spawn_blocking(move || this.sweep_files(&used)).await??)
     }
 
@@ -178,7 +184,8 @@ impl Images {
         self.0.trees.sweep_runs()?;
         let store = &self.0.store;
         // In this order: a blob has a grant or an image before it has its file.
-        let (blobs, grants) = (names(&store.blobs)?, names(&store.grants)?);
+        let blobs = names(&store.blobs)?;
+        let grants = names(&store.grants)?;
         for name in names(&store.partial)? {
             remove_if(&store.partial.join(name), |age| age > KEEP_UNUSED)?;
         }

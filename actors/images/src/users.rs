@@ -39,7 +39,8 @@ impl ImageUser {
         let (user, group) = spec.trim().split_once(':').unwrap_or((spec.trim(), ""));
         let user = if user.is_empty() || user == "root" { "0" } else { user };
         let number = |text: &str| text.parse::<u32>().ok();
-        let (accounts, groups) = (records(passwd), records(groups));
+        let accounts = records(passwd);
+        let groups = records(groups);
         let account =
             accounts.iter().find(|fields| fields[if number(user).is_some() { 2 } else { 0 }] == user);
         let uid = number(user).or_else(|| number(account?[2]));

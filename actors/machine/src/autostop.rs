@@ -112,7 +112,8 @@ pub async fn run(
     let mut arrivals = arrivals.lock().await;
     let decider = Arc::new(Decider { config, owner, others, reader });
     let mut starter = Starter::default();
-    let (mut starting, mut stopping) = (JoinSet::new(), JoinSet::new());
+    let mut starting = JoinSet::new();
+    let mut stopping = JoinSet::new();
     let mut snapshots = decider.reader.watch();
     let mut ticks = tokio::time::interval(config.interval);
     // After a pause of this process, missed ticks are skipped: they would act on an old view.

@@ -224,7 +224,8 @@ mod tests {
     #[test]
     fn long_line_is_split_between_letters() {
         for before in MAX_LINE - 4..MAX_LINE {
-            let (log, line) = (log(), "a".repeat(before) + "😀é😀");
+            let log = log();
+            let line = "a".repeat(before) + "😀é😀";
             log.writer().write(Output::Stdout, line.as_bytes());
             assert_eq!((texts(&log).len(), texts(&log).concat()), (2, line));
         }

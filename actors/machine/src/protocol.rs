@@ -371,7 +371,8 @@ mod tests {
         ) {
             let sent: Vec<_> = outputs.into_iter().map(|o| FromInit::Output(Output::Stderr, o)).collect();
             let bytes: Vec<u8> = sent.iter().flat_map(frame).collect();
-            let (mut buffer, mut received) = (Vec::new(), Vec::new());
+            let mut buffer = Vec::new();
+            let mut received = Vec::new();
             for piece in bytes.chunks(cut) {
                 buffer.extend_from_slice(piece);
                 while let Some(message) = take::<FromInit>(&mut buffer).unwrap() { received.push(message); }

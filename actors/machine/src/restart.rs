@@ -123,7 +123,9 @@ mod tests {
     proptest! {
         #[test]
         fn restarts_stay_within_the_limit(gaps in proptest::collection::vec(0u64..120, 1..80), limit in 0u32..12) {
-            let (mut history, mut now, mut restarts) = (History::default(), testing::instant(), Vec::new());
+            let mut history = History::default();
+            let mut now = testing::instant();
+            let mut restarts = Vec::new();
             for gap in gaps {
                 now += Duration::from_secs(gap);
                 if let Decision::Restart { after } = history.restart(now, limit) {

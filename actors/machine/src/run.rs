@@ -100,7 +100,8 @@ impl Run {
                 (prepared, plan::tcp_ports(&stored.config))
             }
             Plan::Image(pinned) => {
-                let (config, privileged) = (Arc::clone(&stored.config), stored.privileged.clone());
+                let config = Arc::clone(&stored.config);
+                let privileged = stored.privileged.clone();
                 let image = ImageSource::new(shared, (stored.app, pinned.clone()), config, privileged);
                 // The image completes the command.
                 let command = process::Command {
@@ -139,7 +140,8 @@ impl Run {
         let (suspended, _) = watch::channel(false);
         let (open, _) = watch::channel(ports.is_empty());
         if !ports.is_empty() {
-            let (machine, send) = (stored.id, send.clone());
+            let machine = stored.id;
+            let send = send.clone();
             let sockets = move || async move {
                 let listen_addresses = spawn_blocking(move || listing::listen_addresses(machine)).await;
                 // After a failure the process counts as not listening.
@@ -157,7 +159,8 @@ impl Run {
         for (index, spec) in specs.iter().enumerate() {
             let send = send.clone();
             let report = move |status, output| send(Message::Check { run: number, index, status, output });
-            let (suspended, open) = (suspended.subscribe(), open.subscribe());
+            let suspended = suspended.subscribe();
+            let open = open.subscribe();
             let faults = shared.faults.watch(stored.id);
             let check = run_check(
                 spec.clone(),

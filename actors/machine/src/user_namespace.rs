@@ -50,7 +50,9 @@ fn is_mapped() -> bool {
     let Ok(map) = fs::read_to_string("/proc/self/uid_map") else { return false };
     map.lines().any(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().unwrap_or_default());
-        let (first, _, count) = (numbers.next(), numbers.next(), numbers.next());
+        let first = numbers.next();
+        let _ = numbers.next();
+        let count = numbers.next();
         first.zip(count).is_some_and(|(first, count)| NOBODY.uid >= first && NOBODY.uid - first < count)
     })
 }
@@ -113,7 +115,8 @@ fn first_range(file: &str, name: Option<&str>, uid: u32) -> Option<(u32, u32)> {
     file.lines().find_map(|line| {
         let mut parts = line.trim().split(':');
         let owner = parts.next()?;
-        let (start, count) = (parts.next()?.parse().ok()?, parts.next()?.parse::<u32>().ok()?);
+        let start = parts.next()?.parse().ok()?;
+        let count = parts.next()?.parse::<u32>().ok()?;
         (count > 0 && (Some(owner) == name || owner.parse() == Ok(uid))).then_some((start, count))
     })
 }
@@ -130,8 +133,8 @@ fn id_map(own: u32, (first, count): (u32, u32)) -> String {
 
 /// Enters a new user namespace with the ids of [`id_map`], and takes all capabilities there.
 fn enter_with(ids: &SubordinateIds) -> io::Result<()> {
-    let (uids, gids) =
-        (id_map(unistd::geteuid().as_raw(), ids.uids), id_map(unistd::getegid().as_raw(), ids.gids));
+    let uids = id_map(unistd::geteuid().as_raw(), ids.uids);
+    let gids = id_map(unistd::getegid().as_raw(), ids.gids);
     // The programs that write the ids have to be outside of the namespace.
     let mut mapper = Command::new("sh")
         .args(["-c", MAP_IDS_SCRIPT, "sh"])

@@ -270,7 +270,8 @@ impl Collection {
         let others = snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != own);
         let groups = snapshot.nodes.len().div_ceil(NODES_PER_ROUND).max(1);
         for (number, _) in others.skip(self.round % groups).step_by(groups) {
-            let (backhaul, number) = (self.node.backhaul.clone(), *number);
+            let backhaul = self.node.backhaul.clone();
+            let number = *number;
             self.queries.start(number, async move {
                 let answer = backhaul.ask(number, Query::Activity, REPORT_TIMEOUT).await;
                 let answer = answer.map_err(|error| error.to_string())?;
@@ -341,7 +342,8 @@ mod tests {
 
     #[tokio::test]
     async fn node_is_asked_again_after_its_query_has_panicked() {
-        let (mut queries, node) = (Queries::default(), NodeNumber(2));
+        let mut queries = Queries::default();
+        let node = NodeNumber(2);
         queries.start(node, panicking_query());
         queries.start(node, async { Err("a second query in flight".to_owned()) });
         let (asked, report) = queries.next().await.unwrap();

@@ -54,7 +54,8 @@ pub(crate) struct Announcer {
 impl Announcer {
     /// Announces, renews or withdraws the route.
     pub(crate) async fn set(&mut self, is_wanted: bool, settings: &AnycastSettings, facts: &Facts) -> Route {
-        let (prefixes, device) = (prefixes(settings, facts), self.device.take());
+        let prefixes = prefixes(settings, facts);
+        let device = self.device.take();
         if prefixes.is_empty() {
             return Route::NoPrefix;
         }
@@ -114,7 +115,8 @@ pub(crate) async fn bird_problem(socket: &Path) -> Option<Route> {
 /// last, or with a space if it has the code of the line before.
 async fn protocols(socket: &Path) -> io::Result<Vec<String>> {
     let (reader, mut writer) = UnixStream::connect(socket).await?.into_split();
-    let (mut lines, mut rows) = (BufReader::new(reader).lines(), Vec::new());
+    let mut lines = BufReader::new(reader).lines();
+    let mut rows = Vec::new();
     lines.next_line().await?;
     writer.write_all(b"show protocols\n").await?;
     loop {

@@ -119,7 +119,8 @@ pub(crate) fn serve(
     handed_over: CancellationToken,
     tasks: &TaskGroup,
 ) -> anyhow::Result<()> {
-    let (data_key, public_name) = (node.identity.data_key().clone(), node.config.api_tls_name.clone());
+    let data_key = node.identity.data_key().clone();
+    let public_name = node.config.api_tls_name.clone();
     let addresses = entrance
         .addresses
         .iter()
@@ -141,8 +142,10 @@ pub(crate) fn serve(
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(certificates));
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let (acceptor, listener) = (TlsAcceptor::from(Arc::new(config)), TcpListener::from_std(listener)?);
-    let (group, shutdown) = (tasks.clone(), tasks.shutdown_token().clone());
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::from_std(listener)?;
+    let group = tasks.clone();
+    let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(async move {
         let mut clients = Clients::default();
         while let Some(Some(accepted)) =

@@ -88,7 +88,8 @@ impl MachineStarter for Autostop {
             self.record_demand(self.own, regional_port, demand);
             return Box::pin(async { Ok(()) });
         }
-        let ((app, port, region), Demand { waiting, in_flight }) = (regional_port, demand);
+        let (app, port, region) = regional_port;
+        let Demand { waiting, in_flight } = demand;
         self.ask(decider, Query::Demand { app, port, region, waiting, in_flight })
     }
 

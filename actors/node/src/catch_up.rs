@@ -72,7 +72,8 @@ impl CatchUp {
 
     async fn query_leader(&self, deadline: Instant) -> Result<(), CatchUpError> {
         let status = self.registry.status();
-        let (reached, voters) = (status.reached, status.voters.len());
+        let reached = status.reached;
+        let voters = status.voters.len();
         let leader = status.leader.ok_or(CatchUpError::NoLeader)?;
         if reached * 2 <= voters {
             return Err(CatchUpError::NoMajority(ProposeError::NoMajority { reached, voters }));

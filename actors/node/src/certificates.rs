@@ -32,7 +32,8 @@ pub(super) fn config(acme: &Acme) -> anyhow::Result<AcmeConfig> {
         }
         anyhow::ensure!(!roots.is_empty(), "{} holds no certificate (`acme.root`)", file.display());
     }
-    let (directory, contact) = (acme.directory.clone(), acme.contact.clone());
+    let directory = acme.directory.clone();
+    let contact = acme.contact.clone();
     let external_account = external_account(acme)?;
     Ok(AcmeConfig { directory, contact, external_account, roots, resolvers: acme.resolvers.clone() })
 }

@@ -48,7 +48,9 @@ impl Cores {
         }
         let delays = Arc::<Durations>::default();
         if !handles.is_empty() {
-            let (handles, delays, end) = (handles.clone(), Arc::clone(&delays), end.clone());
+            let handles = handles.clone();
+            let delays = Arc::clone(&delays);
+            let end = end.clone();
             let watchdog = thread::Builder::new().name("watchdog".into());
             watchdog.spawn(move || watchdog::run(handles, &delays, &end)).context("start a thread")?;
         }

@@ -68,7 +68,8 @@ pub(crate) struct EdgeParts {
 }
 
 pub(super) async fn run(node: EdgeParts, cancel: CancellationToken) {
-    let (overloaded, route) = (watch::Sender::new(false), watch::Sender::new(None));
+    let overloaded = watch::Sender::new(false);
+    let route = watch::Sender::new(None);
     let is_server = node.config.public_bind.is_some();
     let announcing = async {
         match &node.config.anycast {
@@ -89,15 +90,17 @@ async fn judge(
     overloaded: &watch::Sender<bool>,
     route: &watch::Sender<Option<Route>>,
 ) -> Infallible {
-    let (mut tracker, mut members) = (EdgeTracker::default(), node.gossip.members());
+    let mut tracker = EdgeTracker::default();
+    let mut members = node.gossip.members();
     let mut last_standing = None;
     let mut states = node.registry.watch();
-    let (mut leaving, mut route) = (node.edges.leaving.subscribe(), route.subscribe());
+    let mut leaving = node.edges.leaving.subscribe();
+    let mut route = route.subscribe();
     loop {
         states.mark_unchanged();
         let unready = node.readiness.unready().or(overloaded.borrow().then_some(Unready::Overloaded));
-        let (report, facts) =
-            (EdgeReport { unready, route: *route.borrow_and_update() }, node.registry.state());
+        let report = EdgeReport { unready, route: *route.borrow_and_update() };
+        let facts = node.registry.state();
         if facts.level() >= OPERATIONS_LEVEL
             && let Err(error) = node.gossip.set_edge(report)
         {
@@ -159,8 +162,9 @@ async fn announce(
     settings: &AnycastSettings,
     route: &watch::Sender<Option<Route>>,
 ) -> Infallible {
-    let (mut announcer, mut edges, began) =
-        (Announcer::default(), node.edges.edges.subscribe(), Instant::now());
+    let mut announcer = Announcer::default();
+    let mut edges = node.edges.edges.subscribe();
+    let began = Instant::now();
     let bird = watch::Sender::new(anycast::bird_problem(&settings.bird_socket).await);
     let asking = async {
         loop {

@@ -212,7 +212,8 @@ impl EgressAddresses for Egress {
                     "the app has static egress addresses in this region, and {PORTABLE_HAS_NO_EGRESS}"
                 ));
             }
-            let (machines, random) = ([machine].into(), Entropy::default().next_u64() as u32);
+            let machines = [machine].into();
+            let random = Entropy::default().next_u64() as u32;
             let command = Command::AssignEgress { app, node: this.own, machines, random };
             let (_, index) = this.registry.propose(command).await.map_err(|error| error.to_string())?;
             let mut applied = this.registry.watch();

@@ -152,7 +152,8 @@ mod tests {
         let of_name = |(name, not_after_ms): &(&str, u64)| {
             let host: HostName = name.parse().unwrap();
             let hostname = HostnameEntry { name: host.clone(), app, acme: false, created_ms: 0 };
-            let (source, not_after_ms) = (Source::Custom, *not_after_ms);
+            let source = Source::Custom;
+            let not_after_ms = *not_after_ms;
             let certificate = Certificate {
                 host,
                 source,
@@ -169,8 +170,8 @@ mod tests {
 
     #[test]
     fn expiring_certificate_is_logged_once_a_day_for_two_weeks() {
-        let (mut warned, facts) =
-            (LastWarnings::default(), facts(&[("a.example.org", 20 * DAY), ("b.example.org", 99 * DAY)]));
+        let mut warned = LastWarnings::default();
+        let facts = facts(&[("a.example.org", 20 * DAY), ("b.example.org", 99 * DAY)]);
         let mut due = |now_ms| {
             warned
                 .due(&facts, now_ms)

@@ -9,6 +9,7 @@ use skein_cluster::identity::sha256;
 /// An id of the running kernel and of this process's root folder, so a container counts as a computer of its own.
 /// `None` without `/proc`.
 pub fn read() -> Option<String> {
-    let (boot, root) = (fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?, fs::metadata("/").ok()?);
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let root = fs::metadata("/").ok()?;
     Some(HEXLOWER.encode(&sha256(format!("{boot} {} {}", root.dev(), root.ino()).as_bytes())[..16]))
 }

@@ -62,7 +62,8 @@ pub(crate) async fn answer(
 }
 
 async fn accept(node: &KeyKeeper, keys: ClusterKeys) -> anyhow::Result<()> {
-    let (identity, data_dir) = (node.identity.clone(), node.config.data_dir.clone());
+    let identity = node.identity.clone();
+    let data_dir = node.config.data_dir.clone();
     Ok(spawn_blocking(move || identity.accept_keys(&data_dir, keys)).await??)
 }
 
@@ -80,7 +81,8 @@ async fn keys_of(node: &KeyKeeper, other: NodeNumber) -> anyhow::Result<ClusterK
 pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
     let facts = node.registry.state();
     let settings = facts.settings().context("the cluster is not initialized")?;
-    let (data_key, authority) = (DataKey::generate(), Authority::succeed(&settings.authority)?);
+    let data_key = DataKey::generate();
+    let authority = Authority::succeed(&settings.authority)?;
     let keys = ClusterKeys { data_key: data_key.expose(), authority: authority.certificate().to_vec() };
     let authorities = NewAuthorities {
         replaces: settings.authority.clone(),
@@ -118,7 +120,8 @@ pub async fn complete(node: &KeyKeeper, authority: &[u8]) -> anyhow::Result<()> 
 }
 
 async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
-    let (data_key, mut stale) = (node.identity.data_key(), Vec::new());
+    let data_key = node.identity.data_key();
+    let mut stale = Vec::new();
     for before in node.registry.state().facts() {
         let mut after = before.clone();
         match sealed::reseal(&mut after, data_key, data_key) {
@@ -135,7 +138,9 @@ async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
 /// Follows the registry's authority, and renews the node's certificate in time, until cancelled.
 pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
     let following = async {
-        let (mut states, mut last_error, mut resealed) = (node.registry.watch(), None, Instant::now());
+        let mut states = node.registry.watch();
+        let mut last_error = None;
+        let mut resealed = Instant::now();
         loop {
             states.mark_unchanged();
             let mut result = progress::step("renew the keys", follow(&node)).await;
@@ -164,7 +169,8 @@ pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
 }
 
 async fn follow(node: &KeyKeeper) -> anyhow::Result<()> {
-    let (facts, identity) = (node.registry.state(), &node.identity);
+    let facts = node.registry.state();
+    let identity = &node.identity;
     // After a start, the registry can be older than the identity.
     let Some(settings) = facts.settings().filter(|settings| !identity.has_replaced(&settings.authority))
     else {
@@ -175,8 +181,9 @@ async fn follow(node: &KeyKeeper) -> anyhow::Result<()> {
         return Ok(());
     }
     let renew = || {
-        let (identity, data_dir, settings) =
-            (identity.clone(), node.config.data_dir.clone(), settings.clone());
+        let identity = identity.clone();
+        let data_dir = node.config.data_dir.clone();
+        let settings = settings.clone();
         spawn_blocking(move || identity.renew(&data_dir, &settings))
     };
     // Only a node whose files are an older copy lacks the key.

@@ -43,7 +43,8 @@ async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {
     let reached = join::reach(other.backhaul, node.identity.authority_sha256());
     let (reached, mtu, clock_ahead_ms, quality) =
         tokio::join!(reached, mtu, clock_ahead_ms(&node, other.number), quality(&node, other.number));
-    let (from, to) = (node.name.clone(), other.name.clone());
+    let from = node.name.clone();
+    let to = other.name.clone();
     LinkCheckJson {
         from,
         to,
@@ -93,7 +94,8 @@ async fn clock_ahead_ms(node: &NodeHandle, other: NodeNumber) -> Option<f64> {
     for _ in 0..CLOCK_READINGS {
         let sent_us = clock::unix_us();
         let answer = node.backhaul.ask(other, Query::Clock, CLOCK_TIMEOUT).await.ok()?;
-        let (read_us, received_us) = (u64::from_be_bytes(*answer.first_chunk()?), clock::unix_us());
+        let read_us = u64::from_be_bytes(*answer.first_chunk()?);
+        let received_us = clock::unix_us();
         readings.push((received_us.abs_diff(sent_us), read_us as i64 - sent_us.midpoint(received_us) as i64));
     }
     readings.into_iter().min().map(|(_, ahead_us)| ahead_us as f64 / 1e3)

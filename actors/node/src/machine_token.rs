@@ -41,7 +41,8 @@ mod tests {
 
     #[test]
     fn machine_token_needs_the_clusters_signature_and_expires() {
-        let (own, other) = (DataKey::from_bytes([1; 32]), DataKey::from_bytes([2; 32]));
+        let own = DataKey::from_bytes([1; 32]);
+        let other = DataKey::from_bytes([2; 32]);
         let shop = AppId(ulid::Ulid(7));
         let token_text =
             |key| token(key, shop, 1_000_000).to_str().unwrap().trim_start_matches("Bearer ").to_owned();

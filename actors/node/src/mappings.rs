@@ -69,7 +69,8 @@ impl Mappings {
         node: &NodeName,
     ) -> anyhow::Result<Self> {
         let [path, udp_path] = ["mappings.json", "udp_mappings.json"].map(|name| data_dir.join(name));
-        let (mut saved, saved_udp) = (read(&path)?, read(&udp_path)?);
+        let mut saved = read(&path)?;
+        let saved_udp = read(&udp_path)?;
         let ports = [(80, config.local_http_port), (443, config.local_https_port)].into_iter();
         let chosen: BTreeMap<SocketAddr, SocketAddr> = ports
             .filter_map(|(port, local)| {

@@ -25,7 +25,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) fn generate() -> (TokenText, Token) {
     let created_ms = clock::unix_ms();
     let text = TokenText::generate(TokenId::generate(created_ms, &mut Entropy::default()));
-    let (id, hash, name) = (text.id, text.hash(), OPERATOR_TOKEN_NAME.into());
+    let id = text.id;
+    let hash = text.hash();
+    let name = OPERATOR_TOKEN_NAME.into();
     (text, Token { id, hash, scope: Scope::Cluster, read_only: false, name, created_ms })
 }
 

@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn machine_of_an_app_that_the_registry_does_not_have_may_connect_to_nothing() {
-        let (org, app) = (OrgId(Ulid(1)), AppId(Ulid(1)));
+        let org = OrgId(Ulid(1));
+        let app = AppId(Ulid(1));
         let address = PrivateAddress { network: NetworkId(1), node: NodeNumber(1), number: 1 };
         let members =
             [(MachineId::from_bits(1), NetworkMember { app, address, config: Arc::default() })].into();
@@ -208,7 +209,8 @@ mod tests {
 
     #[test]
     fn policies_with_the_same_name_have_separate_counters() {
-        let (org, app) = (OrgId(Ulid(1)), AppId(Ulid(1)));
+        let org = OrgId(Ulid(1));
+        let app = AppId(Ulid(1));
         let policy = |id| NetworkPolicy {
             id: PolicyId(Ulid(id)),
             app,

@@ -24,7 +24,8 @@ pub struct LostMachines {
 
 impl fmt::Display for LostMachines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, path) = (&self.name, self.path.display());
+        let name = &self.name;
+        let path = self.path.display();
         write!(
             f,
             "The Machines of {name} are given up for good, and {path} is reset. Apps and everything else stay."
@@ -173,7 +174,8 @@ pub struct Survivor {
 
 impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self { name, registry, .. }, (term, index)) = (self, self.registry.last_entry());
+        let Self { name, registry, .. } = self;
+        let (term, index) = self.registry.last_entry();
         let name_of = |number| registry.state().node_label(number).to_string();
         let lost: Vec<String> = registry.other_voters().into_iter().map(name_of).collect();
         write!(

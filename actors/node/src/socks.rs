@@ -63,7 +63,8 @@ impl Socks {
             Err(error) => return tracing::error!(%error, "the SOCKS proxy for the private network failed"),
         };
         progress::succeeded();
-        let (this, mut connections) = (Arc::new(self), JoinSet::new());
+        let this = Arc::new(self);
+        let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
             let accepted = tokio::select! {
@@ -163,7 +164,8 @@ mod tests {
     fn machine_is_identified_by_its_secret() {
         let secrets = SocksSecrets::new(&DataKey::from_bytes([1; 32]));
         let [one, two] = [1, 2].map(MachineId::from_bits);
-        let (name, secret) = (one.to_string(), secrets.0.password(one));
+        let name = one.to_string();
+        let secret = secrets.0.password(one);
         assert!(secrets.url(one, 7).contains(&format!("{name}:{secret}@")));
         assert_eq!(secrets.check(&name, &secret), Some(one));
         assert_eq!(secrets.check(&two.to_string(), &secret), None);

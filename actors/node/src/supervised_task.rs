@@ -30,7 +30,8 @@ impl Actor for TaskActor {
         myself: ActorRef<Self::Msg>,
         work: supervision::RestartableTask,
     ) -> Result<Self::State, ActorProcessingErr> {
-        let (cancel, mut tasks) = (CancellationToken::new(), ActorTasks::new(myself.get_cell()));
+        let cancel = CancellationToken::new();
+        let mut tasks = ActorTasks::new(myself.get_cell());
         let task = work(cancel.clone());
         tasks.spawn(async move { task.await.map(|()| myself.stop(None)) });
         Ok((cancel, tasks))
@@ -187,11 +188,13 @@ mod tests {
         run_count.wait_for(|runs| *runs == 20).await.unwrap();
         // The name can be reused once the task has completed.
         let second_starts = Arc::new(AtomicU32::new(0));
-        let (starts, cancelled_sender) = (Arc::clone(&second_starts), watch::Sender::new(()));
+        let starts = Arc::clone(&second_starts);
+        let cancelled_sender = watch::Sender::new(());
         let mut cancelled = cancelled_sender.subscribe();
         let cancelled_sender = Arc::new(cancelled_sender);
         let second_task = move |cancel: CancellationToken| -> BoxFuture<'static, Result<(), String>> {
-            let (starts, cancelled_sender) = (Arc::clone(&starts), Arc::clone(&cancelled_sender));
+            let starts = Arc::clone(&starts);
+            let cancelled_sender = Arc::clone(&cancelled_sender);
             Box::pin(async move {
                 starts.fetch_add(1, Ordering::SeqCst);
                 cancel.cancelled().await;

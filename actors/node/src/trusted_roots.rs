@@ -49,7 +49,8 @@ impl TrustedRoots {
             // OpenSSL with curl and Python's `ssl`, and Python's `requests`, replace their certificates by these.
             (ALL_ROOTS, &all, &["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"]),
         ] {
-            let (shared, link) = (self.folder.join(name), machine.join(name));
+            let shared = self.folder.join(name);
+            let link = machine.join(name);
             if std::fs::read(&shared).is_ok_and(|current| current == pem) {
                 remove(&link)?;
             } else {
@@ -91,7 +92,9 @@ mod tests {
             folder
         };
         let mut roots = TrustedRoots { folder: dir.path().to_owned(), system: b"system\n".to_vec() };
-        let (first, second, third) = (machine("1"), machine("2"), machine("3"));
+        let first = machine("1");
+        let second = machine("2");
+        let third = machine("3");
         let variables = roots.link(&Facts::default(), &first).unwrap();
         assert_eq!(variables["SSL_CERT_FILE"], "/.fly/node/ca-bundle.pem");
         assert_eq!(variables["NODE_EXTRA_CA_CERTS"], "/.fly/node/ca.pem");

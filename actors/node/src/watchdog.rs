@@ -43,8 +43,9 @@ impl Probe {
     fn check(&self) -> u32 {
         let missed = self.pending.fetch_add(1, Ordering::Relaxed);
         if missed == 0 {
-            let (pending, delays, began) =
-                (Arc::clone(&self.pending), Arc::clone(&self.delays), clock::now());
+            let pending = Arc::clone(&self.pending);
+            let delays = Arc::clone(&self.delays);
+            let began = clock::now();
             self.runtime.spawn(async move {
                 pending.store(0, Ordering::Relaxed);
                 delays.add(clock::now().saturating_duration_since(began));

@@ -26,7 +26,8 @@ pub fn remembered_machines(facts: &Facts, app: AppId) -> Vec<(NodeNumber, Machin
     let target = read(current).target;
     let recorded = read(latest);
     let machine = |(id, released): (&MachineId, &ReleasedMachine)| {
-        let (node, time) = (facts.node(released.node)?, clock::rfc3339(released.version.0.timestamp_ms()));
+        let node = facts.node(released.node)?;
+        let time = clock::rfc3339(released.version.0.timestamp_ms());
         let config =
             expected_config(&target, &released.group, find(recorded.outcome(), *id), released.is_behind);
         let machine = MachineJson {

@@ -31,7 +31,8 @@ impl ActorTasks {
         task: impl Future<Output = Result<(), String>> + Send + 'static,
         runtime: &Handle,
     ) {
-        let (task, actor) = (self.tracker.spawn_on(task, runtime), self.actor.clone());
+        let task = self.tracker.spawn_on(task, runtime);
+        let actor = self.actor.clone();
         self.running.retain(|task| !task.is_finished());
         self.running.push(task.abort_handle());
         self.tracker.spawn(async move {

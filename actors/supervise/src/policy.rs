@@ -123,7 +123,8 @@ mod tests {
         ) {
             let restart_limit = RestartLimit { restarts: limit, ..RestartLimit::default() };
             let mut restarts = Restarts::new(RestartPolicy::Permanent, restart_limit);
-            let (mut now, mut restarted_at): (_, Vec<Instant>) = (base(), Vec::new());
+            let mut now = base();
+            let mut restarted_at: Vec<Instant> = Vec::new();
             for gap in gaps {
                 now += Duration::from_millis(gap);
                 let recent = restarted_at.iter().filter(|at| now - **at < restart_limit.within);

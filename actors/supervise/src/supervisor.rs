@@ -305,7 +305,9 @@ impl SupervisorState {
     /// Starts a child in a task, because the start waits for the child's `pre_start` and must not block the
     /// message handler.
     fn start(&self, myself: &ActorRef<SupervisorMessage>, entry: &ChildState) {
-        let (name, start, cell) = (entry.child.name.clone(), entry.child.start.clone(), myself.get_cell());
+        let name = entry.child.name.clone();
+        let start = entry.child.start.clone();
+        let cell = myself.get_cell();
         let myself = myself.clone();
         self.tasks.spawn(async move {
             let result = start(cell).await.map_err(|error| error.to_string());
@@ -395,7 +397,9 @@ impl SupervisorState {
         match entry.restarts.on_exit((self.now)(), reason) {
             RestartDecision::Ignore => self.remove(name),
             RestartDecision::Restart { after } => {
-                let (myself, name, token) = (myself.clone(), name.to_owned(), self.token.clone());
+                let myself = myself.clone();
+                let name = name.to_owned();
+                let token = self.token.clone();
                 self.tasks.spawn(async move {
                     tokio::select! {
                         () = token.cancelled() => {}

@@ -36,7 +36,8 @@ pub(crate) struct Delivery {
 
 impl Delivery {
     pub(crate) fn new(here: NodeNumber, mesh: Arc<Mesh>) -> Self {
-        let (interfaces, relays) = (ArcSwap::default(), ArcSwap::default());
+        let interfaces = ArcSwap::default();
+        let relays = ArcSwap::default();
         Self { here, mesh, peers: PeerLocations::default(), names: ArcSwap::default(), interfaces, relays }
     }
 
@@ -183,7 +184,8 @@ mod tests {
         // A socket takes the place of the TUN device. Its queue is as long as the kernel permits.
         let (device, machine) = UnixDatagram::pair().unwrap();
         device.set_nonblocking(true).unwrap();
-        let (id, address) = (MachineId::from_bits(1), Ipv6Addr::LOCALHOST);
+        let id = MachineId::from_bits(1);
+        let address = Ipv6Addr::LOCALHOST;
         let interface = Interface::new(id, NetworkId(1), address, device.into()).unwrap();
         let mut outcomes = std::iter::repeat_with(|| write(&interface, &[0; 40]));
         assert_eq!(outcomes.find(|outcome| *outcome != Outcome::Delivered), Some(Outcome::Full));

@@ -105,7 +105,8 @@ impl Flows {
         let connecting = self.outside.connect(OutboundFlow { caller: client, addresses });
         let this = self.clone();
         self.runtime.spawn(async move {
-            let (from, to) = (client.address(), addresses.to);
+            let from = client.address();
+            let to = addresses.to;
             let connected = timeout(CONNECT_TIMEOUT, connecting).await;
             let opened =
                 connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|server| {

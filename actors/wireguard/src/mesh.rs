@@ -76,7 +76,8 @@ impl Mesh {
     pub fn new(secret: MeshSecret, socket: MeshSocket) -> Self {
         let public = PublicKey::from(&secret.0);
         let limiter = Arc::new(RateLimiter::new(&public, HANDSHAKE_LIMIT));
-        let (known, tunnels) = (ArcSwap::default(), ArcSwap::default());
+        let known = ArcSwap::default();
+        let tunnels = ArcSwap::default();
         Self { secret, public, limiter, socket, known, tunnels, refused: AtomicU64::new(0) }
     }
 
@@ -286,7 +287,8 @@ impl Mesh {
             self.refused.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        let (mut buffer, mut datagram) = ([0; MAX_DATAGRAM], datagram);
+        let mut buffer = [0; MAX_DATAGRAM];
+        let mut datagram = datagram;
         if datagram.len() > MAX_DATAGRAM {
             return;
         }
@@ -357,7 +359,8 @@ pub(crate) mod tests {
 
     pub(crate) fn mesh(secret: u8) -> (Mesh, WireGuardEndpoint) {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let (at, secret) = (socket.local_addr().unwrap(), MeshSecret::new([secret; 32]));
+        let at = socket.local_addr().unwrap();
+        let secret = MeshSecret::new([secret; 32]);
         // An empty table adds no delay or loss.
         let (socket, _deliver) = MeshSocket::new(socket, LinkTable::default()).unwrap();
         let end = WireGuardEndpoint { at, key: secret.public() };
@@ -373,8 +376,11 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn packets_of_unknown_nodes_are_refused() {
-        let ((one, end), (two, other), (unknown, _)) = (mesh(1), mesh(2), mesh(3));
-        let (first, second) = (TunnelRemote::Node(NodeNumber(1)), TunnelRemote::Node(NodeNumber(2)));
+        let (one, end) = mesh(1);
+        let (two, other) = mesh(2);
+        let (unknown, _) = mesh(3);
+        let first = TunnelRemote::Node(NodeNumber(1));
+        let second = TunnelRemote::Node(NodeNumber(2));
         one.set_endpoint(second, Some(other.into()));
         two.set_endpoint(first, Some(end.into()));
         unknown.set_endpoint(first, Some(end.into()));
@@ -398,8 +404,11 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn replies_follow_a_roaming_peer_to_its_last_address() {
-        let ((node, end), (home, laptop), (away, _)) = (mesh(1), mesh(2), mesh(2));
-        let (first, peer) = (TunnelRemote::Node(NodeNumber(1)), TunnelRemote::UserComputer(FIRST_PEER));
+        let (node, end) = mesh(1);
+        let (home, laptop) = mesh(2);
+        let (away, _) = mesh(2);
+        let first = TunnelRemote::Node(NodeNumber(1));
+        let peer = TunnelRemote::UserComputer(FIRST_PEER);
         node.set_endpoint(peer, Some(TunnelEndpoint { address: None, key: laptop.key }));
         for computer in [&home, &away] {
             computer.set_endpoint(first, Some(end.into()));
@@ -428,7 +437,8 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn packet_above_the_limit_is_reported_as_too_big() {
-        let ((one, _), (_two, other)) = (mesh(1), mesh(2));
+        let (one, _) = mesh(1);
+        let (_two, other) = mesh(2);
         let second = TunnelRemote::Node(NodeNumber(2));
         one.set_endpoint(second, Some(other.into()));
         assert_eq!(one.send(second, &[0; MAX_PACKET]), Outcome::Sent);
@@ -437,7 +447,8 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn reset_replaces_the_tunnel() {
-        let ((one, _), (_two, other)) = (mesh(1), mesh(2));
+        let (one, _) = mesh(1);
+        let (_two, other) = mesh(2);
         let second = TunnelRemote::Node(NodeNumber(2));
         one.set_endpoint(second, Some(other.into()));
         let before = one.tunnel(second).unwrap();
@@ -449,14 +460,17 @@ pub(crate) mod tests {
     /// A relay between the nodes sends each datagram twice, together with forged ones.
     #[tokio::test]
     async fn replayed_and_forged_datagrams_are_dropped() {
-        let ((one, end), (two, other)) = (mesh(1), mesh(2));
-        let (first, second) = (TunnelRemote::Node(NodeNumber(1)), TunnelRemote::Node(NodeNumber(2)));
+        let (one, end) = mesh(1);
+        let (two, other) = mesh(2);
+        let first = TunnelRemote::Node(NodeNumber(1));
+        let second = TunnelRemote::Node(NodeNumber(2));
         let relay_socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         one.set_endpoint(second, Some(other.into()));
         let relayed = TunnelEndpoint { address: Some(relay_socket.local_addr().unwrap()), key: end.key };
         two.set_endpoint(first, Some(relayed));
         let relay = async {
-            let (mut datagram, mut forgeries) = ([0; 2_048], 0);
+            let mut datagram = [0; 2_048];
+            let mut forgeries = 0;
             loop {
                 let length = relay_socket.recv(&mut datagram).await.unwrap();
                 for _ in 0..2 {

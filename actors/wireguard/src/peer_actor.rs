@@ -248,7 +248,8 @@ mod tests {
 
     /// The actors of the first node, and two meshes that know this node.
     async fn node_and_others(secrets: [u8; 2]) -> (PeerActors, [(Mesh, WireGuardEndpoint); 2]) {
-        let ((node, end), others) = (mesh(1), secrets.map(mesh));
+        let (node, end) = mesh(1);
+        let others = secrets.map(mesh);
         others.iter().for_each(|(other, _)| other.set_endpoint(FIRST, Some(end.into())));
         (PeerActors::new(skein_supervise::spawn(clock::now, None).await.unwrap(), Arc::new(node)), others)
     }
@@ -303,8 +304,8 @@ mod tests {
     #[tokio::test]
     async fn actor_of_a_computer_learns_its_address_and_keeps_its_tunnel() {
         let (actors, [(home, laptop), (away, _)]) = node_and_others([2, 2]).await;
-        let (remote, endpoint) =
-            (TunnelRemote::UserComputer(FIRST_PEER), TunnelEndpoint { key: laptop.key, address: None });
+        let remote = TunnelRemote::UserComputer(FIRST_PEER);
+        let endpoint = TunnelEndpoint { key: laptop.key, address: None };
         with_packets(&[&actors.mesh, &home, &away], async |taken| {
             actors.update([(remote, ("other".to_owned(), endpoint))].into()).await.unwrap();
             home.send(FIRST, &packet());

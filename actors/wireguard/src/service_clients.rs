@@ -55,13 +55,15 @@ struct Client {
 
 impl PortClients {
     fn new() -> Self {
-        let (clients, visible_addresses) = (LruCache::new(MAX_CLIENTS), HashMap::new());
+        let clients = LruCache::new(MAX_CLIENTS);
+        let visible_addresses = HashMap::new();
         Self { clients, visible_addresses, ipv4_only_until_ms: 0 }
     }
 
     /// Adds or updates a client, and returns the address under which the Machine sees it.
     fn add(&mut self, client: Client) -> SocketAddr {
-        let (flow, visible_address) = (client.flow, self.choose_address(&client));
+        let flow = client.flow;
+        let visible_address = self.choose_address(&client);
         if let Some(previous) = self.visible_addresses.insert(flow, visible_address)
             && previous != visible_address
         {
@@ -78,7 +80,8 @@ impl PortClients {
     /// Chooses the address under which the Machine sees a client. It stays the same while the Machine can
     /// receive packets from it.
     fn choose_address(&self, client: &Client) -> SocketAddr {
-        let (flow, is_ipv4_only) = (client.flow, client.last_ms < self.ipv4_only_until_ms);
+        let flow = client.flow;
+        let is_ipv4_only = client.last_ms < self.ipv4_only_until_ms;
         let is_receivable = |address: &SocketAddr| address.is_ipv4() || !is_ipv4_only;
         if let Some(known) = self.visible_addresses.get(&flow).copied().filter(is_receivable) {
             return known;
@@ -118,7 +121,8 @@ impl ServiceClients {
         (now_ms, idle): (u64, Duration),
         is_attached: impl Fn(PrivateAddress) -> bool,
     ) -> Option<Vec<u8>> {
-        let (flow, payload) = (datagram.flow, &datagram.payload);
+        let flow = datagram.flow;
+        let payload = &datagram.payload;
         let port = flow.public.port();
         let mut ports = self.lock();
         if !ports.contains_key(&(machine, port)) {
@@ -192,7 +196,8 @@ mod tests {
 
     fn datagram(client: &str, public: &str) -> ServiceDatagram {
         let flow = FlowKey { client: client.parse().unwrap(), public: public.parse().unwrap() };
-        let (direction, payload) = (Direction::ToMachine, Bytes::from_static(b"hello"));
+        let direction = Direction::ToMachine;
+        let payload = Bytes::from_static(b"hello");
         ServiceDatagram { direction, machine: MachineId::from_bits(7), flow, payload }
     }
 

@@ -195,7 +195,8 @@ pub(crate) fn open<F: Deliver>(
     socket.set_ack_delay(None);
     socket.set_keep_alive(Some(KEEP_ALIVE.into()));
     socket.set_timeout(Some(TIMEOUT.into()));
-    let (local, remote) = (IpEndpoint::from(addresses.to), IpEndpoint::from(addresses.from));
+    let local = IpEndpoint::from(addresses.to);
+    let remote = IpEndpoint::from(addresses.from);
     match opening {
         Opening::Accept(packet) => {
             socket.listen(local).map_err(|error| io::Error::other(error.to_string()))?;

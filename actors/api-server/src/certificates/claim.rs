@@ -78,8 +78,8 @@ pub(super) async fn look_up_records(
     } else {
         (proof.is_none() && !expected.needs_no_proof).then(|| expected.ownership_trouble(&records))
     };
-    let (previous, configured) =
-        (facts.issuance(name.as_str()).map(|issuance| &**issuance), expected.configured(&records));
+    let previous = facts.issuance(name.as_str()).map(|issuance| &**issuance);
+    let configured = expected.configured(&records);
     let issuance = due::after_check(previous, name, trouble, configured, clock::unix_ms());
     if previous != Some(&issuance) {
         state.propose(Command::PutIssuance { issuance }).await?;

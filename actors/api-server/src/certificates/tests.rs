@@ -12,7 +12,9 @@ const DAY: u64 = 24 * 3600 * 1000;
 const APP: AppId = AppId(Ulid(7));
 
 fn app() -> App {
-    let (name, org, network) = ("web".parse().unwrap(), OrgId(Ulid(1)), NetworkId(1));
+    let name = "web".parse().unwrap();
+    let org = OrgId(Ulid(1));
+    let network = NetworkId(1);
     App { id: APP, name, org, network, created_ms: 0 }
 }
 
@@ -21,7 +23,9 @@ fn hostname(name: &str) -> Fact {
 }
 
 fn certificate(name: &str, source: Source, not_after_ms: u64) -> Certificate {
-    let (host, chain, key) = (name.parse().unwrap(), vec![vec![1]], vec![]);
+    let host = name.parse().unwrap();
+    let chain = vec![vec![1]];
+    let key = vec![];
     Certificate { host, source, chain, key, not_before_ms: 0, not_after_ms, created_ms: 1000 }
 }
 
@@ -82,12 +86,11 @@ fn host_name_json_has_the_members_that_clients_read() {
 
 #[test]
 fn status_is_that_of_the_best_certificate() {
-    let (custom, acme) = (
-        certificate("a.example.org", Source::Custom, DAY),
-        certificate("a.example.org", Source::Acme, 2 * DAY),
-    );
+    let custom = certificate("a.example.org", Source::Custom, DAY);
+    let acme = certificate("a.example.org", Source::Acme, 2 * DAY);
     let name = "a.example.org";
-    let (unproven, owned) = (facts([hostname(name)]), owned(name, Proof::Text));
+    let unproven = facts([hostname(name)]);
+    let owned = owned(name, Proof::Text);
     let proven = facts([hostname(name), owned.clone()]);
     assert_eq!(status(&unproven, &[], 0), "pending_validation");
     assert_eq!(status(&unproven, &[&custom], 0), "pending_ownership");
@@ -128,7 +131,8 @@ fn missing_dns_records_are_named_in_the_response() {
 fn names_are_listed_in_pages_and_filtered() {
     let names: Vec<String> = (0..5).map(|n| format!("n{n}.example.org")).collect();
     let facts = facts(names.iter().map(|name| hostname(name)).chain([hostname("other.example.com")]));
-    let (mut listed_names, mut cursor) = (Vec::new(), String::new());
+    let mut listed_names = Vec::new();
+    let mut cursor = String::new();
     loop {
         let page = page(&facts, &app(), "example.org", &cursor, 2, 0);
         assert_eq!(page.total_count, 5);

@@ -36,7 +36,8 @@ pub(super) async fn read(
     method: Method,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let (app, images) = (caller.accessible_app(&state.facts(), &app)?.clone(), &state.node().images);
+    let app = caller.accessible_app(&state.facts(), &app)?.clone();
+    let images = &state.node().images;
     let blob = images.find_blob(app.org, parse_digest(&digest)?);
     let blob = blob.ok_or_else(|| ApiError::not_found("blob").with_code("BLOB_UNKNOWN"))?;
     let range = headers
@@ -58,7 +59,8 @@ pub(super) async fn read(
         let part = format!("bytes {}-{}/{}", range.start, range.end - 1, blob.size);
         response = response.status(StatusCode::PARTIAL_CONTENT).header(header::CONTENT_RANGE, part);
     }
-    let (range, mut body) = (range.unwrap_or(0..blob.size), Body::empty());
+    let range = range.unwrap_or(0..blob.size);
+    let mut body = Body::empty();
     if method != Method::HEAD {
         let mut file =
             tokio::fs::File::open(images.blob_file(app.id, blob).await?).await.map_err(ImageError::from)?;
@@ -83,7 +85,8 @@ pub(super) async fn begin(
     params: Params,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let (app, images) = (caller.accessible_app(&state.facts(), &app)?.clone(), &state.node().images);
+    let app = caller.accessible_app(&state.facts(), &app)?.clone();
+    let images = &state.node().images;
     if let Some(blob) = params.get("mount").and_then(|digest| images.find_blob(app.org, digest.parse().ok()?))
     {
         return Ok(created(&app, blob.digest));

@@ -38,9 +38,11 @@ fn requested_exec(body: MachineExec, author: Author) -> Result<Exec, ApiError> {
 
 fn response(executed: Executed) -> ExecResponse {
     let Executed { exit, stdout, stderr, stdout_truncated, stderr_truncated } = executed;
-    let (exit_code, exit_signal) = (exit.shell_code(), exit.signal().unwrap_or(0));
+    let exit_code = exit.shell_code();
+    let exit_signal = exit.signal().unwrap_or(0);
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    let (stdout, stderr) = (text(stdout), text(stderr));
+    let stdout = text(stdout);
+    let stderr = text(stderr);
     ExecResponse { exit_code, exit_signal, stdout, stderr, stdout_truncated, stderr_truncated }
 }
 

@@ -92,7 +92,8 @@ pub(super) async fn take(
     let in_query = params.get("ttl").map(str::parse::<u64>).transpose();
     let in_query = in_query.map_err(|_| ApiError::bad_request("ttl must be a number of seconds"))?;
     let ttl = in_query.or(body.ttl).unwrap_or(DEFAULT_TTL);
-    let (description, version) = (body.description.unwrap_or_default(), machine.instance_id.to_string());
+    let description = body.description.unwrap_or_default();
+    let version = machine.instance_id.to_string();
     let new = || new_lease(target.caller, description, version);
     let lease = state.leases(|leases| leases.take(target.id, nonce(&headers), ttl, now(), new))?;
     Ok(json(StatusCode::CREATED, &Envelope { status: "success", data: &lease }))

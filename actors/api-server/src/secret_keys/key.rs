@@ -235,7 +235,8 @@ mod tests {
 
     #[test]
     fn keys_from_level_3_on_use_xaes_and_older_keys_keep_their_format() {
-        let (kind, value) = (KeyKind::Xaes256gcm, [XAES_MARK; 32]);
+        let kind = KeyKind::Xaes256gcm;
+        let value = [XAES_MARK; 32];
         let [old, new] =
             [2, 3].map(|level| Key::from_stored(kind, &stored_form(kind, &value, level)).unwrap());
         let [by_old, by_new] = [&old, &new].map(|key| key.cipher().unwrap().seal(b"data", b"text").unwrap());

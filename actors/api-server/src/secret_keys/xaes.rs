@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn ciphertexts_match_the_vectors_of_the_specification() {
-        let (nonce, plain) = (b"ABCDEFGHIJKLMNOPQRSTUVWX", b"XAES-256-GCM");
+        let nonce = b"ABCDEFGHIJKLMNOPQRSTUVWX";
+        let plain = b"XAES-256-GCM";
         for (key, data, expected) in [
             ([1; 32], "", "ce546ef63c9cc60765923609b33a9a1974e96e52daf2fcf7075e2271"),
             ([3; 32], "c2sp.org/XAES-256-GCM", "986ec1832593df5443a179437fd083bf3fdb41abd740a21f71eb769d"),

@@ -146,7 +146,8 @@ pub(super) async fn create_join_token(
     if uses == 0 || ttl_seconds == 0 {
         return Err(ApiError::bad_request("uses and ttl_seconds must be at least 1"));
     }
-    let (node, snapshot) = (state.node(), state.node().reader.load());
+    let node = state.node();
+    let snapshot = state.node().reader.load();
     let alive = |number| snapshot.nodes.get(&number).is_some_and(|node| node.alive);
     let own = (node.number, node.record.borrow().backhaul);
     let now_ms = clock::unix_ms();
@@ -164,7 +165,8 @@ pub(super) async fn create_join_token(
 
 /// Lists the join tokens with which a node can still join.
 pub(super) async fn join_tokens(State(state): State<ApiState>) -> Response {
-    let (facts, now_ms) = (state.facts(), clock::unix_ms());
+    let facts = state.facts();
+    let now_ms = clock::unix_ms();
     let usable = facts.join_tokens().filter(|token| token.uses_left > 0 && token.expires_ms > now_ms);
     let listed = usable.map(|token| ListedJoinTokenJson {
         id: token.id.to_string(),

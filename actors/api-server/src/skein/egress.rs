@@ -105,7 +105,9 @@ async fn candidates(
     let in_region = snapshot.nodes.iter().filter(|(_, node)| node.record.region == region && node.alive);
     let mut offers = JoinSet::new();
     for (number, node) in in_region {
-        let (number, name, node) = (*number, node.record.name.clone(), state.node().clone());
+        let number = *number;
+        let name = node.record.name.clone();
+        let node = state.node().clone();
         offers.spawn(async move {
             if number == node.number {
                 return Some((number, name, node.egress.offer()));
@@ -120,7 +122,8 @@ async fn candidates(
         return Err(ApiError::unprocessable(format!("no node runs in {region}")));
     }
     let have_all_answered = offers.iter().all(Option::is_some);
-    let (mut candidates, mut missing) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
+    let mut missing = Vec::new();
     for (number, name, offer) in offers.into_iter().flatten() {
         if offer.isolation == Isolation::Portable {
             return Err(ApiError::unprocessable(format!("{name}: {PORTABLE_HAS_NO_EGRESS}")));
@@ -257,7 +260,8 @@ async fn resolve(state: &ApiState, machine: &TargetMachine, host: &str) -> Resul
     }
     let private_ip = machine.machine(state)?.private_ip.parse::<Ipv6Addr>().ok();
     let client = private_ip.and_then(PrivateAddress::of).ok_or_else(|| ApiError::not_found("machine"))?;
-    let (mut addresses, mut codes) = (Vec::new(), BTreeSet::new());
+    let mut addresses = Vec::new();
+    let mut codes = BTreeSet::new();
     for query_type in [QueryType::Aaaa, QueryType::A] {
         let result = state.node().dns.ask(host, query_type, DnsClient::Member(client)).await;
         let QueryResult { code, answers } = result

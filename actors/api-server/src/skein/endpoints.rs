@@ -101,7 +101,9 @@ async fn endpoints_of_nodes(
     let is_single_node = nodes.len() == 1;
     let mut queries = JoinSet::new();
     for (number, name) in nodes.iter().cloned() {
-        let (state, app, headers) = (state.clone(), app.clone(), headers.clone());
+        let state = state.clone();
+        let app = app.clone();
+        let headers = headers.clone();
         let request = EndpointRequest { node: Some(name), from: None, ..request.clone() };
         queries.spawn(async move {
             let answer = match number == state.node().number {

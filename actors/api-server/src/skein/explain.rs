@@ -368,7 +368,8 @@ mod tests {
             facts: None,
         };
         let decided = |machine, more| {
-            let (reason, machines) = (Some(PickReason::Only), vec![judged(machine)]);
+            let reason = Some(PickReason::Only);
+            let machines = vec![judged(machine)];
             RecordedStep::Decided(DecisionRecord {
                 at_us: 0,
                 candidates: 1,

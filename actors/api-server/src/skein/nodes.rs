@@ -98,7 +98,8 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     parts: Parts,
 ) -> Result<Response, ApiError> {
-    let (facts, this_node) = (state.facts(), state.node());
+    let facts = state.facts();
+    let this_node = state.node();
     let number = number_of(&state, &name)?;
     if forwarded && number == this_node.number {
         this_node.registry.hand_over().await?;

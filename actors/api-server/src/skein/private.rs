@@ -64,11 +64,15 @@ fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson
 
 /// Lists the live nodes that WireGuard peers can connect to. Each of them accepts all peers.
 pub(super) async fn gateways(State(state): State<ApiState>) -> Result<Response, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let gateways = snapshot.nodes.iter().filter(|(_, node)| node.alive).filter_map(|(number, node)| {
         let end = node.record.wireguard?;
-        let (endpoint, facts) = (gateway_address(&facts, *number, end.at), facts.node(*number)?);
-        let (node, region, key) = (facts.name.clone(), facts.region, BASE64.encode(&end.key));
+        let endpoint = gateway_address(&facts, *number, end.at);
+        let facts = facts.node(*number)?;
+        let node = facts.name.clone();
+        let region = facts.region;
+        let key = BASE64.encode(&end.key);
         Some(GatewayJson { node, region, endpoint, key })
     });
     Ok(ok(&gateways.collect::<Vec<_>>()))
@@ -80,7 +84,8 @@ pub(super) async fn peers(
     caller: Caller,
     Path(org): Path<String>,
 ) -> Result<Response, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let org = caller.org(&facts, Some(&org))?.id;
     let peers = facts.peers().filter(|peer| peer.org == org);
     Ok(ok(&peers.filter_map(|peer| peer_json(&facts, &snapshot, peer)).collect::<Vec<_>>()))

@@ -75,7 +75,8 @@ pub(super) async fn remove_sources(
     let facts = state.facts();
     let org = caller.org(&facts, Some(&org))?;
     let sources = resolve_slugs(&body, |slug| resolve_removable(&facts, &caller, org, slug))?;
-    let (org, sources) = (org.id, sources.into_iter().collect());
+    let org = org.id;
+    let sources = sources.into_iter().collect();
     state.propose(Command::RemoveReplaySources { org, sources }).await?;
     Ok(ok(&source_slugs(&state.facts(), org)))
 }

@@ -17,7 +17,8 @@ use crate::error::ApiError;
 /// Lists the apps that serve HTTP at a public address.
 pub(super) async fn urls(State(state): State<ApiState>, caller: Caller) -> Result<Response, ApiError> {
     let apps = state.node().reader.load().apps.clone();
-    let (facts, mut all) = (state.facts(), UrlsJson::new());
+    let facts = state.facts();
+    let mut all = UrlsJson::new();
     for view in apps.values().filter(|view| caller.can_access_app(&view.app)) {
         all.extend(of_app(&state, &facts, view).await?.map(|urls| (view.app.name.clone(), urls)));
     }

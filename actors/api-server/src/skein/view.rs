@@ -29,7 +29,8 @@ use crate::error::ApiError;
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Response {
-    let (node, registry) = (state.node(), state.node().registry.status());
+    let node = state.node();
+    let registry = state.node().registry.status();
     let facts = state.facts();
     let settings =
         facts.settings().map(|settings| (settings.cluster.to_string(), settings.base_domain.clone()));
@@ -101,7 +102,8 @@ pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response,
 
 /// Lists all nodes of the cluster, by number. A lost node that gossip no longer knows is listed as dead.
 pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let registry = state.node().registry.status();
     let role = |number: NodeNumber| {
         if registry.leader == Some(number) {
@@ -116,7 +118,8 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
     let is_stale = state.node().publish_status.is_stale(clock::monotonic_ms());
     let edges = state.node().edges.current();
     let nodes = facts.nodes().map(|node| {
-        let (number, view) = (node.number, snapshot.nodes.get(&node.number));
+        let number = node.number;
+        let view = snapshot.nodes.get(&node.number);
         NodeJson {
             number,
             name: node.name.clone(),
@@ -152,10 +155,12 @@ pub(super) async fn machines(
         // No Machine can have a malformed id. The error tells the caller why.
         ApiError::bad_request(format!("{error}"))
     })?;
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
     let machines = machines.filter(|machine| !facts.is_destroyed(machine.record.id));
-    let (unix_ms, monotonic_ms) = (clock::unix_ms(), clock::monotonic_ms());
+    let unix_ms = clock::unix_ms();
+    let monotonic_ms = clock::monotonic_ms();
     let visible_machines =
         machines.filter(|machine| selected.is_none_or(|id| machine.record.id == id)).filter_map(|machine| {
             let app = facts.app(machine.record.app);

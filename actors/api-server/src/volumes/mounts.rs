@@ -19,7 +19,8 @@ pub(crate) fn node_of_volumes(
     config: &MachineConfig,
     machine: Option<MachineId>,
 ) -> Result<Option<NodeNumber>, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let mut node = None;
     for mount in &config.mounts {
         let invalid_mount =
@@ -66,7 +67,8 @@ pub(crate) fn node_for_new_machine(
     let facts = state.facts();
     let Some(node) = facts.node(number) else { return Err(ApiError::not_found("node")) };
     if region.is_some_and(|region| !region.eq_ignore_ascii_case(node.region.as_str())) {
-        let (region, at) = (region.unwrap_or_default(), node.region);
+        let region = region.unwrap_or_default();
+        let at = node.region;
         return Err(ApiError::unprocessable(format!(
             "the machine was requested in {region}, but its volume is in {at}; create a volume in {region}, or leave the region out"
         )));

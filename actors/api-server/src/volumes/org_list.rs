@@ -105,9 +105,11 @@ pub(super) async fn list(
     Path(org): Path<OrgSlug>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (facts, snapshot) = (state.facts(), state.node().reader.load());
+    let facts = state.facts();
+    let snapshot = state.node().reader.load();
     let org = caller.org(&facts, Some(org.as_str()))?.id;
-    let (filter, limit) = (Filter::parse(&params)?, parse_limit(&params)?);
+    let filter = Filter::parse(&params)?;
+    let limit = parse_limit(&params)?;
     let cursor = params.get("cursor").unwrap_or_default();
     let (volumes, has_more) = page(&facts, &state.node().regions, org, &filter, cursor, limit);
     let last = volumes.last().map(|volume| volume.id.as_str()).unwrap_or_default();
@@ -163,8 +165,10 @@ mod tests {
 
     /// The numbers of the volumes on the page that a query requests, and whether more follow.
     async fn listed(query: &str) -> (Vec<u64>, bool) {
-        let (facts, params) = (facts(), params(query).await);
-        let (filter, limit) = (Filter::parse(&params).unwrap(), parse_limit(&params).unwrap());
+        let facts = facts();
+        let params = params(query).await;
+        let filter = Filter::parse(&params).unwrap();
+        let limit = parse_limit(&params).unwrap();
         let cursor = params.get("cursor").unwrap_or_default();
         let (volumes, has_more) = page(&facts, &Regions::default(), ORG, &filter, cursor, limit);
         let number = |volume: &&Arc<Volume>| volume.id.as_str()["vol_".len()..].parse().unwrap();

@@ -63,7 +63,8 @@ pub(super) async fn create(
     if volume.node != state.node().number {
         return forward_to_node(&state, volume.node, &headers, Method::POST, &uri, VOLUME_COPY_TIMEOUT).await;
     }
-    let (machines, id) = (state.node().machines.clone(), volume.id.clone());
+    let machines = state.node().machines.clone();
+    let id = volume.id.clone();
     let copying = run_to_completion(&state, async move { machines.create_snapshot(&volume).await });
     if let Ok(snapshot) = tokio::time::timeout(CREATE_TIMEOUT, copying).await {
         return Ok(ok(&snapshot_json(snapshot??)));
@@ -152,7 +153,8 @@ impl Source {
         let facts = state.facts();
         let can_access =
             |app| facts.app(app).is_some_and(|app| caller.accessible_app(&facts, app.name.as_str()).is_ok());
-        let (node, backups) = (self.node(&facts)?, &state.node().backups);
+        let node = self.node(&facts)?;
+        let backups = &state.node().backups;
         let is_remote = node != state.node().number;
         if is_remote && facts.level() < OPERATIONS_LEVEL {
             return Err(ApiError::not_supported("until every node is upgraded, a copy to another node"));

@@ -12,7 +12,8 @@ use super::*;
 /// Returns a certificate for `name` with an authority key identifier, its key, and the certificate of the
 /// authority that signed it.
 fn issue_certificate(name: &str) -> (CertificateDer<'static>, KeyPair, CertificateDer<'static>) {
-    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let root_key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate().unwrap();
     let mut root = CertificateParams::new(Vec::new()).unwrap();
     root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let root_certificate = root.self_signed(&root_key).unwrap();
@@ -41,7 +42,8 @@ fn start_acme_server(
         for client in listener.incoming() {
             let connection = ServerConnection::new(Arc::clone(&tls)).unwrap();
             let mut client = BufReader::new(StreamOwned::new(connection, client.unwrap()));
-            let (mut head, mut length) = (String::new(), 0);
+            let mut head = String::new();
+            let mut length = 0;
             while client.read_line(&mut head).is_ok_and(|read| read > 2) {
                 let last = head.lines().last().unwrap_or_default().to_ascii_lowercase();
                 if let Some(value) = last.strip_prefix("content-length:") {

@@ -32,8 +32,10 @@ fn facts(certificates: &[Certificate]) -> Facts {
 
 #[test]
 fn each_certificate_is_polled_again_after_its_interval_and_after_renewal() {
-    let (a, b) = (certificate("a.example.org", 1), certificate("b.example.org", 1));
-    let (both, mut renewals) = (facts(&[a.clone(), b.clone()]), Renewals::default());
+    let a = certificate("a.example.org", 1);
+    let b = certificate("b.example.org", 1);
+    let both = facts(&[a.clone(), b.clone()]);
+    let mut renewals = Renewals::default();
     let ask = |facts: &Facts, renewals: &mut Renewals, now_ms| {
         renewals.next(facts, now_ms).0.map(|certificate| certificate.host.to_string())
     };

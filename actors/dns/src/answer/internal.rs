@@ -42,7 +42,8 @@ pub fn answer_private(question: &Question<'_>, context: &QueryContext<'_>) -> An
         return Answer::NotInZone;
     };
     let rest = &question.name[..question.name.len() - zone.len()];
-    let (is_internal, is_flycast) = (*zone == [b"internal"], *zone == FLYCAST);
+    let is_internal = *zone == [b"internal"];
+    let is_flycast = *zone == FLYCAST;
     let zone = Zone {
         label_count: zone.len(),
         primary: "internal".to_owned(),
@@ -181,7 +182,8 @@ impl QueryContext<'_> {
     fn instances(&self, all: bool) -> List {
         let entries = self.apps_in_network().flat_map(|app| {
             self.listed(app, all).map(move |machine| {
-                let (id, region) = (machine.record.id, machine.region);
+                let id = machine.record.id;
+                let region = machine.region;
                 format!("instance={id},app={},ip={},region={region}", app.app.name, address(app, machine))
             })
         });

@@ -149,7 +149,9 @@ fn names_resolve_to_started_machines_on_live_nodes() {
 #[test]
 fn txt_lists_have_started_machines_or_with_all_every_deployed_one() {
     let snapshot = snapshot();
-    let (id1, id2, id3) = ("00000000000001 iad", "00000000000002 iad", "00000000000003 lhr");
+    let id1 = "00000000000001 iad";
+    let id2 = "00000000000002 iad";
+    let id3 = "00000000000003 lhr";
     let entry = |id: &str, ip: &str, region: &str| format!("instance={id},app=shop,ip={ip},region={region}");
     let first = entry("00000000000001", ONE, "iad");
     let second = entry("00000000000002", "fdaa:0:1:0:1:0:2:2", "iad");
@@ -331,7 +333,9 @@ fn edges_take_the_place_of_placeholders() {
 fn delegated_challenge_is_answered_with_a_short_ttl() {
     let mut facts = registry_with_addresses();
     let host: skein_model::HostName = "*.example.org".parse().unwrap();
-    let (kind, token, answer) = (ChallengeKind::Dns01, "t".to_owned(), "digest".to_owned());
+    let kind = ChallengeKind::Dns01;
+    let token = "t".to_owned();
+    let answer = "digest".to_owned();
     let challenge = Challenge { host: host.clone(), kind, token, answer, created_ms: 0 };
     let app = AppId(Ulid(1));
     for (request, command) in (200u128..).zip([
@@ -416,8 +420,8 @@ proptest! {
 #[test]
 fn flycast_name_resolves_only_in_the_network_of_the_address() {
     let mut registry = registry();
-    let (tenants, other) =
-        (registry.app_by_name("tenant").unwrap().network, registry.app_by_name("foreign").unwrap().network);
+    let tenants = registry.app_by_name("tenant").unwrap().network;
+    let other = registry.app_by_name("foreign").unwrap().network;
     for (request, network) in (100u128..).zip([tenants, other]) {
         let command = Command::AllocateFlycast { app: AppId(Ulid(1)), network, region: None };
         registry

@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn changed_file_is_read_again_after_a_failed_read() {
-        let (mut file, changed) = (ResolvConf::default(), FileVersion(1, 2, 3, 4));
+        let mut file = ResolvConf::default();
+        let changed = FileVersion(1, 2, 3, 4);
         let failed =
             file.reload(changed, || Err(UpstreamError::System(io::Error::other("unreadable").into())));
         assert!(failed.is_none(), "the previous servers stay in use");

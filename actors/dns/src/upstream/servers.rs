@@ -181,7 +181,8 @@ impl Servers {
         let mut failure = Err(NetError::NoConnections);
         loop {
             if let Some(index) = remaining.next() {
-                let (server, query) = (Arc::clone(&self.servers[index]), query.clone());
+                let server = Arc::clone(&self.servers[index]);
+                let query = query.clone();
                 asked.spawn(async move { (index, server.ask(&query).await) });
             }
             match timeout(NEXT_SERVER_DELAY, asked.join_next()).await {

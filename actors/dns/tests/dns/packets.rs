@@ -14,7 +14,8 @@ async fn ask(machines: u32, client: DnsClient, query: &[u8], transport: Transpor
 async fn answers_have_a_ttl_and_negative_answers_have_the_soa_record() {
     let (found, _) =
         ask(1, PRIVATE_CLIENT, &query("Hello.Internal.", RecordType::AAAA, None), Transport::Udp).await;
-    let (code, flags) = (found.metadata.response_code, &found.metadata);
+    let code = found.metadata.response_code;
+    let flags = &found.metadata;
     assert!(code == ResponseCode::NoError && flags.authoritative && flags.recursion_desired, "{found}");
     let record = &found.answers[0];
     assert_eq!((record.ttl, record.data.to_string().as_str()), (5, "fdaa:0:1:0:1:0:1:2"));

@@ -47,13 +47,12 @@ async fn port_answers_udp_and_tcp_after_invalid_queries() {
 async fn burst_of_queries_is_answered_from_the_addresses_that_were_asked() {
     for all in ["0.0.0.0:0", "[::]:0"] {
         let sockets = Sockets::bind(all.parse().unwrap()).unwrap();
-        let (port, mut clients) = (sockets.local_addr().unwrap().port(), Vec::new());
+        let port = sockets.local_addr().unwrap().port();
+        let mut clients = Vec::new();
         // These wait in the socket, so the server gets several at once.
         for number in 0..50 {
-            let (client, query) = (
-                UdpSocket::bind("127.0.0.1:0").await.unwrap(),
-                query("hello.internal.", RecordType::AAAA, None),
-            );
+            let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            let query = query("hello.internal.", RecordType::AAAA, None);
             client.connect((Ipv4Addr::new(127, 0, 0, 1 + number / 3), port)).await.unwrap();
             client.send(&query).await.unwrap();
             clients.push((client, query));

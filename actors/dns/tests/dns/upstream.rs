@@ -326,7 +326,8 @@ async fn truncated_answers_of_two_upstreams_are_repeated_over_tcp() {
         }
         Some(message.to_vec().unwrap())
     };
-    let ((one, _one_tasks), (two, _two_tasks)) = (start_server(respond).await, start_server(respond).await);
+    let (one, _one_tasks) = start_server(respond).await;
+    let (two, _two_tasks) = start_server(respond).await;
     let dns = forwarding_server(&[one, two], 8).await;
     assert_eq!(resolve(&dns, "long.example.com.").await, "NoError 192.0.2.7");
 }
@@ -424,7 +425,8 @@ async fn waiting_queries_do_not_count_for_other_machines() {
     // Two Machines in one network, and one in another network.
     for (network, number) in [(1, 1), (1, 2), (2, 1)] {
         let machine = PrivateAddress { network: NetworkId(network), node: NodeNumber(1), number };
-        let (dns, name) = (dns.clone(), format!("m{network}-{number}.example."));
+        let dns = dns.clone();
+        let name = format!("m{network}-{number}.example.");
         let queried_name = name.clone();
         waiting.spawn(async move { code(&dns, DnsClient::Member(machine), &queried_name).await });
         wait_for_query(&silent, &name).await;

@@ -56,7 +56,9 @@ impl Spool {
 
     /// Starts to append the chunks of `earlier` and then `chunk`. No other write may be in progress.
     pub(super) fn append(&mut self, storage: &Arc<BodyStorage>, mut earlier: Vec<Bytes>, chunk: Bytes) {
-        let (storage, file, mut length) = (Arc::clone(storage), self.file.clone(), self.length);
+        let storage = Arc::clone(storage);
+        let file = self.file.clone();
+        let mut length = self.length;
         earlier.push(chunk.clone());
         self.last_chunk = chunk;
         self.writing = Some(spawn_blocking(move || {
@@ -93,7 +95,8 @@ impl Spool {
         let Some(file) = &self.file else { return Poll::Ready(Err(io::ErrorKind::NotFound.into())) };
         self.reading.take_if(|(earlier, _)| *earlier != position);
         let (_, reading) = self.reading.get_or_insert_with(|| {
-            let (file, mut bytes) = (Arc::clone(file), vec![0; left.min(READ_SIZE) as usize]);
+            let file = Arc::clone(file);
+            let mut bytes = vec![0; left.min(READ_SIZE) as usize];
             (
                 position,
                 spawn_blocking(move || file.read_exact_at(&mut bytes, position).map(|()| bytes.into())),
@@ -121,7 +124,8 @@ fn create(dir: &Path) -> io::Result<Arc<File>> {
 /// Fails with [`io::ErrorKind::StorageFull`] if the disk of `file` has no more room than its reserve.
 fn check_room(file: &File) -> io::Result<()> {
     let disk = nix::sys::statvfs::fstatvfs(file)?;
-    let (size, free) = (disk.blocks() * disk.fragment_size(), disk.blocks_available() * disk.fragment_size());
+    let size = disk.blocks() * disk.fragment_size();
+    let free = disk.blocks_available() * disk.fragment_size();
     if has_room(size, free) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
 }
 

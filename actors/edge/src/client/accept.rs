@@ -40,7 +40,8 @@ async fn peek_first_byte(stream: &TcpStream) -> Option<u8> {
 /// Waits for the configuration of a connection's public address, and then serves the connection. Closes it if no
 /// service has the port.
 fn serve_later(state: Arc<ProxyState>, connections: Arc<Connections>, accepted: Accepted) {
-    let (tasks, force_close) = (connections.tasks.clone(), connections.force_close.clone());
+    let tasks = connections.tasks.clone();
+    let force_close = connections.force_close.clone();
     tasks.spawn(force_close.run_until_cancelled_owned(async move {
         let public = accepted.addresses.public;
         let is_pending = |snapshot: &Snapshot| config_wait::is_service_pending(snapshot, public);
@@ -209,7 +210,8 @@ pub(crate) struct AcceptTask {
 /// Accepts connections until `closing` is cancelled. While the thread's connection handler is restarted, they wait in
 /// the kernel or go to other threads.
 pub(crate) async fn accept(task: AcceptTask, socket: TcpListener, closing: CancellationToken) {
-    let (public, mut handler) = (task.public, task.handler.clone());
+    let public = task.public;
+    let mut handler = task.handler.clone();
     let connections = Arc::clone(&handler.borrow_and_update());
     let mut acceptor = Acceptor { task, connections, last_decision: None };
     loop {

@@ -126,7 +126,8 @@ impl ResponseBody {
 
     /// An empty body without a request record.
     pub(crate) fn empty() -> Self {
-        let (source, guards) = (ResponseSource::Own(None), AttemptGuards::default());
+        let source = ResponseSource::Own(None);
+        let guards = AttemptGuards::default();
         Self {
             source,
             content_length: None,

@@ -111,8 +111,8 @@ impl Connection {
     /// Adds the bytes since the last call to the app's counters.
     pub(crate) fn flush_counters(&self) {
         if let Some(client) = self.app.get() {
-            let (received, sent) =
-                (self.received.swap(0, Ordering::Relaxed), self.sent.swap(0, Ordering::Relaxed));
+            let received = self.received.swap(0, Ordering::Relaxed);
+            let sent = self.sent.swap(0, Ordering::Relaxed);
             client.app().record_bytes(received, sent);
         }
     }

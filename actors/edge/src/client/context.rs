@@ -126,7 +126,8 @@ impl Drop for RequestContext {
     fn drop(&mut self) {
         let took = clock::now().saturating_duration_since(self.started);
         let routing = self.routing.as_ref();
-        let (target, queued) = (routing.and_then(Routing::target), routing.and_then(Routing::time_in_queues));
+        let target = routing.and_then(Routing::target);
+        let queued = routing.and_then(Routing::time_in_queues);
         if let Some((_, counters)) = &self.app {
             if let Some(queued) = queued {
                 counters.record_queue_time(queued);

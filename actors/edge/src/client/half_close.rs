@@ -33,7 +33,8 @@ pub(crate) struct HalfClosed {
 
 impl HalfClosed {
     pub(crate) fn new() -> Self {
-        let (pause, unprobed_until) = (CHECK_PAUSES.0, Some(Instant::now() + UNPROBED_LIMIT));
+        let pause = CHECK_PAUSES.0;
+        let unprobed_until = Some(Instant::now() + UNPROBED_LIMIT);
         Self { next_check: Box::pin(sleep(pause)), pause, unprobed_until }
     }
 

@@ -52,7 +52,8 @@ pub(super) async fn serve<S: Stream + 'static>(
     mut stream: Box<MeteredStream<S>>,
     connections: Arc<Connections>,
 ) {
-    let (stopped, epoch) = (&connections.force_close, connection.guard.epoch());
+    let stopped = &connections.force_close;
+    let epoch = connection.guard.epoch();
     let mut closing = pin!(close_reason(&connection, stopped, epoch.close_idle.cancelled(), true));
     stream.enable_head_checks();
     loop {
@@ -78,7 +79,8 @@ pub(super) async fn serve<S: Stream + 'static>(
             Ok(Served::Closed) => return,
             Err(error) => return closing::report(&connection, &error),
         };
-        let (stopping, forced) = (epoch.ending.cancelled(), forced_close(&connection, stopped));
+        let stopping = epoch.ending.cancelled();
+        let forced = forced_close(&connection, stopped);
         return Box::pin(tunnel.run::<Box<MeteredStream<S>>>(&connection, stopping, forced)).await;
     }
     // An error means that the client has disconnected.
@@ -103,7 +105,8 @@ async fn serve_requests<S: Stream + 'static>(
     mut closing: Pin<&mut impl Future<Output = CloseReason>>,
     stopped: &CancellationToken,
 ) -> hyper::Result<Served<S>> {
-    let (upgraded, shared) = (Mutex::new(None), connection.shared_headers());
+    let upgraded = Mutex::new(None);
+    let shared = connection.shared_headers();
     let service = service_fn(async |request: Request<Incoming>| {
         let (response, tunnel) = handle(connection, &shared, request).await;
         if tunnel.is_some() {

@@ -254,7 +254,8 @@ fn begin_trace(
     now_ms: u64,
     rng: &mut Entropy,
 ) -> Trace {
-    let (state, addresses) = (&connection.state, connection.addresses);
+    let state = &connection.state;
+    let addresses = connection.addresses;
     let trace = Trace::begin(&parts.headers, &parts.method, &state.sampler, now_ms, rng);
     if !trace.is_sampled() {
         return trace;
@@ -306,7 +307,8 @@ fn resolve<'s>(
     snapshot: &'s Snapshot,
     parts: &request::Parts,
 ) -> Result<Destination<'s>, Reply> {
-    let (state, addresses) = (&connection.state, connection.addresses);
+    let state = &connection.state;
+    let addresses = connection.addresses;
     let request::Parts { method, uri, version, headers, .. } = parts;
     if *method == Method::CONNECT {
         return Err(Reply::Connect);
@@ -416,7 +418,8 @@ fn port_settings<'s>(
     headers: &HeaderMap,
     target: &Uri,
 ) -> Result<&'s Port, Reply> {
-    let (addresses, session) = (connection.addresses, connection.session);
+    let addresses = connection.addresses;
+    let session = connection.session;
     let port = addresses.public.port();
     if session.is_some_and(|session| session.app != destination.app.app.id) {
         // The connection uses the certificate of another app (RFC 9110 section 15.5.20).
@@ -465,8 +468,10 @@ fn begin_routing(
     cache_key: Option<CacheKey>,
     context: &RequestContext,
 ) -> Routing<ProxyState> {
-    let (state, public) = (&connection.state, connection.addresses.public);
-    let (mark, started) = (context.replay_cache_mark, context.started);
+    let state = &connection.state;
+    let public = connection.addresses.public;
+    let mark = context.replay_cache_mark;
+    let started = context.started;
     let select =
         || hosts::with_address_region(read_selection(headers, &state.regions), snapshot, public.ip());
     let mut routing = Routing::new(app, public.port(), select(), mark, started, state.timeouts());

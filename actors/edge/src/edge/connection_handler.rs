@@ -173,7 +173,8 @@ mod tests {
     #[tokio::test]
     async fn crash_closes_only_the_own_connections_and_does_not_end_a_drain() {
         let supervisor = skein_supervise::spawn(clock::now, None).await.unwrap();
-        let (crashing, other) = (HandlerHandle::new(0), HandlerHandle::new(1));
+        let crashing = HandlerHandle::new(0);
+        let other = HandlerHandle::new(1);
         for handler in [&crashing, &other] {
             skein_supervise::add(&supervisor, handler.child()).await.unwrap();
         }

@@ -40,12 +40,13 @@ impl Edge {
         public: SocketAddr,
         bind: Option<SocketAddr>,
     ) -> Result<SocketAddr, MapError> {
-        let (key, mut listeners) = (ListenerKey::Udp(public), self.0.listeners.lock().await);
+        let key = ListenerKey::Udp(public);
+        let mut listeners = self.0.listeners.lock().await;
         if let Some(listener) = listeners.open.get(&key) {
             return Ok(listener.bound);
         }
-        let (v4, v6): (SocketAddr, SocketAddr) =
-            ((Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into());
+        let v4: SocketAddr = (Ipv4Addr::LOCALHOST, 0).into();
+        let v6: SocketAddr = (Ipv6Addr::LOCALHOST, 0).into();
         let socket = match bind {
             Some(address) => self.config().sockets.bind(Transport::Udp, address, bind_address),
             // Without `IPV6_FREEBIND`: with the option, binding to `::1` succeeds even if the host has no IPv6, and

@@ -114,7 +114,8 @@ impl Actor for Listener {
         if address.register(myself.clone()) {
             myself.cast(ListenerMessage::Close)?;
         }
-        let (closing, mut tasks) = (CancellationToken::new(), ActorTasks::new(myself.get_cell()));
+        let closing = CancellationToken::new();
+        let mut tasks = ActorTasks::new(myself.get_cell());
         let cancelled = closing.clone();
         tasks.spawn(async move {
             let waiting = async { accepting.wait_for(|accepting| *accepting).await.is_ok() };
@@ -203,10 +204,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn listener_that_keeps_failing_is_restarted_without_limit_and_leaves_no_task() {
-        let ((starts, mut start_count), running) = (watch::channel(0), Arc::new(()));
+        let (starts, mut start_count) = watch::channel(0);
+        let running = Arc::new(());
         let port = Arc::new(BrokenPort { starts, running: Arc::clone(&running) });
         let supervisor = skein_supervise::spawn(clock::now, None).await.unwrap();
-        let (bound, accepting) = (([127, 0, 0, 1], 80).into(), watch::channel(true).1);
+        let bound = ([127, 0, 0, 1], 80).into();
+        let accepting = watch::channel(true).1;
         ListenerHandle::start(&supervisor, "listener".to_owned(), (port, bound), accepting).await.unwrap();
         // More failures than the default limit permits.
         start_count.wait_for(|starts| *starts == 20).await.unwrap();

@@ -27,7 +27,9 @@ pub(super) struct TcpPort {
 impl Port for TcpPort {
     fn tasks(&self, closing: &CancellationToken) -> Vec<(Handle, BoxFuture<'static, io::Result<()>>)> {
         let tasks = self.threads.iter().map(|(runtime, task)| {
-            let (task, socket, closing) = (task.clone(), self.socket.try_clone(), closing.clone());
+            let task = task.clone();
+            let socket = self.socket.try_clone();
+            let closing = closing.clone();
             let task: BoxFuture<'static, _> = Box::pin(async move {
                 accept(task, TcpListener::from_std(socket?)?, closing).await;
                 Ok(())

@@ -29,11 +29,13 @@ impl InterimFrames {
     /// client drops them.
     pub(crate) fn of(request: &mut Request<RequestBody>) -> Arc<Self> {
         let frames = Arc::<Self>::default();
-        let (collected, expects_continue) = (Arc::clone(&frames), request.headers().contains_key(EXPECT));
+        let collected = Arc::clone(&frames);
+        let expects_continue = request.headers().contains_key(EXPECT);
         hyper::ext::on_informational(request, move |response| match response.status() {
             StatusCode::CONTINUE if expects_continue => collected.push(Frame::Continue),
             status if is_interim(status) => {
-                let (status, headers) = (status.as_u16(), response.headers().clone());
+                let status = status.as_u16();
+                let headers = response.headers().clone();
                 collected.push(Frame::ResponseHead(ResponseHead {
                     status,
                     headers,

@@ -63,7 +63,8 @@ pub(crate) async fn relay_stream(
         }
     };
     let (upstream_sender, upstream_receiver) = upstream.split();
-    let (edge, worker) = (raw_stream(sender, receiver), raw_stream(upstream_sender, upstream_receiver));
+    let edge = raw_stream(sender, receiver);
+    let worker = raw_stream(upstream_sender, upstream_receiver);
     let relaying = splice(edge, worker);
     if let Some(Err(error)) = guard.epoch().close_all.run_until_cancelled(relaying).await {
         tracing::debug!(%to, %error, "a relayed stream failed");

@@ -209,7 +209,8 @@ fn add_vary(response: &mut HeaderMap) {
 pub fn choose<'h>(values: impl Iterator<Item = &'h [u8]>) -> Option<Coding> {
     // Weights in thousandths, in the order of [`Coding::ALL`].
     let mut weights: [Option<u16>; 4] = [None; 4];
-    let (mut identity, mut wildcard) = (None, None);
+    let mut identity = None;
+    let mut wildcard = None;
     for item in values.flat_map(items) {
         let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let token = parts.next().unwrap_or_default();

@@ -292,7 +292,8 @@ mod tests {
         let next = format!("{POST}Content-Length: 3\r\nContent-Length");
         for trailers in ["\n", "X: y\n\r\n", "X: y\n\n", "X: y\r\n\n", "X: y\r\nZ: y\n\r\n"] {
             let mut input = format!("{head}{trailers}{next}: 3").into_bytes();
-            let (mut scanner, mut output) = (HeadScanner::default(), Vec::new());
+            let mut scanner = HeadScanner::default();
+            let mut output = Vec::new();
             while let Some(HeadFault::LineFeed(at)) = scanner.scan(&input) {
                 output.extend(input.drain(..at));
                 input.insert(0, b'\r');
@@ -350,7 +351,9 @@ mod tests {
             let bytes = pieces.concat();
             let mut scanner = HeadScanner::default();
             let found = scanner.scan(&bytes);
-            let (mut split_scanner, mut at, mut found_in_parts) = (HeadScanner::default(), 0, None);
+            let mut split_scanner = HeadScanner::default();
+            let mut at = 0;
+            let mut found_in_parts = None;
             for size in cuts.iter().cycle() {
                 let end = bytes.len().min(at + size);
                 found_in_parts = split_scanner.scan(&bytes[at..end]).map(|found| match found {

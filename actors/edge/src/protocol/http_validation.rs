@@ -175,7 +175,8 @@ mod tests {
                 headers.iter().map(value).collect::<Vec<_>>().join(", ")
             })
         };
-        let (length, chunked) = (("content-length", "5"), ("transfer-encoding", "chunked"));
+        let length = ("content-length", "5");
+        let chunked = ("transfer-encoding", "chunked");
         assert_eq!(checked(&[length]).unwrap(), "content-length: 5");
         assert_eq!(checked(&[length, length]).unwrap(), "content-length: 5");
         assert_eq!(checked(&[length, chunked]).unwrap(), "transfer-encoding: chunked");

@@ -76,7 +76,8 @@ impl Negotiation {
             };
         };
         let [l0, l1, l2, l3, c0, c1, c2, c3] = *head;
-        let (length, code) = (u32::from_be_bytes([l0, l1, l2, l3]), u32::from_be_bytes([c0, c1, c2, c3]));
+        let length = u32::from_be_bytes([l0, l1, l2, l3]);
+        let code = u32::from_be_bytes([c0, c1, c2, c3]);
         match code {
             SSL_REQUEST if length == REQUEST_LENGTH => NegotiationStep::AcceptTls(MAX_DECISION_BYTES, b'S'),
             GSSENC_REQUEST if length == REQUEST_LENGTH && !self.gss_refused => {

@@ -75,7 +75,8 @@ impl FrameTracker {
         if self.header_len < 2 {
             return None;
         }
-        let (masked, short) = (self.header[1] & 0x80 != 0, self.header[1] & 0x7f);
+        let masked = self.header[1] & 0x80 != 0;
+        let short = self.header[1] & 0x7f;
         let extended = match short {
             126 => 2,
             127 => 8,
@@ -173,7 +174,8 @@ mod tests {
         ) {
             let bytes: Vec<u8> = parts.iter().flat_map(|(opcode, masked, load)| frame(*opcode, *masked, load)).collect();
             let mut frames = FrameTracker::default();
-            let (mut rest, mut cuts) = (&bytes[..], cuts.into_iter().cycle());
+            let mut rest = &bytes[..];
+            let mut cuts = cuts.into_iter().cycle();
             while !rest.is_empty() {
                 let (piece, after) = rest.split_at(cuts.next().unwrap_or(1).min(rest.len()));
                 frames.take_all(piece);
@@ -185,7 +187,8 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_are_consumed_completely(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            let (mut at_once, mut singly) = (FrameTracker::default(), FrameTracker::default());
+            let mut at_once = FrameTracker::default();
+            let mut singly = FrameTracker::default();
             at_once.take_all(&bytes);
             for byte in &bytes {
                 prop_assert_eq!(singly.take(std::slice::from_ref(byte)), 1);

@@ -194,8 +194,8 @@ impl ProxiedRequest<'_> {
         let machine = admitted.machine();
         let waiting_body = self.body_awaiting_continue();
         let expectation = waiting_body.map(|body| expect::forward(body, &mut request, state.worker.tasks()));
-        let (allow_continue, interim) =
-            (waiting_body.map(BufferedBody::continue_callback), self.interim.clone());
+        let allow_continue = waiting_body.map(BufferedBody::continue_callback);
+        let interim = self.interim.clone();
         if allow_continue.is_some() || interim.is_some() {
             hyper::ext::on_informational(&mut *request, move |response| {
                 match (response.status(), &allow_continue) {

@@ -195,8 +195,10 @@ mod tests {
     #[test]
     fn address_outside_the_pools_means_the_shared_address() {
         let facts = testing::state([]);
-        let (pools, shared) = (facts.pools().unwrap(), IpAddr::V4(testing::settings().shared_v4));
-        let (v4, v6) = (pools.v4[0].hosts().nth(4).unwrap(), pools.v6.hosts().nth(4).unwrap());
+        let pools = facts.pools().unwrap();
+        let shared = IpAddr::V4(testing::settings().shared_v4);
+        let v4 = pools.v4[0].hosts().nth(4).unwrap();
+        let v6 = pools.v6.hosts().nth(4).unwrap();
         let address = |ip: &str| ip.parse::<IpAddr>().unwrap();
         for (local, expected) in [
             (v6.into(), v6.into()),

@@ -50,7 +50,8 @@ pub(crate) async fn attempt(
 /// Completes when the count of `frames_read` has not changed for `limit`. `None` means that the edge waits
 /// for the client, which has its own timeout.
 async fn until_stalled(limit: Duration, frames_read: impl Fn() -> Option<u64>) {
-    let (mut last_count, mut last_change) = (frames_read(), Instant::now());
+    let mut last_count = frames_read();
+    let mut last_change = Instant::now();
     while last_change.elapsed() < limit {
         sleep((limit / CHECKS).min(limit.saturating_sub(last_change.elapsed()))).await;
         let count = frames_read();
@@ -68,7 +69,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_restarts_while_the_body_moves_or_waits_for_the_client() {
-        let (frames_read, begun) = (Cell::new(Some(0)), Instant::now());
+        let frames_read = Cell::new(Some(0));
+        let begun = Instant::now();
         let reading = async {
             for part in [Some(1), Some(2), Some(3), None, Some(3)] {
                 sleep(Duration::from_secs(4)).await;

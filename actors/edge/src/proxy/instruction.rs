@@ -41,7 +41,8 @@ pub(crate) async fn follow(
     let text = read_text(form, response).await;
     let instruction = Instruction { form, text, cache, source, max_path: state.config.max_target };
     // Use the current snapshot: the Machine may have held the request for a long time.
-    let (snapshot, estimates) = (state.reader.load(), state.estimates.load());
+    let snapshot = state.reader.load();
+    let estimates = state.estimates.load();
     routing.on_instruction(&instruction, &state.routing_inputs(&snapshot, &estimates, clock::now()));
 }
 
@@ -93,7 +94,8 @@ pub(crate) async fn read_client_body(
             .unwrap_or(Err(BodyError::NotSent)),
     };
     let ProxiedRequest { headers, target, addresses, .. } = request;
-    let (headers, port) = (headers.map(), addresses.public.port());
+    let headers = headers.map();
+    let port = addresses.public.port();
     let client = Client { headers, body: body_result, unix_us: clock::unix_us() };
     let key = |app: &AppView| replay_cache::key_for_app(app, port, target, headers);
     routing.on_body(client, key, &state.routing_inputs(snapshot, &state.estimates.load(), clock::now()));

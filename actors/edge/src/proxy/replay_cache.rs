@@ -152,7 +152,8 @@ impl ReplayCache {
             self.change(|table| table.sweep(now_ms));
         }
         let table = self.table.load_full();
-        let (entries, bytes) = (table.len() as u64, table.bytes() as u64);
+        let entries = table.len() as u64;
+        let bytes = table.bytes() as u64;
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let Counts { hits, misses, bypasses, inserted, evicted, unavailable_targets, invalidations } =
             &self.counts;

@@ -101,7 +101,8 @@ impl ProxyState {
         let worker = Worker::new(&config, local, backhaul.clone(), Arc::clone(&queue), Arc::clone(&regions));
         let estimates = Arc::<SharedEstimates>::default();
         let demands = config.starts.clone().map(|starts| {
-            let (peers, estimates) = (Arc::clone(&peers), Arc::clone(&estimates));
+            let peers = Arc::clone(&peers);
+            let estimates = Arc::clone(&estimates);
             Demands::new(starts, reader.clone(), peers, estimates, worker.tasks().clone())
         });
         let edges = Edges::new(config.node, reader.clone(), backhaul.clone(), worker.tasks().clone());

@@ -40,7 +40,8 @@ pub(crate) async fn wait(
     };
     let turn = tokio::time::timeout_at(until.into(), place.wait_for_turn(change)).await;
     let woken = if turn.is_ok() { Woken::Turn } else { Woken::TimedOut };
-    let (snapshot, estimates) = (state.reader.load(), state.estimates.load());
+    let snapshot = state.reader.load();
+    let estimates = state.estimates.load();
     routing.on_wake(woken, &state.routing_inputs(&snapshot, &estimates, clock::now()));
     if let Some(code) = routing.ended_with() {
         span.fail(code.as_str());

@@ -347,7 +347,8 @@ mod tests {
             let (mut writer, mut peer) = pair().await;
             let sent: Vec<u8> = (0..8_000_000u32).map(|n| (n / 251) as u8).collect();
             let writing = async {
-                let (mut rest, mut size) = (&sent[..], 1);
+                let mut rest = &sent[..];
+                let mut size = 1;
                 while !rest.is_empty() {
                     let (now, later) = rest.split_at(size.min(rest.len()));
                     writer.write_all(now).await.unwrap();

@@ -136,7 +136,8 @@ impl ClientTimeouts {
     }
 
     fn progress(&self) -> Progress {
-        let (begun, ended) = (self.begun.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed));
+        let begun = self.begun.load(Ordering::Relaxed);
+        let ended = self.ended.load(Ordering::Relaxed);
         if self.blocked.load(Ordering::Relaxed) {
             (Phase::Write, self.writes.load(Ordering::Relaxed))
         } else if self.bodies.load(Ordering::Relaxed) > 0 && self.awaits_data.load(Ordering::Relaxed) {
@@ -154,7 +155,8 @@ impl ClientTimeouts {
     /// Waits until a phase exceeds its limit without progress, and returns that phase.
     pub(crate) async fn until_overdue(&self, limits: Limits) -> Phase {
         let write = limits.write;
-        let (mut last_progress, mut since) = (self.progress(), Instant::now());
+        let mut last_progress = self.progress();
+        let mut since = Instant::now();
         loop {
             let (idle, body) = match Duration::from_millis(self.app_idle_ms.load(Ordering::Relaxed)) {
                 Duration::ZERO => (limits.idle, limits.body),

@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn flush_before_the_first_poll_does_not_count() {
-        let (signal, cx) = (FlushSignal::default(), Context::from_waker(Waker::noop()));
+        let signal = FlushSignal::default();
+        let cx = Context::from_waker(Waker::noop());
         signal.record_flush();
         let mut since = None;
         assert_eq!(signal.poll_flushed(&mut since, &cx), Poll::Pending);

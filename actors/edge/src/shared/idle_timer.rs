@@ -47,7 +47,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timer_restarts_whenever_data_arrives() {
-        let (mut timer, begun) = (IdleTimer::new(Duration::from_secs(5)), Instant::now());
+        let mut timer = IdleTimer::new(Duration::from_secs(5));
+        let begun = Instant::now();
         for _ in 0..4 {
             let over =
                 poll_fn(

@@ -104,8 +104,10 @@ mod tests {
 
     #[tokio::test]
     async fn rare_future_is_polled_only_after_its_own_wake() {
-        let (work, rare_event) = (Notify::new(), Notify::new());
-        let (done, polled) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let work = Notify::new();
+        let rare_event = Notify::new();
+        let done = AtomicUsize::new(0);
+        let polled = AtomicUsize::new(0);
         let mut main = pin!(async {
             loop {
                 work.notified().await;

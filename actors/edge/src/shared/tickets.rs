@@ -67,7 +67,8 @@ impl TicketSecret {
     fn open(&self, app: AppId, ticket: &[u8], now_ms: u64) -> Option<Vec<u8>> {
         let (ticket_epoch, rest) = ticket.split_first_chunk()?;
         let (nonce, sealed) = rest.split_first_chunk()?;
-        let (ticket_epoch, current_epoch) = (u32::from_be_bytes(*ticket_epoch), epoch(now_ms));
+        let ticket_epoch = u32::from_be_bytes(*ticket_epoch);
+        let current_epoch = epoch(now_ms);
         // Accept the next epoch as well: the clock of the edge that issued the ticket may be ahead.
         if ticket_epoch.abs_diff(current_epoch) > 1 {
             return None;

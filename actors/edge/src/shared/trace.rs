@@ -258,7 +258,10 @@ fn single_traceparent(headers: &HeaderMap) -> Option<&HeaderValue> {
 fn parse(value: &HeaderValue) -> Option<SpanContext> {
     let text = value.to_str().ok()?;
     let mut parts = text.split('-');
-    let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let span = parts.next()?;
+    let flags = parts.next()?;
     let lower_hex = |text: &str| text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
     let valid = version.len() == 2
         && version != "ff"

@@ -209,7 +209,8 @@ async fn open_remote<'c>(
     addresses: ClientAddresses,
     deadline: Instant,
 ) -> Result<Opened<'c>, Failed> {
-    let (machine, node) = (&target.machine, target.next_hop());
+    let machine = &target.machine;
+    let node = target.next_hop();
     if target.via.is_some() {
         state.peers.relay_started(machine.node);
     }

@@ -113,7 +113,8 @@ pub(crate) async fn relay(
         () = forced => RelayEnd::Forced,
         end = relaying => end,
     };
-    let (received, sent) = (state.received.load(Ordering::Relaxed), state.sent.load(Ordering::Relaxed));
+    let received = state.received.load(Ordering::Relaxed);
+    let sent = state.sent.load(Ordering::Relaxed);
     RelayResult { received, sent, end }
 }
 
@@ -245,7 +246,8 @@ impl RelayState {
         count: &AtomicU64,
         mask: Option<[u8; 4]>,
     ) -> io::Result<()> {
-        let (mut buffer, mut frames) = (ReadBuffer::default(), FrameTracker::default());
+        let mut buffer = ReadBuffer::default();
+        let mut frames = FrameTracker::default();
         // Whether a close frame was sent in this direction, after which no more bytes are relayed.
         let mut close_sent = false;
         loop {

@@ -124,7 +124,8 @@ pub(super) fn choose(
     flows: &SharedEstimates,
 ) -> Choice {
     let now = clock::now();
-    let (port, selection) = (PublicPort::Udp(port), ClientSelection::default());
+    let port = PublicPort::Udp(port);
+    let selection = ClientSelection::default();
     // Flows are not replayed, so the mark of the replay cache has no effect.
     let replay_mark = 0;
     let mut routing = Routing::<NoWaiting<'_>>::new(app, port, selection, replay_mark, now, state.timeouts());
@@ -170,7 +171,9 @@ pub(super) fn is_usable(
 ) -> bool {
     let Some(app) = snapshot.apps.get(&app) else { return false };
     let constraint = Constraint { machine: Some(machine), ..Constraint::default() };
-    let (port, estimates, now_ms) = (PublicPort::Udp(port), flows.load(), state.now_ms());
+    let port = PublicPort::Udp(port);
+    let estimates = flows.load();
+    let now_ms = state.now_ms();
     let verdicts = balance::verdicts(app, snapshot, port, &constraint, &*state.peers, &estimates, now_ms);
     let is_leaving = node == state.config.node && state.worker.is_draining();
     !is_leaving && verdicts.iter().any(|(_, verdict)| verdict.as_ref().is_ok_and(|found| found.alive))
@@ -182,7 +185,8 @@ mod tests {
 
     #[test]
     fn flood_without_a_machine_causes_one_choice_per_interval() {
-        let (mut limiter, mut choices) = (ChoiceLimiter::default(), 0);
+        let mut limiter = ChoiceLimiter::default();
+        let mut choices = 0;
         for now_ms in 1_000..1_000 + 2 * CHOICE_INTERVAL_MS {
             let chosen: Option<()> = limiter.choose(now_ms, || {
                 choices += 1;

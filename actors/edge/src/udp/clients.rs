@@ -146,7 +146,8 @@ impl UdpServices {
         let mut answered_flows = socket.answered_flows.lock().await;
         let idle_ms = u64::try_from(self.state.config.udp_idle.as_millis()).unwrap_or(u64::MAX);
         let limits = Limits { unanswered: MAX_UNANSWERED, answered: MAX_ANSWERED, idle_ms };
-        let (mut flows, mut choices) = (Flows::<Assignment>::new(limits), ChoiceLimiter::default());
+        let mut flows = Flows::<Assignment>::new(limits);
+        let mut choices = ChoiceLimiter::default();
         // The sessions of other edges.
         let mut elsewhere = Flows::<MachineId>::new(Limits { unanswered: MAX_ANSWERED, ..limits });
         let mut buffer = vec![0; MAX_PAYLOAD];
@@ -214,7 +215,8 @@ impl UdpServices {
             self.share(assignment, &snapshot, flow, now_ms);
             (assignment.machine.record.id, assignment.machine.node)
         };
-        let (mut before, mut current) = (None, None);
+        let mut before = None;
+        let mut current = None;
         if let Some(assignment) = flows.record_datagram(&flow, now_ms) {
             before = Some(assignment.machine.record.id);
             current = self.is_current(assignment, &snapshot, flow, now_ms).then(|| send_by(assignment));
@@ -254,7 +256,8 @@ impl UdpServices {
             snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != self.state.config.node);
         let mut others: Vec<_> = others.map(|(number, _)| (self.state.peers.rtt(*number), *number)).collect();
         others.sort_unstable();
-        let (direction, machine) = (Direction::ToEdge, assignment.machine.record.id);
+        let direction = Direction::ToEdge;
+        let machine = assignment.machine.record.id;
         let hint = ServiceDatagram { direction, machine, flow, payload: Bytes::new() }.encode();
         for (_, node) in others.into_iter().take(SHARE_WITH) {
             // A lost one is repeated after the interval.

@@ -38,7 +38,8 @@ impl<T> Flows<T> {
     /// Creates an empty table.
     pub(crate) fn new(limits: Limits) -> Self {
         // The caches grow with their contents instead of reserving memory for their limit.
-        let (unanswered, answered) = (LruCache::unbounded(), LruCache::unbounded());
+        let unanswered = LruCache::unbounded();
+        let answered = LruCache::unbounded();
         Self { limits, unanswered, answered }
     }
 

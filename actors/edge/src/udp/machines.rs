@@ -120,7 +120,8 @@ impl MachineSockets {
         let socket = std::net::UdpSocket::bind((any, 0))?;
         socket.connect(to)?;
         socket.set_nonblocking(true)?;
-        let (socket, stop) = (Arc::new(UdpSocket::from_std(socket)?), CancellationToken::new());
+        let socket = Arc::new(UdpSocket::from_std(socket)?);
+        let stop = CancellationToken::new();
         let edge = Arc::new(AtomicU32::new(edge.0));
         let responses = Responses {
             responder: Arc::clone(responder),

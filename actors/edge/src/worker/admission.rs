@@ -348,7 +348,8 @@ impl AdmittedRequest {
         if let (MachineStream::Http1(connection), Some(pool), true) = (stream, pool, reused) {
             pool.put(connection, now.checked_sub(idle_time).unwrap_or(now));
         }
-        let (load, status) = (permit.in_flight(), response.status());
+        let load = permit.in_flight();
+        let status = response.status();
         let timer = ResponseTimer { counters: Arc::clone(&machine.counters), began: now, status };
         let content = |body| Content::File(Box::new(CountedFile { body, _permit: permit, _timer: timer }));
         (response.map(|body| MachineBody { content: content(body), exchange: None }), load)

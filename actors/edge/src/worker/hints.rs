@@ -46,7 +46,8 @@ impl Hints {
         for machine in self.local.load().values().filter(is_requested) {
             let Some((service, ..)) = machine.config.tcp_service(admission_request.port) else { continue };
             let Some(slots) = machine.slots.get(service) else { continue };
-            let (hints, machine) = (Arc::clone(self), machine.id);
+            let hints = Arc::clone(self);
+            let machine = machine.id;
             slots.on_free(|| {
                 let is_scheduled = Arc::new(AtomicBool::new(false));
                 Box::new(move || hints.on_slot_freed(machine, service, &is_scheduled))
@@ -60,7 +61,8 @@ impl Hints {
         if let Ok(runtime) = Handle::try_current()
             && !is_scheduled.swap(true, Ordering::AcqRel)
         {
-            let (hints, is_scheduled) = (Arc::clone(self), Arc::clone(is_scheduled));
+            let hints = Arc::clone(self);
+            let is_scheduled = Arc::clone(is_scheduled);
             let offer = async move {
                 is_scheduled.store(false, Ordering::Release);
                 hints.offer(machine, service);
@@ -111,7 +113,8 @@ impl Hints {
     }
 
     async fn send_hint(self: Arc<Self>, edge: NodeNumber, free_slot: FreeSlot) {
-        let (machine, service) = (free_slot.machine, usize::from(free_slot.service));
+        let machine = free_slot.machine;
+        let service = usize::from(free_slot.service);
         let answer = self.backhaul.ask(edge, Query::SlotFree(free_slot), ANSWER_TIMEOUT).await;
         // An edge that does not answer counts as one without waiting requests.
         if answer.is_ok_and(|answer| codec::decode::<bool>(&answer) == Ok(true)) {

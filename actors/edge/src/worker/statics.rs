@@ -76,7 +76,8 @@ fn response(
     is_head: bool,
 ) -> io::Result<Response<FileBody>> {
     let metadata = file.metadata()?;
-    let (size, age) = (metadata.len(), metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let size = metadata.len();
+    let age = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     let tag = format!("\"{version}{:x}-{size:x}\"", age.as_micros());
     // HTTP dates end with the year 9999.
     let modified =
@@ -150,7 +151,8 @@ fn single_range(header: &str, size: u64) -> Option<Range<u64>> {
         ("", length) => Some(size.saturating_sub(length.parse().ok()?)..size),
         (first, "") => Some(first.parse().ok()?..size),
         (first, last) => {
-            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            let first: u64 = first.parse().ok()?;
+            let last: u64 = last.parse().ok()?;
             (first <= last).then(|| first..size.min(last.saturating_add(1)))
         }
     }
@@ -196,7 +198,8 @@ mod tests {
 
     #[test]
     fn conditions_and_ranges_choose_the_status_and_the_bytes() {
-        let (then, before) = ("Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 08:49:36 GMT");
+        let then = "Sun, 06 Nov 1994 08:49:37 GMT";
+        let before = "Sun, 06 Nov 1994 08:49:36 GMT";
         let cases: [(&[(&str, &str)], _, _); 15] = [
             (&[], 200, 0..10),
             (&[("if-none-match", "\"b\", W/\"a\"")], 304, 0..0),

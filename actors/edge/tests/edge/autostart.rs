@@ -118,7 +118,8 @@ impl AutostartCluster {
         &mut self,
         mut requests: JoinSet<ReceivedResponse>,
     ) -> Vec<ReceivedResponse> {
-        let (mut answers, mut starting) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut starting = Vec::new();
         while !requests.is_empty() {
             tokio::select! {
                 biased;

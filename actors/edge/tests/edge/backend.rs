@@ -67,7 +67,8 @@ impl Server {
         let received: Arc<Mutex<Vec<ReceivedRequest>>> = Arc::default();
         let log = Arc::clone(&received);
         let mut server = Self::with_service(move |request| {
-            let (answer, log) = (Arc::clone(&answer), Arc::clone(&log));
+            let answer = Arc::clone(&answer);
+            let log = Arc::clone(&log);
             Box::pin(async move {
                 let (parts, body) = request.into_parts();
                 let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();

@@ -30,7 +30,9 @@ struct ChallengeSetup {
 }
 
 fn challenge(kind: ChallengeKind, answer: &str) -> Challenge {
-    let (host, token, answer) = (HOST.parse().unwrap(), "token".to_owned(), answer.to_owned());
+    let host = HOST.parse().unwrap();
+    let token = "token".to_owned();
+    let answer = answer.to_owned();
     Challenge { host, kind, token, answer, created_ms: 0 }
 }
 
@@ -76,7 +78,9 @@ async fn http01_challenge_is_answered_at_every_edge_before_https_redirects() {
             "no app has a verified claim to the host name yet"
         );
     }
-    let (app, name, proof) = (setup.app, HOST.parse().unwrap(), Proof::Text);
+    let app = setup.app;
+    let name = HOST.parse().unwrap();
+    let proof = Proof::Text;
     setup.cluster.apply(Command::ProveHostname { app, name, proof });
     setup.cluster.publish();
     let edge = setup.cluster.map_shared(0, 80).await;

@@ -164,10 +164,13 @@ async fn stalled_request_body_times_out_and_frees_the_slot() {
 #[tokio::test]
 async fn slow_machine_does_not_cause_a_client_body_timeout() {
     for length in [5, 8 << 20] {
-        let (requests_read, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
-        let (count, gate) = (Arc::clone(&requests_read), Arc::clone(&may_answer));
+        let requests_read = Arc::new(AtomicUsize::new(0));
+        let may_answer = Arc::new(Notify::new());
+        let count = Arc::clone(&requests_read);
+        let gate = Arc::clone(&may_answer);
         let server = Server::with_service(move |request| {
-            let (count, gate) = (Arc::clone(&count), Arc::clone(&gate));
+            let count = Arc::clone(&count);
+            let gate = Arc::clone(&gate);
             Box::pin(async move {
                 count.fetch_add(1, Ordering::SeqCst);
                 gate.notified().await;
@@ -222,10 +225,13 @@ async fn stalled_http2_request_body_is_408_and_other_streams_continue() {
 #[tokio::test]
 async fn slow_machine_does_not_cause_a_body_timeout_over_http2() {
     for length in [5, 8 << 20] {
-        let (requests_read, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
-        let (count, gate) = (Arc::clone(&requests_read), Arc::clone(&may_answer));
+        let requests_read = Arc::new(AtomicUsize::new(0));
+        let may_answer = Arc::new(Notify::new());
+        let count = Arc::clone(&requests_read);
+        let gate = Arc::clone(&may_answer);
         let server = Server::with_service(move |request| {
-            let (count, gate) = (Arc::clone(&count), Arc::clone(&gate));
+            let count = Arc::clone(&count);
+            let gate = Arc::clone(&gate);
             Box::pin(async move {
                 count.fetch_add(1, Ordering::SeqCst);
                 gate.notified().await;

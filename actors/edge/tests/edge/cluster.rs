@@ -130,9 +130,11 @@ impl TestCluster {
         configure: impl Fn(&mut EdgeConfig),
         configure_backhaul: impl Fn(&mut BackhaulConfig),
     ) -> Self {
-        let (authority, key) = (Authority::generate().unwrap(), DataKey::generate());
+        let authority = Authority::generate().unwrap();
+        let key = DataKey::generate();
         let table = Arc::new(Regions::default());
-        let (mut nodes, ordered_challenges) = (Vec::new(), OrderedChallenges::default());
+        let mut nodes = Vec::new();
+        let ordered_challenges = OrderedChallenges::default();
         let mut peers = OrdMap::new();
         for (index, region) in regions.iter().enumerate() {
             let number = NodeNumber(index as u32 + 1);
@@ -415,7 +417,8 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
 
 /// The number of failed TLS handshakes with this error code, summed over all server names.
 pub fn handshake_errors(metrics: &str, code: &str) -> u64 {
-    let (name, code) = ("fly_edge_tls_handshake_errors{", format!("code=\"{code}\""));
+    let name = "fly_edge_tls_handshake_errors{";
+    let code = format!("code=\"{code}\"");
     let lines = metrics.lines().filter(|line| line.starts_with(name) && line.contains(&code));
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }

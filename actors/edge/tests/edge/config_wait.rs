@@ -25,7 +25,8 @@ async fn status_after(address: SocketAddr, then: impl FnOnce()) -> u16 {
 async fn request_waits_for_the_configuration_of_the_apps_first_machine() {
     let server = Server::with_handler(|_| text(200, "served")).await;
     let mut cluster = TestCluster::new(&["iad"]);
-    let (other, app) = (cluster.app("other"), cluster.app("hello"));
+    let other = cluster.app("other");
+    let app = cluster.app("hello");
     cluster.machine(0, other, server.address, HTTP);
     cluster.publish();
     let own = cluster.dedicated(app);
@@ -33,7 +34,8 @@ async fn request_waits_for_the_configuration_of_the_apps_first_machine() {
     cluster.publish_unconfigured();
     // At the shared address the request's host selects the app, at a dedicated address the address
     // does.
-    let (shared, dedicated) = (cluster.map_shared(0, 80).await, cluster.map(0, own, 80).await);
+    let shared = cluster.map_shared(0, 80).await;
+    let dedicated = cluster.map(0, own, 80).await;
     assert_eq!(status_after(shared, || cluster.publish()).await, 200);
 
     let late = cluster.app("late");
@@ -49,7 +51,8 @@ async fn request_waits_for_the_configuration_of_the_apps_first_machine() {
 async fn request_to_a_port_without_a_service_is_refused_without_waiting() {
     let server = Server::with_handler(|_| text(200, "served")).await;
     let mut cluster = TestCluster::new(&["iad"]);
-    let (other, app) = (cluster.app("other"), cluster.app("hello"));
+    let other = cluster.app("other");
+    let app = cluster.app("hello");
     cluster.machine(0, other, server.address, HTTP);
     cluster.machine(0, app, server.address, &HTTP.replace("80,", "81,"));
     cluster.publish();

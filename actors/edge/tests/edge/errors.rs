@@ -111,7 +111,9 @@ pub async fn full_backlog() -> (SocketAddr, Vec<TcpStream>, socket2::Socket) {
 }
 
 async fn case(code: &str, node: usize) -> ErrorCase {
-    let (mut servers, mut tasks, mut held) = (Vec::new(), JoinSet::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut tasks = JoinSet::new();
+    let mut held = Vec::new();
     let mut cluster = TestCluster::with(&["iad", "lhr"], |config| {
         config.queue_timeout = Duration::from_millis(50);
         config.replay_budget = 10;
@@ -149,7 +151,8 @@ async fn case(code: &str, node: usize) -> ErrorCase {
         (None, "PR04") => Server::with_service(|_| Box::pin(std::future::pending())).await,
         (None, _) => Server::with_handler(|_| text(200, "hello")).await,
     };
-    let (mut address, mut services) = (server.address, HTTP);
+    let mut address = server.address;
+    let mut services = HTTP;
     servers.push(server);
     match code {
         "PC01" | "PR03" => address = skein_testing::unused_address(),
@@ -298,8 +301,8 @@ async fn malformed_heads_are_refused_with_a_code_and_help() {
     let edge = cluster.map_shared(0, 80).await;
     let with_fields = |fields: &str| format!("POST / HTTP/1.1\r\nhost: hello.localhost\r\n{fields}\r\n");
     let with_line = |line: &str| format!("{line}\r\nhost: hello.localhost\r\n\r\n");
-    let (malformed, too_large) =
-        (("400 Bad Request", "bad-request"), ("431 Request Header Fields Too Large", "head-too-large"));
+    let malformed = ("400 Bad Request", "bad-request");
+    let too_large = ("431 Request Header Fields Too Large", "head-too-large");
     for (refused, (status, code)) in [
         (with_fields("content-length: +3\r\n"), malformed),
         (with_fields("content-length: 3\r\ncontent-length: 3\r\n"), malformed),

@@ -67,7 +67,8 @@ async fn explanation_lists_each_failed_attempt_and_its_reason() {
         panic!("{explanation:#?}")
     };
     let passed_over = Verdict::PassedOver(PassedOver::Cordoned);
-    let (further, tried) = (Verdict::Worse(NotChosenReason::Further), Verdict::PassedOver(PassedOver::Tried));
+    let further = Verdict::Worse(NotChosenReason::Further);
+    let tried = Verdict::PassedOver(PassedOver::Tried);
     assert_eq!(verdicts(first), [(1, Verdict::Chosen), (2, further), (3, further), (4, passed_over)]);
     let RecordedStep::Failed(refused) = refused else { panic!("{refused:?}") };
     assert_eq!((refused.machine, refused.failure), (stopped, Failure::Refused(RefuseReason::Stopped)));
@@ -147,7 +148,8 @@ async fn explanation_is_kept_only_at_the_edge_that_received_the_request() {
 async fn explanations_of_failed_requests_are_kept_longer() {
     let server = Server::with_handler(|_| text(200, "done")).await;
     let mut cluster = TestCluster::with(&["iad"], |config| config.explained = 4);
-    let (app, empty) = (cluster.app("hello"), cluster.app("empty"));
+    let app = cluster.app("hello");
+    let empty = cluster.app("empty");
     cluster.machine(0, app, server.address, HTTP);
     let stopped = cluster.machine(0, empty, server.address, HTTP);
     cluster.change(stopped, |machine| machine.state = MachineState::Stopped);

@@ -36,10 +36,8 @@ async fn request_refused_by_the_worker_is_retried_with_its_whole_body() {
     ];
     for node in [0, 1] {
         for (name, change) in &changes {
-            let (wrong, right) = (
-                Server::with_handler(|_| text(200, "wrong")).await,
-                Server::with_handler(|_| text(200, "right")).await,
-            );
+            let wrong = Server::with_handler(|_| text(200, "wrong")).await;
+            let right = Server::with_handler(|_| text(200, "right")).await;
             let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
             let app = cluster.app("hello");
             let first = cluster.machine(node, app, wrong.address, HTTP);
@@ -61,10 +59,13 @@ async fn request_refused_by_the_worker_is_retried_with_its_whole_body() {
 #[tokio::test]
 async fn machine_at_its_hard_limit_gets_no_request_and_a_full_app_is_pr04() {
     for node in [0, 1] {
-        let (requests_read, respond) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
-        let (count, gate) = (Arc::clone(&requests_read), Arc::clone(&respond));
+        let requests_read = Arc::new(AtomicUsize::new(0));
+        let respond = Arc::new(Notify::new());
+        let count = Arc::clone(&requests_read);
+        let gate = Arc::clone(&respond);
         let server = Server::with_service(move |_| {
-            let (count, gate) = (Arc::clone(&count), Arc::clone(&gate));
+            let count = Arc::clone(&count);
+            let gate = Arc::clone(&gate);
             Box::pin(async move {
                 count.fetch_add(1, Ordering::SeqCst);
                 gate.notified().await;
@@ -206,10 +207,13 @@ struct SlowRemoteMachine {
 
 impl SlowRemoteMachine {
     async fn new() -> Self {
-        let (requests_read, answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
-        let (count, gate) = (Arc::clone(&requests_read), Arc::clone(&answer));
+        let requests_read = Arc::new(AtomicUsize::new(0));
+        let answer = Arc::new(Semaphore::new(0));
+        let count = Arc::clone(&requests_read);
+        let gate = Arc::clone(&answer);
         let slow = Server::with_service(move |request| {
-            let (count, gate) = (Arc::clone(&count), Arc::clone(&gate));
+            let count = Arc::clone(&count);
+            let gate = Arc::clone(&gate);
             Box::pin(async move {
                 request.into_body().collect().await.unwrap();
                 count.fetch_add(1, Ordering::SeqCst);

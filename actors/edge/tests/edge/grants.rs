@@ -69,7 +69,8 @@ impl Apps {
 
     /// Sets whether apps of `source` may replay requests to apps of `target`.
     fn set_replay_source(&mut self, target: OrgId, source: OrgId, allowed: bool) {
-        let (org, sources) = (target, [source].into());
+        let org = target;
+        let sources = [source].into();
         self.cluster.apply(match allowed {
             true => Command::AddReplaySources { org, sources },
             false => Command::RemoveReplaySources { org, sources },
@@ -156,9 +157,11 @@ async fn changed_replay_permission_applies_to_the_next_request_at_every_edge() {
 async fn replay_permission_is_checked_when_the_instruction_arrives() {
     let mut apps = Apps::new(&["iad"], &[("theirs", OTHER, "default")]).await;
     let (request_arrived, permission_changed): (Arc<Notify>, Arc<Notify>) = Default::default();
-    let (arrived, changed) = (Arc::clone(&request_arrived), Arc::clone(&permission_changed));
+    let arrived = Arc::clone(&request_arrived);
+    let changed = Arc::clone(&permission_changed);
     let slow = Server::with_service(move |_| {
-        let (arrived, changed) = (Arc::clone(&arrived), Arc::clone(&changed));
+        let arrived = Arc::clone(&arrived);
+        let changed = Arc::clone(&changed);
         Box::pin(async move {
             arrived.notify_one();
             changed.notified().await;
@@ -234,7 +237,8 @@ async fn replay_target_needs_no_address_and_is_matched_by_the_inbound_port() {
         cluster.machine(0, one, source.address, &service_on(port));
     }
     let id = AppId(Ulid(77));
-    let (name, network) = ("hidden".parse().unwrap(), "default".parse().unwrap());
+    let name = "hidden".parse().unwrap();
+    let network = "default".parse().unwrap();
     cluster.apply(Command::CreateApp { id, name, org: PERSONAL, network });
     cluster.machine(0, id, on_80.address, &service_on(80));
     cluster.machine(0, id, on_8081.address, &service_on(8081));

@@ -222,7 +222,8 @@ async fn http2_requests_share_connections_of_100_streams() {
     let in_flight: Arc<AtomicUsize> = Arc::default();
     let count = Arc::clone(&in_flight);
     let machine = Server::with_h2_service(move |_| {
-        let (gate, count) = (Arc::clone(&server_gate), Arc::clone(&count));
+        let gate = Arc::clone(&server_gate);
+        let count = Arc::clone(&count);
         Box::pin(async move {
             count.fetch_add(1, Ordering::SeqCst);
             gate.acquire().await.unwrap().forget();

@@ -98,7 +98,8 @@ async fn client_stream_that_pauses_for_the_idle_timeout_is_unavailable() {
     let machine = collecting_server().await;
     let (_cluster, edge) = cluster(0, machine.address, &with_idle_timeout()).await;
     let (mut sender, _tasks) = connect(edge).await;
-    let ((_feed, body), began) = (channel_body(), Instant::now());
+    let (_feed, body) = channel_body();
+    let began = Instant::now();
     let response = sender.send_request(grpc(body)).await.unwrap();
     assert_eq!((status(response.headers()), began.elapsed() >= Duration::from_secs(1)), ("14", true));
 }

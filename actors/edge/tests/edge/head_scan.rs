@@ -63,7 +63,8 @@ fn parse_with_hyper(bytes: &[u8]) -> Vec<ParsedRequest> {
     let reader = OneByteReader { bytes: bytes.to_vec(), at: Arc::clone(&at) };
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         messages.lock().unwrap().push(ParsedRequest { head: at.load(Ordering::Relaxed), end: None });
-        let (messages, at) = (&messages, &at);
+        let messages = &messages;
+        let at = &at;
         async move {
             if request.into_body().collect().await.is_ok() {
                 messages.lock().unwrap().last_mut().unwrap().end = Some(at.load(Ordering::Relaxed));
@@ -89,7 +90,8 @@ fn parse_with_hyper(bytes: &[u8]) -> Vec<ParsedRequest> {
 
 /// Applies the proxy's correction: each line of a trailer section ends with CR LF.
 fn correct_trailers(mut rest: Vec<u8>) -> Vec<u8> {
-    let (mut heads, mut corrected) = (HeadScanner::default(), Vec::new());
+    let mut heads = HeadScanner::default();
+    let mut corrected = Vec::new();
     while let Some(HeadFault::LineFeed(at)) = heads.scan(&rest) {
         corrected.extend(rest.drain(..at));
         rest.insert(0, b'\r');

@@ -74,8 +74,8 @@ async fn http2_requests_reach_machines_as_http1() {
             sender.clone().send_request(client_request),
             sender.send_request(request("GET", "/", ""))
         );
-        let (first, second) =
-            (receive_response(first.unwrap()).await, receive_response(second.unwrap()).await);
+        let first = receive_response(first.unwrap()).await;
+        let second = receive_response(second.unwrap()).await;
         assert_eq!((first.status, first.text()), (200, "POST /x?y=z a body"));
         assert_eq!(first.header("via"), Some("2 skein"));
         assert!(!first.headers.contains_key("connection") && first.headers.contains_key("fly-request-id"));
@@ -401,7 +401,8 @@ async fn request_reset_by_its_client_never_looks_complete_to_the_machine() {
         let body_began = Arc::new(Semaphore::new(0));
         let began = Arc::clone(&body_began);
         let server = Server::with_service(move |request| {
-            let (body_result, body_began) = (body_result.clone(), Arc::clone(&began));
+            let body_result = body_result.clone();
+            let body_began = Arc::clone(&began);
             Box::pin(async move {
                 let mut body = request.into_body();
                 body.frame().await.unwrap().unwrap();

@@ -26,7 +26,8 @@ async fn pause_within_or_between_requests_loses_no_byte() {
     for (at, pause) in (1..requests.len()).flat_map(|at| [(at, 20), (at, 300)]) {
         let requests = requests.clone();
         clients.spawn(async move {
-            let (mut client, mut answer) = (TcpStream::connect(edge).await.unwrap(), String::new());
+            let mut client = TcpStream::connect(edge).await.unwrap();
+            let mut answer = String::new();
             let (first, rest) = requests.as_bytes().split_at(at);
             for part in [first].into_iter().chain(rest.chunks(rest.len().div_ceil(2))) {
                 client.write_all(part).await.unwrap();

@@ -213,7 +213,8 @@ async fn local_and_distant_edges_share_a_full_machine_fairly() {
     let app = cluster.app("hello");
     cluster.machine(0, app, server.address, ONE_REQUEST_LIMIT);
     cluster.publish();
-    let (near, far) = (cluster.map_shared(0, 80).await, cluster.map_shared(1, 80).await);
+    let near = cluster.map_shared(0, 80).await;
+    let far = cluster.map_shared(1, 80).await;
     let mut clients = JoinSet::new();
     clients.spawn(async move { get(near, "/first").await.status });
     eventually("the first request is in flight", || manual.paths().len() == 1).await;

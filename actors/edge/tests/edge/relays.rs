@@ -178,7 +178,8 @@ async fn requests_wait_for_a_slow_node_when_no_relay_reaches_it() {
         !has_relay
     })
     .await;
-    let (before, began) = (relayed_requests(&cluster, 0), clock::now());
+    let before = relayed_requests(&cluster, 0);
+    let began = clock::now();
     let total = tasks.len() + budget::MIN_RETRIES as usize * 3;
     while tasks.len() < total {
         tasks.spawn(get(edge, "/"));

@@ -41,7 +41,8 @@ async fn replaying_server(instruction: &'static str, name: &'static str) -> Serv
 
 /// Two nodes with one Machine each. The Machine on the first node answers with `instruction`.
 async fn replaying_and_target(instruction: &'static str) -> (TestCluster, Server, Server) {
-    let (near, far) = (replaying_server(instruction, "near").await, replaying_server("", "far").await);
+    let near = replaying_server(instruction, "near").await;
+    let far = replaying_server("", "far").await;
     let mut cluster = TestCluster::new(&["iad", "lhr"]);
     let app = cluster.app("hello");
     cluster.machine(0, app, near.address, HTTP);
@@ -63,7 +64,8 @@ async fn replay_sends_the_whole_request_to_the_region_and_hides_the_instruction(
         "{:?}",
         response.headers
     );
-    let (first, second) = (&near.requests()[0], &far.requests()[0]);
+    let first = &near.requests()[0];
+    let second = &far.requests()[0];
     for received in [first, second] {
         assert_eq!((received.method.as_str(), received.target.as_str()), ("POST", "/orders?id=7"));
         assert_eq!(received.body, Bytes::from_static(b"body of the order"));
@@ -118,7 +120,8 @@ async fn replay_regions_are_tried_in_the_given_order() {
         ("region=\"syd,usa,eu\"", "near", Some("near")),
     ] {
         let near = replaying_server(instruction, "near").await;
-        let (lhr, nrt) = (replaying_server("", "lhr").await, replaying_server("", "nrt").await);
+        let lhr = replaying_server("", "lhr").await;
+        let nrt = replaying_server("", "nrt").await;
         let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
         let app = cluster.app("hello");
         cluster.machine(0, app, near.address, HTTP);
@@ -144,7 +147,8 @@ async fn replay_to_an_instance_outside_the_named_app_is_pr02() {
     let near = replaying_server("app=friend;instance=00000000000001", "near").await;
     let other = replaying_server("", "other").await;
     let mut cluster = TestCluster::new(&["iad"]);
-    let (hello, friend) = (cluster.app("hello"), cluster.app("friend"));
+    let hello = cluster.app("hello");
+    let friend = cluster.app("friend");
     cluster.machine(0, hello, near.address, HTTP);
     cluster.machine(0, friend, other.address, HTTP);
     cluster.publish();
@@ -275,8 +279,8 @@ async fn exhausted_replay_buffer_budget_fails_only_requests_that_are_replayed() 
 /// replayed".
 #[tokio::test]
 async fn body_too_large_for_a_replay_goes_directly_to_the_preferred_region() {
-    let (near, far) =
-        (replaying_server("region=lhr", "near").await, Server::with_handler(|_| text(200, "far")).await);
+    let near = replaying_server("region=lhr", "near").await;
+    let far = Server::with_handler(|_| text(200, "far")).await;
     let (_cluster, edge) = near_and_far(&near, &far).await;
     let mut request = request("POST", "/", vec![b'x'; (1 << 20) + 1]);
     request.headers_mut().insert("fly-prefer-region", "lhr".parse().unwrap());

@@ -82,10 +82,13 @@ fn reset(stream: TcpStream) {
 async fn retry_uses_the_cluster_state_at_the_time_of_the_failure() {
     for (node, cordoned) in [(0, false), (1, false), (1, true)] {
         let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
-        let (request_read, may_close) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let (read, close) = (Arc::clone(&request_read), Arc::clone(&may_close));
+        let request_read = Arc::new(Notify::new());
+        let may_close = Arc::new(Notify::new());
+        let read = Arc::clone(&request_read);
+        let close = Arc::clone(&may_close);
         let closing = Server::with_connections(move |mut stream, _| {
-            let (read, close) = (Arc::clone(&read), Arc::clone(&close));
+            let read = Arc::clone(&read);
+            let close = Arc::clone(&close);
             Box::pin(async move {
                 read_head(&mut stream).await.unwrap();
                 read.notify_one();
@@ -131,7 +134,8 @@ async fn only_idempotent_requests_are_retried_after_the_app_received_them() {
             ClosesReusedConnection,
         ] {
             for method in REPEATED.into_iter().chain(["POST", "PATCH"]) {
-                let (broken, working) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
+                let broken = Arc::<AtomicUsize>::default();
+                let working = Arc::<AtomicUsize>::default();
                 let first = failing_server(failure, Arc::clone(&broken)).await;
                 let count = Arc::clone(&working);
                 let second = Server::with_handler(move |_| {
@@ -186,7 +190,8 @@ async fn only_idempotent_requests_are_retried_after_the_app_received_them() {
                     ClosesAfterRequest | ResetsAfterRequest | SendsInvalidHead | ClosesReusedConnection
                         if REPEATED.contains(&method) =>
                     {
-                        let (response, (broken, working)) = (response.unwrap(), executions);
+                        let response = response.unwrap();
+                        let (broken, working) = executions;
                         assert_eq!((response.status, working), (200, 1), "{context}");
                         // A closed idle connection is not a failure of the Machine, so the same
                         // Machine is tried again.

@@ -109,7 +109,8 @@ async fn client_that_stops_reading_stops_the_machine_from_sending() {
             .await
             .unwrap();
         // The Machine has stopped if 100 successive checks find no new bytes.
-        let (mut last, mut unchanged_checks) = (0, 0);
+        let mut last = 0;
+        let mut unchanged_checks = 0;
         eventually("the Machine stops sending", || {
             let now = produced.load(Ordering::SeqCst);
             unchanged_checks = if now == last && now > 0 { unchanged_checks + 1 } else { 0 };
@@ -161,7 +162,8 @@ async fn machine_that_stops_reading_stops_the_client_from_sending() {
                 count.fetch_add(chunk.len() as u64, Ordering::SeqCst);
             }
         });
-        let (mut last, mut unchanged_checks) = (0, 0);
+        let mut last = 0;
+        let mut unchanged_checks = 0;
         eventually("the client stops sending", || {
             let now = sent.load(Ordering::SeqCst);
             unchanged_checks = if now == last && now > 0 { unchanged_checks + 1 } else { 0 };

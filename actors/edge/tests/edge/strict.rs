@@ -159,7 +159,9 @@ fn parse_request(bytes: &[u8]) -> Result<Option<(String, usize)>, String> {
     if head.replace("\r\n", "").contains(['\r', '\n']) {
         return invalid("line ends");
     }
-    let (mut lengths, mut codings, mut hosts) = (Vec::new(), Vec::new(), 0);
+    let mut lengths = Vec::new();
+    let mut codings = Vec::new();
+    let mut hosts = 0;
     for field in lines {
         let Some((name, value)) = field.split_once(':') else { return invalid("field") };
         if name.is_empty() || name.contains([' ', '\t']) {
@@ -194,7 +196,8 @@ fn parse_request(bytes: &[u8]) -> Result<Option<(String, usize)>, String> {
 }
 
 fn chunks(bytes: &[u8]) -> Result<Option<(Vec<u8>, usize)>, ()> {
-    let (mut body, mut at) = (Vec::new(), 0);
+    let mut body = Vec::new();
+    let mut at = 0;
     loop {
         let Some(end) = bytes[at..].windows(2).position(|end| end == b"\r\n") else { return Ok(None) };
         let size = std::str::from_utf8(&bytes[at..at + end]).map_err(|_| ())?;

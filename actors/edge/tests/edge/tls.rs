@@ -317,7 +317,8 @@ async fn invalid_or_outdated_tls_gets_an_alert_and_other_connections_continue() 
     let mut other_client = setup.connect_tls("hello.localhost", &[], TLS_1_2_AND_1_3).await.unwrap();
     // The alert codes are from RFC 8446 section 6.2. A record has at most 2^14 bytes, and slightly
     // more when encrypted (section 5).
-    let (protocol_version, decode_error) = (70, 50);
+    let protocol_version = 70;
+    let decode_error = 50;
     for (bytes, alert) in [
         (hello_of_tls_1_1(), protocol_version),
         ([&[22, 3, 1, 0xff, 0xff, 1][..], &[0; 100]].concat(), decode_error),

@@ -104,7 +104,8 @@ async fn alpn_is_negotiated_per_port_and_ignored_without_the_option() {
 /// The TLS server name selects the app, and with it the protocol inside TLS.
 #[tokio::test]
 async fn apps_with_and_without_http_share_a_tls_port_of_the_shared_address() {
-    let (http, bytes) = (Server::with_handler(|_| text(200, "hello")).await, Server::echoing().await);
+    let http = Server::with_handler(|_| text(200, "hello")).await;
+    let bytes = Server::echoing().await;
     for http_first in [true, false] {
         let (mut cluster, authority) = cluster_with_certificates(&["iad"], |_| {});
         let web = service("", "").replace(r#"["tls"]"#, r#"["tls","http"]"#);

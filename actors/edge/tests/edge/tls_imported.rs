@@ -55,7 +55,8 @@ impl ImportSetup {
     }
 
     fn store_certificate(&mut self, app: usize, certificate: Certificate) {
-        let (app, name) = (self.apps[app], certificate.host.clone());
+        let app = self.apps[app];
+        let name = certificate.host.clone();
         self.cluster.apply(Command::PutCertificate { app, certificate });
         self.cluster.apply(Command::ProveHostname { app, name, proof: Proof::Text });
         self.cluster.publish();
@@ -78,7 +79,8 @@ impl ImportSetup {
 #[tokio::test]
 async fn custom_host_name_is_served_only_while_its_certificate_is_imported() {
     let mut setup = ImportSetup::new().await;
-    let (edge, plain) = (setup.edge().await, setup.cluster.map_shared(0, 80).await);
+    let edge = setup.edge().await;
+    let plain = setup.cluster.map_shared(0, 80).await;
     let get = b"GET / HTTP/1.1\r\nhost: www.example.org\r\nconnection: close\r\n\r\n";
     let client = client_trusting(&generate_certificate(&["www.example.org"]).2, TLS_1_2_AND_1_3);
     let refused = connect_tls(edge, "www.example.org", client).await.unwrap_err().to_string();

@@ -82,13 +82,15 @@ async fn tls_session_of_one_app_is_not_resumed_by_another_app() {
     let (mut cluster, authority) = cluster_with_certificates(&["iad"], |config| {
         config.tickets = Some(TicketSecret::new([1; 32].into()));
     });
-    let (hello, other) = (cluster.app("hello"), cluster.app("other"));
+    let hello = cluster.app("hello");
+    let other = cluster.app("other");
     cluster.machine(0, hello, server.address, TLS_SERVICE);
     let options = r#"["tls"],"tls_options":{"default_self_signed":true}"#;
     cluster.machine(0, other, server.address, &TLS_SERVICE.replace(r#"["tls"]"#, options));
     let other_address = cluster.dedicated(other);
     cluster.publish();
-    let (edge, other_address) = (cluster.map_shared(0, 7).await, cluster.map(0, other_address, 7).await);
+    let edge = cluster.map_shared(0, 7).await;
+    let other_address = cluster.map(0, other_address, 7).await;
     for version in [&TLS13, &TLS12] {
         let config = Arc::new(authority.client(&[], &[version]));
         assert_eq!(connect_and_echo(edge, &config).await, HandshakeKind::Full);

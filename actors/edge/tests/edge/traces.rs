@@ -166,14 +166,13 @@ async fn replayed_request_is_one_trace_from_the_client_to_the_last_machine() {
     let root = &named("POST", SpanKind::Server)[0];
     assert_eq!(root.parent_span_id.to_string(), "b7ad6b7169203331");
     let root_id = root.span_context.span_id();
-    let (out, into) = (&named("backhaul", SpanKind::Client)[0], &named("backhaul", SpanKind::Server)[0]);
+    let out = &named("backhaul", SpanKind::Client)[0];
+    let into = &named("backhaul", SpanKind::Server)[0];
     assert_eq!(out.parent_span_id, root_id);
     assert_eq!(into.parent_span_id, out.span_context.span_id());
     let to_machine = named("POST", SpanKind::Client);
-    let (first, last) = (
-        to_machine.iter().find(|span| span.parent_span_id == root_id).unwrap(),
-        to_machine.iter().find(|span| span.parent_span_id == into.span_context.span_id()).unwrap(),
-    );
+    let first = to_machine.iter().find(|span| span.parent_span_id == root_id).unwrap();
+    let last = to_machine.iter().find(|span| span.parent_span_id == into.span_context.span_id()).unwrap();
     for (server, span) in [(&near, first), (&far, last)] {
         let context = format!("00-{TRACE}-{}-01", span.span_context.span_id());
         assert_eq!(server.requests()[1].header("traceparent"), Some(&*context));

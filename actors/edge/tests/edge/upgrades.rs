@@ -162,8 +162,8 @@ async fn repeated_content_length_is_allowed_only_after_an_upgrade() {
 #[tokio::test]
 async fn upgrade_request_is_replayed() {
     for target in [0, 1] {
-        let (first, second) =
-            (Server::with_handler(|_| replay("instance=00000000000002")).await, echo().await);
+        let first = Server::with_handler(|_| replay("instance=00000000000002")).await;
+        let second = echo().await;
         let mut cluster = TestCluster::new(&["iad", "lhr"]);
         let app = cluster.app("hello");
         cluster.machine(1 - target, app, first.address, HTTP);

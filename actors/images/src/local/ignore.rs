@@ -85,8 +85,10 @@ impl Pattern {
 
     /// Follows all positions in the pattern at once, so that the cost is the product of the two lengths.
     fn reach(&self, names: &[Vec<char>]) -> Reach {
-        let (end, is_any) = (self.segments.len(), |index: usize| self.segments[index] == ['*', '*']);
-        let (mut active, mut matches) = (vec![0], false);
+        let end = self.segments.len();
+        let is_any = |index: usize| self.segments[index] == ['*', '*'];
+        let mut active = vec![0];
+        let mut matches = false;
         for name in names {
             let mut next: Vec<usize> = Vec::new();
             for start in active.into_iter().filter(|start| *start < end) {
@@ -110,7 +112,9 @@ impl Pattern {
 
 /// Matches one name with `*`, `?`, `[a-z]` and `\`.
 fn name_matches(pattern: &[char], name: &[char]) -> bool {
-    let (mut at, mut position, mut last_star) = (0, 0, None);
+    let mut at = 0;
+    let mut position = 0;
+    let mut last_star = None;
     while position < name.len() {
         if pattern.get(at) == Some(&'*') {
             at += 1;

@@ -32,7 +32,9 @@ impl LocalImage {
             }
             groups.entry(group).or_default().push((path, metadata));
         }
-        let (temporary, mut layers, mut plain_digests) = (Temporary::new()?, Vec::new(), Vec::new());
+        let temporary = Temporary::new()?;
+        let mut layers = Vec::new();
+        let mut plain_digests = Vec::new();
         for entries in groups.values() {
             let layer = temporary.compressed(|to| write_archive(folder, entries, to)).map_err(at(folder))?;
             let plain =
@@ -80,13 +82,15 @@ pub fn write_context(
 
 /// The files, folders and links, sorted by their relative paths.
 fn list(top: &Path, ignore: &Ignore, max_bytes: u64) -> Result<Vec<(PathBuf, Metadata)>, LocalError> {
-    let (mut entries, mut folders, mut bytes) = (Vec::new(), vec![PathBuf::new()], 0);
+    let mut entries = Vec::new();
+    let mut folders = vec![PathBuf::new()];
+    let mut bytes = 0;
     while let Some(folder) = folders.pop() {
         let full = top.join(&folder);
         for entry in fs::read_dir(&full).map_err(at(&full))? {
             let entry = entry.map_err(at(&full))?;
-            let (path, metadata) =
-                (folder.join(entry.file_name()), entry.metadata().map_err(at(&entry.path()))?);
+            let path = folder.join(entry.file_name());
+            let metadata = entry.metadata().map_err(at(&entry.path()))?;
             let is_excluded = ignore.excludes(&path);
             if metadata.is_dir() && (!is_excluded || ignore.may_include_below(&path)) {
                 folders.push(path.clone());

@@ -31,7 +31,8 @@ impl Files {
             let mut decoder = flate2::read::MultiGzDecoder::new(File::open(path)?);
             plain = temporary.file(|file| io::copy(&mut decoder, file).map(drop))?;
         }
-        let (mut files, mut links) = (BTreeMap::new(), Vec::new());
+        let mut files = BTreeMap::new();
+        let mut links = Vec::new();
         for entry in tar::Archive::new(File::open(&plain.path)?).entries_with_seek()? {
             let entry =
                 entry.map_err(|error| io::Error::other(format!("it is no archive of an image: {error}")))?;
@@ -62,7 +63,8 @@ impl Files {
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>, LocalError> {
-        let (place, mut bytes) = (self.find(name)?, Vec::new());
+        let place = self.find(name)?;
+        let mut bytes = Vec::new();
         place
             .open()
             .and_then(|file| file.take(MAX_DOCUMENT_BYTES).read_to_end(&mut bytes))
@@ -178,7 +180,8 @@ fn select<T>(
     tag: Option<&str>,
     names: impl Fn(&T) -> Vec<String>,
 ) -> Result<Vec<T>, LocalError> {
-    let (mut all, path) = (images.iter().map(&names).collect::<Vec<_>>(), path.display());
+    let mut all = images.iter().map(&names).collect::<Vec<_>>();
+    let path = path.display();
     all.dedup();
     let listed = all.concat().join(", ");
     let Some(tag) = tag else {

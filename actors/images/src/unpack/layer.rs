@@ -62,7 +62,8 @@ pub(super) struct Layer<'a> {
 impl<'a> Layer<'a> {
     pub(super) fn new(root: &'a Root, ownership: Ownership) -> Result<Self, ImageError> {
         let top = root.folder(Path::new("/"))?.metadata()?.ino();
-        let (own_folders, buffer) = (BTreeMap::from([(top, 0)]), vec![0; 256 << 10]);
+        let own_folders = BTreeMap::from([(top, 0)]);
+        let buffer = vec![0; 256 << 10];
         let (own_files, cleared) = Default::default();
         Ok(Self { root, ownership, own_folders, own_files, cleared, last_folder: None, buffer })
     }
@@ -107,7 +108,8 @@ impl<'a> Layer<'a> {
         entry: &mut Entry<'_, '_>,
         budget: &Budget<'_>,
     ) -> Result<(), Failure> {
-        let (kind, path) = (entry.header().entry_type(), inside_root(path)?);
+        let kind = entry.header().entry_type();
+        let path = inside_root(path)?;
         let is_device = matches!(kind, EntryType::Char | EntryType::Block);
         // Each Machine has a `/dev` of its own, so the devices of older base images are not needed.
         if kind == EntryType::XGlobalHeader || (is_device && path.starts_with("dev")) {
@@ -182,8 +184,8 @@ impl<'a> Layer<'a> {
         budget: &Budget<'_>,
     ) -> Result<(), Failure> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let (mut file, mut left) =
-            (File::from(at::openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?), entry.size());
+        let mut file = File::from(at::openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut left = entry.size();
         let is_sparse = entry.header().entry_type().is_gnu_sparse();
         while left > 0 {
             let length = left.min(self.buffer.len() as u64);
@@ -246,7 +248,8 @@ impl<'a> Layer<'a> {
 
     /// Records a folder and those above it as this layer's own.
     fn mark(&mut self, folder: &File) -> Result<(), Failure> {
-        let (mut below, mut current) = (Vec::new(), folder.try_clone()?);
+        let mut below = Vec::new();
+        let mut current = folder.try_clone()?;
         let depth = loop {
             let inode = current.metadata()?.ino();
             if let Some(depth) = self.own_folders.get(&inode) {

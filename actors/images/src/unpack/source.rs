@@ -36,7 +36,8 @@ pub(super) struct Budget<'a> {
 impl<'a> Budget<'a> {
     pub(super) fn new(layer: &File, totals: &'a Totals) -> io::Result<Self> {
         let allowed = layer.metadata()?.len().saturating_mul(MAX_EXPANSION).max(EXPANSION_FLOOR);
-        let (layer_end, disk) = (totals.bytes.get().saturating_add(allowed), layer.try_clone()?);
+        let layer_end = totals.bytes.get().saturating_add(allowed);
+        let disk = layer.try_clone()?;
         Ok(Self { totals, disk, layer_end, headers_end: Cell::new(u64::MAX), exceeded: RefCell::default() })
     }
 
@@ -63,7 +64,8 @@ impl<'a> Budget<'a> {
     }
 
     pub(super) fn spend(&self, length: u64) -> Result<(), ImageError> {
-        let (before, bytes) = (self.totals.bytes.get(), self.totals.bytes.get().saturating_add(length));
+        let before = self.totals.bytes.get();
+        let bytes = self.totals.bytes.get().saturating_add(length);
         self.totals.bytes.set(bytes);
         let invalid = |reason| Err(ImageError::Invalid(reason));
         if bytes > self.layer_end {

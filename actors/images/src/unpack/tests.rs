@@ -48,7 +48,8 @@ fn header(path: &str, kind: EntryType, link: &str, size: u64) -> Header {
 /// The files of the unpacked layers, in the notation of [`archive`]. Nothing may appear beside the root.
 fn unpacked(layers: &[Vec<u8>]) -> Result<Vec<String>, ImageError> {
     let dir = tempfile::tempdir().unwrap();
-    let (root, mut paths) = (dir.path().join("root"), Vec::new());
+    let root = dir.path().join("root");
+    let mut paths = Vec::new();
     fs::create_dir(&root).unwrap();
     for (number, layer) in layers.iter().enumerate() {
         paths.push(dir.path().join(number.to_string()));

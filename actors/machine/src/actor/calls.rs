@@ -80,7 +80,8 @@ impl LiveMachine {
         self.check_version(current_version)?;
         let privileged = self.stored.privileged.updated_by(author, &config, user)?;
         let (plan, settings) = plan::validate(&config, &privileged)?;
-        let (old, old_plan) = (self.stored.clone(), self.plan.clone());
+        let old = self.stored.clone();
+        let old_plan = self.plan.clone();
         self.set_config(config)?;
         self.stored.privileged = privileged;
         self.stored.version = self.shared.new_version();

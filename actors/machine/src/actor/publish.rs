@@ -87,7 +87,8 @@ impl LiveMachine {
 
     /// Applies the network policies that select the Machine. Every start is published before its process exists.
     fn publish_to_router(&self) {
-        let (stored, node) = (&self.stored, &self.shared.config);
+        let stored = &self.stored;
+        let node = &self.shared.config;
         // The process of the previous configuration still runs, and keeps the policies of that configuration.
         if stored.state == MachineState::Updating {
             return;
@@ -117,7 +118,8 @@ impl LiveMachine {
     /// The Machine as the proxy sees it.
     fn local(&self, healthy: bool) -> LocalMachine {
         let before = self.shared.table.local(self.stored.id);
-        let (state, cordoned) = (self.stored.state, self.stored.cordoned);
+        let state = self.stored.state;
+        let cordoned = self.stored.cordoned;
         let since = before
             .as_ref()
             .filter(|before| (before.state, before.healthy, before.cordoned) == (state, healthy, cordoned))

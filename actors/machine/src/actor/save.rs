@@ -79,7 +79,9 @@ impl Saver {
         (self.has_changed, self.is_writing, self.is_deleted) = (false, true, self.deletes);
         self.calls.append(&mut self.next_calls);
         self.tasks.append(&mut self.next_tasks);
-        let (store, deletes, key) = (store.clone(), self.deletes, stored.id.to_string());
+        let store = store.clone();
+        let deletes = self.deletes;
+        let key = stored.id.to_string();
         let row = stored.row();
         let pause = if self.has_failed { RETRY_DELAY } else { Duration::ZERO };
         Some(async move {

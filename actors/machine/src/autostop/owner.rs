@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn pause_of_the_process_is_detected() {
-        let (begin, interval) = (clock::now(), Duration::from_secs(10));
+        let begin = clock::now();
+        let interval = Duration::from_secs(10);
         let paused = |seconds| was_paused(Some(begin), begin + Duration::from_secs(seconds), interval);
         assert!(!was_paused(None, begin, interval) && !paused(10) && !paused(30));
         assert!(paused(31) && paused(86_400));

@@ -48,8 +48,10 @@ fn hello(port: Option<&str>) -> ExitCode {
         return ExitCode::from(2);
     };
     let fail = env("FAIL").map(PathBuf::from);
-    let (flaps, mute) = (env("FLAP").is_some(), env("MUTE").is_some());
-    let (mut turn, mut open_connections) = (0, Vec::new());
+    let flaps = env("FLAP").is_some();
+    let mute = env("MUTE").is_some();
+    let mut turn = 0;
+    let mut open_connections = Vec::new();
     for mut stream in listener.incoming().flatten() {
         if mute {
             open_connections.push(stream);

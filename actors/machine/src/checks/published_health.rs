@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn start_failure_and_first_recovery_are_published_at_once() {
-        let (start, mut health) = (now(), PublishedHealth::new(false));
+        let start = now();
+        let mut health = PublishedHealth::new(false);
         assert!(health.observe(start, true), "the first healthy state");
         assert!(health.observe(start + s(5), false));
         assert!(health.observe(start + s(9), true));
@@ -93,7 +94,8 @@ mod tests {
 
     #[test]
     fn flapping_machine_is_published_with_growing_delays() {
-        let (start, mut health) = (now(), PublishedHealth::new(false));
+        let start = now();
+        let mut health = PublishedHealth::new(false);
         health.observe(start, true);
         let mut published_at = Vec::new();
         for second in 1..=3600 {
@@ -120,7 +122,9 @@ mod tests {
         fn stable_health_is_published_and_changes_are_rate_limited(
             flips in proptest::collection::vec((1u64..5000, any::<bool>()), 1..200),
         ) {
-            let (mut at, mut health, mut last) = (now(), PublishedHealth::new(false), None::<Instant>);
+            let mut at = now();
+            let mut health = PublishedHealth::new(false);
+            let mut last = None::<Instant>;
             for (ms, healthy) in flips {
                 at += Duration::from_millis(ms);
                 if health.observe(at, healthy) {

@@ -44,8 +44,10 @@ pub(crate) async fn wait_until_listening<F: Future<Output = Vec<SocketAddr>>>(
     };
     let deadline = Instant::now() + within;
     let prober = Prober::new(Kind::Tcp, LONG_PAUSE);
-    let (mut pause, mut has_reported) = (PAUSE, false);
-    let (mut next_socket_check, mut wrong_since) = (Instant::now() + LONG_PAUSE, None);
+    let mut pause = PAUSE;
+    let mut has_reported = false;
+    let mut next_socket_check = Instant::now() + LONG_PAUSE;
+    let mut wrong_since = None;
     for port in ports {
         let Some(address) = upstream.destination(port) else { continue };
         while !matches!(while_running(&mut suspended, prober.probe(&upstream, address)).await, Some(Ok(_))) {
@@ -246,7 +248,8 @@ mod tests {
     async fn check_follows_an_injected_fault_and_its_end_at_once() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = loopback_addresses(listener.local_addr().unwrap());
-        let (table, machine) = (FaultTable::default(), MachineId::from_bits(1));
+        let table = FaultTable::default();
+        let machine = MachineId::from_bits(1);
         let (_sender, suspended) = watch::channel(false);
         let (sender, mut reports) = mpsc::unbounded_channel();
         let mut tasks = JoinSet::new();

@@ -23,7 +23,8 @@ pub(crate) fn contents(
     config: &MachineConfig,
     secrets: &BTreeMap<String, String>,
 ) -> Result<Vec<WrittenFile>, String> {
-    let (mut files, mut bytes) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut bytes = 0;
     for GuestFile { guest_path, raw_value, secret_name, mode } in
         config.files().map_err(|error| format!("files: {error}"))?
     {

@@ -141,7 +141,8 @@ enum Access {
 fn access(folder: &Path, links: usize) -> Access {
     // In a user namespace, the files of all users without a mapping appear as those of `nobody`.
     let knows_owners = nix::unistd::geteuid().is_root();
-    let (mut path, mut is_public) = (PathBuf::new(), false);
+    let mut path = PathBuf::new();
+    let mut is_public = false;
     for name in folder {
         let parent = path.clone();
         path.push(name);

@@ -55,7 +55,8 @@ impl SizeSettings {
     /// Earlier releases have accepted any size, so that of a Machine without an image counts only where the operator
     /// has set a default.
     pub(crate) fn limits(&self, config: &MachineConfig) -> Limits {
-        let (has_image, [memory_mb, cpus]) = (config.pinned_image().is_some(), stated(config));
+        let has_image = config.pinned_image().is_some();
+        let [memory_mb, cpus] = stated(config);
         let limit = |stated: Option<u32>, default: Option<NonZeroU32>, max: Option<NonZeroU32>| {
             let size = stated.filter(|_| has_image || default.is_some()).or(default.map(NonZeroU32::get));
             size.into_iter().chain(max.map(NonZeroU32::get)).min()

@@ -247,7 +247,8 @@ mod tests {
             let user = user.map(str::to_owned);
             let denied = none.updated_by(Author::Organization, &config(json), user.clone());
             assert!(matches!(denied, Err(MachineError::Denied(_))), "{json}: {denied:?}");
-            let (user_held, external) = (Some("daemon".into()), Some("db:5432".into()));
+            let user_held = Some("daemon".into());
+            let external = Some("db:5432".into());
             let held = Privileged { user: user_held, external, ..Privileged::default() };
             assert!(held.updated_by(Author::Organization, &config(json), user).is_err(), "{json}");
         }

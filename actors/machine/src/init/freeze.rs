@@ -22,7 +22,9 @@ impl Frozen {
     /// then all are resumed.
     pub(super) fn freeze_all(timeout: Duration) -> Option<Self> {
         let mut frozen = Self::default();
-        let (mut stopped_scans, mut waited, mut pause) = (0, Duration::ZERO, Duration::from_micros(100));
+        let mut stopped_scans = 0;
+        let mut waited = Duration::ZERO;
+        let mut pause = Duration::from_micros(100);
         loop {
             let running = frozen.still_running(&descendants::descendants_of(Pid::this()));
             stopped_scans = if running.is_empty() { stopped_scans + 1 } else { 0 };

@@ -92,7 +92,8 @@ impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
 pub(super) fn enter(ends_with_node: bool, has_users: bool) -> Result<Option<Pid>, NamespaceError> {
     let mut flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID;
     flags.set(users::OWNED, !has_users);
-    let (user, group) = (unistd::geteuid(), unistd::getegid());
+    let user = unistd::geteuid();
+    let group = unistd::getegid();
     if user_namespace::can_make_namespaces() {
         unshare(flags).at(NamespaceStep::Namespaces)?;
     } else {
@@ -140,7 +141,8 @@ pub(super) fn set_up(settings: &NamespaceSettings, launch: Option<&Launch>) -> R
     // First, because this fails most often. The device belongs to the network namespace in which it was
     // opened.
     let device = link::open_device().at(NamespaceStep::Device)?;
-    let (process, image) = (launch.map(|launch| &launch.process), settings.image.as_ref());
+    let process = launch.map(|launch| &launch.process);
+    let image = settings.image.as_ref();
     let user = image.map(|image| image.user).or_else(|| process?.run_as);
     root::make_private().at(NamespaceStep::Root)?;
     let merged = image.map(image::mount_overlay).transpose()?;

@@ -460,7 +460,8 @@ impl Supervisor {
             self.confinement.kill_reaper();
             connections.abort();
         }
-        let (app, mut last) = (self.app, None);
+        let app = self.app;
+        let mut last = None;
         let all_gone = descendants::kill_all(KILL_TIMEOUT, |pid, status| {
             if pid == app {
                 last = process_end(status);

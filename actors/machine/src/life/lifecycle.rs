@@ -273,7 +273,8 @@ impl Lifecycle {
         self.error = outcome.err();
         if let Some(error) = &self.error {
             let request = Some(json!({ "error": error }));
-            let (kind, source) = ("unreachable", Source::Node);
+            let kind = "unreachable";
+            let source = Source::Node;
             out.push(Effect::Changed(StateChange { kind, state: self.state, source, request }));
         }
     }

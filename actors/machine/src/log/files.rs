@@ -96,7 +96,8 @@ impl LogFiles {
         // After a failure, and after a start, the end of the file is unknown.
         log.saved.store(0, Ordering::Relaxed);
         let mut lines = log.lines_after(saved);
-        let (text, mut file) = (encode(&lines), File::options().create(true).append(true).open(path)?);
+        let text = encode(&lines);
+        let mut file = File::options().create(true).append(true).open(path)?;
         if saved > 0 && file.metadata()?.len() + text.len() as u64 <= MAX_FILE_BYTES {
             file.write_all(text.as_bytes())?;
         } else {
@@ -127,7 +128,8 @@ mod tests {
     #[tokio::test]
     async fn restarted_node_has_the_newest_lines_and_the_file_stays_within_its_limit() {
         let folder = tempfile::tempdir().unwrap();
-        let (files, before) = (LogFiles::new(folder.path().to_owned()), log());
+        let files = LogFiles::new(folder.path().to_owned());
+        let before = log();
         let path = folder.path().join(before.machine.to_string());
         for round in 0..20 {
             let text = format!("{round} é\r {}\n\n", "x".repeat(900)).repeat(200);

@@ -135,8 +135,8 @@ impl Machines {
         &self,
         id: &SnapshotId,
     ) -> Result<(PathBuf, OwnedMutexGuard<()>), MachineError> {
-        let (folder, lock) =
-            (self.shared.snapshots.join(id.as_str()), self.shared.snapshot_locks.lock(id.to_string()).await);
+        let folder = self.shared.snapshots.join(id.as_str());
+        let lock = self.shared.snapshot_locks.lock(id.to_string()).await;
         if !tokio::fs::try_exists(&folder).await.map_err(copy_error)? {
             return Err(MachineError::Precondition(format!(
                 "the files of snapshot {id} are missing: its node has no folder {}; put a copy there, or use \

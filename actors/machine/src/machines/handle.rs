@@ -60,7 +60,8 @@ impl Machines {
         self.shared.table.add(id, Arc::clone(&entry));
         let shared = Arc::clone(&self.shared);
         let start: Start = Arc::new(move |supervisor| {
-            let (shared, entry) = (Arc::clone(&shared), Arc::clone(&entry));
+            let shared = Arc::clone(&shared);
+            let entry = Arc::clone(&entry);
             Box::pin(async move {
                 let (actor, _) = Actor::spawn_linked(None, MachineActor(shared), id, supervisor).await?;
                 let cell = actor.get_cell();
@@ -135,7 +136,8 @@ mod tests {
     async fn call_to_a_machine_without_an_actor_names_the_node_to_restart() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(&dir.path().join("machines.redb")).unwrap();
-        let (name, region) = ("iad-1".parse().unwrap(), "iad".parse().unwrap());
+        let name = "iad-1".parse().unwrap();
+        let region = "iad".parse().unwrap();
         let config = MachinesConfig::new(NodeNumber(1), name, region, dir.path().to_owned(), store);
         let machines = Machines::start(config, local::channel().0).await.unwrap();
         let create = Create {

@@ -54,7 +54,8 @@ impl Machines {
         let Some(pinned) = update.config.pinned_image() else { return Ok(()) };
         let entry = self.shared.table.entry(id).ok_or(MachineError::NotFound(id))?;
         let view = Arc::clone(&entry.view.borrow());
-        let (app, AppSecrets(secrets_of)) = (view.stored.app, &self.shared.config.secrets);
+        let app = view.stored.app;
+        let AppSecrets(secrets_of) = &self.shared.config.secrets;
         let privileged =
             view.stored.privileged.updated_by(update.author, &update.config, update.user.clone())?;
         files::contents(&update.config, &secrets_of(app).values).map_err(MachineError::Invalid)?;

@@ -14,6 +14,7 @@ const SECOND: [&str; 24] = [
 
 /// Returns two words and a number, for example `quiet-river-4711`.
 pub(super) fn generate(rng: &mut impl Random) -> String {
-    let (first, second) = (FIRST[rng.below(FIRST.len())], SECOND[rng.below(SECOND.len())]);
+    let first = FIRST[rng.below(FIRST.len())];
+    let second = SECOND[rng.below(SECOND.len())];
     format!("{first}-{second}-{}", 1_000 + rng.below(9_000))
 }

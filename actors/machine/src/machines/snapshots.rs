@@ -85,7 +85,8 @@ impl Machines {
             created_ms: now,
             size: None,
         };
-        let (store, id) = (&self.shared.config.store, snapshot.id.clone());
+        let store = &self.shared.config.store;
+        let id = snapshot.id.clone();
         let _lock = self.shared.snapshot_locks.lock(id.to_string()).await;
         store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
         let complete = async {
@@ -144,10 +145,12 @@ impl Machines {
         &self,
         is_destroyed: impl Fn(AppId) -> bool,
     ) -> Result<(), MachineError> {
-        let (ages, now_ms) = (ages(&self.shared).await?, clock::unix_ms());
+        let ages = ages(&self.shared).await?;
+        let now_ms = clock::unix_ms();
         let mut result = Ok(());
         for snapshot in all_snapshots(&self.shared).await? {
-            let (id, volume) = (&snapshot.id, &snapshot.volume);
+            let id = &snapshot.id;
+            let volume = &snapshot.volume;
             let age = Duration::from_secs(ages.get(id.as_str()).copied().unwrap_or_default().into());
             let is_old = snapshot.is_expired(now_ms, age) || is_destroyed(snapshot.app);
             if !is_old && snapshot.size.is_some() {

@@ -150,7 +150,8 @@ pub(super) async fn record_folders(shared: &MachineHost, rows: &[(String, Row)])
     let listing = files::list(&shared.volumes).await.map_err(|error| {
         MachineError::Unavailable(format!("{} can't be read: {error}", shared.volumes.display()))
     })?;
-    let (mut used, mut unused) = (BTreeSet::from_iter(listing.finished), BTreeSet::new());
+    let mut used = BTreeSet::from_iter(listing.finished);
+    let mut unused = BTreeSet::new();
     // The caller reports the rows that can't be read.
     for stored in rows.iter().filter_map(|(_, row)| StoredMachine::from_row(row.clone()).ok()) {
         let volumes = if has_run(&stored) { &mut used } else { &mut unused };

@@ -248,7 +248,8 @@ async fn collect_output(
     mut end: oneshot::Receiver<Exit>,
 ) -> io::Result<Executed> {
     let mut stdin = pipe::Sender::from_owned_fd(stdin)?;
-    let (mut out, mut err) = (Output::new(stdout)?, Output::new(stderr)?);
+    let mut out = Output::new(stdout)?;
+    let mut err = Output::new(stderr)?;
     let exit = {
         let feeding = async move {
             // A command may end, or close its input, before it has read everything.

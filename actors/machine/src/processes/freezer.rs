@@ -66,7 +66,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn processes_are_stopped_for_the_given_share_of_the_time() {
-        let (table, machine) = (FaultTable::default(), MachineId::from_bits(1));
+        let table = FaultTable::default();
+        let machine = MachineId::from_bits(1);
         let set = |stopped| table.set([(machine, MachineFaults { stopped, checks_fail: false })].into());
         let mut freezer = Freezer::new(table.watch(machine));
         let hour = Duration::from_secs(3600);

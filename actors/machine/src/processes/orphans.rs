@@ -19,7 +19,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Kills every process of these Machines until none is left, and returns how many there were. Blocks.
 pub(crate) fn kill_all(machines: &BTreeSet<MachineId>) -> usize {
     let mut killed = BTreeSet::new();
-    let (mut waited, mut pause) = (Duration::ZERO, Duration::from_millis(1));
+    let mut waited = Duration::ZERO;
+    let mut pause = Duration::from_millis(1);
     while !machines.is_empty() && waited < KILL_TIMEOUT {
         let found = processes_of(machines);
         if found.is_empty() {

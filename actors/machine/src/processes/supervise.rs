@@ -142,7 +142,8 @@ async fn exchange_messages(
 ) -> ProcessEvent {
     let (read, mut write) = connection.stream.into_split();
     let Orders { messages, suspension, kill, network, commands, freezer, init_pid: _ } = &mut orders;
-    let (network, commands): (Option<&NetworkAccess>, &RunningCommands) = (network.as_ref(), commands);
+    let network: Option<&NetworkAccess> = network.as_ref();
+    let commands: &RunningCommands = commands;
     let (device_sender, device) = oneshot::channel();
     let relay = async {
         if let (Some(network), Ok(device)) = (network, device.await) {
@@ -270,7 +271,8 @@ mod tests {
         let log = MachineLog::new("an-app".parse().unwrap(), machine, "iad".parse().unwrap());
         let (node_end, mut init_end) = UnixStream::pair().unwrap();
         let reading = async {
-            let (mut bytes, mut received) = (Vec::new(), Vec::new());
+            let mut bytes = Vec::new();
+            let mut received = Vec::new();
             while received.len() < 2 {
                 assert_ne!(init_end.read_buf(&mut bytes).await.unwrap(), 0);
                 while let Some(order) = protocol::take::<ToInit>(&mut bytes).unwrap() {

@@ -130,7 +130,8 @@ impl ImageSource {
         launch.process.run_as = None;
         launch.users = Some(match prepared.ownership {
             Ownership::Range(_) => {
-                let (first, groups) = (RunAs { uid: 0, gid: 0 }, prepared.user.groups.clone());
+                let first = RunAs { uid: 0, gid: 0 };
+                let groups = prepared.user.groups.clone();
                 UserMap {
                     first,
                     first_outside,

@@ -150,7 +150,9 @@ pub(super) fn prepare(
         shared.config.host_processes || stored.config.pinned_image().is_some_and(|image| !image.is_folder);
     let command_runner =
         CommandRunner { orders: sender, commands: running, first_process: process, admits_organization };
-    let (spawner, machine, log) = (shared.spawner.clone(), stored.id, Arc::clone(log));
+    let spawner = shared.spawner.clone();
+    let machine = stored.id;
+    let log = Arc::clone(log);
     let cgroups = shared.config.cgroups.clone();
     let report = move |event: ProcessEvent| {
         // Before the report, after which the next run can make the group again.

@@ -93,7 +93,8 @@ impl MachineHost {
     }
 
     pub(crate) fn new_id(&self) -> MachineId {
-        let (entries, mut rng) = (self.table.entries(), Entropy::default());
+        let entries = self.table.entries();
+        let mut rng = Entropy::default();
         std::iter::repeat_with(|| MachineId::from_bits(rng.next_u64()))
             .find(|id| !entries.contains_key(id))
             .expect("invariant: 2^56 ids are never all taken")

@@ -226,7 +226,8 @@ mod tests {
         let config = r#"{"metadata":{"skein_user":"root","skein_external":"db:5432","skein_folder":"/"}}"#;
         let bytes = FIRST.encode(&sample(config).row().unwrap().first);
         let stored = StoredMachine::from_row(codec::decode(&bytes).unwrap()).unwrap();
-        let (user, external) = (Some("root".into()), Some("db:5432".into()));
+        let user = Some("root".into());
+        let external = Some("db:5432".into());
         let privileged = Privileged { user, external, has_unknown_author: true, ..Privileged::default() };
         assert_eq!(stored, StoredMachine { privileged, ..sample(config) });
     }
@@ -244,7 +245,9 @@ mod tests {
     #[test]
     fn row_of_version_3_keeps_all_settings_of_the_operator() {
         const THIRD: Format<RowV3> = Format::with_older_versions("stored Machine", 3, |_, _| None);
-        let (user, folder, path) = (Some("root".to_owned()), Some("/srv".into()), Some("/bin".to_owned()));
+        let user = Some("root".to_owned());
+        let folder = Some("/srv".into());
+        let path = Some("/bin".to_owned());
         let second = RowV2 { first: sample("{}").row().unwrap().first, user: user.clone(), external: None };
         let row = RowV3 { second, folder: Clone::clone(&folder), path: path.clone(), is_changed: true };
         let stored = StoredMachine::from_row(codec::decode(&THIRD.encode(&row)).unwrap()).unwrap();

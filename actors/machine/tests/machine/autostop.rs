@@ -84,7 +84,8 @@ impl World {
         let machines = node.machines.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            let (mut snapshot, mut version) = (Snapshot::default(), 0);
+            let mut snapshot = Snapshot::default();
+            let mut version = 0;
             let registry = Arc::new(testing::apps(&[7]));
             loop {
                 version += 1;
@@ -112,7 +113,8 @@ impl World {
         let owner = LocalAutostop::new(node.machines.clone(), reader.clone(), INTERVAL);
         let config =
             AutostopConfig { node: OWN, region: "iad".parse().unwrap(), interval: INTERVAL, batch: 1 };
-        let (remote, reader): (_, SnapshotReader) = (Arc::clone(&others), reader);
+        let remote = Arc::clone(&others);
+        let reader: SnapshotReader = reader;
         let resume = Arc::new(Notify::new());
         let resumed = Arc::clone(&resume);
         tasks.spawn(async move {
@@ -162,7 +164,8 @@ impl World {
 async fn idle_machines_stop_and_busy_ones_stop_after_their_last_request() {
     let world = World::paused(Node::new().await, Vec::new());
     let stop = json!({"autostop": "stop"});
-    let (busy, idle) = (world.machine(stop.clone()).await, world.machine(stop).await);
+    let busy = world.machine(stop.clone()).await;
+    let idle = world.machine(stop).await;
     let request = world.request(busy);
     world.resume.notify_one();
     world.node.wait_for_state(idle, Stopped).await;
@@ -272,7 +275,8 @@ async fn unanswered_start_is_repeated_before_another_machine_is_started() {
 #[tokio::test]
 async fn machine_without_autostart_is_not_started() {
     let world = World::new(Vec::new()).await;
-    let (off, on) = (world.machine(json!({"autostart": false})).await, world.machine(json!({})).await);
+    let off = world.machine(json!({"autostart": false})).await;
+    let on = world.machine(json!({})).await;
     for id in [off, on] {
         world.node.machines.stop(id, None, None).await.unwrap();
         world.node.wait_for_state(id, Stopped).await;

@@ -168,7 +168,10 @@ async fn record_of_a_flapping_machine_changes_less_often_than_its_health() {
     let machine =
         node.create(json!({"image": "skein/hello", "services": service, "env": {"FLAP": "1"}})).await;
     node.wait_for_record(machine.id, |record| record.routable()).await;
-    let (mut records, mut flaps, mut was_healthy, mut record_changes) = (node.machines.records(), 0, true, 0);
+    let mut records = node.machines.records();
+    let mut flaps = 0;
+    let mut was_healthy = true;
+    let mut record_changes = 0;
     crate::common::eventually(|| {
         let healthy = node.locals.load()[&machine.id].healthy;
         flaps += u32::from(healthy != was_healthy);

@@ -127,7 +127,8 @@ impl Node {
 /// The default settings of a node in `dir`.
 pub(crate) fn settings(dir: &Path) -> MachinesConfig {
     let store = Store::open(&dir.join("machines.redb")).unwrap();
-    let (name, region) = ("iad-1".parse().unwrap(), "iad".parse().unwrap());
+    let name = "iad-1".parse().unwrap();
+    let region = "iad".parse().unwrap();
     MachinesConfig {
         exe: InitProgram::new(PROGRAM, dir),
         ..MachinesConfig::new(NodeNumber(1), name, region, dir.to_owned(), store)

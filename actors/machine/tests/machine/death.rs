@@ -115,7 +115,8 @@ async fn process_that_was_never_stored_is_replaced_by_the_next_node() {
     let first = wait_for_pids(&file, 1).await;
     let dir = node.end().await;
     wait_for_exit(&first).await;
-    let (database, copy) = (dir.path().join("machines.redb"), dir.path().join("copy"));
+    let database = dir.path().join("machines.redb");
+    let copy = dir.path().join("copy");
     std::fs::copy(&database, &copy).unwrap();
     let mut process = NodeProcess::on(dir.path(), grace);
     let second = wait_for_pids(&file, 2).await.pop().unwrap();

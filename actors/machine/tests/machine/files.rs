@@ -212,7 +212,8 @@ async fn volume_is_not_mounted_where_machine_init_uses_files() {
 #[tokio::test]
 async fn mount_path_does_not_lead_through_a_link_that_a_machine_can_make() {
     let Some(node) = node().await else { return };
-    let (shared, target) = (public_folder("/var/tmp"), public_folder("/var/tmp"));
+    let shared = public_folder("/var/tmp");
+    let target = public_folder("/var/tmp");
     let in_shared_folder = shared.path().join("link/new");
     for paths in [&[in_shared_folder.as_path()][..], &[Path::new("/data"), Path::new("/data/link/new")]] {
         let config = mounting(&node, paths);
@@ -248,7 +249,8 @@ async fn mount_points_are_created_in_the_machine_or_in_its_volumes_only() {
 #[tokio::test]
 async fn mount_point_in_a_closed_folder_does_not_reveal_its_files() {
     let Some(node) = node().await else { return };
-    let (open, closed) = (public_folder("/var/tmp"), public_folder("/var/tmp"));
+    let open = public_folder("/var/tmp");
+    let closed = public_folder("/var/tmp");
     fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
     let paths = [&open, &closed].map(|folder| {
         fs::write(folder.path().join("file"), "").unwrap();

@@ -37,7 +37,8 @@ fn server(more: serde_json::Value) -> serde_json::Value {
 /// All processes of a Machine, with the process ids of the host, including its inits but no
 /// zombies.
 fn processes(id: MachineId) -> BTreeSet<i32> {
-    let (in_environment, in_arguments) = (format!("FLY_MACHINE_ID={id}"), id.to_string());
+    let in_environment = format!("FLY_MACHINE_ID={id}");
+    let in_arguments = id.to_string();
     let has = |file: String, word: &str| {
         let text = fs::read(file).unwrap_or_default();
         text.split(|byte| *byte == 0).any(|part| part == word.as_bytes())

@@ -82,7 +82,8 @@ async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl 
 
 #[tokio::test]
 async fn missing_app_authority_is_created_and_never_replaced() {
-    let (dir, data_key) = (tempfile::tempdir().unwrap(), DataKey::generate());
+    let dir = tempfile::tempdir().unwrap();
+    let data_key = DataKey::generate();
     let registry = old_cluster(dir.path()).await;
     assert!(registry.state().app_authority().is_none());
 
@@ -103,7 +104,8 @@ async fn missing_app_authority_is_created_and_never_replaced() {
 /// level 1 cannot read the private authority.
 #[tokio::test]
 async fn private_authority_is_not_created_until_format_level_2() {
-    let (dir, data_key) = (tempfile::tempdir().unwrap(), DataKey::generate());
+    let dir = tempfile::tempdir().unwrap();
+    let data_key = DataKey::generate();
     let registry = old_cluster(dir.path()).await;
     run_until(&registry, &data_key, |state| state.app_authority().is_some()).await;
     assert!(registry.state().private_authority().is_none());

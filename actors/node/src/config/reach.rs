@@ -23,7 +23,8 @@ impl NodeConfig {
             "`[anycast]` brings clients for all addresses of the cluster, so it needs `public_bind = \"::\"`"
         );
         for (key, bind) in [("backhaul_bind", self.backhaul_bind), ("wireguard_bind", self.wireguard_bind)] {
-            let (ip, port) = (bind.ip().to_canonical(), bind.port());
+            let ip = bind.ip().to_canonical();
+            let port = bind.port();
             let Some(advertised) = self.advertise.map(|ip| ip.to_canonical()) else {
                 anyhow::ensure!(
                     is_specific(&ip),

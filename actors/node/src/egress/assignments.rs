@@ -38,7 +38,8 @@ struct Assignments {
 
 /// Runs until cancelled.
 pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter, cancel: CancellationToken) {
-    let (mut records, mut states) = (machines.records(), egress.registry.watch());
+    let mut records = machines.records();
+    let mut states = egress.registry.watch();
     let mut previous = Assignments::default();
     loop {
         let known = records.borrow_and_update().clone();
@@ -155,7 +156,8 @@ mod tests {
 
     #[test]
     fn use_of_a_pair_ends_at_once_for_destroyed_machines_and_later_for_unknown_ones() {
-        let (own, v4) = (NodeNumber(1), Ipv4Addr::new(198, 51, 100, 1));
+        let own = NodeNumber(1);
+        let v4 = Ipv4Addr::new(198, 51, 100, 1);
         let [destroyed, new] = [1, 2].map(MachineId::from_bits);
         let assignment = |machine| Fact::EgressAssignment(EgressAssignment { machine, node: own, v4 });
         let facts = Facts::from_facts([destroyed, new].map(assignment));

@@ -50,8 +50,10 @@ impl TestNode {
         let number = NodeNumber(number);
         let name: skein_model::NodeName = format!("iad-{number}").parse().unwrap();
         let identity = Identity::issue(authority, data_key, number, name.clone()).unwrap();
-        let (key, region) = (identity.key_hash(), "iad".parse().unwrap());
-        let (table, regions) = (LinkTable::default(), Arc::new(Regions::default()));
+        let key = identity.key_hash();
+        let region = "iad".parse().unwrap();
+        let table = LinkTable::default();
+        let regions = Arc::new(Regions::default());
         let config = BackhaulConfig::new("127.0.0.1:0".parse().unwrap(), region);
         let backhaul =
             Backhaul::bind(config, Arc::new(identity), table.clone(), Arc::clone(&regions)).unwrap();
@@ -81,7 +83,8 @@ impl TestNode {
 /// The node's certificate stays valid after the node is removed, so the backhaul has to refuse it by its key.
 #[tokio::test]
 async fn removed_node_is_refused_although_its_certificate_is_valid() {
-    let (authority, data_key) = (Authority::generate().unwrap(), DataKey::generate());
+    let authority = Authority::generate().unwrap();
+    let data_key = DataKey::generate();
     let [a, b, c] = [1, 2, 3].map(|number| TestNode::start(number, &authority, &data_key));
     let nodes = [&a, &b, &c];
     let all = Facts::from_facts(nodes.map(|node| node.fact.clone()));

@@ -115,8 +115,9 @@ pub(super) async fn start(
     .await?;
     let fetcher =
         ConfigFetcher { own: node.number, machines: node.machines.clone(), backhaul: node.backhaul.clone() };
-    let (reader, fetcher, counters) =
-        (node.reader.clone(), Arc::new(fetcher), Arc::new(ConfigCounters::default()));
+    let reader = node.reader.clone();
+    let fetcher = Arc::new(fetcher);
+    let counters = Arc::new(ConfigCounters::default());
     supervised_task::add(root, "configurations", move |cancel| {
         let source = Arc::clone(&fetcher) as Arc<dyn configs::ConfigSource>;
         configs::run(reader.clone(), source, outputs.clone(), Arc::clone(&counters), cancel)

@@ -74,8 +74,10 @@ impl Prepared {
 
     /// Starts logging and tracing, and logs the findings of this phase.
     pub(super) fn start_telemetry(&self, found: &FoundIdentity) -> anyhow::Result<Telemetry> {
-        let (config, region) = (&self.config, self.region);
-        let (number, name) = (found.identity.number(), found.identity.name());
+        let config = &self.config;
+        let region = self.region;
+        let number = found.identity.number();
+        let name = found.identity.name();
         let telemetry = skein_telemetry::init(&TelemetryConfig {
             log: config.log.clone(),
             log_format: config.log_format,

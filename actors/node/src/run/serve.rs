@@ -135,7 +135,8 @@ pub(super) async fn serve(
     }
     bootstrap::remove_marker(data_dir)?;
     crate::operator_token::report_if_lost(data_dir, node.number);
-    let (token_registry, dir) = (registry.clone(), data_dir.clone());
+    let token_registry = registry.clone();
+    let dir = data_dir.clone();
     supervised_task::add(root, "operator token", move |cancel| {
         crate::operator_token::run(token_registry.clone(), dir.clone(), cancel)
     })
@@ -207,8 +208,8 @@ pub(super) async fn serve(
 
 /// Waits until the node is in its own snapshot. Before that, the API would find no place for a Machine.
 async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
-    let (own, deadline) =
-        (node.convergence().own_versions().await?, Instant::now() + barrier::ANSWER_TIMEOUT);
+    let own = node.convergence().own_versions().await?;
+    let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;
     if let Err(error) = barrier::wait_until_seen(&node.reader, &[own], deadline).await {
         tracing::warn!(%error, "the API begins with an incomplete snapshot");
     }

@@ -84,7 +84,8 @@ impl Services {
     ) -> anyhow::Result<Self> {
         let Prepared { config, data_dir, regions, region, .. } = prepared;
         let Cluster { identity, backhaul, registry, gossip, .. } = cluster;
-        let (number, name) = (identity.number(), identity.name());
+        let number = identity.number();
+        let name = identity.name();
         let (local_publisher, local_reader) = local::channel();
         let isolation = isolation(config.isolation).await?;
         let sampling = sampling(config);
@@ -140,7 +141,8 @@ impl Services {
         for path in &config.hide_from_machines {
             init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);
         }
-        let (facts, data_key) = (registry.clone(), identity.data_key().clone());
+        let facts = registry.clone();
+        let data_key = identity.data_key().clone();
         let app_secrets = move |app| app_secrets(&data_key, &facts.state(), app);
         let facts = registry.clone();
         let volume_app = move |id| {

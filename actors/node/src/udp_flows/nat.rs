@@ -117,8 +117,10 @@ impl Nat {
             return Ok(mapping);
         }
         let port = Arc::new(OuterPort { socket: bind(source)?, flows: Mutex::default() });
-        let (outer, stop) = (port.socket.local_addr()?, self.tasks.shutdown_token().child_token());
-        let (reader, stopped) = (Arc::clone(&port), stop.clone());
+        let outer = port.socket.local_addr()?;
+        let stop = self.tasks.shutdown_token().child_token();
+        let reader = Arc::clone(&port);
+        let stopped = stop.clone();
         self.tasks.spawn(async move {
             if let Some(Err(error)) = stopped.run_until_cancelled(reader.dispatch()).await {
                 tracing::warn!(%outer, %error, "a UDP socket of a Machine receives nothing more");
@@ -154,7 +156,8 @@ fn bind(source: IpAddr) -> io::Result<UdpSocket> {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        let (mut mappings, key) = (lock(&self.mappings), (self.inner, self.outer.ip()));
+        let mut mappings = lock(&self.mappings);
+        let key = (self.inner, self.outer.ip());
         mappings.by_outer.remove(&self.outer);
         // The Machine's socket may have a new mapping already.
         if mappings.by_inner.get(&key).is_some_and(|mapping| mapping.strong_count() == 0) {
@@ -290,16 +293,16 @@ mod tests {
     #[tokio::test]
     async fn socket_has_one_port_for_all_destinations_and_hears_only_their_addresses() {
         let nat = Nat::new(TaskGroup::default());
-        let ((first, first_address), (second, second_address)) =
-            (server("127.0.0.1").await, server("127.0.0.2").await);
+        let (first, first_address) = server("127.0.0.1").await;
+        let (second, second_address) = server("127.0.0.2").await;
         let open = |port, to| nat.open(inner(port), None, to, false).unwrap();
         let mut flows = [open(7, first_address), open(7, second_address), open(8, first_address)];
         let outer = seen_by(&first, &mut flows[0]).await;
         assert_eq!(seen_by(&second, &mut flows[1]).await, outer);
         assert_ne!(seen_by(&first, &mut flows[2]).await, outer);
 
-        let ((stranger, _), (other_port, other_address)) =
-            (server("127.0.0.3").await, server("127.0.0.1").await);
+        let (stranger, _) = server("127.0.0.3").await;
+        let (other_port, other_address) = server("127.0.0.1").await;
         for (sender, payload) in
             [(&stranger, "stranger"), (&other_port, "tftp"), (&first, "one"), (&second, "two")]
         {
@@ -317,7 +320,8 @@ mod tests {
     async fn icmp_error_reaches_its_flow_and_ends_no_mapping() {
         for ip in ["127.0.0.1", "::1"] {
             let nat = Nat::new(TaskGroup::default());
-            let ((open, open_address), (closed, closed_address)) = (server(ip).await, server(ip).await);
+            let (open, open_address) = server(ip).await;
+            let (closed, closed_address) = server(ip).await;
             // A connected socket takes no datagrams of others, and keeps its port from other tests.
             closed.connect(open_address).await.unwrap();
             let [mut working, mut refused] =

@@ -86,7 +86,8 @@ impl UdpFlow for ServiceFlow {
         let sent = if self.is_to_service && !self.edge.receives_at(self.flow.client) {
             Err(io::ErrorKind::ConnectionRefused.into())
         } else {
-            let (direction, payload) = (Direction::ToClient, Bytes::copy_from_slice(payload));
+            let direction = Direction::ToClient;
+            let payload = Bytes::copy_from_slice(payload);
             self.edge.send_unasked(&ServiceDatagram {
                 direction,
                 machine: self.machine,

@@ -20,7 +20,8 @@ pub(super) fn counts(groups: &Groups, machines: &[Assignment]) -> BTreeMap<Proce
 
 /// Raises the numbers to how often `regions` has each.
 pub(super) fn fill(counts: &mut Counts, regions: &[String], is_default_region: bool) {
-    let (has_machines, mut wanted) = (!counts.is_empty(), Counts::new());
+    let has_machines = !counts.is_empty();
+    let mut wanted = Counts::new();
     for region in regions.iter().filter(|region| !has_machines || !(is_default_region || region.is_empty())) {
         *wanted.entry(region.trim().to_ascii_lowercase()).or_default() += 1;
     }

@@ -47,7 +47,8 @@ pub fn classify(bytes: &[u8]) -> PacketKind {
         Some(packet) => (packet.next_header(), bytes.get(usize::from(packet.header_len())..)),
         None => {
             let Some(packet) = parse_v6(bytes) else { return PacketKind::Other };
-            let (protocol, payload) = (packet.next_header(), bytes.get(packet.header_len()..));
+            let protocol = packet.next_header();
+            let payload = bytes.get(packet.header_len()..);
             match payload {
                 Some([next, _, offset, flags, ..]) if u8::from(protocol) == FRAGMENT_PROTOCOL => {
                     // The lowest three bits are not part of the offset.
@@ -75,7 +76,8 @@ pub fn classify(bytes: &[u8]) -> PacketKind {
     // Skip the check of the UDP length field: it covers the whole datagram, and this packet may be only a fragment.
     if protocol == IpProtocol::Udp && payload.len() >= smoltcp::wire::UDP_HEADER_LEN {
         let packet = UdpPacket::new_unchecked(payload);
-        let (source, target) = (packet.src_port(), packet.dst_port());
+        let source = packet.src_port();
+        let target = packet.dst_port();
         return PacketKind::Flow { protocol: Transport::Udp, source, target, begins: false, accepts: false };
     }
     match payload.first().filter(|_| protocol == IpProtocol::Icmpv6) {

@@ -71,7 +71,8 @@ pub fn route(bytes: &[u8], origin: Origin, here: NodeNumber) -> PacketAction {
         };
     }
     let Some(packet) = parse_v6(bytes) else { return PacketAction::Drop(Dropped::Malformed) };
-    let (source, target) = (packet.src_addr(), packet.dst_addr());
+    let source = packet.src_addr();
+    let target = packet.dst_addr();
     if target.is_multicast() {
         return PacketAction::Drop(Dropped::Multicast);
     }
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn packets_stay_in_their_network_and_need_a_valid_source() {
-        let (near, far) = (machine(NetworkId(7), HERE, 6), machine(NetworkId(7), THERE, 6));
+        let near = machine(NetworkId(7), HERE, 6);
+        let far = machine(NetworkId(7), THERE, 6);
         let from = Origin::Own(own());
         let foreign = machine(NetworkId(8), HERE, 6);
         let other_own = Ipv6Addr::from(u128::from(own()) + 900);
@@ -219,8 +221,10 @@ mod tests {
     fn peer_packets_may_arrive_through_any_node() {
         let peer = |network, node| machine(NetworkId(network), node, FIRST_PEER + 4);
         let private_address = |node, number| PrivateAddress { network: NetworkId(7), node, number };
-        let (machine, from_node) = (machine(NetworkId(7), HERE, 6), Origin::Node(NodeNumber(3)));
-        let (far, laptop) = (peer(7, THERE), private_address(THERE, FIRST_PEER + 4));
+        let machine = machine(NetworkId(7), HERE, 6);
+        let from_node = Origin::Node(NodeNumber(3));
+        let far = peer(7, THERE);
+        let laptop = private_address(THERE, FIRST_PEER + 4);
         for (source, target, origin, verdict) in [
             (far, machine, from_node, PacketAction::Here { from: laptop, to: private_address(HERE, 6) }),
             (

@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn probes_round_trip_and_are_addressed_to_the_node() {
-        let (one, two) = (NodeNumber(1), NodeNumber(2));
+        let one = NodeNumber(1);
+        let two = NodeNumber(2);
         for heard in [None, Some(0), Some(7_000)] {
             let bytes = write(one, two, heard).unwrap();
             assert_eq!(read(&bytes), Some(heard));
@@ -130,9 +131,12 @@ mod tests {
 
     /// Runs two nodes that send a probe every 500 ms. Probes of `from` are lost while `cut` returns true.
     fn run(cut: impl Fn(u64) -> bool) -> Vec<(u64, TunnelChange)> {
-        let (mut from, mut to, mut changes) = (TunnelHealth::default(), TunnelHealth::default(), Vec::new());
+        let mut from = TunnelHealth::default();
+        let mut to = TunnelHealth::default();
+        let mut changes = Vec::new();
         for now in (0..30_000).step_by(500) {
-            let (from_heard_ms, to_heard_ms) = (from.probe_sent(now), to.probe_sent(now));
+            let from_heard_ms = from.probe_sent(now);
+            let to_heard_ms = to.probe_sent(now);
             if !cut(now) {
                 assert_eq!(
                     to.probe_received(from_heard_ms, now),
@@ -164,7 +168,8 @@ mod tests {
     /// The packet that began the use was lost, so the other end does not know that the tunnel is in use.
     #[test]
     fn idle_end_answers_probes() {
-        let (mut from, mut idle) = (TunnelHealth::default(), TunnelHealth::default());
+        let mut from = TunnelHealth::default();
+        let mut idle = TunnelHealth::default();
         for now in (10_000..40_000).step_by(500) {
             let sent = from.probe_sent(now);
             assert_eq!(idle.probe_received(sent, now + 40), None);

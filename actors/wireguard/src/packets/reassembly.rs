@@ -164,7 +164,8 @@ mod tests {
         let (header, data) = packet.split_at(if is_v4 { 20 } else { 40 });
         let count = data.len().div_ceil(size);
         let fragment = |(index, piece): (usize, &[u8])| {
-            let (at, more) = ((index * size) as u16, index + 1 < count);
+            let at = (index * size) as u16;
+            let more = index + 1 < count;
             let mut bytes = header.to_vec();
             if is_v4 {
                 bytes[2..4].copy_from_slice(&((20 + piece.len()) as u16).to_be_bytes());
@@ -193,7 +194,8 @@ mod tests {
         fn fragments_are_reassembled_in_any_order(
             family in 0usize..2, length in 100usize..9_000, blocks in 2usize..170, order in any::<u64>(),
         ) {
-            let (packet, mut reassembler) = (packet(family, length), Reassembler::default());
+            let packet = packet(family, length);
+            let mut reassembler = Reassembler::default();
             let mut pieces = cut(&packet, blocks * 8, 1);
             prop_assume!(pieces.len() > 1);
             for at in 0..pieces.len() {

@@ -41,7 +41,8 @@ pub fn datagram(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Option<Vec<
 /// The reply to an ICMPv6 echo request.
 pub fn echo(bytes: &[u8]) -> Option<Vec<u8>> {
     let packet = parse_v6(bytes).filter(|packet| packet.next_header() == IpProtocol::Icmpv6)?;
-    let (source, target) = (packet.src_addr(), packet.dst_addr());
+    let source = packet.src_addr();
+    let target = packet.dst_addr();
     let message = Icmpv6Packet::new_checked(packet.payload()).ok()?;
     let request = Icmpv6Repr::parse(&source, &target, &message, &ChecksumCapabilities::default()).ok()?;
     let Icmpv6Repr::EchoRequest { ident, seq_no, data } = request else { return None };
@@ -64,7 +65,8 @@ pub fn reset(bytes: &[u8]) -> Option<Vec<u8>> {
         Some(expected) => (expected, None),
         None => (TcpSeqNumber(0), Some(segment.seq_number + segment.segment_len())),
     };
-    let (from, to) = ((from, segment.src_port).into(), (to, segment.dst_port).into());
+    let from = (from, segment.src_port).into();
+    let to = (to, segment.dst_port).into();
     empty_segment(to, from, TcpControl::Rst, seq_number, ack_number, 0)
 }
 
@@ -174,7 +176,8 @@ fn unreachable_v4(bytes: &[u8], reason: Icmpv4DstUnreachable) -> Option<Vec<u8>>
     }
     let data = &packet.payload()[..packet.payload().len().min(MAX_QUOTED)];
     let message = Icmpv4Repr::DstUnreachable { reason, header, data };
-    let (from, to) = (GATEWAY.into(), header.src_addr.into());
+    let from = GATEWAY.into();
+    let to = header.src_addr.into();
     build_packet(from, to, IpProtocol::Icmp, message.buffer_len(), |bytes, _, _| {
         message.emit(&mut Icmpv4Packet::new_unchecked(bytes), &checks);
     })
@@ -199,7 +202,8 @@ pub(super) fn build_packet(
     if from.is_ipv4() != to.is_ipv4() {
         return None;
     }
-    let (source, target) = (IpAddress::from(from), IpAddress::from(to));
+    let source = IpAddress::from(from);
+    let target = IpAddress::from(to);
     let head = IpRepr::new(source, target, protocol, length, HOP_LIMIT);
     let mut bytes = vec![0; head.buffer_len()];
     head.emit(&mut bytes[..], &ChecksumCapabilities::default());
@@ -247,7 +251,8 @@ mod tests {
     #[test]
     fn error_from_the_node_of_the_destination_is_accepted_at_the_node_of_the_client() {
         let machine = |node| PrivateAddress { network: NetworkId(7), node: NodeNumber(node), number: 1 };
-        let (client, server) = (machine(1), machine(2));
+        let client = machine(1);
+        let server = machine(2);
         let sent = datagram((client.address(), 5).into(), (server.address(), 9).into(), b"x").unwrap();
         for error in [no_port(&sent), no_route(&sent)] {
             let action = route(&error.unwrap(), Origin::Node(server.node), client.node);
@@ -261,7 +266,9 @@ mod tests {
             ("[fdaa::2]:5", "[fdaa::3]:53", MAX_PAYLOAD),
             ("172.19.0.2:5", "192.0.2.1:9", MAX_PAYLOAD - IPV4_HEADER_LEN),
         ] {
-            let (from, to, payload) = (at(from), at(to), vec![7; max + 1]);
+            let from = at(from);
+            let to = at(to);
+            let payload = vec![7; max + 1];
             let bytes = datagram(from, to, &payload[..max]).unwrap();
             assert_eq!(
                 read(&bytes),
@@ -273,7 +280,8 @@ mod tests {
 
     #[test]
     fn echo_requests_are_answered_and_errors_are_short() {
-        let (own, checks) = ("fdaa::2".parse().unwrap(), ChecksumCapabilities::default());
+        let own = "fdaa::2".parse().unwrap();
+        let checks = ChecksumCapabilities::default();
         let ping = Icmpv6Repr::EchoRequest { ident: 1, seq_no: 2, data: b"abc" };
         let pong = echo(&icmp_v6(IpAddr::V6(own), NAMESERVER.into(), &ping).unwrap()).unwrap();
         let packet = parse_v6(&pong).unwrap();
@@ -297,7 +305,8 @@ mod tests {
 
     #[test]
     fn unknown_connections_are_reset_but_resets_are_not_answered() {
-        let (from, to) = (at("172.19.0.2:5"), at("192.0.2.1:80"));
+        let from = at("172.19.0.2:5");
+        let to = at("192.0.2.1:80");
         let syn = TcpRepr {
             src_port: 5,
             dst_port: 80,

@@ -63,7 +63,8 @@ pub fn refused_udp_port(bytes: &[u8]) -> Option<u16> {
 /// Parses a packet. A packet with a wrong checksum is [`TransportPacket::Other`].
 pub fn read(bytes: &[u8]) -> TransportPacket<'_> {
     let Some((from, to, protocol, payload)) = parse_ip(bytes) else { return TransportPacket::Other };
-    let (source, target) = (IpAddress::from(from), IpAddress::from(to));
+    let source = IpAddress::from(from);
+    let target = IpAddress::from(to);
     let addresses = |source, target| FlowAddresses {
         from: SocketAddr::new(from, source),
         to: SocketAddr::new(to, target),
@@ -80,7 +81,8 @@ pub fn read(bytes: &[u8]) -> TransportPacket<'_> {
         && packet.verify_checksum(&source, &target)
     {
         let length = usize::from(packet.len());
-        let (addresses, payload) = (addresses(packet.src_port(), packet.dst_port()), payload.get(8..length));
+        let addresses = addresses(packet.src_port(), packet.dst_port());
+        let payload = payload.get(8..length);
         return payload.map_or(TransportPacket::Other, |payload| TransportPacket::Udp { addresses, payload });
     }
     TransportPacket::Other

@@ -11,8 +11,8 @@ fn wide() -> Option<OwnedSemaphorePermit> {
 async fn connection() -> (impl Stream, impl Stream, JoinSet<()>) {
     let from = "[fdaa::1]:40000".parse().unwrap();
     let to = "[fdaa::2]:80".parse().unwrap();
-    let ((to_client, client_packets), (to_server, mut server_packets)) =
-        (mpsc::channel(256), mpsc::channel(256));
+    let (to_client, client_packets) = mpsc::channel(256);
+    let (to_server, mut server_packets) = mpsc::channel(256);
     let sending = |to: mpsc::Sender<Vec<u8>>| move |bytes: &[u8]| to.try_send(bytes.to_vec()).is_ok();
     let (client, client_driver) = open(
         FlowAddresses { from: to, to: from },
@@ -58,7 +58,8 @@ impl Machine {
     async fn accept(window: u16) -> (Self, impl Stream) {
         let addresses =
             FlowAddresses { from: "[fdaa::2]:80".parse().unwrap(), to: "[fdaa::1]:40000".parse().unwrap() };
-        let ((to_stack, packets), (to_machine, mut from_stack)) = (mpsc::channel(256), mpsc::channel(256));
+        let (to_stack, packets) = mpsc::channel(256);
+        let (to_machine, mut from_stack) = mpsc::channel(256);
         let deliver = move |bytes: &[u8]| to_machine.try_send(bytes.to_vec()).is_ok();
         let (stream, driver) = open(addresses, Opening::Connect, packets, deliver, wide()).unwrap();
         let next_to_receive = segment(&from_stack.recv().await.unwrap()).seq_number() + 1;
@@ -75,7 +76,8 @@ impl Machine {
     }
 
     async fn send(&mut self, control: TcpControl, window: u16) {
-        let (FlowAddresses { from, to }, ack) = (self.addresses, Some(self.next_to_receive));
+        let FlowAddresses { from, to } = self.addresses;
+        let ack = Some(self.next_to_receive);
         let packet = reply::empty_segment(from, to, control, self.next_to_send, ack, window).unwrap();
         self.next_to_send += control.len();
         self.to_stack.send(packet).await.unwrap();

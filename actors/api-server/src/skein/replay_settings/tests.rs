@@ -39,7 +39,8 @@ fn slug(text: &str) -> OrgSlug {
 #[test]
 fn adding_a_source_requires_read_access_to_it() {
     let facts = facts();
-    let (operator, shop) = (caller(Scope::Cluster), caller(Scope::Org(SHOP)));
+    let operator = caller(Scope::Cluster);
+    let shop = caller(Scope::Org(SHOP));
     assert_eq!(resolve_readable(&facts, &operator, &slug("acme")), Ok(ACME));
     assert_eq!(
         resolve_readable(&facts, &shop, &slug("shop")),
@@ -65,7 +66,8 @@ fn adding_a_source_requires_read_access_to_it() {
 fn source_can_be_removed_by_callers_that_can_change_the_organization() {
     let facts = facts();
     let org = facts.org(SHOP).unwrap();
-    let (operator, shop) = (caller(Scope::Cluster), caller(Scope::Org(SHOP)));
+    let operator = caller(Scope::Cluster);
+    let shop = caller(Scope::Org(SHOP));
     for caller in [&operator, &shop] {
         assert_eq!(resolve_removable(&facts, caller, org, &slug("acme")), Ok(ACME));
     }

@@ -157,7 +157,8 @@ impl Collected {
     async fn add_explanations(&mut self, api: &Api, requests: &[Value]) {
         let ids = requests.iter().filter_map(|request| request["id"].as_str());
         let mut paths: VecDeque<String> = ids.map(|id| format!("/skein/v1/explain/{id}")).collect();
-        let (mut bytes, mut calls) = (0, JoinSet::new());
+        let mut bytes = 0;
+        let mut calls = JoinSet::new();
         while bytes < MAX_EXPLAINED_BYTES {
             while calls.len() < MAX_CALLS
                 && let Some(path) = paths.pop_front()
@@ -182,7 +183,8 @@ impl Collected {
         self.add(api, path("ip_assignments"), "", &shape::addresses()).await;
         self.add(api, path("certificates"), CERTIFICATES_QUERY, &shape::certificates()).await;
         self.add(api, format!("/skein/v1/apps/{app}/releases"), "", &shape::releases()).await;
-        let (path, log_path) = (path("machines"), format!("/skein/v1/logs?app={app}&events"));
+        let path = path("machines");
+        let log_path = format!("/skein/v1/logs?app={app}&events");
         // Destroyed Machines still have a log.
         let Some(Value::Array(machines)) = self.read(api, &path, "?include_deleted=true").await else {
             // The log may contain values of environment variables. Unknown ones can't be removed from it.
@@ -286,7 +288,8 @@ mod tests {
     /// `a` to `d`.
     fn api_with_machines(status: StatusCode, machines: &Value) -> Api {
         let lines = ["a", "b", "c", "d"].map(|id| json!({ "instance": id, "message": "PIN=1234" }));
-        let (machines, lines) = (machines.to_string(), json!(lines).to_string());
+        let machines = machines.to_string();
+        let lines = json!(lines).to_string();
         let router = Router::new()
             .route("/v1/apps/shop/machines", get(move || async move { (status, machines) }))
             .route("/skein/v1/logs", get(move || async move { lines }));

@@ -153,7 +153,8 @@ async fn body_beyond_the_budget_streams_with_bounded_memory() {
     );
     let mut reader = buffered.reader();
     buffered.admit();
-    let (mut bytes_read, mut peak) = (0, 0);
+    let mut bytes_read = 0;
+    let mut peak = 0;
     while let Some(frame) = reader.frame().await {
         bytes_read += frame.unwrap().into_data().unwrap().len();
         peak = peak.max(in_memory.load(Ordering::SeqCst));

@@ -149,7 +149,9 @@ fn head_and_range_responses_vary_like_the_whole_response_but_are_not_compressed(
 
 #[test]
 fn not_modified_has_the_tag_and_vary_of_the_stored_response() {
-    let (strong, weak, gzip) = ("\"1\"", "W/\"1\"", ("accept-encoding", "gzip"));
+    let strong = "\"1\"";
+    let weak = "W/\"1\"";
+    let gzip = ("accept-encoding", "gzip");
     for (request, tag, varies) in [
         (vec![gzip, ("if-none-match", weak)], weak, true),
         (vec![gzip, ("if-none-match", "\"1\", W/\"1\"")], weak, true),
@@ -158,7 +160,8 @@ fn not_modified_has_the_tag_and_vary_of_the_stored_response() {
         // The client accepts gzip and has the strong tag, so this body is not compressed.
         (vec![gzip, ("if-none-match", strong)], strong, false),
     ] {
-        let (mut head, request) = (map(&[("etag", strong)]), map(&request));
+        let mut head = map(&[("etag", strong)]);
+        let request = map(&request);
         assert_eq!(
             negotiate(&Method::GET, only(&request), StatusCode::NOT_MODIFIED, &mut head, Some(0), true),
             None
@@ -205,7 +208,8 @@ fn compressible_response_has_vary_header_for_every_client() {
     for existing in ["Origin, accept-encoding", "*"] {
         assert_eq!(negotiate_with(&gzip, &[("vary", existing)]), (Some(Coding::Gzip), existing.into()));
     }
-    let (mut head, request) = (map(&[("content-type", "text/html")]), map(&gzip));
+    let mut head = map(&[("content-type", "text/html")]);
+    let request = map(&gzip);
     assert_eq!(negotiate(&Method::GET, only(&request), StatusCode::OK, &mut head, None, false), None);
     assert!(!head.contains_key("vary"), "the app turned compression off");
 }

@@ -85,7 +85,8 @@ impl ProxiedRequest<'_> {
             Err(failed) => return Outcome::Failed(failed),
         };
 
-        let (load, is_head_only) = (head.load, head.is_head_only);
+        let load = head.load;
+        let is_head_only = head.is_head_only;
         let Some(head) = response_parts(head) else { return broken_attempt(ErrorCode::PU02, true) };
         note_status(&span, &head);
         let guards = AttemptGuards {

@@ -45,7 +45,8 @@ impl Edges {
         backhaul: Backhaul,
         tasks: TaskTracker,
     ) -> Self {
-        let (outboxes, in_flight) = (Mutex::default(), Semaphore::new(MAX_IN_FLIGHT));
+        let outboxes = Mutex::default();
+        let in_flight = Semaphore::new(MAX_IN_FLIGHT);
         Self { node, reader, backhaul, tasks, outboxes, in_flight, undelivered: AtomicU64::new(0) }
     }
 

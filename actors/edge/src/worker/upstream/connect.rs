@@ -35,7 +35,8 @@ impl ConnectError {
     /// cause is logged, at most once per second.
     pub(crate) fn other(machine: &LocalMachine, address: Destination, error: &(dyn Error + 'static)) -> Self {
         static LAST_MS: AtomicU64 = AtomicU64::new(0);
-        let (now, last) = (clock::monotonic_ms(), LAST_MS.load(Ordering::Relaxed));
+        let now = clock::monotonic_ms();
+        let last = LAST_MS.load(Ordering::Relaxed);
         let is_due = last == 0 || now.saturating_sub(last) >= 1_000;
         if is_due && LAST_MS.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             // The text of a hyper error does not include its cause.
@@ -161,7 +162,8 @@ mod tests {
         let connected = tcp(&machine, address, Duration::from_secs(20)).await;
         assert_eq!(connected.err(), Some(ConnectError::Machine(ErrorCode::PC06)));
         let log = std::fs::read_to_string(log.path()).unwrap();
-        let (id, cause) = (machine.id.to_string(), "Invalid argument");
+        let id = machine.id.to_string();
+        let cause = "Invalid argument";
         assert!(log.contains(&id) && log.contains(cause), "{log:?}");
     }
 }

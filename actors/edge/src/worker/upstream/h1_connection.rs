@@ -90,7 +90,10 @@ impl H1Connection {
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         self.subtask.unregister_task();
         let mut answer = pin!(self.sender.try_send_request(*request));
-        let (drive, subtask, waker, address) = (&mut self.drive, &self.subtask, &self.waker, self.address);
+        let drive = &mut self.drive;
+        let subtask = &self.subtask;
+        let waker = &self.waker;
+        let address = self.address;
         std::future::poll_fn(|cx| {
             poll_with_connection(drive, subtask, waker, address, cx, |cx| answer.as_mut().poll(cx))
         })
@@ -103,7 +106,10 @@ impl H1Connection {
         incoming: &mut Incoming,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let (drive, subtask, waker, address) = (&mut self.drive, &self.subtask, &self.waker, self.address);
+        let drive = &mut self.drive;
+        let subtask = &self.subtask;
+        let waker = &self.waker;
+        let address = self.address;
         poll_with_connection(drive, subtask, waker, address, cx, |cx| Pin::new(&mut *incoming).poll_frame(cx))
     }
 

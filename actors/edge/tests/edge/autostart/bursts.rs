@@ -16,10 +16,13 @@ use crate::cluster::HTTP;
 async fn machines_started_by_burst(running: usize, requests: usize) -> usize {
     // The server answers only after all requests have arrived, so that all of them are in flight or
     // queued at the same time.
-    let (gate, open) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
-    let (server_gate, server_open) = (Arc::clone(&gate), Arc::clone(&open));
+    let gate = Arc::new(Notify::new());
+    let open = Arc::new(AtomicBool::new(false));
+    let server_gate = Arc::clone(&gate);
+    let server_open = Arc::clone(&open);
     let server = Server::with_connections(move |mut stream, _| {
-        let (gate, open) = (Arc::clone(&server_gate), Arc::clone(&server_open));
+        let gate = Arc::clone(&server_gate);
+        let open = Arc::clone(&server_open);
         Box::pin(async move {
             while read_head(&mut stream).await.is_some() {
                 let passed = gate.notified();

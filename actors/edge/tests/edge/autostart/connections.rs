@@ -60,7 +60,8 @@ async fn raw_connection_starts_a_machine(make_unavailable: impl Fn(&mut Autostar
 #[tokio::test]
 async fn tls_connection_starts_a_machine_and_is_served() {
     const TLS_SERVICE: &str = r#"{"internal_port":7,"ports":[{"port":7,"handlers":["tls"]}]}"#;
-    let (server, authority) = (Server::echoing().await, TestAuthority::new());
+    let server = Server::echoing().await;
+    let authority = TestAuthority::new();
     let mut autostart =
         AutostartCluster::new(&["iad"], |config| config.certificates = Some(authority.clone()));
     let app = autostart.cluster.app("hello");

@@ -16,10 +16,8 @@ use crate::queue::waiting;
 /// A stopped Machine counts as unavailable only when it does not start in time.
 #[tokio::test]
 async fn preferred_machine_is_started_or_replaced_when_it_does_not_start() {
-    let (first, second) = (
-        Server::with_handler(|_| text(200, "first")).await,
-        Server::with_handler(|_| text(200, "second")).await,
-    );
+    let first = Server::with_handler(|_| text(200, "first")).await;
+    let second = Server::with_handler(|_| text(200, "second")).await;
     for starts_in_time in [true, false] {
         let mut autostart = AutostartCluster::new(&["iad", "lhr"], |config| {
             if !starts_in_time {
@@ -69,7 +67,8 @@ async fn request_that_falls_back_to_another_machine_does_not_block_the_queue() {
         client_request.headers_mut().insert(header, stopped.to_string().parse().unwrap());
         send(edge, client_request)
     };
-    let (mut preferring, mut requiring) = (JoinSet::new(), JoinSet::new());
+    let mut preferring = JoinSet::new();
+    let mut requiring = JoinSet::new();
     preferring.spawn(send_naming_stopped("fly-prefer-instance-id"));
     assert_eq!(autostart.machines_to_start().await, [stopped]);
     requiring.spawn(send_naming_stopped("fly-force-instance-id"));
@@ -121,7 +120,8 @@ async fn replay_starts_machines_of_another_organization_only_if_allowed() {
     assert_eq!((answers[0].status, answers[0].header("skein-error")), (502, Some("PA05")));
     assert_eq!(autostart.started(), []);
 
-    let (org, sources) = (OrgId(Ulid(2)), [OrgId(Ulid(1))].into());
+    let org = OrgId(Ulid(2));
+    let sources = [OrgId(Ulid(1))].into();
     autostart.cluster.apply(Command::AddReplaySources { org, sources });
     autostart.cluster.publish();
     let answers = autostart.start_until_answered(spawn_request(edge)).await;

@@ -88,8 +88,9 @@ async fn stopped_machine_is_skipped_or_started_when_there_is_no_other() {
 #[tokio::test]
 async fn post_starts_a_machine_when_the_running_one_is_unreachable() {
     let server_answering = async |name| Server::with_handler(move |_| text(200, name)).await;
-    let (far, woken, beside) =
-        (server_answering("far").await, server_answering("woken").await, server_answering("beside").await);
+    let far = server_answering("far").await;
+    let woken = server_answering("woken").await;
+    let beside = server_answering("beside").await;
     let long_idle_timeout = |config: &mut BackhaulConfig| config.idle_timeout = Duration::from_secs(60);
     let mut autostart = AutostartCluster::with_backhaul(&["iad", "lhr", "nrt"], |_| {}, long_idle_timeout);
     let app = autostart.cluster.app("hello");

@@ -234,10 +234,13 @@ async fn new_instruction_after_an_invalidation_is_cached() {
 /// outdated.
 #[tokio::test]
 async fn instruction_requested_before_an_invalidation_is_not_cached() {
-    let (held, free) = (Arc::new(AtomicBool::new(false)), Arc::new(Semaphore::new(0)));
-    let (is_held, release) = (Arc::clone(&held), Arc::clone(&free));
+    let held = Arc::new(AtomicBool::new(false));
+    let free = Arc::new(Semaphore::new(0));
+    let is_held = Arc::clone(&held);
+    let release = Arc::clone(&free);
     let hello = Server::with_service(move |request| {
-        let (held, free) = (Arc::clone(&held), Arc::clone(&free));
+        let held = Arc::clone(&held);
+        let free = Arc::clone(&free);
         Box::pin(async move {
             if request.headers().contains_key("x-slow") {
                 held.store(true, Ordering::SeqCst);

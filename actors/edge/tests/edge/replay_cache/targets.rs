@@ -36,8 +36,8 @@ async fn request_goes_back_to_the_app_when_the_cached_target_is_gone() {
             assert_eq!(apps.get("/x").await.text(), "target", "{first}");
         }
         assert_eq!(apps.request_counts(), (1, 2), "{first}");
-        let (machine, app) =
-            (MachineId::from_bits(2), apps.cluster.snapshot(0).app_by_name("target").unwrap().app.id);
+        let machine = MachineId::from_bits(2);
+        let app = apps.cluster.snapshot(0).app_by_name("target").unwrap().app.id;
         match loss {
             TargetLoss::MachineDestroyed => apps.cluster.destroy(machine),
             TargetLoss::AppDestroyed => apps.cluster.destroy_app(app),

@@ -49,7 +49,8 @@ async fn source_and_workers(
     configure: impl Fn(&mut EdgeConfig),
 ) -> (TestCluster, SocketAddr) {
     let mut cluster = TestCluster::with(&["iad", "lhr"], configure);
-    let (hello, worker) = (cluster.app("hello"), cluster.app("worker"));
+    let hello = cluster.app("hello");
+    let worker = cluster.app("worker");
     cluster.machine(0, hello, source.address, HTTP);
     for target in targets {
         cluster.machine(1, worker, *target, services);
@@ -155,7 +156,8 @@ async fn replay_timeout_limits_the_connection_attempts_to_the_target() {
             let mut cluster = TestCluster::with(&["iad", "lhr"], |config| {
                 config.connect_timeout = Duration::from_millis(1_500);
             });
-            let (hello, worker) = (cluster.app("hello"), cluster.app("worker"));
+            let hello = cluster.app("hello");
+            let worker = cluster.app("worker");
             cluster.machine(0, hello, source.address, HTTP);
             cluster.machine(node, worker, silent, HTTP);
             cluster.publish();
@@ -187,7 +189,8 @@ async fn machine_is_not_ejected_after_the_timeout_of_a_replay() {
     let source = replaying_source("app=worker;timeout=300ms").await;
     let other = Server::with_handler(|_| text(200, "other")).await;
     let mut cluster = TestCluster::new(&["iad", "lhr"]);
-    let (hello, worker) = (cluster.app("hello"), cluster.app("worker"));
+    let hello = cluster.app("hello");
+    let worker = cluster.app("worker");
     cluster.machine(0, hello, source.address, HTTP);
     cluster.machine(0, worker, silent, HTTP);
     cluster.machine(1, worker, other.address, HTTP);
@@ -231,7 +234,8 @@ async fn replay_timeout_includes_waiting_for_capacity_or_a_start() {
                     config.starts = Some(Arc::new(NoStarts));
                 })
                 .await;
-            let (target, mut clients) = (MachineId::from_bits(2), JoinSet::new());
+            let target = MachineId::from_bits(2);
+            let mut clients = JoinSet::new();
             if full {
                 let mut request = request("GET", "/", "");
                 request.headers_mut().insert("host", "worker.localhost".parse().unwrap());

@@ -105,7 +105,8 @@ async fn transform_changes_only_the_request_that_the_target_receives() {
         (200, Some("gzip")),
         "the coding that the client accepts"
     );
-    let (first, second) = (&near.requests()[0], &far.requests()[0]);
+    let first = &near.requests()[0];
+    let second = &far.requests()[0];
     assert_eq!((first.target.as_str(), first.header("x-mine")), ("/old?a=b", Some("mine")));
     assert_eq!((second.target.as_str(), &*second.body), ("/new/path?param=value", &b"body"[..]));
     for (name, value) in [
@@ -137,7 +138,8 @@ async fn second_replay_does_not_keep_the_transform_of_the_first() {
     let mut request = request("GET", "/a", "");
     request.headers_mut().insert("x-mine", "1".parse().unwrap());
     assert_eq!(send(edge, request).await.text(), "back");
-    let (first, second) = (near.requests(), far.requests());
+    let first = near.requests();
+    let second = far.requests();
     assert_eq!((second[0].target.as_str(), second[0].header("x-mine")), ("/b", None));
     assert_eq!((first[1].target.as_str(), first[1].header("x-mine")), ("/a", Some("1")));
 }
@@ -159,8 +161,8 @@ async fn invalid_json_instruction_is_pa03_with_the_reason_only_in_explain() {
         (&long, "at most 65536 are read"),
         (&path, "transform.path is 40001 bytes long"),
     ] {
-        let (near, far) =
-            (replaying_server(body.to_owned()).await, Server::with_handler(|_| text(200, "far")).await);
+        let near = replaying_server(body.to_owned()).await;
+        let far = Server::with_handler(|_| text(200, "far")).await;
         let (cluster, edge) = near_and_far(&near, &far).await;
         let response = get(edge, "/").await;
         assert_eq!(
@@ -190,7 +192,8 @@ async fn compressed_or_missing_json_instruction_is_pa03_and_a_header_wins() {
         };
         answer
     };
-    let (near, far) = (Server::with_handler(answer).await, Server::with_handler(|_| text(200, "far")).await);
+    let near = Server::with_handler(answer).await;
+    let far = Server::with_handler(|_| text(200, "far")).await;
     let (_cluster, edge) = near_and_far(&near, &far).await;
     for (method, target, code) in [("GET", "/gzip", "PA03"), ("HEAD", "/", "PA03"), ("GET", "/both", "PR01")]
     {

@@ -88,7 +88,8 @@ async fn preferred_machine_at_its_hard_limit_is_replaced() {
         let full = cluster.machine(1, app, held.address, ONE_REQUEST_LIMIT);
         cluster.machine(1, app, free.address, ONE_REQUEST_LIMIT);
         cluster.publish();
-        let (edge, other) = (cluster.map_shared(0, 80).await, cluster.map_shared(through, 80).await);
+        let edge = cluster.map_shared(0, 80).await;
+        let other = cluster.map_shared(through, 80).await;
         let mut clients = JoinSet::new();
         clients.spawn(send(other, request_with(&[("fly-force-instance-id", &full.to_string())])));
         eventually("the Machine is full", || cluster.in_flight(full) == 1).await;

@@ -11,12 +11,11 @@ use crate::explain::explanation_of;
 #[tokio::test]
 async fn replay_loop_between_two_apps_stops_after_ten_replays() {
     for target_node in [0, 1] {
-        let (ping, pong) = (
-            Server::with_handler(|_| replay("app=pong")).await,
-            Server::with_handler(|_| replay("app=hello")).await,
-        );
+        let ping = Server::with_handler(|_| replay("app=pong")).await;
+        let pong = Server::with_handler(|_| replay("app=hello")).await;
         let mut cluster = TestCluster::new(&["iad", "lhr"]);
-        let (hello, other) = (cluster.app("hello"), cluster.app("pong"));
+        let hello = cluster.app("hello");
+        let other = cluster.app("pong");
         let first = cluster.machine(0, hello, ping.address, HTTP);
         let second = cluster.machine(target_node, other, pong.address, HTTP);
         cluster.publish();
@@ -66,7 +65,8 @@ async fn replays_to_a_failing_region_are_retried_only_within_the_budget() {
         })
         .await;
         let mut cluster = TestCluster::new(&["iad", "lhr"]);
-        let (hello, other) = (cluster.app("hello"), cluster.app("other"));
+        let hello = cluster.app("hello");
+        let other = cluster.app("other");
         cluster.machine(0, hello, source.address, HTTP);
         let failing_app = if target.starts_with("app") { other } else { hello };
         for _ in 0..4 {

@@ -49,7 +49,8 @@ pub(super) fn check(config: &MachineConfig) -> Result<(), InvalidConfig> {
 }
 
 fn check_files(config: &MachineConfig) -> Result<(), InvalidConfig> {
-    let (files, mut bytes) = (config.files().map_err(|error| invalid("files", error.to_string()))?, 0);
+    let files = config.files().map_err(|error| invalid("files", error.to_string()))?;
+    let mut bytes = 0;
     for (index, file) in files.iter().enumerate() {
         let at = format!("files[{index}]");
         check_path(&file.guest_path, format!("{at}.guest_path"))?;

@@ -123,7 +123,9 @@ impl MountPoints {
     fn walk(&mut self, path: &Path) -> Result<(Step, usize), MountError> {
         let root = open_path(Path::new("/"))?;
         let mut current = Step { folder: root, name: "/".into(), place: Place::Own, is_shared: false };
-        let (mut above, mut left, mut links) = (Vec::new(), reversed_names(path), 0);
+        let mut above = Vec::new();
+        let mut left = reversed_names(path);
+        let mut links = 0;
         while let Some(name) = left.pop() {
             if name == "/" || name == ".." {
                 let depth = if name == "/" { 0 } else { above.len().saturating_sub(1) };
@@ -202,11 +204,13 @@ impl MountPoints {
     /// Mounts a folder in memory over `folder`, and opens it. It shows the same entries, and gives the Machine's
     /// user no further permission to read them. It is empty if that user may not enter the original.
     pub(super) fn replace_by_copy(&mut self, folder: &File) -> io::Result<File> {
-        let (stage, access) = (Path::new(STAGE), self.access(&folder.metadata()?));
+        let stage = Path::new(STAGE);
+        let access = self.access(&folder.metadata()?);
         let is_closed = access & ENTER == 0;
         let mode = if is_closed { 0o755 } else { 0o750 | (access & (READ | ENTER)) };
         create_dir(stage)?;
-        let (flags, options) = (MsFlags::MS_NOSUID | MsFlags::MS_NODEV, format!("mode={mode:o},size=16m"));
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+        let options = format!("mode={mode:o},size=16m");
         mount(Some("machine"), stage, Some("tmpfs"), flags, Some(options.as_str()))?;
         if !is_closed {
             for entry in fs::read_dir(format!("/proc/self/fd/{}", folder.as_raw_fd()))? {

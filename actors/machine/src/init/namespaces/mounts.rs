@@ -22,7 +22,8 @@ pub(super) const NONE: Option<&str> = None;
 /// Bind-mounts an entry of this computer's file system at `to`. A symbolic link is copied. Sockets, pipes and
 /// devices are left out.
 pub(super) fn bind_entry(entry: &fs::DirEntry, to: &Path) -> io::Result<()> {
-    let (from, mut kind) = (entry.path(), entry.file_type()?);
+    let from = entry.path();
+    let mut kind = entry.file_type()?;
     if kind.is_symlink() {
         // A file may be mounted over the link.
         kind = fs::symlink_metadata(&from)?.file_type();
@@ -68,7 +69,9 @@ fn open_tree(folder: RawFd, path: &CStr, flags: libc::c_int) -> io::Result<Owned
 
 /// Moves a mount over an open file or folder.
 pub(super) fn attach(tree: impl AsFd, target: &File) -> io::Result<()> {
-    let (tree, target, empty) = (tree.as_fd().as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
+    let tree = tree.as_fd().as_raw_fd();
+    let target = target.as_raw_fd();
+    let empty = c"".as_ptr();
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
     #[allow(unsafe_code, reason = "the only pointers are to a static string")]
     let moved = unsafe { libc::syscall(libc::SYS_move_mount, tree, empty, target, empty, flags) };

@@ -45,7 +45,8 @@ fn make_dev(host: &Path) -> io::Result<()> {
     let dev = Path::new("/dev");
     for entry in fs::read_dir(host)? {
         let entry = entry?;
-        let (kind, to) = (entry.file_type()?, dev.join(entry.file_name()));
+        let kind = entry.file_type()?;
+        let to = dev.join(entry.file_name());
         if IN_DEV.iter().any(|own| dev.join(own) == to) {
             continue;
         }
@@ -81,7 +82,8 @@ pub(super) fn mount_in_dev() -> io::Result<()> {
 
 /// Bind-mounts a device if every user may open it.
 fn bind_device(entry: &fs::DirEntry, to: &Path) -> io::Result<()> {
-    let (kind, mode) = (entry.file_type()?, entry.metadata()?.permissions().mode());
+    let kind = entry.file_type()?;
+    let mode = entry.metadata()?.permissions().mode();
     if !(kind.is_char_device() || kind.is_block_device()) || mode & OPEN_TO_ALL != OPEN_TO_ALL {
         return Ok(());
     }
@@ -117,7 +119,8 @@ pub(super) fn make_sys(host: &Path) -> io::Result<()> {
 
 /// Shows the limits of this computer's control groups, which language runtimes read to choose the size of their heaps.
 pub(super) fn bind_cgroups(host: &Path) -> io::Result<()> {
-    let (groups, to) = (host.join("fs/cgroup"), Path::new("/sys/fs/cgroup"));
+    let groups = host.join("fs/cgroup");
+    let to = Path::new("/sys/fs/cgroup");
     if statfs(&groups).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC) {
         bind(&groups, to)?;
         read_only(to)?;
