@@ -70,7 +70,8 @@ async fn serve(mut stream: TcpStream) {
         let head = format!("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\n");
         [head.as_bytes(), body].concat()
     };
-    let (short, mut bulk) = (answer(BODY), Vec::new());
+    let short = answer(BODY);
+    let mut bulk = Vec::new();
     let instruction = |more: &str| {
         format!("HTTP/1.1 200 OK\r\nfly-replay: region={REPLAY_REGION}\r\n{more}content-length: 0\r\n\r\n")
     };

@@ -61,7 +61,9 @@ pub(crate) async fn saturate(to: SocketAddr, clients: usize, time: Duration) -> 
 async fn run_client(to: SocketAddr, end: Instant) -> anyhow::Result<u64> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     socket.connect(to).await?;
-    let (payload, mut buffer, mut returned) = ([7; PAYLOAD], [0; 2_048], 0);
+    let payload = [7; PAYLOAD];
+    let mut buffer = [0; 2_048];
+    let mut returned = 0;
     // Whether no datagram is in flight: at the start, and after a loss.
     let mut is_idle = true;
     while Instant::now() < end {

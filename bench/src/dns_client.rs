@@ -57,7 +57,8 @@ impl DnsClient {
     /// Sends queries as fast as answers arrive and returns the number of answers. Each answer must have this
     /// number of addresses.
     pub(crate) async fn saturate(&mut self, time: Duration, addresses: u16) -> anyhow::Result<u64> {
-        let (end, mut answered) = (Instant::now() + time, 0);
+        let end = Instant::now() + time;
+        let mut answered = 0;
         let mut answer = [0; 1_500];
         // Whether no query is in flight: at the start, and after a loss.
         let mut is_idle = true;

@@ -33,7 +33,9 @@ pub(crate) struct Spread {
 impl Figure {
     pub(crate) fn new(program: &str, version: &str, command: &str, values: Vec<f64>) -> Self {
         let invalid = values.is_empty().then(|| "nothing was measured".to_owned());
-        let (program, version, command) = (program.to_owned(), version.to_owned(), command.to_owned());
+        let program = program.to_owned();
+        let version = version.to_owned();
+        let command = command.to_owned();
         Self { program, version, command, values, core_share: None, invalid }
     }
 
@@ -101,7 +103,8 @@ mod tests {
     fn ratio_is_the_median_of_the_ratios_per_round() {
         let figure = |values: &[f64]| Figure::new("a", "1", "a", values.to_vec());
         // The host was half as fast in the second round.
-        let (one, other) = (figure(&[80.0, 40.0, 81.0]), figure(&[100.0, 50.0, 90.0]));
+        let one = figure(&[80.0, 40.0, 81.0]);
+        let other = figure(&[100.0, 50.0, 90.0]);
         assert_eq!(one.ratio(&other), 0.8);
         assert_eq!(one.ratio(&figure(&[40.0])), 2.0, "the ratio of the medians, because the rounds differ");
     }

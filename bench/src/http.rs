@@ -27,7 +27,8 @@ impl Client {
         let request = request.body(Full::new(body))?;
         let uri = request.uri().clone();
         let answer = self.0.request(request).await.with_context(|| format!("send a request to {uri}"))?;
-        let (status, body) = (answer.status(), answer.into_body().collect().await?.to_bytes());
+        let status = answer.status();
+        let body = answer.into_body().collect().await?.to_bytes();
         anyhow::ensure!(status.is_success(), "{uri} answered {status}: {}", String::from_utf8_lossy(&body));
         Ok(body)
     }

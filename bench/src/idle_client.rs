@@ -72,7 +72,8 @@ impl IdleClient {
 }
 
 async fn upgrade(address: SocketAddr) -> anyhow::Result<TcpStream> {
-    let (mut stream, mut head) = (TcpStream::connect(address).await?, Vec::with_capacity(1 << 10));
+    let mut stream = TcpStream::connect(address).await?;
+    let mut head = Vec::with_capacity(1 << 10);
     let fields = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
     stream
         .write_all(format!("GET {UPGRADE} HTTP/1.1\r\nHost: {HOST}\r\n{fields}\r\n\r\n").as_bytes())

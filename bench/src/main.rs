@@ -65,7 +65,8 @@ async fn run(CommandLine { rows, args }: &CommandLine) -> anyhow::Result<bool> {
     process::pin_self(LOAD_CORE)?;
     process::allow_all_files()?;
     let rows = if rows.is_empty() { ROWS.iter().collect() } else { rows.clone() };
-    let (mut reports, mut all_succeeded) = (Vec::new(), true);
+    let mut reports = Vec::new();
+    let mut all_succeeded = true;
     for row in rows {
         match row.run(args).await {
             Ok(measured) => {

@@ -61,7 +61,8 @@ pub(crate) async fn start_selected(
     args: &Args,
     app: SocketAddr,
 ) -> anyhow::Result<(Vec<Running>, Vec<(String, String)>)> {
-    let (mut running, mut skipped) = (Vec::new(), Vec::new());
+    let mut running = Vec::new();
+    let mut skipped = Vec::new();
     for program in programs {
         let builds = match &args.peers {
             // Skein is always measured, because the report compares it with the other programs.

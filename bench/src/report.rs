@@ -121,8 +121,9 @@ impl fmt::Display for Report {
         writeln!(f, "\n{} ({}; {})", self.title, self.unit, self.settings)?;
         for figure in &self.figures {
             let spread = figure.spread();
-            let (min, median, max) =
-                (format_value(spread.min), format_value(spread.median), format_value(spread.max));
+            let min = format_value(spread.min);
+            let median = format_value(spread.median);
+            let max = format_value(spread.max);
             write!(f, "  {:<22} {median:>9}   {min} to {max}", figure.program)?;
             if let Some(share) = figure.core_share {
                 let each = share / spread.median * 1e6;

@@ -102,9 +102,12 @@ impl Sample {
             all.iter().flat_map(|other| &other.pids).filter(|pid| !program.pids.contains(pid)).collect();
         let time_of_others =
             || others.iter().map(|pid| process::cpu_time(**pid)).sum::<anyhow::Result<Duration>>();
-        let (begin, before, others_before) = (Instant::now(), program.cpu_time()?, time_of_others()?);
+        let begin = Instant::now();
+        let before = program.cpu_time()?;
+        let others_before = time_of_others()?;
         let per_second = load.run_closed_loop(time).await?.per_second();
-        let (used, elapsed) = (program.cpu_time()?.saturating_sub(before), begin.elapsed());
+        let used = program.cpu_time()?.saturating_sub(before);
+        let elapsed = begin.elapsed();
         let available = elapsed.saturating_sub(time_of_others()?.saturating_sub(others_before));
         Ok(Self {
             per_second: per_second * elapsed.div_duration_f64(available),
@@ -143,7 +146,8 @@ mod tests {
     #[test]
     fn a_round_counts_for_all_programs_or_for_none() {
         let sample = |core_share| Sample { per_second: 1.0, core_share };
-        let (calm, noisy) = (vec![sample(0.97), sample(0.99)], vec![sample(0.60), sample(0.99)]);
+        let calm = vec![sample(0.97), sample(0.99)];
+        let noisy = vec![sample(0.60), sample(0.99)];
         assert_eq!(valid_rounds(vec![noisy.clone(), calm.clone(), noisy.clone()]), [calm]);
         assert_eq!(valid_rounds(vec![noisy.clone()]), [noisy], "shown as invalid, not hidden");
     }

@@ -36,14 +36,17 @@ pub(crate) fn draw(host: &Host, reports: &[Report]) -> String {
                 (None, _) => "#9a9a9a",
             };
             text(&mut inner, 16.0, y, "#000", &figure.program);
-            let (top, width) = (y - 12.0, x(spread.median) - LABEL_WIDTH);
+            let top = y - 12.0;
+            let width = x(spread.median) - LABEL_WIDTH;
             push(
                 &mut inner,
                 format_args!(
                     r#"<rect x="{LABEL_WIDTH}" y="{top:.1}" width="{width:.1}" height="14" fill="{color}"/>"#
                 ),
             );
-            let (middle, from, to) = (y - 5.0, x(spread.min), x(spread.max));
+            let middle = y - 5.0;
+            let from = x(spread.min);
+            let to = x(spread.max);
             push(
                 &mut inner,
                 format_args!(

@@ -73,7 +73,9 @@ impl Clients {
 
     /// Sends each request on a new connection with a full handshake, and returns their number.
     pub(crate) async fn requests(self, time: Duration) -> anyhow::Result<u64> {
-        let (config, end, mut tasks) = (config(false)?, Instant::now() + time, JoinSet::new());
+        let config = config(false)?;
+        let end = Instant::now() + time;
+        let mut tasks = JoinSet::new();
         for config in std::iter::repeat_n(config, self.count) {
             tasks.spawn(async move {
                 let mut count = 0;

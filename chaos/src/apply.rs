@@ -55,7 +55,8 @@ impl AppliedFaults {
         for (node, rules) in nodes.iter().zip(link_rules) {
             // A node that does not run gets its faults after its start.
             let Some(api) = node.api() else { continue };
-            let (name, incarnation) = (&node.spec.name, node.incarnation);
+            let name = &node.spec.name;
+            let incarnation = node.incarnation;
             let applied = self.0.entry(name.clone()).or_insert_with(|| Applied::none(incarnation));
             if applied.incarnation != incarnation {
                 *applied = Applied::none(incarnation);

@@ -77,7 +77,8 @@ fn confirm_machine_fault(
 /// checks. It counts if the Machine used to answer in much less time, or if the requests pile up.
 fn confirm_hang(id: MachineId, [before, previous]: [&Observation; 2], now: &Observation) -> Option<String> {
     let usual = before.traffic(id).cloned().unwrap_or_default();
-    let (old, new) = (previous.traffic(id)?, now.traffic(id)?);
+    let old = previous.traffic(id)?;
+    let new = now.traffic(id)?;
     let is_quiet = old.in_flight > 0 && new.in_flight > 0 && new.answers.count == old.answers.count;
     let is_overdue = usual.answers.count > 0
         && now.at.saturating_sub(previous.at).as_secs_f64() > 4.0 * usual.answers.mean_s();
@@ -109,7 +110,8 @@ fn confirm_node_fault(
     before: &Observation,
     now: &Observation,
 ) -> Option<String> {
-    let (old, new) = (before.report(node), now.report(node));
+    let old = before.report(node);
+    let new = now.report(node);
     let slower = |times: fn(&NodeMetrics) -> DurationTotal, delay_ms: u64, what: &str| {
         let (mean_s, added_s) = times(&new?.metrics).slowdown_since(times(&old?.metrics))?;
         // Half of the delay is enough, because some of the operations may have begun before the fault.
@@ -134,7 +136,8 @@ fn confirm_node_fault(
             (failed > 0).then(|| format!("{node}: {failed} queries for public names failed"))
         }
         NodeFault::Skew { ahead_ms } => {
-            let (old, new) = (old?, new?);
+            let old = old?;
+            let new = new?;
             let passed_s = new.read_at.as_secs_f64() - old.read_at.as_secs_f64();
             let ahead_s = new.metrics.clock_s - old.metrics.clock_s - passed_s;
             let is_skewed = ahead_s * 2e3 * ahead_ms.signum() as f64 >= ahead_ms.unsigned_abs() as f64;
@@ -152,7 +155,8 @@ fn confirm_node_fault(
         }
         NodeFault::Age { days } => {
             const DAY_S: f64 = 86_400.0;
-            let (old, new) = (old?.metrics.certificate_expires_s, new?.metrics.certificate_expires_s);
+            let old = old?.metrics.certificate_expires_s;
+            let new = new?.metrics.certificate_expires_s;
             ((old - new) * 2.0 >= f64::from(days) * DAY_S).then(|| match new / DAY_S {
                 left if left < 0.0 => format!("the certificate of {node} expired {:.0} days ago", -left),
                 left => format!("the certificate of {node} expires in {left:.0} days"),
@@ -210,8 +214,8 @@ fn confirm_restarted_actor(
     before: &Observation,
     now: &Observation,
 ) -> Option<String> {
-    let (old, new) =
-        (&before.report(node)?.metrics.actor_restarts, &now.report(node)?.metrics.actor_restarts);
+    let old = &before.report(node)?.metrics.actor_restarts;
+    let new = &now.report(node)?.metrics.actor_restarts;
     let kind = actor.split(' ').next().filter(|kind| new.contains_key(*kind)).unwrap_or("task");
     (new.get(kind)? > old.get(kind).unwrap_or(&0)).then(|| format!("{node} restarted a {kind} actor"))
 }
@@ -246,7 +250,8 @@ fn confirm_link_fault(
         LinkFault::Rate { .. } => packets("throttled"),
         LinkFault::Latency { delay_us, jitter_us } => {
             let rtt = |observation: &Observation| observation.peer(sender, receiver).map(|peer| peer.rtt_ms);
-            let (before, now) = (rtt(before)?, rtt(now)?);
+            let before = rtt(before)?;
+            let now = rtt(now)?;
             // The measured round trip is an average, so it approaches the new value gradually.
             let added_ms = (delay_us as f64 + jitter_us as f64 / 2.0) / 1e3;
             (now - before >= added_ms / 2.0).then(|| {

@@ -370,7 +370,8 @@ impl Faults {
             | Fault::CrashActor { .. } => 2,
             Fault::Kill { .. } => 3,
         });
-        let (mut healed, mut failed) = (Vec::new(), None);
+        let mut healed = Vec::new();
+        let mut failed = None;
         for fault in faults {
             match self.heal(&fault.id).await {
                 Ok(fault) => healed.push(fault),

@@ -148,7 +148,8 @@ async fn renew(State(runs): State<Runs>, Path(id): Path<String>) -> Response {
 async fn end(State(runs): State<Runs>, Path(id): Path<String>) -> Response {
     // The handler is dropped when its client disconnects, so a task undoes the effects.
     let (sender, result) = oneshot::channel();
-    let (ending_runs, ending_id) = (runs.clone(), id.clone());
+    let ending_runs = runs.clone();
+    let ending_id = id.clone();
     runs.spawn(async move {
         if let Err(Some(Err(error))) = sender.send(ending_runs.end(&ending_id, |_| true).await) {
             tracing::error!(error, "the effects of a scenario could not be undone");
@@ -308,7 +309,8 @@ impl Lease {
         let run: RunJson = begun.map_err(|error| error.message())?;
         let path = path!("{RUNS}/{}", run.id);
         let mut renewal = JoinSet::new();
-        let (renewing, renewed_path) = (client.with_timeout(RENEWAL), path.clone());
+        let renewing = client.with_timeout(RENEWAL);
+        let renewed_path = path.clone();
         renewal.spawn(async move {
             loop {
                 tokio::time::sleep(RENEWAL).await;

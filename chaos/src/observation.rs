@@ -148,7 +148,8 @@ pub(crate) fn changes(before: &Observation, now: &Observation) -> Vec<String> {
         let viewers = |observation: &Observation| {
             observation.viewers(node, |peer| !peer.alive || peer.suspect).join(", ")
         };
-        let (was, is) = (viewers(before), viewers(now));
+        let was = viewers(before);
+        let is = viewers(now);
         match (was.is_empty(), is.is_empty()) {
             (true, false) => lost.entry(is).or_default().push(node),
             (false, true) if now.report(node).is_some() => found.push(node),

@@ -23,7 +23,8 @@ pub fn rules<'a>(
     let mut tables: Vec<BTreeMap<usize, LinkRule>> = vec![BTreeMap::new(); nodes.len()];
     for fault in faults {
         let Fault::Link { from, to, one_way, effect } = fault else { continue };
-        let (mut senders, mut receivers) = (from.find(nodes)?, to.find(nodes)?);
+        let mut senders = from.find(nodes)?;
+        let mut receivers = to.find(nodes)?;
         match (from, to) {
             (Place::Named(_), Place::Everyone) => receivers.retain(|node| !senders.contains(node)),
             (Place::Everyone, Place::Named(_)) => senders.retain(|node| !receivers.contains(node)),
@@ -105,7 +106,8 @@ mod tests {
                 rules.iter().map(move |link| (sender.name.to_string(), link.peer.to_string()))
             });
             let links: Vec<(String, String)> = links.collect();
-            let (node, other) = (name.to_owned(), "lhr-1".to_owned());
+            let node = name.to_owned();
+            let other = "lhr-1".to_owned();
             assert_eq!(links, [(node.clone(), other.clone()), (other, node)]);
         }
     }

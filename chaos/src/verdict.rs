@@ -136,7 +136,8 @@ fn check_answers(record: &RunRecord) -> Finding {
 }
 
 fn check_failures(record: &RunRecord) -> Vec<Finding> {
-    let (expect, traffic) = (&record.expect, &record.traffic);
+    let expect = &record.expect;
+    let traffic = &record.traffic;
     let share = if traffic.sent == 0 { 0.0 } else { traffic.failed as f64 * 100.0 / traffic.sent as f64 };
     let observed = format!("{} of {} ({share:.2} %)", traffic.failed, traffic.sent);
     let mut findings = Vec::new();
@@ -193,7 +194,8 @@ fn check_recovery(record: &RunRecord) -> Option<Finding> {
     let late = record.traffic.outages.iter().filter(|outage| outage.lasted_ms > limit);
     let evidence: Vec<String> = late
         .map(|outage| {
-            let (failed, lasted) = (outage.failed, seconds(outage.lasted_ms));
+            let failed = outage.failed;
+            let lasted = seconds(outage.lasted_ms);
             format!("after `{}` at {}: {failed} failed, for {lasted}", outage.after, seconds(outage.at_ms))
         })
         .collect();
@@ -277,7 +279,8 @@ fn check_repetitions(record: &RunRecord) -> Option<Finding> {
 }
 
 fn check_count(limits: &ExpectedCount, seen: Option<u64>) -> Finding {
-    let (least, most) = (limits.at_least.unwrap_or(0), limits.at_most.unwrap_or(u64::MAX));
+    let least = limits.at_least.unwrap_or(0);
+    let most = limits.at_most.unwrap_or(u64::MAX);
     let range = match (limits.at_least, limits.at_most) {
         (Some(_), Some(_)) => format!("{least} to {most}"),
         (None, Some(_)) => format!("at most {most}"),

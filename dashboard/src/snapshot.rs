@@ -18,7 +18,8 @@ const SCRIPT_LINK: &str = "<script type=\"module\" src=\"main.js\"></script>";
 
 /// Returns an HTML file that shows `json`, the recorded responses of the API.
 pub fn snapshot(json: &str) -> String {
-    let (style, script) = (content("style.css"), script());
+    let style = content("style.css");
+    let script = script();
     let hash = |text: &str| BASE64.encode(digest(&SHA256, text.as_bytes()).as_ref());
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; base-uri 'none'; \
@@ -59,7 +60,8 @@ fn content(name: &str) -> &'static str {
 
 /// All modules as one script, each after those that it imports.
 fn script() -> String {
-    let (mut script, mut added) = (String::new(), Vec::new());
+    let mut script = String::new();
+    let mut added = Vec::new();
     add(MAIN, &mut script, &mut added);
     script
 }
@@ -69,7 +71,8 @@ fn add(name: &'static str, script: &mut String, added: &mut Vec<&'static str>) {
         return;
     }
     added.push(name);
-    let (mut body, mut exports) = (String::new(), Vec::new());
+    let mut body = String::new();
+    let mut exports = Vec::new();
     for line in content(name).lines() {
         if let Some((names, module)) = import(line) {
             add(module, script, added);
@@ -117,7 +120,8 @@ mod tests {
             assert!(!html.contains(link), "{link}");
         }
         assert!(html.contains("default-src 'none'"));
-        let (policy, style) = (html.find("Content-Security-Policy").unwrap(), html.find("<style>").unwrap());
+        let policy = html.find("Content-Security-Policy").unwrap();
+        let style = html.find("<style>").unwrap();
         assert!(policy < style, "the policy applies to everything after it");
     }
 

@@ -172,7 +172,9 @@ fn check_instruction(parsed: Result<Replay, ReplayError>, length: usize) {
 pub fn replay_cache(bytes: &[u8]) {
     let mut parts = bytes.splitn(3, |byte| *byte == 0);
     let mut part = || parts.next().unwrap_or_default();
-    let (pattern, path, header) = (part(), part(), part());
+    let pattern = part();
+    let path = part();
+    let header = part();
     let found: Vec<&[u8]> = prefixes(path).collect();
     assert!(found.len() <= MAX_SEGMENTS + 1 && found.is_sorted_by(|a, b| a.len() > b.len()), "{found:?}");
     assert!(found.iter().all(|prefix| prefix.len() <= MAX_PREFIX && covers(prefix, path)), "{found:?}");
@@ -197,7 +199,8 @@ pub fn replay_cache(bytes: &[u8]) {
 /// # Panics
 /// The property does not hold.
 pub fn heads(bytes: &[u8]) {
-    let (mut at_once, mut bytewise) = (HeadScanner::default(), HeadScanner::default());
+    let mut at_once = HeadScanner::default();
+    let mut bytewise = HeadScanner::default();
     let found = at_once.scan(bytes);
     let found_bytewise = bytes.iter().enumerate().find_map(|(at, byte)| {
         bytewise.scan(std::slice::from_ref(byte)).map(|found| match found {
@@ -298,7 +301,9 @@ pub fn frames(bytes: &[u8]) {
 /// # Panics
 /// The property does not hold.
 pub fn sixpn(bytes: &[u8]) {
-    let (own_node, other_node, network) = (NodeNumber(1), NodeNumber(2), NetworkId(7));
+    let own_node = NodeNumber(1);
+    let other_node = NodeNumber(2);
+    let network = NetworkId(7);
     let machine = PrivateAddress { network, node: own_node, number: 5 };
     for origin in [Origin::Own(machine.address()), Origin::Node(other_node)] {
         match route(bytes, origin, own_node) {

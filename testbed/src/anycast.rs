@@ -111,8 +111,9 @@ impl Anycast {
             return Ok(*front);
         }
         let io = TestbedError::io("listen on loopback for the anycast front");
-        let (testbed, version, port) =
-            (&self.0.testbed, if public.is_ipv4() { "4" } else { "6" }, public.port().to_string());
+        let testbed = &self.0.testbed;
+        let version = if public.is_ipv4() { "4" } else { "6" };
+        let port = public.port().to_string();
         let words = [testbed.dir().name().as_str(), from.as_str(), app.as_str(), version, &port];
         let listener =
             LocalPort::usual(&words, &format!("{app} from {from}"), testbed.progress()).await.map_err(io)?;

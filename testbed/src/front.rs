@@ -138,7 +138,8 @@ async fn change_node(
     let result = match verb.as_str() {
         "restart" => {
             // A task of its own: the node must start again although the client disconnects, which drops this handler.
-            let (testbed, name) = (testbed.clone(), name.clone());
+            let testbed = testbed.clone();
+            let name = name.clone();
             let restart = shared.tasks.spawn(async move { testbed.restart(&name).await.map(drop) });
             restart.await.unwrap_or(Err(TestbedError::Ending))
         }
@@ -238,14 +239,15 @@ async fn send_request(
         Ok(Json(json)) => json,
         Err(error) => return refusal(StatusCode::BAD_REQUEST, &error.body_text()),
     };
-    let (app, from) = (json.app.clone(), Some(json.from.clone()));
+    let app = json.app.clone();
+    let from = Some(json.from.clone());
     let is_secure =
         match shared.testbed.client(shared.testbed.api_url(), send::TIMEOUT).urls().optional().await {
             Ok(apps) => apps.and_then(|mut apps| apps.remove(&app)).is_some_and(|urls| urls.is_secure()),
             Err(error) => return refusal(StatusCode::BAD_GATEWAY, &ErrorChain(&error).to_string()),
         };
-    let (port, authority) =
-        (if is_secure { 443 } else { 80 }, is_secure.then(|| shared.testbed.dir().ca_pem()));
+    let port = if is_secure { 443 } else { 80 };
+    let authority = is_secure.then(|| shared.testbed.dir().ca_pem());
     let endpoint = EndpointRequest { app, port, node: None, from, protocol: None, with_proxy_header: false };
     let bytes = serde_json::to_vec(&endpoint).unwrap_or_default();
     let mut request = Request::new(Body::from(bytes));

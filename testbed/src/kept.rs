@@ -45,7 +45,8 @@ impl ClusterDir {
             return Ok(None);
         }
         let damaged = || self.unreadable(self.kept_mark())(io::ErrorKind::InvalidData.into());
-        let (mut nodes, mut isolation) = (Vec::new(), None);
+        let mut nodes = Vec::new();
+        let mut isolation = None;
         for name in
             std::fs::read_to_string(self.kept_mark()).map_err(self.unreadable(self.kept_mark()))?.lines()
         {

@@ -192,7 +192,8 @@ impl Node {
                 None => ProcessState::Exited("was not started".into()),
             };
             let ready = state.ready && process_state == ProcessState::Running;
-            let (bound, incarnation) = (state.bound.clone(), state.incarnation);
+            let bound = state.bound.clone();
+            let incarnation = state.incarnation;
             NodeView { spec: self.spec.clone(), bound, process_state, incarnation, ready }
         })
     }

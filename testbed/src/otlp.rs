@@ -54,8 +54,10 @@ impl Collector {
             let listener = std::net::TcpListener::bind(("127.0.0.1", 0))?;
             listener.set_nonblocking(true).map(|()| listener)
         };
-        let (grpc, http) = (listen()?, listen()?);
-        let (grpc_address, http_address) = (grpc.local_addr()?, http.local_addr()?);
+        let grpc = listen()?;
+        let http = listen()?;
+        let grpc_address = grpc.local_addr()?;
+        let http_address = http.local_addr()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stop_requested) = oneshot::channel::<()>();
         let (end_guard, ended) = oneshot::channel::<()>();

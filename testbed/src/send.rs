@@ -109,10 +109,12 @@ pub(crate) async fn send(
         let Exchange { response, connection: _open } =
             skein_http::send_http1(stream, request.map(Body::new)).await.map_err(|error| failed(&error))?;
         let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-        let (request_id, location) = (header("fly-request-id"), header(LOCATION.as_str()));
+        let request_id = header("fly-request-id");
+        let location = header(LOCATION.as_str());
         let status = response.status().as_u16();
         let mut body = response.into_body();
-        let (mut shown, mut length) = (Vec::new(), 0);
+        let mut shown = Vec::new();
+        let mut length = 0;
         while length < MAX_BODY
             && let Some(frame) = body.frame().await
         {

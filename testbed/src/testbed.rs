@@ -101,8 +101,10 @@ impl Testbed {
         else {
             return;
         };
-        let (changes, name) = (self.0.changes.clone(), node.spec.name.clone());
-        let (progress, ending) = (self.0.starter.progress.clone(), self.0.ending.subscribe());
+        let changes = self.0.changes.clone();
+        let name = node.spec.name.clone();
+        let progress = self.0.starter.progress.clone();
+        let ending = self.0.ending.subscribe();
         let task = async move {
             while process_state.changed().await.is_ok() {
                 changes.send_modify(|count| *count += 1);

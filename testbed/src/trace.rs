@@ -24,10 +24,13 @@ pub fn render(trace: &TraceJson) -> Vec<String> {
     lines.push(format!("{:>10}  {:>10}  {:<location_width$}  SPAN", "START", "TOOK", "WHERE"));
     for row in &rows {
         let span = row.span;
-        let (at, duration) =
-            (span.start_unix_ns - begin, span.end_unix_ns.saturating_sub(span.start_unix_ns));
+        let at = span.start_unix_ns - begin;
+        let duration = span.end_unix_ns.saturating_sub(span.start_unix_ns);
         let bar = bar(at, duration, end - begin);
-        let (at, duration, location, label) = (millis(at), millis(duration), location(span), label(row));
+        let at = millis(at);
+        let duration = millis(duration);
+        let location = location(span);
+        let label = label(row);
         lines.push(format!(
             "{at:>10}  {duration:>10}  {location:<location_width$}  {label:<label_width$}  {bar}"
         ));

@@ -95,7 +95,8 @@ async fn failed_start_is_reported_with_the_end_of_the_log() {
 
 #[tokio::test]
 async fn node_runs_the_earlier_release_until_its_first_restart() {
-    let (dir, earlier_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let earlier_dir = tempfile::tempdir().unwrap();
     let program = fake::program(dir.path(), "fake_node");
     // The earlier release refuses a key that it does not know, and counts its starts.
     let starts = earlier_dir.path().join("starts");

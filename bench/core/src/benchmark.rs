@@ -81,8 +81,10 @@ impl Benchmark {
 }
 
 fn decision(machines: u64) -> Box<dyn FnMut()> {
-    let (snapshot, regions) = (ClusterState::new(machines, 10).snapshot, Regions::default());
-    let (mut rng, constraint) = (Seed::new(1), Constraint::default());
+    let snapshot = ClusterState::new(machines, 10).snapshot;
+    let regions = Regions::default();
+    let mut rng = Seed::new(1);
+    let constraint = Constraint::default();
     Box::new(move || {
         let Some(app) = snapshot.apps.get(&APP) else { return };
         let verdicts = balance::verdicts(app, &snapshot, 80, &constraint, &AllNear, &Estimates::default(), 1);
@@ -93,8 +95,10 @@ fn decision(machines: u64) -> Box<dyn FnMut()> {
 }
 
 fn decision_with_record() -> Box<dyn FnMut()> {
-    let (snapshot, regions) = (ClusterState::new(3, 10).snapshot, Regions::default());
-    let (mut rng, constraint) = (Seed::new(1), Constraint::default());
+    let snapshot = ClusterState::new(3, 10).snapshot;
+    let regions = Regions::default();
+    let mut rng = Seed::new(1);
+    let constraint = Constraint::default();
     let region = "iad".parse().expect("invariant: a region");
     let records = RequestRecords::new(4_096);
     let mut request = 0;
@@ -136,13 +140,15 @@ fn replay() -> Box<dyn FnMut()> {
 }
 
 fn edit_headers() -> Box<dyn FnMut()> {
-    let (request_headers, response_headers, server) =
-        (request_headers(), response_headers(), HeaderValue::from_static("Skein/1"));
+    let request_headers = request_headers();
+    let response_headers = response_headers();
+    let server = HeaderValue::from_static("Skein/1");
     let region = "iad".parse().expect("invariant: a region");
     let shared = SharedHeaders::new(([198, 51, 100, 7], 5000).into(), ([203, 0, 113, 1], 80).into(), region);
     let id = HeaderValue::from_static("01JNRQ9VVKJ7HZFMJWJB3M3RYN-iad");
     Box::new(move || {
-        let (mut request_headers, mut response_headers) = (request_headers.clone(), response_headers.clone());
+        let mut request_headers = request_headers.clone();
+        let mut response_headers = response_headers.clone();
         let forward = Forward {
             shared: &shared,
             request_id: id.clone(),

@@ -68,7 +68,8 @@ fn has_benchmark(program: &Path, name: &str) -> anyhow::Result<bool> {
 }
 
 fn instructions_per_run(program: &Path, benchmark: Benchmark, planted: bool) -> anyhow::Result<f64> {
-    let (few, many) = (benchmark.repetitions(), benchmark.repetitions() * 3);
+    let few = benchmark.repetitions();
+    let many = benchmark.repetitions() * 3;
     let less = count(program, &benchmark.name(), few, planted)?;
     let more = count(program, &benchmark.name(), many, planted)?;
     Ok(more.saturating_sub(less) as f64 / (many - few) as f64)

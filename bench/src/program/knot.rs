@@ -12,8 +12,10 @@ const ZONE: &str =
 
 fn start() -> anyhow::Result<StartResult> {
     let Some(version) = version("knotd", "-V") else { return Ok(missing("knot")) };
-    let (dir, port) = (tempfile::tempdir()?, free_port()?);
-    let (config, folder) = (dir.path().join("knot.conf"), dir.path().display());
+    let dir = tempfile::tempdir()?;
+    let port = free_port()?;
+    let config = dir.path().join("knot.conf");
+    let folder = dir.path().display();
     std::fs::write(dir.path().join("apps.example.net.zone"), ZONE)?;
     let text = format!(
         "server:\n  listen: 127.0.0.1@{port}\n  rundir: {folder}\n  udp-workers: 1\ndatabase:\n  storage: {folder}\n\
@@ -24,6 +26,8 @@ fn start() -> anyhow::Result<StartResult> {
     let command = command_line(invocation.arg("-c").arg(&config));
     let process = ChildGuard::start(&mut invocation)?;
     let pids = vec![process.pid()];
-    let (name, address, guard) = ("knot".into(), loopback(port), Box::new((process, dir)));
+    let name = "knot".into();
+    let address = loopback(port);
+    let guard = Box::new((process, dir));
     Ok(StartResult::Running(Running { name, version, command, address, pids, guard }))
 }

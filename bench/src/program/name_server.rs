@@ -15,8 +15,11 @@ pub(crate) const SKEIN: Program = Program { name: "skein", start: |args, _| star
 const START_INTERVAL: Duration = Duration::from_millis(100);
 
 fn start(args: &Args) -> anyhow::Result<StartResult> {
-    let (dir, port, api) = (tempfile::tempdir()?, free_port()?, loopback(free_port()?));
-    let (config, data_dir) = (dir.path().join("node.toml"), dir.path().join("data"));
+    let dir = tempfile::tempdir()?;
+    let port = free_port()?;
+    let api = loopback(free_port()?);
+    let config = dir.path().join("node.toml");
+    let data_dir = dir.path().join("data");
     let text = format!(
         "name = \"iad-1\"\nregion = \"iad\"\ndata_dir = {data_dir:?}\nbootstrap = true\nbase_domain = \"apps.example.net\"\n\
          api_bind = \"{api}\"\npublic_bind = \"127.0.0.1\"\npublic_addresses = [\"192.0.2.1\"]\nlog = \"error\"\n\
@@ -39,8 +42,10 @@ fn start(args: &Args) -> anyhow::Result<StartResult> {
         let output = skein.args(line.split(' ')).output()?;
         anyhow::ensure!(output.status.success(), "skein {line}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    let (version, pids) =
-        (version(&program, "--version").context("skein has no version")?, vec![process.pid()]);
-    let (name, address, guard) = ("skein".into(), loopback(port), Box::new((process, dir)));
+    let version = version(&program, "--version").context("skein has no version")?;
+    let pids = vec![process.pid()];
+    let name = "skein".into();
+    let address = loopback(port);
+    let guard = Box::new((process, dir));
     Ok(StartResult::Running(Running { name, version, command, address, pids, guard }))
 }

@@ -55,7 +55,8 @@ fn start_stream(app: SocketAddr, protocol: &str) -> anyhow::Result<StartResult> 
         return Ok(missing("libnginx-mod-stream"));
     }
     let folder = tempfile::tempdir()?;
-    let (root, address) = (folder.path().display(), loopback(free_port()?));
+    let root = folder.path().display();
+    let address = loopback(free_port()?);
     let config = folder.path().join("nginx.conf");
     let text = format!(
         "load_module {STREAM_MODULE};
@@ -67,8 +68,10 @@ stream {{ server {{ listen {address}{protocol}; proxy_pass {app}; }} }}
     std::fs::write(&config, text)?;
     let mut invocation = on_cores(&[PROXY_CORE], "nginx");
     invocation.arg("-c").arg(&config).arg("-e").arg(folder.path().join("error.log"));
-    let (command, process) = (command_line(&invocation), ChildGuard::start(&mut invocation)?);
-    let (name, pids) = ("nginx".into(), vec![process.pid()]);
+    let command = command_line(&invocation);
+    let process = ChildGuard::start(&mut invocation)?;
+    let name = "nginx".into();
+    let pids = vec![process.pid()];
     let guard = Box::new((process, folder));
     Ok(StartResult::Running(Running { name, version, command, address, pids, guard }))
 }
@@ -88,7 +91,9 @@ fn start_chain(
 ) -> anyhow::Result<StartResult> {
     let Some(version) = version("nginx", "-v") else { return Ok(missing("nginx-light")) };
     let dir = tempfile::tempdir()?;
-    let (mut address, mut processes, mut command) = (app, Vec::new(), String::new());
+    let mut address = app;
+    let mut processes = Vec::new();
+    let mut command = String::new();
     for hop in 0..hops {
         let listen = loopback(free_port()?);
         let root = dir.path().join(hop.to_string());

@@ -92,8 +92,8 @@ pub(crate) fn version(program: &str, flag: &str) -> Option<String> {
 
 /// Writes a certificate like Skein's (ECDSA P-256, no intermediate ones) and its key into one file of `folder`.
 pub(super) fn write_certificate(folder: &Path) -> anyhow::Result<PathBuf> {
-    let (certified, file) =
-        (rcgen::generate_simple_self_signed([HOST.to_owned()])?, folder.join("certificate.pem"));
+    let certified = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
+    let file = folder.join("certificate.pem");
     std::fs::write(&file, certified.cert.pem() + &certified.signing_key.serialize_pem())?;
     Ok(file)
 }

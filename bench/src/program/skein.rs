@@ -148,7 +148,8 @@ fn start_measured(args: &Args, app: SocketAddr, layout: &Layout) -> anyhow::Resu
     let cluster = Cluster::up(&args.skein, Cores::Proxy, &flags)?;
     let toml = cluster.home.path().join("fly.toml");
     std::fs::write(&toml, layout.toml)?;
-    let (toml, app) = (toml.to_string_lossy(), app.to_string());
+    let toml = toml.to_string_lossy();
+    let app = app.to_string();
     cluster.skein(&["deploy", "-c", &toml, "--regions", layout.machines, "--external", &app])?;
     with_endpoint(cluster, &format!("skein, {}", layout.label), &["--port", layout.port])
 }

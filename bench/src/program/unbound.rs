@@ -21,7 +21,9 @@ fn start() -> anyhow::Result<StartResult> {
     let command = command_line(&invocation);
     let process = ChildGuard::start(&mut invocation)?;
     let pids = vec![process.pid()];
-    let (name, address, guard) = ("unbound".into(), loopback(port), Box::new((process, dir)));
+    let name = "unbound".into();
+    let address = loopback(port);
+    let guard = Box::new((process, dir));
     Ok(StartResult::Running(Running { name, version, command, address, pids, guard }))
 }
 

@@ -57,7 +57,8 @@ async fn measure(
             first.exchange().await?;
         }
         drop(first);
-        let (before, mut clients) = (program.memory()?.anonymous, Vec::new());
+        let before = program.memory()?.anonymous;
+        let mut clients = Vec::new();
         for _ in 0..count {
             clients.push(open(program, protocol).await?);
         }

@@ -51,13 +51,14 @@ pub(super) async fn public(args: &Args) -> anyhow::Result<Report> {
     std::fs::write(&queries, "bench.apps.example.net A\n")?;
     let figures = rounds(args)
         .run(&programs, async |program, time| {
-            let (port, seconds) = (program.address.port().to_string(), time.as_secs_f64().to_string());
+            let port = program.address.port().to_string();
+            let seconds = time.as_secs_f64().to_string();
             let mut dnsperf = std::process::Command::new("dnsperf");
             dnsperf.args(["-s", "127.0.0.1", "-p", &port, "-l", &seconds, "-e", "-d"]).arg(queries.path());
             let before = program.cpu_time()?;
             let output = dnsperf.output().context("run dnsperf (Debian package dnsperf)")?;
-            let (used, text) =
-                (program.cpu_time()?.saturating_sub(before), String::from_utf8_lossy(&output.stdout));
+            let used = program.cpu_time()?.saturating_sub(before);
+            let text = String::from_utf8_lossy(&output.stdout);
             let answers =
                 text.split_once("NOERROR ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<f64>().ok());
             Ok(used.as_secs_f64() * 1e6
@@ -106,7 +107,8 @@ pub(super) async fn stop(args: &Args) -> anyhow::Result<Report> {
         cluster.skein(&["machines", "start", id])?;
     }
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
-    let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
+    let p99 = format_value(figure.quantile(0.99));
+    let max = format_value(figure.quantile(1.0));
     let settings = format!(
         "median of {} stops, from the call until the last of {} nodes gives no address, no simulated latency; \
          p99 {p99} ms, at most {max} ms; goal: p99 at most 500 ms",

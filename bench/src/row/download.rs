@@ -21,7 +21,9 @@ pub(super) async fn raw(args: &Args) -> anyhow::Result<Report> {
         program.ready("/").await?;
     }
     let figures = rounds(args).run(&programs, async |program, time| {
-        let (before, end, mut tasks) = (program.cpu_time()?, Instant::now() + time, JoinSet::new());
+        let before = program.cpu_time()?;
+        let end = Instant::now() + time;
+        let mut tasks = JoinSet::new();
         for _ in 0..STREAMS {
             tasks.spawn(Client::connect(program.address, BULK).await?.fetch_bulk_until(end));
         }

@@ -34,7 +34,8 @@ pub(super) async fn requests(args: &Args) -> anyhow::Result<Report> {
     let run = ["machine", "run", "-a", "client", "--region", "iad", "--json", "--", "sleep", "3600"];
     let client = json(&run)?;
     let client = client["id"].as_str().context("the Machine has no id")?;
-    let (seconds, connections) = (format!("{}s", args.seconds), args.connections.to_string());
+    let seconds = format!("{}s", args.seconds);
+    let connections = args.connections.to_string();
     let targets = [("skein, flycast", address("private_v6")?), ("skein, public address", address("v6")?)];
     let mut values = [Vec::new(), Vec::new()];
     for _ in 0..args.rounds {

@@ -26,7 +26,8 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Measures a node with many apps beside one with few.
 pub(super) async fn apps(args: &Args) -> anyhow::Result<Vec<Report>> {
-    let (app, mut programs) = (App::start().await?, Vec::new());
+    let app = App::start().await?;
+    let mut programs = Vec::new();
     for count in [args.apps, FEW_APPS] {
         for mut program in start_selected(&[ONE_HOP], args, app.address).await?.0 {
             create_apps(&program, "app", count - 1, CALLERS).await?;
@@ -57,7 +58,8 @@ pub(super) async fn apps(args: &Args) -> anyhow::Result<Vec<Report>> {
 }
 
 async fn create_apps(program: &Running, prefix: &str, count: usize, callers: usize) -> anyhow::Result<()> {
-    let (cluster, mut tasks) = (cluster_of(program)?, JoinSet::new());
+    let cluster = cluster_of(program)?;
+    let mut tasks = JoinSet::new();
     let url = format!("{}/v1/apps", cluster.json["nodes"][0]["api"].as_str().context("no API")?);
     for caller in 0..callers {
         let call = |number| {
@@ -67,7 +69,8 @@ async fn create_apps(program: &Running, prefix: &str, count: usize, callers: usi
         };
         let calls: Vec<_> = (caller..count).step_by(callers).map(call).collect();
         tasks.spawn(async move {
-            let (client, count) = (Client::new(), calls.len() as u64);
+            let client = Client::new();
+            let count = calls.len() as u64;
             for (request, body) in calls {
                 client.send_body(request, body.into()).await?;
             }
@@ -79,7 +82,9 @@ async fn create_apps(program: &Running, prefix: &str, count: usize, callers: usi
 
 /// Measures a large cluster without apps, once for each build.
 pub(super) async fn nodes(args: &Args) -> anyhow::Result<Vec<Report>> {
-    let (count, mut starts, mut loads) = (args.idle_nodes.to_string(), Vec::new(), Vec::new());
+    let count = args.idle_nodes.to_string();
+    let mut starts = Vec::new();
+    let mut loads = Vec::new();
     for (name, args) in args.builds() {
         let began = Instant::now();
         let cluster = Cluster::up(&args.skein, Cores::All, &["--nodes", &count, "--no-demo"])?;

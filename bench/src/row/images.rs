@@ -61,7 +61,8 @@ impl Bench {
         self.add_layer(|folder| {
             let mut random = fs::File::open("/dev/urandom")?;
             for number in 0..count {
-                let (mut bytes, parent) = (Vec::new(), folder.join((number / 50).to_string()));
+                let mut bytes = Vec::new();
+                let parent = folder.join((number / 50).to_string());
                 random.by_ref().take(FILE_BYTES).read_to_end(&mut bytes)?;
                 fs::create_dir_all(&parent)?;
                 fs::write(
@@ -115,7 +116,8 @@ impl Bench {
 pub(super) async fn start(args: &Args) -> anyhow::Result<Report> {
     let bench = Bench::new(args)?;
     bench.add_files(FILES_OF_IMAGE)?;
-    let ((of_image, _), (of_folder, _)) = (bench.create(&["--image", &bench.image()])?, bench.create(&[])?);
+    let (of_image, _) = bench.create(&["--image", &bench.image()])?;
+    let (of_folder, _) = bench.create(&[])?;
     bench.start_and_stop(&of_image)?;
     let rounds =
         (0..args.rounds).map(|_| Ok((bench.start_and_stop(&of_image)?, bench.start_and_stop(&of_folder)?)));
@@ -138,7 +140,8 @@ pub(super) async fn unpack(args: &Args) -> anyhow::Result<Report> {
         bench.add_files(1)?;
         let (id, _) = bench.create(&["--image", &bench.image()])?;
         bench.sh("sync")?;
-        let (first_start, begin) = (bench.start_and_stop(&id)?, Instant::now());
+        let first_start = bench.start_and_stop(&id)?;
+        let begin = Instant::now();
         bench.sh(&format!("umoci raw unpack --image layout:1 unpacked-{round}"))?;
         Ok((first_start, begin.elapsed().as_secs_f64() * 1e3))
     });
@@ -166,7 +169,8 @@ pub(super) async fn change(args: &Args) -> anyhow::Result<Report> {
 
 /// Another cluster is the registry.
 pub(super) async fn pull(args: &Args) -> anyhow::Result<Report> {
-    let (source, bench) = (Bench::new(args)?, Bench::new(args)?);
+    let source = Bench::new(args)?;
+    let bench = Bench::new(args)?;
     source.add_layer(|folder| {
         source.sh(&format!("head -c {BYTES_OF_PULL} /dev/urandom > '{}/big'", folder.display()))
     })?;
@@ -181,7 +185,8 @@ pub(super) async fn pull(args: &Args) -> anyhow::Result<Report> {
 
     let pid = bench.cluster.pids()?[0];
     let megabytes = || crate::process::memory(pid).map(|memory| memory.rss as f64 / f64::from(1 << 20));
-    let (before, mut peak) = (megabytes()?, 0.0_f64);
+    let before = megabytes()?;
+    let mut peak = 0.0_f64;
     std::thread::scope(|scope| {
         let pull = scope.spawn(|| bench.start_and_stop(&bench.create(&["--image", &image])?.0));
         while !pull.is_finished() {

@@ -42,7 +42,8 @@ pub(super) async fn idle(args: &Args) -> anyhow::Result<Vec<Report>> {
 
 /// Waits until the resident memory is stable.
 async fn settled(program: &Running) -> anyhow::Result<Memory> {
-    let (mut last, mut stable) = (program.memory()?.rss, 0);
+    let mut last = program.memory()?.rss;
+    let mut stable = 0;
     for _ in 0..MAX_MEASUREMENTS {
         tokio::time::sleep(INTERVAL).await;
         let now = program.memory()?.rss;

@@ -67,7 +67,8 @@ pub(super) async fn bulk(args: &Args) -> anyhow::Result<Report> {
         let server = run_machine(&sender.cluster, "lhr", &["iperf3", "-s"], "private_ip")?;
         senders.push((sender, server, Vec::new()));
     }
-    let (pair, mut other) = (WireGuardPair::start()?, Vec::new());
+    let pair = WireGuardPair::start()?;
+    let mut other = Vec::new();
     for _ in 0..args.rounds {
         for (sender, server, values) in &mut senders {
             values.push(sender.measure(args, &["-c", server])?);
@@ -83,7 +84,8 @@ pub(super) async fn bulk(args: &Args) -> anyhow::Result<Report> {
 
 /// Measures both directions of a connection that the node carries out of the private network.
 pub(super) async fn outside(args: &Args) -> anyhow::Result<Report> {
-    let (port, mut figures) = (free_port()?.to_string(), Vec::new());
+    let port = free_port()?.to_string();
+    let mut figures = Vec::new();
     let _server = ChildGuard::start(on_all_cores("iperf3").args(["-s", "-B", "127.0.0.1", "-p", &port]))?;
     for (name, args) in args.builds() {
         let sender = Sender::start(name, &args, "iad")?;
@@ -142,7 +144,9 @@ impl WireGuardPair {
                     .stdout(Stdio::null())
                     .stderr(Stdio::null()),
             )?);
-            let (own, far, program) = (index + 1, 2 - index, programs[index].pid());
+            let own = index + 1;
+            let far = 2 - index;
+            let program = programs[index].pid();
             sh(&format!(
                 "in='nsenter --net --mount -t {program}'; for i in $(seq 200); do $in wg show wg0 > /dev/null 2>&1 && break; sleep 0.05; done
                  $in sh -ec 'ip link set lo up; ip addr add 192.0.2.{own}/24 dev out; ip link set out up

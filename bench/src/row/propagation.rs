@@ -34,7 +34,8 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
         delays.push(wait_for_all_nodes(&client, &cluster, &id, verb == "cordon").await?);
     }
     let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
-    let (p99, max) = (format_value(figure.quantile(0.99)), format_value(figure.quantile(1.0)));
+    let p99 = format_value(figure.quantile(0.99));
+    let max = format_value(figure.quantile(1.0));
     let description = format!(
         "time until a change reaches all {} nodes, median of {} changes, no simulated latency; \
          p99 {p99} ms, maximum {max} ms; goal: p99 at most 500 ms",

@@ -11,7 +11,9 @@ use crate::report::{Better, Report};
 pub(super) async fn ready(args: &Args) -> anyhow::Result<Report> {
     let mut figures = Vec::new();
     for nodes in ["1", "3", "10"] {
-        let (mut values, mut version, mut command) = (Vec::new(), String::new(), String::new());
+        let mut values = Vec::new();
+        let mut version = String::new();
+        let mut command = String::new();
         for _ in 0..args.rounds {
             let begin = Instant::now();
             let cluster = Cluster::up(&args.skein, Cores::All, &["--nodes", nodes])?;

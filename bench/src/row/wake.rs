@@ -72,7 +72,8 @@ async fn compare(
     let id = machines[0]["id"].as_str().context("no Machine")?;
     let endpoints: Value = serde_json::from_str(&cluster.skein(&["endpoint", "wake", "--json"])?)?;
     let edge: SocketAddr = endpoints[0]["connect"].as_str().context("no endpoint")?.parse()?;
-    let (mut woken, mut alone) = (Vec::new(), Vec::new());
+    let mut woken = Vec::new();
+    let mut alone = Vec::new();
     for _ in 0..args.rounds {
         cluster.skein(&["machines", verb, id])?;
         tokio::time::sleep(PAUSE).await;
@@ -102,7 +103,8 @@ fn start_sample_app(args: &Args) -> anyhow::Result<(ChildGuard, SocketAddr)> {
 
 /// Sends a request and waits for a successful answer. Retries every 0.2 ms while the process does not listen yet.
 async fn wait_for_answer(address: SocketAddr) -> anyhow::Result<()> {
-    let (client, deadline) = (Client::new(), Instant::now() + TIMEOUT);
+    let client = Client::new();
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let request = Request::get(format!("http://{address}/")).header("host", HOST);
         let answer = tokio::time::timeout(TIMEOUT, client.send(request)).await;

@@ -76,7 +76,8 @@ fn measure_suspicion(loss: f64, seed: &Seed) -> (f64, f64) {
     let local = NodeNumber(1);
     let peers = Peers::new(local, &node_regions, &regions, &clock);
     let mut phase = seed.child("phase");
-    let (mut false_suspicions, mut delays_ms) = (0u32, Vec::new());
+    let mut false_suspicions = 0u32;
+    let mut delays_ms = Vec::new();
     let hour = 3_600 * SECOND;
     for (number, peer) in peers.iter() {
         let mut schedule = Schedule::default();

@@ -241,7 +241,8 @@ impl Gossiper {
             let others = self.known.iter().filter(|(number, _)| **number != self.number);
             others.filter(|(_, known)| known.beats.is_live() == live).map(|(number, _)| *number).collect()
         };
-        let (mut live, mut dead) = (others(true), others(false));
+        let mut live = others(true);
+        let mut dead = others(false);
         let dead_share = dead.len() as f64 / (live.len() + 1) as f64;
         if live.is_empty() {
             live.clone_from(&dead);
@@ -251,7 +252,8 @@ impl Gossiper {
         if dead_share > self.rng.fraction() {
             chosen.extend(push::sample(&mut dead, 1, &mut self.rng));
         }
-        let (own, prior) = (self.number, self.params.tick);
+        let own = self.number;
+        let prior = self.params.tick;
         for (_, known) in self.known.iter_mut().filter(|(number, _)| **number != own) {
             known.beats.update_liveness(now, prior);
         }
@@ -375,7 +377,8 @@ impl Gossiper {
         let recent = |at: Option<Micros>| at.is_some_and(|at| now - at < floor);
         // `Confirmed` uses 0 for "never", and the simulation begins at 0.
         let now_ms = (now + self.grace()) / MS + 1;
-        let (mut changed, mut learned) = (false, false);
+        let mut changed = false;
+        let mut learned = false;
         for (number, known) in &mut self.known {
             let heartbeat = (known.generation, known.heartbeat);
             if heartbeat > known.evaluated_heartbeat {
@@ -471,7 +474,8 @@ impl Gossiper {
     fn read_digest(&mut self, now: Micros, digest: &Digest) {
         // Both lists are sorted by node number.
         let mut entries = digest.iter().peekable();
-        let (mut unknown_nodes, mut newer) = (Vec::new(), None);
+        let mut unknown_nodes = Vec::new();
+        let mut newer = None;
         for (number, known) in &mut self.known {
             while let Some(unknown) = entries.next_if(|entry| entry.number < *number) {
                 unknown_nodes.push(*unknown);
@@ -510,7 +514,8 @@ impl Gossiper {
             let known_version = entries.next_if(|entry| entry.number == *number);
             let known_version = known_version.map_or((0, 0), |entry| (entry.generation, entry.version));
             if known.state.version() > 0 && (known.state_generation, known.state.version()) > known_version {
-                let (generation, state) = (known.state_generation, Arc::clone(&known.state));
+                let generation = known.state_generation;
+                let state = Arc::clone(&known.state);
                 deltas.push(NodeDelta { number: *number, generation, state });
             }
         }

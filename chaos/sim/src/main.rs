@@ -107,7 +107,8 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Run { seed, nodes, steps, keep, shrinking } => {
             let seed = seed.unwrap_or_else(|| Entropy::default().next_u64() >> 32);
             let default_plan = Plan::new(seed);
-            let (nodes, steps) = (nodes.unwrap_or(default_plan.nodes), steps.unwrap_or(default_plan.steps));
+            let nodes = nodes.unwrap_or(default_plan.nodes);
+            let steps = steps.unwrap_or(default_plan.steps);
             Ok(run(&Plan { seed, nodes, steps, keep }, shrinking))
         }
         Command::Seeds { first, count } => Ok(run_seeds(first..first + count)),
@@ -178,7 +179,8 @@ fn print_causes(causes: &IncidentCounts) {
 
 #[expect(clippy::print_stdout, reason = "the command prints the failed seeds")]
 fn run_seeds(seeds: std::ops::Range<u64>) -> ExitCode {
-    let (mut all, mut failed) = (IncidentCounts::new(), false);
+    let mut all = IncidentCounts::new();
+    let mut failed = false;
     for seed in seeds {
         let result = Plan::new(seed).run();
         for (cause, count) in result.causes {

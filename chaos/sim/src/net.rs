@@ -210,7 +210,8 @@ mod tests {
         assert!((60..140).contains(&lost), "{lost}");
         network.set_global_rule(LinkRule { loss: 0.1, ..LinkRule::default() });
         let arrivals: Vec<_> = (0..50).map(|_| network.send(0, A, B, Class::Stream, 100)[0]).collect();
-        let (first, last) = (*arrivals.iter().min().unwrap(), *arrivals.iter().max().unwrap());
+        let first = *arrivals.iter().min().unwrap();
+        let last = *arrivals.iter().max().unwrap();
         assert!(first < 100 * MS && last > 250 * MS, "{arrivals:?}");
     }
 

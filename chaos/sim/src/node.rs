@@ -204,7 +204,9 @@ impl std::fmt::Debug for NodeHandles {
 impl NodeHandles {
     /// Returns the handles of a node that has just started.
     pub(crate) fn new(membership: Arc<dyn Membership>, registry: Arc<dyn Registry>) -> Self {
-        let (members, mut facts, mut nodes) = (membership.members(), registry.watch(), registry.watch());
+        let members = membership.members();
+        let mut facts = registry.watch();
+        let mut nodes = registry.watch();
         // The values that exist at the start must be folded too.
         facts.mark_changed();
         nodes.mark_changed();
@@ -220,7 +222,8 @@ impl NodeHandles {
 
     /// Submits a write to the registry.
     pub(crate) fn submit(&mut self, proposal: Proposal) {
-        let (request, registry) = (proposal.request, Arc::clone(&self.registry));
+        let request = proposal.request;
+        let registry = Arc::clone(&self.registry);
         let mut write: BoxFuture<'static, Answer> = Box::pin(async move { registry.submit(proposal).await });
         // The first poll submits the proposal. It cannot complete yet.
         let first_poll = poll(write.as_mut());

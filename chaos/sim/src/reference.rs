@@ -131,7 +131,8 @@ impl Reference {
         region: RegionCode,
         hard: Option<u32>,
     ) {
-        let (status, full) = (History::default(), History::default());
+        let status = History::default();
+        let full = History::default();
         self.machines.insert(
             machine,
             TrackedMachine { app, node, region, hard, soft: 1, starts: false, status, full, in_flight: 0 },

@@ -311,7 +311,8 @@ impl RoutedRequest {
             EdgeRecorder { request: client.id, actions: RefCell::default(), progress: progress.into(), edge };
         let snapshot = recorder.load();
         let edge = &recorder.edge;
-        let (now, ms) = (edge.clock.now(), edge.clock.ms());
+        let now = edge.clock.now();
+        let ms = edge.clock.ms();
         let timeouts = Timeouts {
             route: std::time::Duration::from_micros(client.deadline.saturating_sub(now)),
             queue: std::time::Duration::from_micros(queue::TIMEOUT),
@@ -363,8 +364,8 @@ impl RoutedRequest {
                 let mut progress = recorder.progress.borrow_mut();
                 (progress.constraint, progress.app) = (routing.constraint().clone(), Some(routing.app()));
             }
-            let (is_queued, estimates) =
-                (routing.place().is_some(), recorder.edge.estimates.borrow().clone());
+            let is_queued = routing.place().is_some();
+            let estimates = recorder.edge.estimates.borrow().clone();
             match routing.next(&recorder.routing_inputs(&snapshot, &estimates), &mut self.rng) {
                 Step::Attempt(target) => {
                     if !is_queued {
@@ -382,7 +383,8 @@ impl RoutedRequest {
                     let mut progress = recorder.progress.borrow_mut();
                     (progress.waits, progress.full) = (progress.waits + 1, 0);
                     let first = routing.place().is_some_and(QueueGuard::is_first);
-                    let (until, filter) = (recorder.edge.clock.micros(until), routing.machine_filter());
+                    let until = recorder.edge.clock.micros(until);
+                    let filter = routing.machine_filter();
                     recorder.actions.borrow_mut().push(Action::BeganWait { first, until, filter });
                     return Next::Wait;
                 }
@@ -419,14 +421,16 @@ impl RoutedRequest {
     /// Whether to abandon the current attempt because its next hop does not respond.
     pub fn may_abandon(&mut self, can_repeat: bool) -> bool {
         let Some(Sent { target, .. }) = &self.sent else { return false };
-        let (snapshot, estimates) = (self.recorder.load(), self.recorder.edge.estimates.borrow().clone());
+        let snapshot = self.recorder.load();
+        let estimates = self.recorder.edge.estimates.borrow().clone();
         target.try_abandon_silent_hop(can_repeat, &self.recorder.routing_inputs(&snapshot, &estimates))
     }
 
     /// Whether there is another path to the Machine of the current attempt.
     pub fn has_other_path(&self) -> bool {
         let Some(Sent { target, .. }) = &self.sent else { return false };
-        let (snapshot, estimates) = (self.recorder.load(), self.recorder.edge.estimates.borrow().clone());
+        let snapshot = self.recorder.load();
+        let estimates = self.recorder.edge.estimates.borrow().clone();
         target.has_other_path(&self.recorder.routing_inputs(&snapshot, &estimates))
     }
 
@@ -434,7 +438,8 @@ impl RoutedRequest {
     /// replay instruction that the request follows.
     pub fn on_answer(&mut self, load: u32, instruction: Option<String>) -> Option<End> {
         let Sent { target, estimate, sent_ms } = self.sent.take()?;
-        let (now_ms, id) = (self.recorder.edge.clock.ms(), target.machine.record.id);
+        let now_ms = self.recorder.edge.clock.ms();
+        let id = target.machine.record.id;
         estimate.record_worker_count(load, now_ms);
         estimate.record_response(sent_ms, now_ms);
         estimate.record_end(AttemptEnd::Answered, sent_ms, now_ms);
@@ -462,7 +467,8 @@ impl RoutedRequest {
     /// Handles the failure of the current attempt. `via` is the node that relayed the attempt, if any.
     pub fn on_failure(&mut self, failed: routing::Failed, via: Option<NodeNumber>, at: Micros) {
         let Some(Sent { target, estimate, sent_ms }) = self.sent.take() else { return };
-        let (now_ms, machine) = (self.recorder.edge.clock.ms(), &target.machine);
+        let now_ms = self.recorder.edge.clock.ms();
+        let machine = &target.machine;
         if matches!(failed.failure, Failure::Refused(RefuseReason::Connect(_))) {
             estimate.record_connect_failure(machine.state_ms, now_ms);
         }
@@ -484,7 +490,8 @@ impl RoutedRequest {
         &mut self,
         event: impl FnOnce(&mut Routing<EdgeRecorder>, &RoutingInputs<'_, EdgeRecorder>),
     ) {
-        let (snapshot, estimates) = (self.recorder.load(), self.recorder.edge.estimates.borrow().clone());
+        let snapshot = self.recorder.load();
+        let estimates = self.recorder.edge.estimates.borrow().clone();
         if let Some(routing) = &mut self.routing {
             event(routing, &self.recorder.routing_inputs(&snapshot, &estimates));
         }
@@ -526,7 +533,8 @@ impl Edge {
 /// Returns the edge's knowledge of a Machine. This does not use the balancer's code, so that the invariants
 /// check it independently.
 fn known(machine: &MachineView, constraint: &Constraint, edge: &Edge) -> KnownMachine {
-    let (record, snapshot) = (&machine.record, edge.reader.borrow());
+    let record = &machine.record;
+    let snapshot = edge.reader.borrow();
     let node = snapshot.nodes.get(&machine.node);
     let service = machine.config.as_ref().and_then(|config| config.tcp_service(PORT));
     let limits = service.map(|(_, service, _)| service.limits());

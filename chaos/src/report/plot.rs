@@ -65,8 +65,8 @@ pub(super) fn lanes(axis: Axis<'_>) -> Markup {
     let rows: Vec<_> = faults
         .chain(axis.steps.iter().map(|step| (axis.between(step.at_ms, step.ended_ms), &step.text, true)))
         .collect();
-    let (height, title) =
-        (LANE * rows.len() as f64, if axis.steps.is_empty() { "Faults" } else { "Faults and commands" });
+    let height = LANE * rows.len() as f64;
+    let title = if axis.steps.is_empty() { "Faults" } else { "Faults and commands" };
     html! {
         figure {
             figcaption { strong { (title) } }

@@ -140,7 +140,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_connections_are_no_leak_but_files_that_stay_open_are() {
         for (open_for, leaks) in [(Duration::from_secs(8), false), (Duration::from_secs(3600), true)] {
-            let (closed_at, none) = (Instant::now() + open_for, Resources::default());
+            let closed_at = Instant::now() + open_for;
+            let none = Resources::default();
             let compare = || {
                 let after = Resources { descriptors: u32::from(Instant::now() < closed_at), ..none };
                 Ok(vec![nothing_leaks("lhr-1", none, after, none)])

@@ -217,7 +217,8 @@ impl Client {
     async fn exchange(&self, finished: &mut Finished) -> Result<Result<(), Problem>, Broken> {
         let response = self.send_once().await?;
         finished.request_id = header_text(&response, "fly-request-id");
-        let (status, code) = (response.status(), header_text(&response, "skein-error"));
+        let status = response.status();
+        let code = header_text(&response, "skein-error");
         let body = read(response).await?;
         if self.is_sample && body.len() <= MAX_PARSED {
             #[derive(Deserialize)]

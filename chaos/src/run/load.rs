@@ -69,7 +69,8 @@ pub(super) async fn send_all(
             }
             continue;
         }
-        let (client, finished) = (Arc::clone(client), finished.clone());
+        let client = Arc::clone(client);
+        let finished = finished.clone();
         waiting.spawn(async move { finished.send(client.send(due).await).await.is_ok() });
     }
     while waiting.join_next().await.is_some() {}

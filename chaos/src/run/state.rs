@@ -324,8 +324,9 @@ impl RunState {
 
     /// Begins a command. Returns its index.
     pub(super) fn on_step(&mut self, at: Duration, step: &Step) -> (usize, TimelineEntry) {
-        let (text, fails_with, within_ms) =
-            (step.to_string(), step.fails_with.clone(), step.within.map(millis));
+        let text = step.to_string();
+        let fails_with = step.fails_with.clone();
+        let within_ms = step.within.map(millis);
         self.traffic.on_disturbance(at, text.clone());
         let entry = self.note(at, TimelineEntryKind::Fault, text.clone());
         self.steps.push(StepRecord {
@@ -401,7 +402,8 @@ impl RunState {
             return;
         }
         self.note(at, TimelineEntryKind::Broken, format!("{invariant}: {seen}"));
-        let (invariant, explanation) = (invariant.to_owned(), Vec::new());
+        let invariant = invariant.to_owned();
+        let explanation = Vec::new();
         self.violations.push(ViolationRecord { at_ms: millis(at), invariant, seen, times: 1, explanation });
     }
 

@@ -71,7 +71,8 @@ pub(super) async fn play(
                 Vec::new()
             }
             _ = seconds.tick(), if !load_is_over => {
-                let (at, traffic) = (began.elapsed().as_secs(), state.traffic.take_recent());
+                let at = began.elapsed().as_secs();
+                let traffic = state.traffic.take_recent();
                 display(RunProgress::Second { at, traffic });
                 Vec::new()
             }

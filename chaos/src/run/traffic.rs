@@ -145,7 +145,8 @@ impl TrafficLog {
     }
 
     fn add_to_outage(&mut self, finished: &Finished) {
-        let (due, end) = (millis(finished.due), millis(finished.due + finished.took));
+        let due = millis(finished.due);
+        let end = millis(finished.due + finished.took);
         // If no disturbance came before the request, it belongs to the first one that began while it was in
         // flight.
         let before_due = self.outages.iter().rposition(|outage| outage.at_ms <= due);
@@ -170,7 +171,8 @@ impl TrafficLog {
         let known = self.kinds.iter().position(|kind| kind.problem == text);
         let kind = known.unwrap_or_else(|| {
             if self.kinds.len() < MAX_KINDS {
-                let (count, examples) = (0, Vec::new());
+                let count = 0;
+                let examples = Vec::new();
                 let code = code.clone();
                 self.kinds.push(FailureKind {
                     problem: text,

@@ -148,7 +148,8 @@ fn exclusion(earlier: &TimedFault, later: &TimedFault) -> Option<String> {
     if later.at >= healed && later.at > earlier.at {
         return None;
     }
-    let (first, second) = (&earlier.fault, &later.fault);
+    let first = &earlier.fault;
+    let second = &later.fault;
     let node = process_of(first).filter(|node| process_of(second) == Some(*node));
     (first == second || node.is_some()).then(|| {
         format!(

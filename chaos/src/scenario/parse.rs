@@ -150,7 +150,8 @@ fn app(fields: &mut Table<'_, '_>, nodes: &[NodeSpec]) -> Option<AppSpec> {
     if config.is_some() && (soft.is_some() || hard.is_some() || autostop.is_some()) {
         fields.error("config", "says the limits and autostop itself: write them there");
     }
-    let (name, primary) = (name?, nodes.first()?.region);
+    let name = name?;
+    let primary = nodes.first()?.region;
     let is_sample = config.is_none();
     let config = config.unwrap_or_else(|| sample_config(soft, hard, autostop.as_deref()));
     Some(AppSpec { is_sample, network, ..app_spec(name, primary, regions, machines.unwrap_or(1), &config) })
@@ -297,7 +298,8 @@ fn fault(fields: &mut Table<'_, '_>) -> Option<TimedFault> {
     let lasts = fields.optional("for", value::positive_duration);
     let fault: Option<Fault> =
         fields.required("inject", "which fault, as `skein chaos inject` takes it", value::parsed);
-    let (at, fault) = (at?, fault?);
+    let at = at?;
+    let fault = fault?;
     match (fault.is_momentary(), lasts) {
         (false, None) => fields.error("for", "is missing; it says how long the fault lasts"),
         (true, Some(_)) => fields.error("for", "has no effect: this fault is over when it is done"),

@@ -102,7 +102,8 @@ fn repeated_requests_are_counted_only_where_the_app_can_tell_them() {
     let load = |app: &str, method: &str| {
         format!("[[load]]\napp = \"{app}\"\nrate = \"1/s\"\nmethod = \"{method}\"\n")
     };
-    let (post, put) = (load("shop", "POST"), load("shop", "PUT"));
+    let post = load("shop", "POST");
+    let put = load("shop", "PUT");
     let expect = "[expect]\nrepeated_requests = 0\n";
     let mixed = mistake(&format!("{post}{put}{expect}"));
     assert!(mixed.starts_with("7:1") && mixed.contains("move this [[load]]"), "{mixed}");

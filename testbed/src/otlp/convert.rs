@@ -24,7 +24,8 @@ pub(super) struct Received {
 
 /// Returns the valid spans of a message, and the number of invalid ones.
 pub(super) fn spans(request: ExportTraceServiceRequest) -> (Vec<Received>, usize) {
-    let (mut accepted, mut rejected) = (Vec::new(), 0);
+    let mut accepted = Vec::new();
+    let mut rejected = 0;
     for group in request.resource_spans {
         let resource = attributes(group.resource.map(|resource| resource.attributes).unwrap_or_default());
         for span in group.scope_spans.into_iter().flat_map(|scope| scope.spans) {

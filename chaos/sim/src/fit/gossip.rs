@@ -155,18 +155,21 @@ pub async fn measure(
     measured.missed += usize::from(!formed);
     cluster.run(5 * SECOND).await;
 
-    let (before, start) = (cluster.traffic(), cluster.now());
+    let before = cluster.traffic();
+    let start = cluster.now();
     cluster.run(10 * SECOND).await;
     let seconds = (cluster.now() - start) as f64 / SECOND as f64;
     let difference = |after: Traffic, before: Traffic| {
         ((after.messages - before.messages) as f64, (after.bytes - before.bytes) as f64)
     };
     let (messages, bytes) = difference(cluster.traffic(), before);
-    let (per_second, bytes_per_second) = (messages / seconds, bytes / seconds);
+    let per_second = messages / seconds;
+    let bytes_per_second = bytes / seconds;
     measured.quiet = per_second / f64::from(count);
     measured.quiet_kilobytes = bytes_per_second / f64::from(count) / 1_000.0;
 
-    let (before, start) = (cluster.traffic(), cluster.now());
+    let before = cluster.traffic();
+    let start = cluster.now();
     for round in 0..changes {
         let node = NodeNumber(1 + rng.below(count as usize) as u32);
         let at = cluster.now();

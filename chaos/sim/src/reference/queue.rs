@@ -59,7 +59,8 @@ impl Queues {
         let behind = self.0[index..].iter_mut().filter(|waiter| waiter.is_for(edge, app, &filter));
         behind.for_each(|waiter| waiter.first_since = None);
         let first_since = (!ahead).then_some(now);
-        let (is_trying, since) = (false, now);
+        let is_trying = false;
+        let since = now;
         self.0.insert(
             index,
             Waiter { edge, request, app, constraint, filter, is_trying, arrived_at, since, first_since },

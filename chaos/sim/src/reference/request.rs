@@ -390,7 +390,8 @@ impl Reference {
         progress: &Progress,
         regions: &Regions,
     ) -> impl Iterator<Item = (&MachineId, &TrackedMachine)> {
-        let (app, constraint) = (progress.app.unwrap_or(client.app), progress.constraint.clone());
+        let app = progress.app.unwrap_or(client.app);
+        let constraint = progress.constraint.clone();
         self.machines.iter().filter(move |(id, tracked)| {
             let inside = |name: &String| regions.matches(name, tracked.region) == Some(true);
             tracked.app == app

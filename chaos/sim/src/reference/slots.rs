@@ -133,7 +133,8 @@ impl Reference {
             .flat_map(|reservations| reservations.claimed.spans(|claimed| claimed));
         let mut closed: Vec<(Micros, Micros)> = full.chain(unavailable).chain(drains).collect();
         closed.sort_unstable();
-        let (mut open, mut longest) = (from, 0);
+        let mut open = from;
+        let mut longest = 0;
         for (start, end) in closed {
             longest = longest.max(start.min(to).saturating_sub(open));
             open = open.max(end);

@@ -112,7 +112,8 @@ fn end(reference: &Reference, code: ErrorCode, tried: &[Failed]) -> Result<&'sta
 
 #[test]
 fn request_fails_only_when_no_known_machine_is_left() {
-    let (second, third) = (failed(2, 60, GONE), failed(3, 60, GONE));
+    let second = failed(2, 60, GONE);
+    let third = failed(3, 60, GONE);
     let mut reference = reference();
     assert!(end(&reference, ErrorCode::PR02, &[second]).is_err(), "the Machine on node 3 was not tried");
     assert!(end(&reference, ErrorCode::PR02, &[second, third]).is_ok());
@@ -154,8 +155,10 @@ fn any_machine() -> (Constraint, MachineFilter) {
 
 #[test]
 fn earlier_waiting_request_is_tried_first() {
-    let (mut reference, app) = (reference(), AppId(Ulid(1)));
-    let ((constraint, filter), arrived_at) = (any_machine(), tokio::time::Instant::now().into_std());
+    let mut reference = reference();
+    let app = AppId(Ulid(1));
+    let (constraint, filter) = any_machine();
+    let arrived_at = tokio::time::Instant::now().into_std();
     let mut join = |request, edge| {
         reference.queues.record_join(
             at(60),
@@ -192,7 +195,8 @@ fn earlier_waiting_request_is_tried_first() {
 #[test]
 fn reserved_slot_is_unavailable_to_others_until_it_expires() {
     let mut reference = reference();
-    let (id, other_edge) = (machine(2), NodeNumber(3));
+    let id = machine(2);
+    let other_edge = NodeNumber(3);
     let take = |reference: &mut Reference, now, edge| {
         reference.record_request_start(now, id);
         reference.record_admission(now, id, edge)
@@ -216,7 +220,8 @@ fn reserved_slot_is_unavailable_to_others_until_it_expires() {
 
 #[test]
 fn retry_limit_is_ten_or_a_fifth_of_the_requests() {
-    let (mut reference, app) = (reference(), AppId(Ulid(1)));
+    let mut reference = reference();
+    let app = AppId(Ulid(1));
     for _ in 0..10 {
         let (retries, most) = reference.budgets.record_retry(at(60), EDGE, app);
         assert!(retries <= most && most == 10);

@@ -48,7 +48,8 @@ impl World {
             Input::Load { edge, edges, app, count, gap, takes } => {
                 for number in 0..count {
                     let edge = self.number(edge.wrapping_add(number % edges.max(1)));
-                    let (post, takes) = (number % 4 == 3, u64::from(takes) * MS);
+                    let post = number % 4 == 3;
+                    let takes = u64::from(takes) * MS;
                     let after = u64::from(number) * u64::from(gap) * MS;
                     self.schedule.after(after, Event::ClientRequest { edge, app: app % APPS, post, takes });
                 }
@@ -124,7 +125,8 @@ impl World {
         (soft, hard): (u32, u32),
         auto: Auto,
     ) {
-        let (now, app) = (self.now(), facts::app_id(1 + u128::from(app)));
+        let now = self.now();
+        let app = facts::app_id(1 + u128::from(app));
         let Some(node) = self.nodes.get_mut(&on).filter(|node| node.incarnation.is_some() && !node.paused)
         else {
             return;

@@ -43,7 +43,8 @@ impl World {
             return;
         };
         self.schedule.after(REPORT_INTERVAL, Event::SendDemand(edge, incarnation, key, false));
-        let (waiting, (app, target)) = (node.demands.start_report(key), key);
+        let waiting = node.demands.start_report(key);
+        let (app, target) = key;
         let region = match target {
             StartTarget::Region(region) => region,
             StartTarget::Machine(machine, owner) => {
@@ -120,7 +121,8 @@ impl World {
 
     /// Checks whether more Machines run than the load needs.
     pub(super) fn check_idle(&mut self, number: NodeNumber, incarnation: u64) {
-        let (now, interval) = (self.now(), self.setup.autostop_interval);
+        let now = self.now();
+        let interval = self.setup.autostop_interval;
         let at = self.clock.instant(now);
         self.schedule.after(interval, Event::CheckIdle(number, incarnation));
         let Some(node) = self.nodes.get_mut(&number) else { return };
@@ -134,7 +136,8 @@ impl World {
         if has_missed_checks || !node.stop_rounds.is_empty() {
             return;
         }
-        let (snapshot, region) = (std::sync::Arc::clone(&node.snapshot), node.region);
+        let snapshot = std::sync::Arc::clone(&node.snapshot);
+        let region = node.region;
         let mut rounds = Vec::new();
         for app in snapshot.apps.values() {
             let has_own_machine = app.machines.values().any(|machine| machine.node == number);
@@ -267,7 +270,8 @@ impl crate::node::Node {
     /// Records the admitted requests and the requests in flight of a Machine.
     fn observe(&mut self, id: MachineId, now: Micros) -> Option<IdleObservation> {
         let slots = &self.machines.get(&id)?.slots;
-        let (taken, busy) = (slots.total_acquired(), slots.in_flight() > 0);
+        let taken = slots.total_acquired();
+        let busy = slots.in_flight() > 0;
         let fresh = IdleObservation { taken, busy, quiet_since: now };
         let observation = self.observations.entry(id).or_insert(fresh);
         if observation.taken != taken || observation.busy || busy {

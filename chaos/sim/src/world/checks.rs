@@ -15,7 +15,8 @@ const LEADER_CHECK_INTERVAL: Micros = 50 * MS;
 
 impl World {
     pub(super) fn check_ages(&mut self, number: NodeNumber) {
-        let (now, ms) = (self.now(), self.clock.ms());
+        let now = self.now();
+        let ms = self.clock.ms();
         let Some(node) = self.nodes.get(&number) else { return };
         let ages: Vec<_> =
             node.snapshot.nodes.iter().map(|(of, known)| (*of, known.confirmed.age(ms))).collect();
@@ -46,7 +47,8 @@ impl World {
     pub(super) fn check_leader(&mut self) {
         let now = self.now();
         let healed = self.healed_at.unwrap_or(now);
-        let (majority, all) = (self.registry.leader_of_majority(now), self.registry.leader_of_all(now));
+        let majority = self.registry.leader_of_majority(now);
+        let all = self.registry.leader_of_all(now);
         let before = self.followed_leader.filter(|lead| majority.is_none_or(|now| now == lead.node_and_term));
         if let Some(lost) = self.followed_leader.filter(|lead| lead.by_all && before.is_none()) {
             self.check(invariants::leader_stays(lost.node_and_term, majority));

@@ -148,7 +148,8 @@ impl World {
 
     /// Handles the calls to gossip and the registry that the event at `number` made.
     pub(super) fn process_registry_writes_and_gossip_changes(&mut self, number: Option<NodeNumber>) {
-        let (now, mut later) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut later = Vec::new();
         let mut moved =
             self.registry.process_registry_writes_and_gossip_changes(now, &mut self.network, &mut later);
         self.put_registry(later);

@@ -86,7 +86,8 @@ impl World {
 
     fn attempt(&mut self, edge: NodeNumber, request: u64, attempt_target: &AttemptTarget) {
         let now = self.now();
-        let (target, machine) = (attempt_target.machine.node, attempt_target.machine.record.id);
+        let target = attempt_target.machine.node;
+        let machine = attempt_target.machine.record.id;
         if let Some(via) = attempt_target.via {
             let troubled = self.reference.may_be_disconnected(edge, target, now);
             self.check(invariants::relayed_around_trouble(edge, target, troubled));
@@ -209,7 +210,8 @@ impl World {
     }
 
     fn fail_as(&mut self, edge: NodeNumber, request: u64, failed: routing::Failed) {
-        let (now, failure) = (self.now(), failed.failure);
+        let now = self.now();
+        let failure = failed.failure;
         self.note(format_args!("request {request} at {edge}: attempt failed, {failure:?}"));
         let Some(open_request) =
             self.nodes.get_mut(&edge).and_then(|node| node.open_requests.get_mut(&request))
@@ -218,7 +220,9 @@ impl World {
         };
         let (Some(open), Some(attempt)) = (&open_request.open, open_request.attempt.take()) else { return };
         let via = (attempt.node != attempt.target).then_some(attempt.node);
-        let (machine, node, at) = (open.machine, attempt.target, open_request.attempt_start);
+        let machine = open.machine;
+        let node = attempt.target;
+        let at = open_request.attempt_start;
         open_request.routing.on_failure(failed, via, at);
         let deadline = open_request.routing.client.deadline;
         let failed = Failed { machine, node, via, at, failure };
@@ -322,7 +326,9 @@ impl World {
             return;
         };
         let Some(peer) = node.peers.get(attempt.node) else { return };
-        let (next_hop, sent, is_suspect) = (attempt.node, attempt.sent, peer.suspect_at().is_none());
+        let next_hop = attempt.node;
+        let sent = attempt.sent;
+        let is_suspect = peer.suspect_at().is_none();
         let has_timed_out = !sent && now >= open_request.attempt_start + DIAL_TIMEOUT;
         let can_repeat = !(sent && open_request.routing.client.post);
         let is_abandoned = is_suspect && open_request.routing.may_abandon(can_repeat);
@@ -377,7 +383,8 @@ impl World {
             let relayed = node.relayed.values().any(|relayed| relayed.to == peer || relayed.edge == peer);
             edge || relayed || node.served_requests.values().any(|work| work.from.0 == peer)
         };
-        let (mut probed, mut lost) = (Vec::new(), Vec::new());
+        let mut probed = Vec::new();
+        let mut lost = Vec::new();
         for (peer, connection) in node.peers.iter() {
             if connection.needs_probe(waits(peer)) {
                 probed.push(peer);

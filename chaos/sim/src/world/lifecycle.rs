@@ -29,7 +29,8 @@ impl World {
         // Like a real node's generation: the wall clock in microseconds. The incarnation number keeps two
         // generations apart.
         let generation = node.unix_ms(now) * 1_000 + incarnation % 1_000;
-        let (mut gossips, mut votes) = (Vec::new(), Vec::new());
+        let mut gossips = Vec::new();
+        let mut votes = Vec::new();
         let membership: Arc<dyn Membership> =
             Arc::new(self.gossip.start(now, number, generation, rng, &mut gossips));
         let Some(handle) = self.registry.start(now, number, &mut self.network, &mut votes) else { return };

@@ -158,7 +158,8 @@ impl World {
             };
             let Some((_, service, _)) = machine.config.tcp_service(PORT) else { return };
             let Some(hard) = service.limits().hard else { return };
-            let (slots, app) = (Arc::clone(&machine.slots), machine.app);
+            let slots = Arc::clone(&machine.slots);
+            let app = machine.app;
             let mut refused = false;
             for edge in slots.offer(hard, self.clock.instant(now)) {
                 self.reference.record_reservation(now, id, edge);

@@ -33,8 +33,8 @@ impl World {
             peer.mark_used();
             peer.is_connected()
         });
-        let (incarnation, peer_incarnation) =
-            (node.incarnation, self.nodes.get(&to).and_then(|node| node.incarnation));
+        let incarnation = node.incarnation;
+        let peer_incarnation = self.nodes.get(&to).and_then(|node| node.incarnation);
         let open = Preamble { relay_to: None, hops: open.hops.saturating_add(1), ..open };
         let waiting = (!connected).then(|| open.clone());
         let relayed =
@@ -92,7 +92,8 @@ impl World {
         let Some(relayed) = node.relayed.get(&key).filter(|relayed| relayed.to == from) else {
             return Some(packet);
         };
-        let (edge, not_before) = (relayed.edge, relayed.not_before);
+        let edge = relayed.edge;
+        let not_before = relayed.not_before;
         let over = !matches!(packet, Packet::Admitted { .. });
         if over {
             node.relayed.remove(&key);

@@ -21,7 +21,9 @@ fn run(setup: Setup, steps: Vec<Step>) -> RunResult {
 fn app(machines: &[(u8, u8, u8)], auto: Auto) -> Vec<Step> {
     let mut steps = vec![(3 * SECOND, Input::Create { app: 0, node: 0 })];
     for (alias, (node, soft, room)) in (0..).zip(machines) {
-        let (node, soft, room) = (*node, *soft, *room);
+        let node = *node;
+        let soft = *soft;
+        let room = *room;
         steps.push((5 * SECOND, Input::Deploy { machine: alias, app: 0, node, soft, room, auto }));
     }
     steps

@@ -47,7 +47,9 @@ fn log_of(seed: &str) -> Output {
 
 #[test]
 fn log_depends_only_on_the_seed() {
-    let (first, second, other) = (log_of("4"), log_of("4"), log_of("5"));
+    let first = log_of("4");
+    let second = log_of("4");
+    let other = log_of("5");
     assert!(first.status.success() && first.stdout.len() > 1_000);
     assert!(first.stdout == second.stdout, "the logs of one seed differ");
     assert_ne!(first.stdout, other.stdout);
