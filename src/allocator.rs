@@ -29,7 +29,8 @@ static ALLOCATOR: Allocator = Allocator;
 /// guarantees that.
 #[inline]
 fn malloc_size(layout: Layout) -> Option<usize> {
-    let (size, align) = (layout.size(), layout.align());
+    let size = layout.size();
+    let align = layout.align();
     if align <= MALLOC_ALIGN && align <= size {
         return Some(size);
     }

@@ -99,8 +99,9 @@ pub(crate) async fn run(command: AppsCommand, ctx: &Ctx) -> anyhow::Result<()> {
 
 /// Creates an app. Returns the API's response.
 pub(crate) fn create(client: &Client, name: &AppName, org: &OrgSlug, network: &NetworkName) -> Call<Value> {
-    let (name, org_slug, network) =
-        (Some(name.to_string()), Some(org.to_string()), Some(network.to_string()));
+    let name = Some(name.to_string());
+    let org_slug = Some(org.to_string());
+    let network = Some(network.to_string());
     client.create_app(&CreateApp { name, org_slug, network, enable_subdomains: false }).untyped()
 }
 

@@ -212,7 +212,8 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
         }
         CertsCommand::Import { hostname, app, fullchain, private_key } => {
             let app = app.name()?;
-            let (fullchain, private_key) = (read(&fullchain)?, read(&private_key)?);
+            let fullchain = read(&fullchain)?;
+            let private_key = read(&private_key)?;
             let body = CustomCertificate { hostname, fullchain, private_key, vouch: true };
             let detail = client.import_certificate(&app, &body).await?;
             client.barrier().await?;
@@ -244,8 +245,8 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
 
 /// Waits for the certificate of an app's own name, if one is being ordered, and tells the user how that went.
 pub(crate) async fn await_own(client: &Client, app: &AppName) -> anyhow::Result<()> {
-    let (host, deadline) =
-        (format!("{app}.{}", client.status().await?.base_domain), Instant::now() + ORDER_TIME);
+    let host = format!("{app}.{}", client.status().await?.base_domain);
+    let deadline = Instant::now() + ORDER_TIME;
     let mut has_waited = false;
     while let Some(detail) =
         client.certificate(app, &host).optional().await?.filter(|detail| detail.acme_requested)
@@ -276,7 +277,8 @@ pub(crate) async fn await_own(client: &Client, app: &AppName) -> anyhow::Result<
 
 /// Lists an app's host names. Reads all pages.
 async fn list(client: &Client, app: &AppName) -> anyhow::Result<Vec<CertificateSummary>> {
-    let (mut names, mut cursor) = (Vec::new(), String::new());
+    let mut names = Vec::new();
+    let mut cursor = String::new();
     loop {
         let CertificateList { certificates, next_cursor, .. } = client.certificates(app, &cursor).await?;
         names.extend(certificates);
@@ -367,7 +369,8 @@ fn setup_hint(hostname: &str, app: &AppName) -> String {
 
 /// A table of the DNS records that a host name can have, with the purpose of each.
 fn records_table(detail: &CertificateDetail) -> Table {
-    let (dns, host) = (&detail.dns_requirements, &detail.hostname);
+    let dns = &detail.dns_requirements;
+    let host = &detail.hostname;
     let mut table = Table::new(&["NAME", "TYPE", "VALUE", "FOR"]);
     let mut row = |name: &str, kind: &str, value: &str, purpose: &str| {
         table.row([name.to_owned(), kind.to_owned(), value.to_owned(), purpose.to_owned()]);

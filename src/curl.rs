@@ -54,7 +54,8 @@ fn options_with_values(help: &str) -> BTreeSet<&str> {
 impl CurlArgs {
     /// Takes this command's own options and the paths out of `words`, where they can stand among those of curl.
     fn take_paths(&mut self, with_values: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
-        let (mut words, mut paths) = (std::mem::take(&mut self.words).into_iter(), Vec::new());
+        let mut words = std::mem::take(&mut self.words).into_iter();
+        let mut paths = Vec::new();
         while let Some(word) = words.next() {
             let (name, inline) =
                 word.split_once('=').map_or((word.as_str(), None), |(name, value)| (name, Some(value)));
@@ -115,7 +116,8 @@ pub(crate) async fn run(mut args: CurlArgs, ctx: &Ctx) -> anyhow::Result<ExitCod
     let help = Command::new("curl").args(["--help", "all"]).output().await.context(NO_CURL)?;
     let paths = args.take_paths(&options_with_values(&String::from_utf8_lossy(&help.stdout)))?;
     let client = ctx.client()?;
-    let (status, apps) = (client.status().await?, client.urls().await?);
+    let status = client.status().await?;
+    let apps = client.urls().await?;
     let app = match (args.app.clone(), apps.keys().next()) {
         (Some(app), _) => app,
         (None, Some(only)) if apps.len() == 1 && !std::path::Path::new("fly.toml").exists() => {
@@ -127,7 +129,8 @@ pub(crate) async fn run(mut args: CurlArgs, ctx: &Ctx) -> anyhow::Result<ExitCod
         client.app(&app).ignore_body().await?;
         bail!("app {app} serves no HTTP at a public address; `skein status -a {app}` shows what it has");
     };
-    let (host, mut curl) = (format!("{app}.{}", status.base_domain), Command::new("curl"));
+    let host = format!("{app}.{}", status.base_domain);
+    let mut curl = Command::new("curl");
     curl.arg("--no-progress-meter");
     let mut authority = tempfile::NamedTempFile::new().context("create a temporary file")?;
     if is_local(&status.base_domain) {

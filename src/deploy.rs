@@ -243,7 +243,8 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     }
     ips::reach::report(client, &app).await?;
     egress::warn(client, &app, file.deploy.strategy.as_deref()).await?;
-    let (machines, ips) = (machines::list(client, &app).await?, client.ips(&app).await?.ips);
+    let machines = machines::list(client, &app).await?;
+    let ips = client.ips(&app).await?.ips;
     let node_of = |id| machines.iter().find(|machine| machine.id == id)?.node.clone();
     let skipped = skipped
         .into_iter()

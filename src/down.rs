@@ -40,7 +40,8 @@ pub(crate) async fn run(args: DownArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) async fn stop(args: DownArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> {
-    let (name, root) = (ctx.testbed_name(args.name)?, ctx.state_root()?);
+    let name = ctx.testbed_name(args.name)?;
+    let root = ctx.state_root()?;
     let dir = Home::new(&root).cluster(&name);
     if !skein_testbed::stop(&dir).await? {
         anyhow::ensure!(dir.holder().is_none(), "cluster {name} is still starting; wait until it is ready");

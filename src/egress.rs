@@ -56,7 +56,8 @@ pub(crate) async fn run(command: EgressCommand, ctx: &Ctx) -> anyhow::Result<()>
         bail!("{app} has no started Machine{id}; `skein machines list -a {app}` shows its Machines");
     }
     for machine in left_out {
-        let (region, id) = (machine.region, machine.id);
+        let region = machine.region;
+        let id = machine.id;
         out::note(&format!(
             "{region} is left out: the node of Machine {id} does not answer; see `skein status`"
         ));
@@ -112,7 +113,8 @@ fn choose(machines: Vec<MachineJson>, wanted: Option<MachineId>) -> (Vec<Machine
     let by_region = |machines: Vec<MachineJson>| -> BTreeMap<RegionCode, MachineJson> {
         machines.into_iter().map(|machine| (machine.region, machine)).collect()
     };
-    let (chosen, mut left_out) = (by_region(reachable), by_region(others));
+    let chosen = by_region(reachable);
+    let mut left_out = by_region(others);
     left_out.retain(|region, _| !chosen.contains_key(region));
     (chosen.into_values().collect(), left_out.into_values().collect())
 }

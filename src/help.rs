@@ -18,7 +18,8 @@ pub(crate) const GROUPS: [(&str, &str); 8] = [
 
 /// Replaces the list of subcommands by the groups. A command's own help lists its subcommands and aliases.
 pub(crate) fn grouped(command: Command) -> Command {
-    let (heading, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let heading = *command.get_styles().get_header();
+    let literal = *command.get_styles().get_literal();
     let mut text = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
     let mut write = || {
         for (title, names) in GROUPS {

@@ -20,7 +20,8 @@ pub(crate) enum KeysCommand {
 
 pub(crate) async fn run(KeysCommand::Rotate { confirmed }: KeysCommand, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
-    let (cluster, nodes) = (client.status().await?.cluster, client.nodes().await?);
+    let cluster = client.status().await?.cluster;
+    let nodes = client.nodes().await?;
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let consequence = format!("New keys go to {}. Other users have to log in again.", names.join(", "));
     if !confirmed.confirm_irreversible(&consequence)? {

@@ -71,13 +71,15 @@ enum Store {
 
 pub(crate) fn trust(args: &TrustArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let folder = folder(&ctx.state_root()?)?;
-    let (root, pem) = (RootCa::load(&folder)?, folder.join(RootCa::CERTIFICATE_FILE));
+    let root = RootCa::load(&folder)?;
+    let pem = folder.join(RootCa::CERTIFICATE_FILE);
     // The end of the signature tells the authorities of several users apart.
     let name = format!(
         "skein-{}",
         data_encoding::HEXLOWER.encode(root.certificate().last_chunk::<6>().unwrap_or(&[0; 6]))
     );
-    let (mut changed, mut failures) = (Vec::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut failures = Vec::new();
     let pem = (!args.remove).then_some(pem.as_path());
     for store in [Store::Browsers, Store::System]
         .into_iter()

@@ -75,7 +75,8 @@ fn lower_scheme(url: &str) -> String {
 
 /// Reads a line, which a terminal does not show.
 fn read_token() -> anyhow::Result<String> {
-    let (input, mut line) = (io::stdin(), String::new());
+    let input = io::stdin();
+    let mut line = String::new();
     let modes = input.is_terminal().then(|| tcgetattr(&input)).transpose()?;
     if let Some(mut hidden) = modes.clone() {
         out::note("paste a token of `skein tokens create`:");
@@ -93,7 +94,8 @@ fn read_token() -> anyhow::Result<String> {
 /// Checks a token, and stores the cluster as the current context. Returns the name of the context.
 pub(crate) async fn log_in(ctx: &Ctx, name: Option<String>, target: Target) -> anyhow::Result<String> {
     let client = Client::new(target.clone())?;
-    let (status, nodes) = (client.status().await?, client.nodes().await?);
+    let status = client.status().await?;
+    let nodes = client.nodes().await?;
     let (name, kept) = Contexts::change(ctx.config_root().as_deref(), |file| {
         let of_cluster = file.contexts.iter().find(|(_, context)| context.cluster == status.cluster);
         let servers = of_cluster.map(|(_, context)| context.servers.clone()).unwrap_or_default();
@@ -177,7 +179,8 @@ pub(crate) fn context(command: ContextCommand, ctx: &Ctx) -> anyhow::Result<()> 
 }
 
 fn list(contexts: &Contexts, ctx: &Ctx) -> anyhow::Result<()> {
-    let (mut table, mut rows) = (Table::new(&["CONTEXT", "CURRENT", "CLUSTER", "API"]), Vec::new());
+    let mut table = Table::new(&["CONTEXT", "CURRENT", "CLUSTER", "API"]);
+    let mut rows = Vec::new();
     for (name, context) in &contexts.contexts {
         let is_current = contexts.current.as_ref() == Some(name);
         let urls: Vec<&str> = [&context.url].into_iter().chain(&context.others).map(String::as_str).collect();

@@ -200,7 +200,8 @@ async fn print_status(client: &Client, id: &str, app: Option<&AppName>, ctx: &Ct
     if ctx.json {
         return out::json(&machine);
     }
-    let (address, init) = (machine.private_ip.clone(), &machine.config.init);
+    let address = machine.private_ip.clone();
+    let init = &machine.config.init;
     let command = if init.exec.is_empty() {
         [init.entrypoint.as_slice(), &init.cmd].concat()
     } else {

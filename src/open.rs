@@ -25,7 +25,8 @@ pub(crate) struct OpenArgs {
 }
 
 pub(crate) async fn run(args: OpenArgs, ctx: &Ctx) -> anyhow::Result<()> {
-    let (client, app) = (ctx.client()?, args.app.name()?);
+    let client = ctx.client()?;
+    let app = args.app.name()?;
     let Some(web) = Web::of(&client, &app).await? else {
         bail!("app {app} serves no HTTP on port 80; `skein status -a {app}` shows what there is");
     };

@@ -148,7 +148,8 @@ impl Confirmed {
     /// When the user's answer can't be read.
     pub(crate) fn confirm(self, consequence: &str) -> anyhow::Result<bool> {
         announce_target();
-        let (input, output) = (io::stdin(), io::stderr());
+        let input = io::stdin();
+        let output = io::stderr();
         if self.yes || !input.is_terminal() || !output.is_terminal() {
             return Ok(true);
         }

@@ -51,7 +51,8 @@ impl FromStr for Ports {
 /// Runs `skein proxy` until it is interrupted.
 pub(crate) async fn run(args: ProxyArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let ProxyArgs { ports, host, app } = args;
-    let (client, app) = (ctx.client()?, app.name()?);
+    let client = ctx.client()?;
+    let app = app.name()?;
     let host = host.unwrap_or_else(|| format!("{app}.internal"));
     let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.local));
     let listener =
@@ -64,7 +65,9 @@ pub(crate) async fn run(args: ProxyArgs, ctx: &Ctx) -> anyhow::Result<()> {
             Some(_) = connections.join_next() => continue,
         };
         let (local, _) = accepted.context("accept a connection")?;
-        let (client, app, host) = (client.clone(), app.clone(), host.clone());
+        let client = client.clone();
+        let app = app.clone();
+        let host = host.clone();
         connections.spawn(async move {
             if let Err(error) = relay(&client, &app, &host, ports.remote, local).await {
                 out::note(&format!("a connection ended: {error:#}"));

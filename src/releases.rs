@@ -94,7 +94,8 @@ pub(crate) async fn run(args: ReleasesArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let mut table = Table::new(&headings[..headings.len() - usize::from(!args.image)]);
     for release in releases {
         let machines: u32 = release.counts.values().flat_map(|counts| counts.values()).sum();
-        let (version, status) = (format!("v{}", release.number), status(&release));
+        let version = format!("v{}", release.number);
+        let status = status(&release);
         table.row([
             version,
             status,
@@ -247,7 +248,8 @@ async fn follow(
     number: u32,
     show: &(dyn Fn(&str) + Sync),
 ) -> anyhow::Result<ReleaseJson> {
-    let (mut known_lines, mut last_answer) = (0, Instant::now());
+    let mut known_lines = 0;
+    let mut last_answer = Instant::now();
     loop {
         match client.release(app, number, known_lines).await {
             Ok(release) => {

@@ -90,7 +90,8 @@ pub(crate) async fn run(command: ScaleCommand, ctx: &Ctx) -> anyhow::Result<()> 
             },
         ),
         ScaleCommand::Vm { size, vm_memory, of } => {
-            let (cpu_kind, memory_mb) = (Some(size.cpu_kind.to_owned()), vm_memory.or(Some(size.memory_mb)));
+            let cpu_kind = Some(size.cpu_kind.to_owned());
+            let memory_mb = vm_memory.or(Some(size.memory_mb));
             let guest = Guest { cpu_kind, cpus: Some(size.cpus), memory_mb, ..Guest::default() };
             (of.app.name()?, Change::Size { group: of.process_group, guest })
         }

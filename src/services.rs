@@ -83,7 +83,8 @@ pub(crate) async fn run(ServicesCommand::List { app }: ServicesCommand, ctx: &Ct
 
 /// Shows the variables of the current release, and the names of the secrets.
 pub(crate) async fn env(app: AppArg, ctx: &Ctx) -> anyhow::Result<()> {
-    let (client, app) = (ctx.client()?, app.name()?);
+    let client = ctx.client()?;
+    let app = app.name()?;
     let groups = releases::current_target(&client, &app).await?.groups;
     let mut env: BTreeMap<_, _> = groups.into_values().flat_map(|group| group.config.env).collect();
     env.remove("FLY_PROCESS_GROUP");

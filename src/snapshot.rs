@@ -60,7 +60,8 @@ pub(crate) async fn run(args: SnapshotArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let count = |path: &str| snapshot.responses.get(path).and_then(Value::as_array).map_or(0, Vec::len);
     let requests = count("/skein/v1/requests");
     if ctx.json {
-        let (bytes, missing) = (page.len(), &snapshot.missing);
+        let bytes = page.len();
+        let missing = &snapshot.missing;
         return out::json(&json!({ "file": file, "bytes": bytes, "requests": requests, "missing": missing }));
     }
     out::data(&format!(

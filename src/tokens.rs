@@ -87,7 +87,8 @@ pub(crate) async fn run(command: TokensCommand, ctx: &Ctx) -> anyhow::Result<()>
             for token in tokens {
                 let org = token.org.map_or_else(|| "(cluster)".to_owned(), |org| org.to_string());
                 let may = if token.read_only { "read" } else { "write" };
-                let (app, expires) = (token.app.map(|app| app.to_string()), token.expires_at);
+                let app = token.app.map(|app| app.to_string());
+                let expires = token.expires_at;
                 table.row([
                     token.id,
                     token.name,

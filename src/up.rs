@@ -68,8 +68,8 @@ struct Plan {
 impl Plan {
     /// Checks the options before anything is started.
     fn new(order: &Order, dir: &ClusterDir) -> anyhow::Result<Self> {
-        let (apps, kept) =
-            (apps::read(&order.options, &order.command)?, dir.kept()?.filter(|_| dir.holder().is_none()));
+        let apps = apps::read(&order.options, &order.command)?;
+        let kept = dir.kept()?.filter(|_| dir.holder().is_none());
         let primary = apps.first().and_then(|app| app.primary);
         let chosen = order
             .options
@@ -267,7 +267,8 @@ impl Up {
 
     /// Returns the app whose addresses and log are shown.
     async fn deploy(&self, testbed: &Testbed) -> anyhow::Result<Option<AppName>> {
-        let (cluster, Order { options, command, .. }) = (testbed.describe(), &self.order);
+        let cluster = testbed.describe();
+        let Order { options, command, .. } = &self.order;
         let kept_app = if self.plan.resumes { demo::until_resumed(&cluster).await? } else { None };
         if self.plan.resumes && self.plan.apps.is_empty() {
             return Ok(kept_app);

@@ -169,7 +169,8 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
     let client = ctx.client()?;
     match command {
         VolumesCommand::Create { name, app, region, node, size, snapshot_id, .. } => {
-            let (name, snapshot_id) = (name.to_string(), snapshot_id.map(|id| id.to_string()));
+            let name = name.to_string();
+            let snapshot_id = snapshot_id.map(|id| id.to_string());
             let request = CreateVolume {
                 name,
                 region,

@@ -91,7 +91,8 @@ pub(crate) async fn run(command: WireguardCommand, ctx: &Ctx) -> anyhow::Result<
             }
             let mut table = Table::new(&["NAME", "NETWORK", "GATEWAY", "ADDRESS"]);
             for peer in peers {
-                let (name, network) = (peer.name.to_string(), peer.network.to_string());
+                let name = peer.name.to_string();
+                let network = peer.network.to_string();
                 table.row([name, network, peer.node.to_string(), peer.address.to_string()]);
             }
             table.print()
@@ -238,8 +239,10 @@ fn configuration(peer: &PeerJson, secret: &[u8; 32], gateways: &[GatewayJson]) -
     })?;
     let (network, ..) =
         sixpn::parts(peer.address).context("the API gave an address of no private network")?;
-    let (private, bits) = (BASE64.encode(secret), sixpn::PEER_BITS);
-    let (dns, allowed) = (sixpn::server(network), sixpn::prefix(network));
+    let private = BASE64.encode(secret);
+    let bits = sixpn::PEER_BITS;
+    let dns = sixpn::server(network);
+    let allowed = sixpn::prefix(network);
     let mut regions = BTreeSet::new();
     let others = gateways
         .iter()
@@ -302,7 +305,8 @@ mod tests {
 
     #[tokio::test]
     async fn peer_is_removed_when_its_configuration_cannot_be_written() {
-        let (dir, mut tasks) = (tempfile::tempdir().unwrap(), JoinSet::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut tasks = JoinSet::new();
         let unusable = PeerJson { endpoint: None, ..peer() };
         let (client, calls) = api(serde_json::to_value(&unusable).unwrap(), &mut tasks).await;
         let file = dir.path().join("laptop.conf");

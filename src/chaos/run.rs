@@ -153,7 +153,8 @@ async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::
 
     let seed = args.seed.unwrap_or_else(random_seed);
     let mut signals = Signals::new()?;
-    let (mut runs, mut not_run) = (Vec::new(), Vec::new());
+    let mut runs = Vec::new();
+    let mut not_run = Vec::new();
     for found in &scenarios {
         let context = RunContext {
             args: &args,

@@ -63,7 +63,8 @@ impl Contents {
             Ok(_) | Err(_) => error,
         })?;
         project.notes.iter().for_each(|note| out::note(note));
-        let (folder, is_copy) = (project.folder.clone(), origin == Origin::Copy);
+        let folder = project.folder.clone();
+        let is_copy = origin == Origin::Copy;
         let metadata =
             if is_copy && !is_local { BTreeMap::new() } else { environment_in(client, &folder).await? };
         if is_copy && !metadata.contains_key(FOLDER_KEY) {

@@ -39,7 +39,8 @@ pub(super) async fn environment_in(
 
 /// Builds the metadata. A value that is not UTF-8 can't be sent in JSON, so it is left out, with a warning.
 fn metadata(folder: PathBuf, path: OsString) -> (BTreeMap<String, String>, Vec<String>) {
-    let (mut metadata, mut warnings) = (BTreeMap::new(), Vec::new());
+    let mut metadata = BTreeMap::new();
+    let mut warnings = Vec::new();
     match folder.into_os_string().into_string() {
         Ok(folder) => drop(metadata.insert(FOLDER_KEY.to_owned(), folder)),
         Err(folder) => warnings.push(format!(

@@ -261,7 +261,8 @@ impl Dockerfile {
 
     /// `ENTRYPOINT` and `CMD`, and the name of the file; `None` if they name no program that this computer has.
     fn own_command(&mut self, notes: &mut Vec<String>) -> Option<(String, Vec<String>)> {
-        let (entrypoint, cmd) = (words(self.image.entrypoint.as_ref()), words(self.image.cmd.as_ref()));
+        let entrypoint = words(self.image.entrypoint.as_ref());
+        let cmd = words(self.image.cmd.as_ref());
         let line = match &self.image.entrypoint {
             Some(Form::Shell { .. }) => self.local(&entrypoint),
             // These only prepare a container for the command that follows.
@@ -273,7 +274,8 @@ impl Dockerfile {
         let program = line.first()?;
         if self.paths.is_missing(program) {
             self.missing.clear();
-            let (name, folder) = (&self.name, self.paths.folder.display());
+            let name = &self.name;
+            let folder = self.paths.folder.display();
             notes.push(format!(
                 "warning: the command of {name} is left out: there is no {program} (from {folder})"
             ));

@@ -172,7 +172,8 @@ pub(super) async fn complete(client: &Client, app: &AppName, groups: &mut Groups
 
 fn machine_check(config: &MachineConfig, check: &Value) -> MachineConfig {
     let words = |key: &str| -> Vec<String> { serde_json::from_value(check[key].clone()).unwrap_or_default() };
-    let (entrypoint, mut cmd) = (words("entrypoint"), words("command"));
+    let entrypoint = words("entrypoint");
+    let mut cmd = words("command");
     // The platform's own examples give a whole line as the only word.
     if let ([], [line]) = (entrypoint.as_slice(), cmd.as_slice()) {
         cmd = super::command::shell(line);

@@ -56,10 +56,12 @@ async fn upload(client: &Client, app: &AppName, image: &LocalImage) -> anyhow::R
         }
     }
     let total: u64 = missing.iter().map(|(blob, _)| blob.size).sum();
-    let (mut progress, mut sent) = (Progress::default(), 0);
+    let mut progress = Progress::default();
+    let mut sent = 0;
     let mut chunk_bytes = CHUNK_BYTES;
     for (blob, local) in missing {
-        let (path, mut file) = (client.begin_upload(app).await?, local.open()?);
+        let path = client.begin_upload(app).await?;
+        let mut file = local.open()?;
         loop {
             let mut chunk = Vec::new();
             if file.by_ref().take(chunk_bytes).read_to_end(&mut chunk)? == 0 {

@@ -149,7 +149,8 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, ctx: &Ctx) -> anyh
     config.rest.extend(args.schedule.map(|schedule| ("schedule".to_owned(), schedule.into())));
     args.size.apply(&mut config);
     let starts = !args.skip_start && config.standbys().is_empty();
-    let (config, current_version) = (Some(config), Some(instance_id.to_string()));
+    let config = Some(config);
+    let current_version = Some(instance_id.to_string());
     let request =
         UpdateMachine { config, current_version, skip_launch: args.skip_start, ..UpdateMachine::default() };
     let updated = client.update_machine(&app, &id, &request, false).await?;

@@ -12,7 +12,8 @@ pub(super) fn table(tree: &ActorTreeJson) -> Table {
         table.row([&format!("supervisor {}", supervisor.name), supervisor.status.as_str(), "", &count]);
         for (index, actor) in supervisor.actors.iter().enumerate() {
             let branch = if index + 1 == supervisor.actors.len() { "└─" } else { "├─" };
-            let (name, restarts) = (format!("{branch} {}", actor.name), actor.restarts.to_string());
+            let name = format!("{branch} {}", actor.name);
+            let restarts = actor.restarts.to_string();
             let status = match &actor.progress {
                 Some(progress) if progress.is_stuck => "stuck",
                 Some(progress) if progress.is_failing && actor.status == ActorStatus::Running => "failing",

@@ -22,7 +22,8 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     };
     let mut answers = client.nodes().await?.into_iter().map(check).collect::<JoinSet<_>>().join_all().await;
     answers.sort_by(|(a, _), (b, _)| a.cmp(b));
-    let (mut links, mut changes) = (Vec::new(), Vec::new());
+    let mut links = Vec::new();
+    let mut changes = Vec::new();
     for (name, answer) in answers {
         match answer {
             Ok(of_node) => {

@@ -70,7 +70,8 @@ fn quoted(inner: &str, quote: &str) -> Value {
         let value = inner.strip_prefix('\n').unwrap_or(inner).to_owned();
         return (value, Some("the value is all the text between the triple quotes"));
     }
-    let (mut value, mut difference) = (String::new(), None);
+    let mut value = String::new();
+    let mut difference = None;
     let mut chars = inner.chars();
     while let Some(c) = chars.next() {
         match (c, if c == '\\' { chars.next() } else { None }) {

@@ -129,7 +129,8 @@ pub(super) fn parse(text: &str) -> anyhow::Result<NodeConfig> {
 
 /// The text of `node.toml` for a server whose address has changed; `None` if it has not. All other lines stay.
 pub(super) fn with_address(text: &str, addresses: Addresses) -> anyhow::Result<Option<String>> {
-    let (config, Addresses { advertise, bind, local }) = (parse(text)?, addresses);
+    let config = parse(text)?;
+    let Addresses { advertise, bind, local } = addresses;
     let Some(old) = config.advertise.filter(|known| *known != advertise) else { return Ok(None) };
     let quoted = |ip: IpAddr, port| format!("\"{}\"", SocketAddr::new(ip, port));
     // `public_addresses`, and the port of a name server.

@@ -119,7 +119,8 @@ fn inspect() -> anyhow::Result<Option<Member>> {
         ensure!(Identity::load(Path::new(DATA_DIR))?.is_none(), "{DATA_DIR} belongs to a cluster: {BY_HAND}");
         return Ok(None);
     }
-    let (text, config) = (fs::read_to_string(CONFIG).context(CONFIG)?, NodeConfig::load(Path::new(CONFIG))?);
+    let text = fs::read_to_string(CONFIG).context(CONFIG)?;
+    let config = NodeConfig::load(Path::new(CONFIG))?;
     let Some(identity) = Identity::load(&config.data_dir)? else {
         // The server lost its power during the set-up, or its data was removed.
         ensure!(text.starts_with(HEADING), "{CONFIG} exists: {BY_HAND}");

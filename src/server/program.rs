@@ -60,7 +60,8 @@ fn architecture(program: &[u8], path: &Path) -> anyhow::Result<&'static str> {
 
 impl Program {
     pub(super) fn check_runs_on(&self, server: &str, architecture: &str) -> anyhow::Result<()> {
-        let (path, own) = (self.path.display(), self.architecture);
+        let path = self.path.display();
+        let own = self.architecture;
         ensure!(own == architecture, "{path} is for {own}, and {server} is {architecture}; {REMEDY}");
         Ok(())
     }

@@ -63,7 +63,8 @@ struct Setup<'a> {
 impl<'a> Setup<'a> {
     /// `members` are the addresses of the cluster's nodes.
     async fn survey(args: &'a ServerArgs, members: &[SocketAddr]) -> anyhow::Result<Self> {
-        let (program, server) = (args.program.read()?, Server::survey(&args.destination).await?);
+        let program = args.program.read()?;
+        let server = Server::survey(&args.destination).await?;
         program.check_runs_on(&args.destination, &server.architecture)?;
         let addresses = match args.advertise {
             Some(address) => vec![address],
@@ -107,7 +108,8 @@ impl<'a> Setup<'a> {
     }
 
     async fn addresses(&self, helper: &mut Helper) -> anyhow::Result<Addresses> {
-        let (advertise, local) = (self.address, helper.ask(&Request::LocalAddress(self.address)).await?);
+        let advertise = self.address;
+        let local = helper.ask(&Request::LocalAddress(self.address)).await?;
         let is_only_own = self.args.public_address.is_empty() && local == advertise;
         Ok(Addresses { advertise, bind: if is_only_own { advertise } else { any_like(advertise) }, local })
     }
@@ -126,7 +128,8 @@ impl<'a> Setup<'a> {
 
     /// Completes an earlier run of the command, and follows a change of the server's address.
     async fn repeat(&mut self, helper: &mut Helper, member: &Member) -> anyhow::Result<()> {
-        let (destination, Member { name, region, .. }) = (&self.args.destination, member);
+        let destination = &self.args.destination;
+        let Member { name, region, .. } = member;
         ensure!(
             *region == self.args.region && self.args.name.as_ref().is_none_or(|wanted| wanted == name),
             "{destination} is the node {name} in {region}; to change that, run `skein node remove {name}`, and remove {DATA_DIR} there"
@@ -223,7 +226,8 @@ pub(super) async fn until_listed(client: &Client, name: &NodeName) -> anyhow::Re
 
 pub(super) async fn init(args: InitArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let domain = args.domain.trim().trim_start_matches("*.").trim_end_matches('.').to_lowercase();
-    let (store, acme_root) = (backup::store(&args.backup_to, None)?, args.acme.root()?);
+    let store = backup::store(&args.backup_to, None)?;
+    let acme_root = args.acme.root()?;
     let name = args.server.name.clone().map_or_else(|| format!("{}-1", args.server.region).parse(), Ok)?;
     let cluster = Table::from_iter([
         ("bootstrap".to_owned(), true.into()),

@@ -96,7 +96,8 @@ impl Server {
     /// Looks at a server, and changes nothing.
     pub(super) async fn survey(destination: &str) -> anyhow::Result<Self> {
         let output = ssh(&[], destination).arg(format!("sh -c '{SURVEY}'")).output().await.context(NO_SSH)?;
-        let (text, said) = (String::from_utf8_lossy(&output.stdout), last_lines(&output.stderr));
+        let text = String::from_utf8_lossy(&output.stdout);
+        let said = last_lines(&output.stderr);
         let words = text.lines().find_map(|line| line.strip_prefix("skein-survey "));
         let words: Vec<&str> = words.unwrap_or_default().split_whitespace().collect();
         let [system, architecture, kernel, rights, systemd, ref installed @ ..] = words[..] else {
@@ -186,7 +187,8 @@ impl Server {
             input: Some(input),
             output,
         };
-        let (bytes, mut progress) = (copied.map_or(&[][..], |program| &program.bytes), Progress::default());
+        let bytes = copied.map_or(&[][..], |program| &program.bytes);
+        let mut progress = Progress::default();
         for (index, chunk) in bytes.chunks(UPLOAD_CHUNK).enumerate() {
             progress.show("copying the program", (index * UPLOAD_CHUNK) as u64, bytes.len() as u64);
             helper.write(chunk).await?;
@@ -237,7 +239,8 @@ impl Helper {
     /// Why the helper has ended early.
     async fn ended(&mut self) -> anyhow::Result<anyhow::Error> {
         let output = self.close().await?;
-        let (destination, said) = (&self.destination, last_lines(&output.stderr));
+        let destination = &self.destination;
+        let said = last_lines(&output.stderr);
         Ok(match output.status.code() {
             None | Some(SSH_FAILED) => anyhow!(
                 "the connection to {destination} broke ({said}); the server completes or undoes its last step by itself, \

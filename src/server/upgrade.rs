@@ -33,8 +33,10 @@ pub(crate) struct UpgradeArgs {
 }
 
 pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
-    let (client, program) = (ctx.client()?, args.program.read()?);
-    let (shared, mut nodes) = (Client::new(ctx.target()?)?.server_settings().await?, client.nodes().await?);
+    let client = ctx.client()?;
+    let program = args.program.read()?;
+    let shared = Client::new(ctx.target()?)?.server_settings().await?;
+    let mut nodes = client.nodes().await?;
     ensure!(
         !shared.nodes.iter().all(|(_, address)| address.ip().is_loopback()),
         "this cluster runs on one computer only; name one on servers with --context"
@@ -70,7 +72,8 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let mut upgraded = Vec::new();
     for (index, server) in servers.iter().enumerate() {
         if args.dry_run {
-            let (path, destination) = (program.path.display(), &server.destination);
+            let path = program.path.display();
+            let destination = &server.destination;
             out::data(&format!(
                 "{}. copy {path} to {destination}; unless its node runs that, restart it with that and its units, and wait until it is ready",
                 index + 1

@@ -93,7 +93,8 @@ pub(super) fn description(value: &Value) -> Details {
 
 /// Puts the time of day before each line, and a line with the date before the first line of each day.
 fn with_times(lines: Vec<(String, String)>) -> Vec<String> {
-    let (mut output, mut last_date) = (Vec::new(), String::new());
+    let mut output = Vec::new();
+    let mut last_date = String::new();
     for (timestamp, text) in lines {
         let (date, time) = timestamp.split_once('T').unwrap_or_default();
         if date != last_date {

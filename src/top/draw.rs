@@ -112,7 +112,8 @@ impl Screen {
         // One line is for the headings.
         let height = space.saturating_sub(1);
         table.scroll(height);
-        let (columns, headings) = (table.kind.columns(), table.headings());
+        let columns = table.kind.columns();
+        let headings = table.headings();
         // The selected row has a mark at its left.
         let widths = fit(columns, &headings, &table.rows, self.cells.saturating_sub(GAP));
         let headings = headings.into_iter().map(Cell::text).collect::<Vec<_>>();

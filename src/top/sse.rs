@@ -68,7 +68,8 @@ mod tests {
                 .as_bytes();
         let event = |name: &str, data: &str| RawEvent { name: name.into(), data: data.into() };
         for length in 1..stream.len() {
-            let (mut parser, mut events) = (Parser::default(), Vec::new());
+            let mut parser = Parser::default();
+            let mut events = Vec::new();
             for part in stream.chunks(length) {
                 parser.push(part);
                 events.extend(std::iter::from_fn(|| parser.next()));

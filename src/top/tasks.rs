@@ -42,7 +42,8 @@ impl Tasks {
     }
 
     pub(super) fn change(&mut self, change: Change) {
-        let (client, updates) = (self.ctx.client(), self.updates.clone());
+        let client = self.ctx.client();
+        let updates = self.updates.clone();
         self.running.spawn(async move {
             let result = match client {
                 Ok(client) => change.apply(&client).await,

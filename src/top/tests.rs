@@ -132,7 +132,8 @@ fn control_characters_of_clients_are_not_sent_to_the_terminal() {
 
 #[test]
 fn keys_open_logs_descriptions_and_decisions() {
-    let (app, machine) = ("hello".parse().unwrap(), "00000000000001".parse().unwrap());
+    let app = "hello".parse().unwrap();
+    let machine = "00000000000001".parse().unwrap();
     let log = Subject::Log(app, Some(machine));
     let subject = |keys: &str| view(keys).subject().cloned();
     assert_eq!(subject(":m⏎⏎"), Some(log.clone()));

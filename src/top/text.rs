@@ -34,7 +34,8 @@ pub(super) fn wrap(line: &str, cells: usize) -> Vec<String> {
     // A deep indent in a narrow terminal would leave no space for the text.
     let indent = " ".repeat(indent.min(cells / 2));
     let space = cells.saturating_sub(indent.len()).max(1);
-    let (mut parts, mut rest) = (Vec::new(), text);
+    let mut parts = Vec::new();
+    let mut rest = text;
     while width(rest) > space {
         // At least one character, so that the loop ends also for a wide character in a single cell.
         let first = rest.chars().next().map_or(0, char::len_utf8);

@@ -175,7 +175,8 @@ fn unusual_ports<'a>(cluster: &'a ClusterJson, web: &'a Web) -> impl Iterator<It
     shared.filter_map(|EndpointJson { node, public, port, connect, .. }| {
         let mut ports =
             local_ports::of_edge(&cluster.name, node.as_str(), local_ports::SHARED, (*public, *port).into());
-        let (usual, actual) = (ports.next()?, connect.port());
+        let usual = ports.next()?;
+        let actual = connect.port();
         // A port that the user has chosen is none of these.
         ports
             .any(|other| other == actual)

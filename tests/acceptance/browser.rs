@@ -184,7 +184,8 @@ fn send(driver: SocketAddr, method: &str, path: &str, body: &Value) -> Result<Va
             "{method} {path} HTTP/1.1\r\nhost: {driver}\r\ncontent-length: {length}\r\n\r\n{body}"
         )?;
         let mut reader = BufReader::new(stream);
-        let (mut is_ok, mut length) = (false, 0);
+        let mut is_ok = false;
+        let mut length = 0;
         loop {
             let mut line = String::new();
             reader.read_line(&mut line)?;

@@ -108,8 +108,8 @@ fn newcomer_cuts_a_link_and_sees_the_next_request_take_another_way() {
 #[test]
 fn page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar() {
     require!("chromium", "chromedriver", "python3");
-    let (browser, cluster) =
-        (Browser::start().unwrap(), Cluster::up(&["--regions", "iad", "--no-demo", "--trace-sample", "1"]));
+    let browser = Browser::start().unwrap();
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo", "--trace-sample", "1"]);
     open(&browser, &cluster);
     let config = cluster.environment.path().join("fly.toml");
     let shop = "app = \"shop\"\n[http_service]\nforce_https = true\nauto_stop_machines = \"stop\"\nauto_start_machines = true\n\

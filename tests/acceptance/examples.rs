@@ -14,7 +14,8 @@ use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually, skipped};
 
 /// Copies the files of an example, without installed packages.
 fn copy(name: &str, to: &Path) -> PathBuf {
-    let (from, to) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name), to.join(name));
+    let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name);
+    let to = to.join(name);
     fs::create_dir_all(&to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();

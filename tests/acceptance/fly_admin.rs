@@ -28,7 +28,8 @@ fn fly_admin_manages_apps_and_machines() {
     };
 
     let created = call("create");
-    let (first, second) = (json_string(&created["first"]), json_string(&created["second"]));
+    let first = json_string(&created["first"]);
+    let second = json_string(&created["second"]);
     assert_eq!(created["states"], serde_json::json!(["started", "started"]), "{created}");
     assert_eq!(created["lease"], true, "{created}");
     assert!(

@@ -35,7 +35,9 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
     fs::create_dir(&folder).unwrap();
     allow_all_users(&folder);
     chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
-    let (data, initdb, server) = (folder.join("data"), initdb.display(), server.display());
+    let data = folder.join("data");
+    let initdb = initdb.display();
+    let server = server.display();
     let data = data.display();
     // The Machine starts several times, and the database is created once. The second service is that of the manual.
     let script = format!(

@@ -112,7 +112,8 @@ fn write_django(laptop: &Computer) {
 }
 
 fn write_node(laptop: &Computer) {
-    let (node, npm) = (real("node"), real("npm"));
+    let node = real("node");
+    let npm = real("npm");
     // Debian keeps the modules of npm beside it.
     let modules = npm.ancestors().nth(3).unwrap();
     let layer = Layer::new().installed(&[&node, modules]).symlink("usr/local/bin/npm", npm.to_str().unwrap());

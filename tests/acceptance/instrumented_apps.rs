@@ -28,7 +28,8 @@ fn deploy(cluster: &Cluster, folder: &Path, app: &str, variables: &str, args: &[
 fn one_trace_runs_through_a_replay_and_a_flycast_call_into_both_apps() {
     require!(root);
     crate::support::run_with_load();
-    let (environment, collector) = (TestEnvironment::new(), Collector::start());
+    let environment = TestEnvironment::new();
+    let collector = Collector::start();
     let [front, stock, venv] = ["front", "stock", "venv"].map(|name| environment.path().join(name));
     let installed = node_project("tests/acceptance/instrumented", &front)
         .and_then(|()| python_packages(PYTHON_PACKAGES, &venv))

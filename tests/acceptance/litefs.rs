@@ -18,10 +18,8 @@ fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
     let cluster = Cluster::up_in_working_dir(environment, &folder, &args, &["node", "server.js"]);
     let machines = cluster.machines("notebook");
     assert_eq!(machines.len(), 2, "one per node: {machines:?}");
-    let (primary, replica) = (
-        cluster.machines_in("notebook", "iad")[0].clone(),
-        cluster.machines_in("notebook", "lhr")[0].clone(),
-    );
+    let primary = cluster.machines_in("notebook", "iad")[0].clone();
+    let replica = cluster.machines_in("notebook", "lhr")[0].clone();
     let edge = cluster.dedicated_endpoint("notebook", "lhr-1");
 
     // A read is answered by the replica.

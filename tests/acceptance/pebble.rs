@@ -35,8 +35,10 @@ impl RoundRobinProxy {
     fn start(edges: Vec<SocketAddr>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (connections, refusing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (counted, closed) = (Arc::clone(&connections), Arc::clone(&refusing));
+        let connections = Arc::new(AtomicUsize::new(0));
+        let refusing = Arc::new(AtomicBool::new(false));
+        let counted = Arc::clone(&connections);
+        let closed = Arc::clone(&refusing);
         thread::spawn(move || {
             for client in listener.incoming() {
                 let edge = edges[counted.fetch_add(1, Ordering::SeqCst) % edges.len()];
@@ -53,9 +55,11 @@ impl RoundRobinProxy {
 /// Copies data in both directions until both are finished. A broken connection counts as finished.
 fn forward(client: TcpStream, edge: SocketAddr) {
     let Ok(server) = TcpStream::connect(edge) else { return };
-    let (mut from, mut to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+    let mut from = client.try_clone().unwrap();
+    let mut to = server.try_clone().unwrap();
     let back = thread::spawn(move || {
-        let (mut from, mut to) = (server, client);
+        let mut from = server;
+        let mut to = client;
         let _broken = io::copy(&mut from, &mut to);
         let _gone = to.shutdown(Shutdown::Write);
     });
@@ -121,7 +125,8 @@ impl AcmeSetup {
         server.args(["-http01", "", "-https01", "", "-tlsalpn01", ""]);
         let server = ChildGuard::start(server.stdout(log("names.log")).stderr(log("names.err")));
 
-        let (url, root) = (format!("https://{}/dir", address(directory)), folder.path().join("cert.pem"));
+        let url = format!("https://{}/dir", address(directory));
+        let root = folder.path().join("cert.pem");
         let root = root.to_str().unwrap();
         let cluster = Cluster::up(&[
             "--regions",
@@ -155,7 +160,8 @@ impl AcmeSetup {
             };
             NODES.iter().map(|node| edge(node)).collect()
         };
-        let (http, tls) = (RoundRobinProxy::start(edges("80")), RoundRobinProxy::start(edges("443")));
+        let http = RoundRobinProxy::start(edges("80"));
+        let tls = RoundRobinProxy::start(edges("443"));
         let config = json!({"pebble": {
             "listenAddress": address(directory), "managementListenAddress": null,
             "certificate": "cert.pem", "privateKey": "key.pem", "httpPort": http.port, "tlsPort": tls.port,

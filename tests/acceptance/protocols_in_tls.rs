@@ -52,7 +52,8 @@ fn redis_cli_connects_with_tls_but_not_without_it() {
     let edges = deploy(&cluster, "redis", "6379", "", &script);
     let root = authority(&cluster);
     let redis_cli = |edge: SocketAddr, tls: &[&str], words: &[&str]| -> CommandResult {
-        let (host, port) = (edge.ip().to_string(), edge.port().to_string());
+        let host = edge.ip().to_string();
+        let port = edge.port().to_string();
         let mut command = Command::new(&client);
         run(command.args(["-e", "-h", &host, "-p", &port]).args(tls).args(words), TIMEOUT)
     };

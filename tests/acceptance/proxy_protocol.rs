@@ -103,8 +103,8 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
                 let endpoints = list.as_array().unwrap();
                 assert_eq!(endpoints.len(), 2, "an IPv4 and an IPv6: {list}");
                 for endpoint in endpoints {
-                    let (public, edge) =
-                        (json_string(&endpoint["public"]), json_string(&endpoint["connect"]));
+                    let public = json_string(&endpoint["public"]);
+                    let edge = json_string(&endpoint["connect"]);
                     let fetch = || fetch_addresses(edge.parse().unwrap());
                     let (body, client) = eventually("the server answers", TIMEOUT, fetch);
                     let own = client.ip();

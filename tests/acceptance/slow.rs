@@ -29,7 +29,8 @@ fn slow_clients_do_not_block_other_requests() {
         command.args(["-u", &format!("http://{edge}{path}")]).stdin(Stdio::null()).stderr(Stdio::null());
         (name, ChildGuard::start(command.stdout(File::create(&out).unwrap())), out)
     });
-    let (mut served, mut slowest) = (0, std::time::Duration::ZERO);
+    let mut served = 0;
+    let mut slowest = std::time::Duration::ZERO;
     eventually(
         "all slowhttptest processes have ended",
         TIMEOUT * 2 + std::time::Duration::from_secs(15).mul_f64(scale()),

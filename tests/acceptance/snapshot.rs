@@ -19,7 +19,8 @@ const MARKUP: &str = "</script><script>document.title = 1</script><img src=x one
 
 fn deploy_app_that_logs_markup(cluster: &Cluster) {
     let path = |name: &str| cluster.environment.path().join(name).to_str().unwrap().to_owned();
-    let (config, script) = (path("fly.toml"), path("serve.sh"));
+    let config = path("fly.toml");
+    let script = path("serve.sh");
     fs::write(&config, "app = \"notes\"\nprimary_region = \"iad\"\n[http_service]\ninternal_port = 8080\n")
         .unwrap();
     fs::write(&script, format!("echo '{MARKUP}'\nexec {SKEIN} hello\n")).unwrap();

@@ -162,7 +162,8 @@ fn external_collector_has_one_trace_for_a_replayed_request() {
 /// Parses the spans that rotel logged.
 fn rotel_spans(log: &str) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
-    let (mut node, mut trace) = (String::new(), String::new());
+    let mut node = String::new();
+    let mut trace = String::new();
     for line in log.lines() {
         let value = |key: &str| {
             let rest = line.trim().strip_prefix(key)?.trim().strip_prefix(':')?;
@@ -178,7 +179,8 @@ fn rotel_spans(log: &str) -> Vec<Span> {
             trace = id;
         } else if let Some(parent) = value("Parent ID") {
             let parent = Some(parent).filter(|parent| !parent.is_empty());
-            let (id, kind) = (String::new(), String::new());
+            let id = String::new();
+            let kind = String::new();
             spans.push(Span { id, parent, kind, node: node.clone(), machine: None });
         } else if let Some(span) = spans.last_mut() {
             if let Some(id) = value("ID") {

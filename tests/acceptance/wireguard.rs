@@ -150,7 +150,8 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
     });
 
     cluster.skein(&["wireguard", "remove", "personal", "laptop"]).expect_success();
-    let (machine_address, script) = (&addresses[1], "curl -sg -m 2 -o /dev/null -w '%{http_code}'");
+    let machine_address = &addresses[1];
+    let script = "curl -sg -m 2 -o /dev/null -w '%{http_code}'";
     for address in [machine_address.as_str(), &server] {
         assert_eq!(
             client_host.run(&format!("{script} http://[{address}]:8080/")),

@@ -31,8 +31,8 @@ fn state(cluster: &Cluster, app: &str, id: &str) -> String {
 fn idle_machine_stops_and_the_next_request_starts_it() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     let id = deploy(&cluster, "sleepy", "auto_stop_machines = \"stop\"\n", "iad");
-    let (near, far) =
-        (cluster.dedicated_endpoint("sleepy", "iad-1"), cluster.dedicated_endpoint("sleepy", "lhr-1"));
+    let near = cluster.dedicated_endpoint("sleepy", "iad-1");
+    let far = cluster.dedicated_endpoint("sleepy", "lhr-1");
     assert_eq!(Request::get(near, "/").expect_success().field("machine"), id);
     let wait_until_stopped = || {
         eventually("the idle Machine stops", TIMEOUT * 2, || match state(&cluster, "sleepy", &id) {
@@ -136,7 +136,8 @@ fn requests_wait_while_the_node_of_the_only_machine_restarts() {
 /// Sends one request after another until `stopped` is set. Returns the number of requests and the results of
 /// those that failed.
 fn send_requests_until(stopped: &AtomicBool, edge: SocketAddr) -> (usize, Vec<io::Result<Reply>>) {
-    let (mut requests, mut failed) = (0, Vec::new());
+    let mut requests = 0;
+    let mut failed = Vec::new();
     while !stopped.load(Ordering::Relaxed) {
         requests += 1;
         match Request::get(edge, "/").timeout(TIMEOUT).send() {
@@ -190,7 +191,8 @@ fn datagrams_start_a_machine_and_keep_it_running() {
         Some(machine()).filter(|machine| machine["state"] != "stopped").map_or(Ok(()), Err)
     });
     responder(&client(endpoint));
-    let (started, since) = (machine(), crate::support::now());
+    let started = machine();
+    let since = crate::support::now();
     // Five queries a second, for longer than two rounds of autostop in a testbed.
     while crate::support::now() - since < std::time::Duration::from_secs(22) {
         responder(&client(endpoint));

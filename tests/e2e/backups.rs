@@ -71,7 +71,8 @@ fn set_up(cluster: &Cluster, store: &str, options: &[&str]) -> String {
 #[test]
 fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster() {
     require!(root);
-    let (old, new) = (up("iad,lhr"), up("iad"));
+    let old = up("iad,lhr");
+    let new = up("iad");
     let (volume, machine) = open_shop(&old);
     let token = old.skein(&["tokens", "create", "--app", "shop"]).expect_success();
     let folder = old.environment.path().join("store");

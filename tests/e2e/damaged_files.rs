@@ -100,7 +100,8 @@ fn node_starts_when_files_that_it_can_recreate_are_damaged() {
 fn lost_operator_token_is_replaced_only_on_request() {
     let environment = TestEnvironment::new();
     let folder = stopped_node(&environment);
-    let (data, file) = (folder.join("data"), folder.join("data/operator.token"));
+    let data = folder.join("data");
+    let file = folder.join("data/operator.token");
     Damage::Missing.apply(&file);
     Node::start(&environment, &folder, BOOTSTRAP_LINE).stop();
     let log = fs::read_to_string(folder.join("node.log")).unwrap();

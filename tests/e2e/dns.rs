@@ -135,7 +135,8 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
          [dns]\npublic_bind = \"127.0.0.1:0\"\nname_servers = {{ \"ns1.localhost\" = [\"192.0.2.53\"] }}\n",
         folder.display()
     );
-    let (file, log) = (folder.join("node.toml"), folder.join("log"));
+    let file = folder.join("node.toml");
+    let log = folder.join("log");
     std::fs::write(&file, toml).unwrap();
     let out = std::fs::File::create(&log).unwrap();
     let mut node = cluster.environment.command();

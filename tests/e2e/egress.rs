@@ -44,7 +44,9 @@ fn recorded(log: &Path) -> BTreeSet<(String, String, String)> {
     let lines = std::fs::read_to_string(log).unwrap_or_default();
     let calls = lines.lines().filter_map(|line| {
         let mut words = line.split(' ').map(str::to_owned);
-        let (protocol, machine, source) = (words.next()?, words.next()?, words.next()?);
+        let protocol = words.next()?;
+        let machine = words.next()?;
+        let source = words.next()?;
         let version = if source.contains(':') { 6 } else { 4 };
         Some((format!("{protocol}{version}"), machine, source))
     });
@@ -76,8 +78,8 @@ fn start_caller(cluster: &Cluster, app: &str) -> String {
 /// The pairs of egress addresses that an app has. The API is only reachable on the cluster's host.
 fn pairs(host: &ChildGuard, cluster: &Cluster, app: &str) -> Vec<Value> {
     let [url, token] = ["url", "token"].map(|member| json_string(&cluster.up_output["api"][member]));
-    let (header, url) =
-        (format!("authorization: Bearer {token}"), format!("{url}/skein/v1/apps/{app}/egress_ips"));
+    let header = format!("authorization: Bearer {token}");
+    let url = format!("{url}/skein/v1/apps/{app}/egress_ips");
     let pairs = run(command_in(host, "curl").args(["-sSf", "-H", &header, &url]), TIMEOUT).expect_success();
     serde_json::from_str(&pairs).unwrap()
 }
@@ -238,7 +240,8 @@ fn deploy_external_server(cluster: &Cluster) {
     let folder = tempfile::tempdir().unwrap();
     let toml = folder.path().join("db.toml");
     std::fs::write(&toml, "app = \"db\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n").unwrap();
-    let (toml, address) = (toml.to_str().unwrap(), address.to_string());
+    let toml = toml.to_str().unwrap();
+    let address = address.to_string();
     cluster.skein(&["deploy", "-c", toml, "--regions", "lhr", "--external", &address]).expect_success();
 }
 
@@ -279,7 +282,8 @@ fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
     deploy_external_server(&cluster);
     cluster.skein(&["apps", "create", "web"]).expect_success();
     let pair = cluster.skein_json(&["ips", "allocate-egress", "-a", "web", "-r", "iad", "--json"]);
-    let (address, home_node) = (json_string(&pair["v4"]), json_string(&pair["node"]));
+    let address = json_string(&pair["v4"]);
+    let home_node = json_string(&pair["node"]);
     for _ in 0..2 {
         cluster
             .skein(&["machines", "run", "-a", "web", "--region", "iad", "--", "sleep", "3600"])

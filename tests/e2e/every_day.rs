@@ -52,7 +52,8 @@ fn resumed_cluster_outlasts_ctrl_c_and_a_removed_node_and_is_deleted_by_down() {
     // The cluster of another test could have one of the same ports.
     run_alone();
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt,syd"]);
-    let (environment, machines) = (&cluster.environment, cluster.machines_in("hello", "lhr"));
+    let environment = &cluster.environment;
+    let machines = cluster.machines_in("hello", "lhr");
     for line in ["node drain syd-1", "node remove syd-1 --yes", "stop", "stop"] {
         cluster.skein(&line.split(' ').collect::<Vec<_>>()).expect_success();
     }
@@ -120,7 +121,8 @@ fn advised_command_completes_an_up_of_several_apps_whose_release_command_lacked_
 #[test]
 fn distances_apply_from_the_first_request() {
     let cluster = Cluster::up(&["--regions", "iad,nrt", "--latency", "real"]);
-    let (tokyo, began) = (cluster.dedicated_endpoint("hello", "nrt-1"), crate::support::now());
+    let tokyo = cluster.dedicated_endpoint("hello", "nrt-1");
+    let began = crate::support::now();
     let reply = crate::support::Request::post(tokyo, "/", "a write").expect_success();
     assert!(reply.field("region") == "iad" && (crate::support::now() - began).as_millis() > 140);
     assert!(cluster.skein_json(&["node", "list", "--json"])[1]["rtt_ms"].as_f64().unwrap() > 140.0);

@@ -39,7 +39,8 @@ fn record(reply: &Reply) -> Value {
 #[test]
 fn every_node_explains_a_replayed_request() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
-    let (near, primary) = (cluster.machines_in("hello", "nrt"), cluster.machines_in("hello", "iad"));
+    let near = cluster.machines_in("hello", "nrt");
+    let primary = cluster.machines_in("hello", "iad");
     let reply =
         Request::post(cluster.dedicated_endpoint("hello", "nrt-1"), "/", "what I wrote").expect_success();
     let id = id(&reply);

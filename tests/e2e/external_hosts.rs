@@ -28,7 +28,8 @@ pub(crate) fn command_in(network: &ChildGuard, program: &str) -> Command {
 /// Creates two connected hosts as network namespaces. The cluster's host has the addresses 10.77.9.1 and
 /// fd77:9::1; the other host has the same addresses ending in 2.
 pub(crate) fn two_hosts() -> (ChildGuard, ChildGuard) {
-    let (cluster_host, other_host) = (network(), network());
+    let cluster_host = network();
+    let other_host = network();
     let script =
         format!("ip link set lo up; ip link add near type veth peer name far netns {}", other_host.pid());
     run(command_in(&cluster_host, "sh").args(["-ec", &script]), TIMEOUT).expect_success();

@@ -78,14 +78,16 @@ fn node_with_full_disk_refuses_tokens_until_its_registry_is_current() {
         );
         Node::start_in(&environment, &folder(region), region, &format!("join = {token:?}"))
     };
-    let (full, _third) = (join("lhr"), join("nrt"));
+    let full = join("lhr");
+    let _third = join("nrt");
     eventually("three nodes vote", TIMEOUT, || {
         let status = first.call_as_operator("GET", "/skein/v1/status", json!(null));
         if status["voters"].as_array().unwrap().len() == 3 { Ok(()) } else { Err(status) }
     });
     let token =
         first.call_as_operator("POST", "/skein/v1/tokens", json!({"org": "personal", "name": "lost"}));
-    let (id, secret) = (json_string(&token["id"]), json_string(&token["token"]));
+    let id = json_string(&token["id"]);
+    let secret = json_string(&token["token"]);
     first.call_as_operator("POST", "/skein/v1/barrier", json!({}));
     let apps = |token: &str| full.call(token, "GET", "/v1/apps?org_slug=personal").reply();
     assert_eq!(apps(&secret).status, 200);

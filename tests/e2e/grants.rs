@@ -60,7 +60,8 @@ fn serve(stream: TcpStream, count: &AtomicUsize) {
 fn deploy(cluster: &Cluster, app: &str, server: &CountingServer) {
     let file = cluster.environment.path().join(format!("{app}.toml"));
     fs::write(&file, format!("app = \"{app}\"\nprimary_region = \"iad\"\n[http_service]\n")).unwrap();
-    let (file, address) = (file.to_str().unwrap(), server.address.to_string());
+    let file = file.to_str().unwrap();
+    let address = server.address.to_string();
     cluster.skein(&["deploy", "-c", file, "--external", &address]).expect_success();
 }
 
@@ -77,7 +78,8 @@ fn replay_grants_apply_at_every_edge_once_the_command_returns() {
     cluster.skein(&["orgs", "create", "acme"]).expect_success();
     cluster.skein(&["apps", "create", "apart", "--network", "blue"]).expect_success();
     cluster.skein(&["apps", "create", "theirs", "-o", "acme"]).expect_success();
-    let (apart, theirs) = (CountingServer::new(), CountingServer::new());
+    let apart = CountingServer::new();
+    let theirs = CountingServer::new();
     deploy(&cluster, "apart", &apart);
     deploy(&cluster, "theirs", &theirs);
     // Each of the two edges has a local Machine of `hello`, which requests the replay.
@@ -161,7 +163,8 @@ fn changing_replay_grants_requires_write_access() {
         let args = [&["tokens", "create", "-o", "acme", "--json"], more].concat();
         json_string(&cluster.skein_json(&args)["token"])
     };
-    let (acme, reader) = (token(&[]), token(&["--read-only"]));
+    let acme = token(&[]);
+    let reader = token(&["--read-only"]);
     let cross = |verb| ["orgs", "cross-network-replays", verb, "--org", "acme"];
     let sources = ["orgs", "replay-sources", "list", "--org", "acme", "--json"];
 

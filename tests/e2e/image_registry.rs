@@ -23,7 +23,8 @@ struct Registry {
 
 impl Registry {
     fn of(layout: &Layout) -> Self {
-        let (log, mut python) = (layout.path.with_extension("log"), Command::new("python3"));
+        let log = layout.path.with_extension("log");
+        let mut python = Command::new("python3");
         python
             .args(["-c", include_str!("../support/registry.py")])
             .arg(&layout.path)

@@ -165,7 +165,8 @@ fn shapes_unpack_as_with_umoci(user: User) {
         }
         let layers: Vec<&[u8]> = std::iter::once(&base).chain(&layers).map(Vec::as_slice).collect();
         app.layout.add(name, json!({"Cmd": ["sleep", "600"], "gzip": index % 2 == 1}), &layers);
-        let (image, expected) = (app.layout.name(name), app.folder.join(name));
+        let image = app.layout.name(name);
+        let expected = app.folder.join(name);
         run(Command::new("umoci").args(["raw", "unpack", "--image", &image[4..]]).arg(&expected), TIMEOUT)
             .expect_success();
         let script = format!("export PATH=/bin LC_ALL=C; cd /t; {LISTING}");
@@ -297,7 +298,8 @@ fn bad_images_are_refused_and_the_old_version_keeps_running() {
     let mut app = App::new("careful");
     app.add_site("good");
     app.deploy("good").expect_success();
-    let (base, outside) = (Layer::busybox().bytes(), app.folder.join("outside"));
+    let base = Layer::busybox().bytes();
+    let outside = app.folder.join("outside");
     let short = Layer::new().file("big", [1; 9_000]).bytes()[..4_000].to_vec();
     let cases = [
         ("short", web_server(), short, "ends early"),

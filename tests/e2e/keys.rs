@@ -13,7 +13,8 @@ use crate::support::{Cluster, TIMEOUT, eventually};
 fn files_of_a_stolen_server_are_of_no_use_after_the_keys_were_replaced() {
     let environment = TestEnvironment::new();
     let iad = first_node(&environment, "");
-    let (lhr, stolen) = (joined_node(&environment, &iad, "lhr"), joined_node(&environment, &iad, "syd"));
+    let lhr = joined_node(&environment, &iad, "lhr");
+    let stolen = joined_node(&environment, &iad, "syd");
     let identity = |region| Identity::load(&folder_of(&environment, region).join("data")).unwrap().unwrap();
     let skein = |line: &str| skein_at(&environment, &iad, &line.split(' ').collect::<Vec<_>>());
     for line in ["apps create shop", "secrets set GREETING=welcome -a shop", "node token"] {
@@ -29,7 +30,8 @@ fn files_of_a_stolen_server_are_of_no_use_after_the_keys_were_replaced() {
     });
     assert!(skein("keys rotate --yes").expect_success().contains("skein secrets set GREETING"));
 
-    let (old, new) = (identity("syd").cluster_keys(), identity("lhr").cluster_keys());
+    let old = identity("syd").cluster_keys();
+    let new = identity("lhr").cluster_keys();
     assert!(
         old.data_key != new.data_key
             && old.authority != new.authority

@@ -146,7 +146,8 @@ fn copied_data_directory_is_refused_while_the_node_runs() {
 #[test]
 fn resumed_node_exits_if_a_copy_of_it_has_joined_meanwhile() {
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
-    let (original, log) = (cluster.pid("lhr-1"), cluster.data_dir("lhr-1").join("node.log"));
+    let original = cluster.pid("lhr-1");
+    let log = cluster.data_dir("lhr-1").join("node.log");
     let api_of_lhr = || {
         let nodes = cluster.skein_json(&["node", "list", "--json"]);
         let lhr = nodes.as_array().unwrap().iter().find(|node| node["name"] == "lhr-1").unwrap();

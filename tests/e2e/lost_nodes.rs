@@ -31,7 +31,8 @@ fn machines_are_removed_when_their_app_is_destroyed() {
     let created = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for region in ["iad", "lhr", "iad", "lhr"] {
-            let (cluster, created) = (&cluster, &created);
+            let cluster = &cluster;
+            let created = &created;
             scope.spawn(move || {
                 let body = format!(r#"{{"region":"{region}","config":{{"image":"skein/hello"}}}}"#);
                 let create = cluster.api("POST", "/v1/apps/short-lived/machines").body(body);
@@ -212,7 +213,8 @@ fn deploy_to_an_unreachable_node_completes_when_the_node_returns() {
             .collect::<Vec<_>>()
     };
     eventually("the node has finished the deploy", TIMEOUT, || {
-        let (deployed, pids) = (deployed_in_lhr(), pids_with_env("FLY_MACHINE_ID", &destroyed));
+        let deployed = deployed_in_lhr();
+        let pids = pids_with_env("FLY_MACHINE_ID", &destroyed);
         let expected = [(updated.clone(), "2".to_owned(), "started".to_owned())];
         if deployed == expected && pids.is_empty() { Ok(()) } else { Err(format!("{deployed:?} {pids:?}")) }
     });

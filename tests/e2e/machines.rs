@@ -204,7 +204,9 @@ processes = ["api"]
             .unwrap_or_else(|| panic!("no Machine of {name}"))
     };
     assert_eq!(machines.len(), 3);
-    let (web, api, idle) = (group("web"), group("api"), group("idle"));
+    let web = group("web");
+    let api = group("api");
+    let idle = group("idle");
     for config in [&web, &api, &idle] {
         assert_eq!(config["env"]["COLOUR"], "blue");
         assert_eq!(config["env"]["PRIMARY_REGION"], "iad");

@@ -129,7 +129,8 @@ fn data_directories_of_earlier_releases_load_completely() {
         let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
         let node = Node::start(&environment, &folder, "");
         wait_for_all_data(&node, &serde_json::from_str(&read("facts.json")).unwrap());
-        let (own, reader) = (read("acme.token"), read("acme-ro.token"));
+        let own = read("acme.token");
+        let reader = read("acme-ro.token");
         let path = "/v1/apps/web/machines";
         for (token, method, status) in
             [(&own, "GET", 200), (&reader, "GET", 200), (&own, "POST", 400), (&reader, "POST", 403)]

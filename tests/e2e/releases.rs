@@ -78,14 +78,15 @@ pub(crate) fn versions(app: &App, count: usize) -> BTreeSet<String> {
 
 /// Runs `work` while each node gets `rate` requests a second, a tenth of them POSTs. None may fail. Returns the slowest.
 pub(crate) fn under_load(app: &App, rate: u32, work: impl FnOnce()) -> Duration {
-    let (is_done, nodes) = (AtomicBool::new(false), app.cluster.node_names());
+    let is_done = AtomicBool::new(false);
+    let nodes = app.cluster.node_names();
     let client = |at| {
-        let (mut slowest, begin) = (Duration::ZERO, now());
+        let mut slowest = Duration::ZERO;
+        let begin = now();
         for number in (1..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
-            let (request, sent) = (
-                if number % 10 == 0 { Request::post(at, "/", "order") } else { Request::get(at, "/") },
-                now(),
-            );
+            let request =
+                if number % 10 == 0 { Request::post(at, "/", "order") } else { Request::get(at, "/") };
+            let sent = now();
             request.expect_success();
             slowest = slowest.max(now() - sent);
             std::thread::sleep((begin + Duration::from_secs(number) / rate).saturating_duration_since(now()));
@@ -118,8 +119,8 @@ fn strategies_and_broken_versions_fail_no_request() {
                 deploy(&app, &format!("--strategy {strategy} -e BOOT=2 -e VERSION={good}")).expect_success();
                 assert_eq!(versions(&app, 6), [good.clone()].into());
             }
-            let (strategy, fault) =
-                (["rolling", "canary", "bluegreen"][round % 3], ["at-once", "dies-of-check"][round % 2]);
+            let strategy = ["rolling", "canary", "bluegreen"][round % 3];
+            let fault = ["at-once", "dies-of-check"][round % 2];
             deploy(&app, &format!("--strategy {strategy} -e VERSION=bad -e FAULT={fault}")).refused();
             assert_eq!(versions(&app, 6), [good].into());
         }
@@ -252,13 +253,15 @@ fn command_that_loses_the_answer_about_its_release_begins_no_second_one() {
 /// Starts a proxy to `url` that closes the connection instead of answering the first request that begins with `request`.
 /// Returns its URL, and whether that has happened.
 fn lose_one_answer(url: &str, request: &'static [u8]) -> (String, Arc<AtomicBool>) {
-    let (listener, was_lost) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(AtomicBool::new(false)));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let was_lost = Arc::new(AtomicBool::new(false));
     let result = (format!("http://{}", listener.local_addr().unwrap()), Arc::clone(&was_lost));
     let address = url.trim_start_matches("http://").to_owned();
     std::thread::spawn(move || {
         for client in listener.incoming() {
             let sockets = Arc::new((client.unwrap(), TcpStream::connect(&address).unwrap()));
-            let (answers, was_lost) = (Arc::clone(&sockets), Arc::clone(&was_lost));
+            let answers = Arc::clone(&sockets);
+            let was_lost = Arc::clone(&was_lost);
             std::thread::spawn(move || std::io::copy(&mut &answers.1, &mut &answers.0));
             std::thread::spawn(move || {
                 let mut bytes = [0; 4_096];
@@ -280,8 +283,8 @@ fn verbs_scale_and_change_an_app() {
     let app = server(App::new("verbs"));
     app.write("fly.toml", config("verbs", "[deploy]\nstrategy = \"immediate\""));
     deploy(&app, "--copy -e VERSION=1").expect_success();
-    let (first, text) =
-        (app.machine(), |line: &str| app.skein(&line.split(' ').collect::<Vec<_>>()).expect_success());
+    let first = app.machine();
+    let text = |line: &str| app.skein(&line.split(' ').collect::<Vec<_>>()).expect_success();
     assert_eq!(
         json_of(&app, "scale count 3 --region iad,lhr")["app"]["regions"],
         json!({"iad": 2, "lhr": 1})
@@ -333,7 +336,8 @@ fn organization_gets_nothing_of_the_operators_release() {
     let call = |path: &str, body: Value| {
         app.cluster.api("POST", path).with_token(token.trim()).body(body.to_string()).reply()
     };
-    let (machines, releases) = ("/v1/apps/guarded/machines", "/skein/v1/apps/guarded/releases");
+    let machines = "/v1/apps/guarded/machines";
+    let releases = "/skein/v1/apps/guarded/releases";
     let metadata = json!({"fly_platform_version": "v2", "skein_release": "1"});
     let forged =
         call(machines, json!({"config": {"init": {"exec": ["sleep", "600"]}, "metadata": metadata}}))

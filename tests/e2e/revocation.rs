@@ -108,7 +108,8 @@ fn revocation_ends_every_call_of_the_token_and_no_other() {
         (calls, marker)
     };
     let [(id, revoked), (_, kept)] = [(); 2].map(|()| org_token(&node));
-    let ((ending, command), (staying, _)) = (open_calls(&revoked, "revoked"), open_calls(&kept, "kept"));
+    let (ending, command) = open_calls(&revoked, "revoked");
+    let (staying, _) = open_calls(&kept, "kept");
 
     let reply = node.call(&revoked, "DELETE", &format!("/skein/v1/tokens/{id}")).reply();
 
@@ -229,7 +230,8 @@ fn client_cannot_pose_as_a_node_that_has_checked_its_call() {
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "shop", "org_slug": "personal"}));
     let body = r#"{"region": "syd", "skip_launch": true, "config": {"image": "skein/hello"}}"#;
     let create = node.call(&org_token(&node).1, "POST", "/v1/apps/shop/machines").body(body);
-    let (plain, posing) = (create.reply(), create.header("skein-forwarded", "2").reply());
+    let plain = create.reply();
+    let posing = create.header("skein-forwarded", "2").reply();
     assert!(plain.status >= 400, "no node is in that region: {plain:?}");
     assert_eq!((posing.status, posing.text()), (plain.status, plain.text()));
 }

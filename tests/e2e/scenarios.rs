@@ -34,7 +34,8 @@ fn run_scenario(environment: &TestEnvironment, text: &str, args: &[&str]) -> Com
 fn app_survives_the_death_of_a_node() {
     run_with_load();
     let environment = TestEnvironment::new();
-    let (page, xml) = (environment.path().join("report.html"), environment.path().join("report.xml"));
+    let page = environment.path().join("report.html");
+    let xml = environment.path().join("report.xml");
     let reports = ["--report", page.to_str().unwrap(), "--report", xml.to_str().unwrap()];
     let result = run_scenario(&environment, NODE_DIES, &[&["--json", "--seed", "7"], &reports[..]].concat());
     assert_eq!(result.status.code(), Some(0), "{result:#?}");
@@ -196,8 +197,8 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
 #[test]
 fn node_comes_back_although_the_client_that_restarts_it_disconnects() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let (url, token) =
-        (json_string(&cluster.up_output["api"]["url"]), json_string(&cluster.up_output["api"]["token"]));
+    let url = json_string(&cluster.up_output["api"]["url"]);
+    let token = json_string(&cluster.up_output["api"]["token"]);
     let pid_of_lhr = || {
         let testbed = cluster.api("GET", "/skein/v1/testbed").reply().json();
         let mut nodes = testbed["nodes"].as_array().unwrap().iter();
@@ -238,7 +239,8 @@ mod scenario_of_the_library_survives {
 
     fn assert_survives(test: &str) {
         run_with_load();
-        let (environment, name) = (TestEnvironment::new(), test.replace('_', "-"));
+        let environment = TestEnvironment::new();
+        let name = test.replace('_', "-");
         let result = run(environment.command().args(["chaos", "run", &name, "--seed", "1"]), COMMAND_TIMEOUT);
         assert_eq!(result.status.code(), Some(0), "{name}: {result:#?}");
     }

@@ -13,8 +13,8 @@ fn until_key_is(cluster: &Cluster, machine: &str, expected: &str) {
 #[test]
 fn suspended_machine_gets_a_new_secret_and_an_unreachable_one_holds_up_no_other() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let (near, far) =
-        (cluster.machines_in("hello", "iad").remove(0), cluster.machines_in("hello", "lhr").remove(0));
+    let near = cluster.machines_in("hello", "iad").remove(0);
+    let far = cluster.machines_in("hello", "lhr").remove(0);
     cluster.skein(&["machines", "suspend", "-a", "hello", &near]).expect_success();
 
     cluster.skein(&["secrets", "set", "-a", "hello", "KEY=first"]).expect_success();

@@ -78,8 +78,8 @@ impl Server {
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
         let token = fs::read_to_string(self.path("data/operator.token")).unwrap();
-        let (header, url) =
-            (format!("authorization: Bearer {}", token.trim()), format!("http://127.0.0.1:4280{path}"));
+        let header = format!("authorization: Bearer {}", token.trim());
+        let url = format!("http://127.0.0.1:4280{path}");
         let args = ["-sS", "--fail-with-body", "-X", method, "-H", &header, "-d", &body.to_string(), &url];
         serde_json::from_str(&run(command_in(&self.host, "curl").args(args), TIMEOUT).expect_success())
             .unwrap_or_default()
@@ -207,7 +207,8 @@ fn no_packet_passes_a_policy_while_a_machine_starts_or_its_node_restarts() {
     let rule = json!({"direction": "egress", "ports": [{"protocol": "udp", "port": 6001}]});
     let policy = json!({"name": "jail", "selector": {"metadata": {"jailed": "yes"}}, "rules": [rule]});
     server.call("POST", "/v1/apps/box/network_policies", &policy);
-    let (word, free_word) = (server.path("word"), server.path("free-word"));
+    let word = server.path("word");
+    let free_word = server.path("free-word");
     let jailed = json!({"metadata": {"jailed": "yes"}, "env": {"WORD": word}});
 
     fs::write(&word, "new").unwrap();
@@ -270,7 +271,8 @@ fn machines_get_their_stop_sequence_when_the_server_shuts_down_while_the_node_st
     server.set_system_state("stopping");
 
     // The node reads this file after it has restored its Machines. A pipe holds it there until the pipe is closed.
-    let (pipe, file) = (server.path("pipe"), server.path("data/mappings.json"));
+    let pipe = server.path("pipe");
+    let file = server.path("data/mappings.json");
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
     fs::rename(pipe, &file).unwrap();
     let mut node = server.spawn_node();

@@ -68,7 +68,8 @@ fn start_external_host(own: &str, other: &str) -> ChildGuard {
     let external_host = ChildGuard::start(
         Command::new("unshare").args(["--net", "python3", "-c", serve]).stderr(Stdio::null()),
     );
-    let (pid, name) = (external_host.pid(), format!("sk{:x}", external_host.pid()));
+    let pid = external_host.pid();
+    let name = format!("sk{:x}", external_host.pid());
     let host = format!(
         "until [ $(readlink /proc/{pid}/ns/net) != $(readlink /proc/self/ns/net) ]; do :; done; \
          ip link add {name} type veth peer name out netns {pid}; ip addr add {own}/30 dev {name}; ip link set {name} up; \

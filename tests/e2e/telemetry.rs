@@ -13,7 +13,8 @@ use crate::support::collector::Collector;
 use crate::support::{Cluster, Reply};
 
 fn up(args: &[&str]) -> (Cluster, Collector) {
-    let (environment, collector) = (TestEnvironment::new(), Collector::start());
+    let environment = TestEnvironment::new();
+    let collector = Collector::start();
     let args = [args, &["--otlp", &collector.url]].concat();
     (Cluster::up_in_working_dir(environment, Path::new("/"), &args, &[]), collector)
 }

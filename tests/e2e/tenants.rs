@@ -37,8 +37,8 @@ impl Server {
     fn restart(self, meanwhile: impl FnOnce()) -> Self {
         self.node.terminate();
         meanwhile();
-        let (folder, config) =
-            (self.environment.path().join("node"), format!("{CONFIG}\nadopt_grace_ms = 60000"));
+        let folder = self.environment.path().join("node");
+        let config = format!("{CONFIG}\nadopt_grace_ms = 60000");
         Self { node: Node::start(&self.environment, &folder, &config), ..self }
     }
 
@@ -127,7 +127,8 @@ fn files_that_an_organization_wrote_to_a_volume_never_reach_a_process_of_root() 
     let volume = |body| json_string(&server.as_operator("volumes", body)["id"]);
     let mounting =
         |user, volume: &str| sleeper(user, json!({"mounts": [{"volume": volume, "path": "/data"}]}));
-    let (unused, written) = (volume(json!({"name": "data"})), volume(json!({"name": "data"})));
+    let unused = volume(json!({"name": "data"}));
+    let written = volume(json!({"name": "data"}));
     assert_eq!(server.run(&server.create(mounting("root", &unused)), "id -u"), "0");
 
     let created = server.as_tenant("machines", mounting("", &written)).json();
@@ -185,7 +186,8 @@ fn program_cannot_change_metadata_by_which_a_policy_selects() {
     };
     for (machine, value) in [(&inside, ""), (&outside, "sandbox")] {
         for (key, expected) in [("role", "403"), ("colour", "204")] {
-            let (all, one) = (format!("{machine}/metadata"), format!("{machine}/metadata/{key}"));
+            let all = format!("{machine}/metadata");
+            let one = format!("{machine}/metadata/{key}");
             let statuses = [
                 status("PUT", all.clone(), json!({"metadata": {key: value}})),
                 status("PATCH", all, json!({"metadata": {key: value}})),

@@ -87,7 +87,8 @@ fn imported_certificate_is_served_at_every_edge_until_removed() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/src/certificates/import/testdata");
     let file = |name: &str| format!("{folder}/{name}");
     let import = |host: &str, fullchain: &str, key: &str| {
-        let (fullchain, key) = (file(fullchain), file(key));
+        let fullchain = file(fullchain);
+        let key = file(key);
         cluster.skein(&[
             "certs",
             "import",

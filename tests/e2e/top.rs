@@ -48,7 +48,8 @@ impl Terminal {
         let program = ChildGuard::start(&mut command);
         let screen = Arc::new(Mutex::new(vt100::Parser::default()));
         let controller = File::from(controller);
-        let (mut output, parser) = (controller.try_clone().unwrap(), Arc::clone(&screen));
+        let mut output = controller.try_clone().unwrap();
+        let parser = Arc::clone(&screen);
         std::thread::spawn(move || {
             let mut buffer = [0; 64 << 10];
             while let Ok(read @ 1..) = output.read(&mut buffer) {
@@ -63,7 +64,8 @@ impl Terminal {
     }
 
     fn resize(&self, rows: u16, columns: u16) {
-        let (new_rows, new_columns) = (rows.try_into().unwrap(), columns.try_into().unwrap());
+        let new_rows = rows.try_into().unwrap();
+        let new_columns = columns.try_into().unwrap();
         self.screen.lock().unwrap().screen_mut().set_size(new_rows, new_columns);
         tcsetwinsize(self.controller.as_fd(), size(rows, columns)).unwrap();
     }

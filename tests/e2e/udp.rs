@@ -211,7 +211,8 @@ fn flows_are_balanced_and_move_when_their_machine_stops() {
     let endpoint = *endpoints.last().unwrap();
     let clients: Vec<UdpSocket> = (0..16).map(|_| client(endpoint)).collect();
     let balanced = clients_by_machine(&clients);
-    let (most, least) = (balanced.values().max().unwrap(), balanced.values().min().unwrap());
+    let most = balanced.values().max().unwrap();
+    let least = balanced.values().min().unwrap();
     assert!(balanced.len() == 2 && most - least <= 2, "{balanced:?}");
     assert_eq!(clients_by_machine(&clients), balanced, "each client stays at its Machine");
     cluster.skein(&["machines", "stop", &machines[0]]).expect_success();
@@ -271,7 +272,8 @@ fn session_keeps_its_machine_when_its_datagrams_arrive_at_another_edge() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     deploy_echo(&cluster, "iad,lhr", "");
     let [iad, lhr] = ["iad-1", "lhr-1"].map(|node| endpoints(&cluster, &["--node", node])[0]);
-    let (moving, other) = (client(iad), client(lhr));
+    let moving = client(iad);
+    let other = client(lhr);
     let (machine, _) = responder(&moving);
     assert_ne!(responder(&other).0, machine, "each edge prefers its own region");
     // The second datagram makes the session. The barrier takes longer than the news of it.

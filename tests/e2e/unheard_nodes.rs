@@ -20,8 +20,8 @@ fn machine_and_volume_of_an_unheard_node_are_not_taken_for_absent() {
         cluster.api("POST", "/v1/apps/shop/machines").body(body.to_string()).reply()
     };
     let machine = json_string(&create("db", "lhr", json!([{"volume": id, "path": "/data"}])).json()["id"]);
-    let (machine, volume) =
-        (format!("/v1/apps/shop/machines/{machine}"), format!("/v1/apps/shop/volumes/{id}"));
+    let machine = format!("/v1/apps/shop/machines/{machine}");
+    let volume = format!("/v1/apps/shop/volumes/{id}");
     let file = cluster.data_dir("lhr-1").join("volumes").join(&id).join("db");
     fs::create_dir_all(file.parent().unwrap()).unwrap();
     fs::write(&file, "only copy").unwrap();

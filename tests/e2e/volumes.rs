@@ -80,7 +80,8 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     for copy in [&restored, &forked] {
         let copy = json_string(&copy["id"]);
         let read = |file| fs::read_to_string(folder.join(&copy).join(file)).unwrap();
-        let (a, b) = (read("a"), read("b"));
+        let a = read("a");
+        let b = read("b");
         // A file is briefly empty while it is being written.
         if let (Ok(a), Ok(b)) = (a.trim().parse::<u64>(), b.trim().parse::<u64>()) {
             assert!(a == b || a == b + 1, "a is {a}, b is {b}");
@@ -108,7 +109,8 @@ fn snapshot_survives_a_clock_that_is_ahead() {
         let snapshot = cluster.skein_json(&["volumes", "snapshots", "create", &volume, "-a", app, "--json"]);
         cluster.data_dir("iad-1").join("snapshots").join(json_string(&snapshot["id"]))
     };
-    let (kept, of_destroyed_app) = (create_snapshot("shop"), create_snapshot("other"));
+    let kept = create_snapshot("shop");
+    let of_destroyed_app = create_snapshot("other");
     let fault = json!({"clock_ahead_ms": 6 * 24 * 3_600_000}).to_string();
     cluster.api("PUT", "/skein/v1/faults").body(fault).expect_success();
 

@@ -97,7 +97,8 @@ impl ModuleGraph {
 
 /// The files that `start` imports directly or through others. `start` is only among them if it is in a cycle.
 fn reachable_from<'a>(start: &'a str, imports: &BTreeMap<&str, BTreeSet<&'a str>>) -> BTreeSet<&'a str> {
-    let (mut reached, mut next) = (BTreeSet::new(), vec![start]);
+    let mut reached = BTreeSet::new();
+    let mut next = vec![start];
     while let Some(file) = next.pop() {
         next.extend(imports[file].iter().filter(|imported| reached.insert(**imported)));
     }

@@ -17,7 +17,8 @@ pub(crate) fn deploy_shop(laptop: &Computer, regions: &str) {
 
 /// Starts a router that prefers lhr to iad to syd, and a client behind it.
 fn start_router(rig: &Rig) -> (Computer, Computer) {
-    let (router, client) = (rig.computer("router", 1), rig.computer("client", 101));
+    let router = rig.computer("router", 1);
+    let client = rig.computer("client", 101);
     let mut config = "router id 10.66.0.1; protocol device {}\n".to_owned();
     for (channel, network) in [("ipv4", "10.66.0."), ("ipv6", "fd66::")] {
         config += &format!("protocol kernel {{ {channel} {{ export all; }}; }}\n");

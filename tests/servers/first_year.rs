@@ -45,7 +45,8 @@ fn assert_warns_if_unoptimized(printed: &str) {
 }
 
 fn set_up(world: &World, servers: &[Server; 3]) {
-    let ([iad, lhr, syd], began) = (servers, now());
+    let [iad, lhr, syd] = servers;
+    let began = now();
     let printed =
         world.run(&format!("skein server init root@{} --region iad --domain {BASE_DOMAIN} {ACME}", iad.ip));
     assert!(

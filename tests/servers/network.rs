@@ -8,7 +8,8 @@ fn network_that_would_not_work_is_named_before_and_after_a_join() {
     require!(root);
     require!("sshd", "ssh", "sudo", "nft", "dig");
     let world = World::new();
-    let (mut iad, lhr) = (world.server(10), world.server(20));
+    let mut iad = world.server(10);
+    let lhr = world.server(20);
     world.init(&iad);
     let add = "skein server add root@10.66.0.20 --region lhr --name-server";
 

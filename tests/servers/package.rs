@@ -22,7 +22,8 @@ fn package_installs_in_a_fresh_debian_and_runs_a_cluster() {
     require!("debootstrap", "dpkg-deb", "apt-get");
     run_alone();
     let environment = TestEnvironment::new();
-    let (folder, timeout) = (environment.path(), Duration::from_secs(900));
+    let folder = environment.path();
+    let timeout = Duration::from_secs(900);
     match env("SKEIN_PACKAGE") {
         Some(package) => drop(std::fs::copy(package, folder.join("skein.deb")).unwrap()),
         None => {

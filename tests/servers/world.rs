@@ -39,7 +39,8 @@ pub(crate) struct Server {
 impl World {
     pub(crate) fn new() -> Self {
         let rig = Rig::new();
-        let (laptop, internet) = (rig.computer("laptop", 100), rig.computer("internet", 2));
+        let laptop = rig.computer("laptop", 100);
+        let internet = rig.computer("internet", 2);
         laptop.sh(OWN_FILES).expect_success();
         laptop
             .write("/root/.ssh/config", "StrictHostKeyChecking no\nLogLevel ERROR\nIdentityFile ~/.ssh/id\n");
@@ -57,9 +58,10 @@ impl World {
 
     /// An empty server that has only a private address, to which 10.66.0.`number` is translated.
     pub(crate) fn server_behind_nat(&self, number: u8) -> Server {
-        let (gateway, server) =
-            (self.rig.computer(&format!("gateway{number}"), number), self.server(number + 1));
-        let (ip, network) = (gateway.ip(), format!("172.31.{number}"));
+        let gateway = self.rig.computer(&format!("gateway{number}"), number);
+        let server = self.server(number + 1);
+        let ip = gateway.ip();
+        let network = format!("172.31.{number}");
         let translation = format!(
             "ip addr add {network}.1/24 dev eth0; sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0
             nft -f - <<END
@@ -195,7 +197,8 @@ END"
 
     /// The body of `https://shop.apps.example.net/PATH` at one server.
     pub(crate) fn page(&self, server: &Server, path: &str) -> String {
-        let (host, ip) = (format!("shop.{BASE_DOMAIN}"), &server.ip);
+        let host = format!("shop.{BASE_DOMAIN}");
+        let ip = &server.ip;
         self.run(&format!("curl -sSf --cacert /root/ca.pem --resolve {host}:443:{ip} https://{host}/{path}"))
             .trim()
             .to_owned()

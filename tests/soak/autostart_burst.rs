@@ -34,8 +34,8 @@ fn request_burst_starts_no_more_machines_than_needed() {
          [http_service.concurrency]\ntype = \"requests\"\nsoft_limit = {soft}\n"
     );
     std::fs::write(&config, toml).unwrap();
-    let (regions, command) =
-        (["iad"; MACHINES].join(","), format!("sleep {BOOT_SECONDS}; exec {SKEIN} hello"));
+    let regions = ["iad"; MACHINES].join(",");
+    let command = format!("sleep {BOOT_SECONDS}; exec {SKEIN} hello");
     let config = config.to_str().unwrap();
     cluster
         .skein(&["deploy", "-c", config, "--regions", &regions, "--", "sh", "-c", &command])
@@ -105,10 +105,15 @@ struct Wait {
 
 /// Sends all requests at once. Returns their waits, the shortest first.
 fn send_burst(cluster: &Cluster, edges: &[SocketAddr], requests: usize) -> Vec<Wait> {
-    let (ready, waits, failed) = (Barrier::new(requests), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let ready = Barrier::new(requests);
+    let waits = Mutex::new(Vec::new());
+    let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for number in 0..requests {
-            let (edge, ready, waits, failed) = (edges[number % edges.len()], &ready, &waits, &failed);
+            let edge = edges[number % edges.len()];
+            let ready = &ready;
+            let waits = &waits;
+            let failed = &failed;
             scope.spawn(move || {
                 ready.wait();
                 let sent_at = now();

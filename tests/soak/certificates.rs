@@ -139,8 +139,11 @@ fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
     let edges: Vec<SocketAddr> = others.iter().map(edge).collect();
     let authority = Authority::new();
     let mut last = authority.replace(&cluster).expect("the first certificate is accepted");
-    let (mut before, mut after, began) = (0, 0, now());
-    let (results, client) = (HandshakeResults::default(), authority.client());
+    let mut before = 0;
+    let mut after = 0;
+    let began = now();
+    let results = HandshakeResults::default();
+    let client = authority.client();
     std::thread::scope(|scope| {
         for edge in edges.iter().flat_map(|edge| [edge; CLIENTS]) {
             scope.spawn(|| results.connect_repeatedly(*edge, &client));
@@ -163,8 +166,10 @@ fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
         results.stop.store(true, Ordering::Relaxed);
         replacing.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
-    let (took, failed) = (now().saturating_duration_since(began), results.failed.into_inner().unwrap());
-    let (done, resumed) = (results.done.into_inner(), results.resumed.into_inner());
+    let took = now().saturating_duration_since(began);
+    let failed = results.failed.into_inner().unwrap();
+    let done = results.done.into_inner();
+    let resumed = results.resumed.into_inner();
     let presented = results.presented.into_inner().unwrap().len();
     eprintln!(
         "certificates: {done} handshakes in {:.1} s, {resumed} of them resumed, {} failed; replaced {before} times \

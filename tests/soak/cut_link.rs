@@ -83,7 +83,8 @@ fn requests_are_relayed_around_a_cut_link_until_it_is_restored() {
 fn load(edge: SocketAddr, end: Instant) -> Vec<Answer> {
     let answers = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        let (began, mut number) = (now(), 0);
+        let began = now();
+        let mut number = 0;
         while now() < end + REQUEST_INTERVAL * REQUIRED_SUCCESSES as u32 {
             let answers = &answers;
             scope.spawn(move || {

@@ -180,7 +180,8 @@ fn page_of_a_large_busy_cluster_keeps_a_bounded_part() {
         );
     }
     // The lists are full after the third round.
-    let (full, last) = (measured[2], measured[rounds - 1]);
+    let full = measured[2];
+    let last = measured[rounds - 1];
     assert!(last.0 < full.0 * 1.5 && last.1 < full.1 * 1.5, "{measured:?}");
 }
 

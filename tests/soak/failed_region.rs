@@ -69,7 +69,8 @@ fn replays_to_a_dead_region_stay_within_the_retry_budget() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let results = runtime.block_on(send_replayed_requests(edges, path, rate, SECONDS * scale()));
         let others = others.stop();
-        let (app_requests, retries) = (app_requests() - before.0, retries() - before.1);
+        let app_requests = app_requests() - before.0;
+        let retries = retries() - before.1;
         let requests = results.response_times_ms.len();
         eprintln!(
             "failed region: {requests} requests to {path} at {rate:.0}/s, at most {} in flight: {:?}; p50 {:.0} ms, p99 {:.0} ms; the app got {app_requests} requests; {retries} retries; another app's p99 {:.0} ms",
@@ -120,7 +121,8 @@ struct Edge(SocketAddr, Mutex<Vec<Connection>>);
 impl Edge {
     /// Sends a request. Returns its status with `skein-error`, and the response time.
     async fn ask(&self, path: &str, number: u64) -> Result<(String, Duration), RequestError> {
-        let (sent_at, idle) = (now(), self.1.lock().unwrap().pop());
+        let sent_at = now();
+        let idle = self.1.lock().unwrap().pop();
         let mut connection = match idle {
             Some(connection) => connection,
             None => Connection::open(self.0).await.map_err(RequestError::Reset)?,
@@ -145,7 +147,8 @@ async fn send_replayed_requests(
     let edges = Arc::new(edges.map(|edge| Edge(edge, Mutex::default())));
     let mut ticks = tokio::time::interval(Duration::from_secs_f64(1.0 / rate));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let (mut results, mut requests) = (ReplayResults::default(), JoinSet::new());
+    let mut results = ReplayResults::default();
+    let mut requests = JoinSet::new();
     for number in 0..(rate * seconds) as usize {
         ticks.tick().await;
         while let Some(answer) = requests.try_join_next() {

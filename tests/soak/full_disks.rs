@@ -82,12 +82,14 @@ fn no_request_of_a_thousand_clients_fails_while_disks_are_full() {
     let before = machines();
     assert_eq!(before.len(), ids.len());
 
-    let (is_over, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let is_over = Arc::new(AtomicBool::new(false));
+    let answered = Arc::new(AtomicU64::new(0));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS {
         let edge = edges[number as usize % edges.len()];
-        let (is_over, answered) = (Arc::clone(&is_over), Arc::clone(&answered));
+        let is_over = Arc::clone(&is_over);
+        let answered = Arc::clone(&answered);
         clients.spawn_on(async move { client(edge, number, &is_over, &answered).await }, runtime.handle());
     }
     let wait_for_answers = |times: u64| {

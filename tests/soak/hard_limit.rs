@@ -41,13 +41,17 @@ fn machine_filled_by_five_edges_stays_within_its_hard_limit() {
         });
     }
     let count = &servers.counts()[0];
-    let (failed, response_times_ms, ids) =
-        (Mutex::new(Vec::new()), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let failed = Mutex::new(Vec::new());
+    let response_times_ms = Mutex::new(Vec::new());
+    let ids = Mutex::new(Vec::new());
     let waited = AtomicUsize::new(0);
     let began = now();
     std::thread::scope(|scope| {
         for edge in edges.iter().flat_map(|edge| [*edge; CLIENTS]) {
-            let (failed, response_times_ms, ids, waited) = (&failed, &response_times_ms, &ids, &waited);
+            let failed = &failed;
+            let response_times_ms = &response_times_ms;
+            let ids = &ids;
+            let waited = &waited;
             scope.spawn(move || {
                 for _ in 0..requests_per_client {
                     let sent_at = now();
@@ -66,8 +70,9 @@ fn machine_filled_by_five_edges_stays_within_its_hard_limit() {
     });
     let all = EDGES * CLIENTS * requests_per_client;
     let seconds = now().saturating_duration_since(began).as_secs_f64();
-    let (failed, mut response_times_ms, ids) =
-        (failed.into_inner().unwrap(), response_times_ms.into_inner().unwrap(), ids.into_inner().unwrap());
+    let failed = failed.into_inner().unwrap();
+    let mut response_times_ms = response_times_ms.into_inner().unwrap();
+    let ids = ids.into_inner().unwrap();
     response_times_ms.sort_by(f64::total_cmp);
     let quantile = |share: f64| {
         response_times_ms
@@ -98,7 +103,8 @@ fn assert_few_refusals(cluster: &Cluster, ids: &[String]) {
         explanation["steps"].as_array().unwrap().iter().filter(|step| step["step"] == "failed").count()
     });
     let refused: Vec<usize> = refused.collect();
-    let (sum, max) = (refused.iter().sum::<usize>(), refused.iter().max().unwrap());
+    let sum = refused.iter().sum::<usize>();
+    let max = refused.iter().max().unwrap();
     eprintln!("hard limit: {sum} refusals of {} requests, at most {max} of one", refused.len());
     assert!(
         sum <= MAX_AVERAGE_REFUSALS * refused.len(),

@@ -103,7 +103,8 @@ fn echo(edge: SocketAddr, length: u64) -> (Digest, Digest) {
         stream.set_write_timeout(Some(BLOCKED_WRITE)).unwrap();
         let mut write_blocked = Some(write_blocked);
         let mut random = fastrand::Rng::with_seed(length);
-        let (mut sent, mut block) = (Context::new(&SHA256), vec![0; BLOCK]);
+        let mut sent = Context::new(&SHA256);
+        let mut block = vec![0; BLOCK];
         let mut left = length;
         while left > 0 {
             let part = left.min(BLOCK as u64);
@@ -166,7 +167,9 @@ fn response(stream: &TcpStream, length: u64) -> Digest {
         !head.iter().any(|line| line.starts_with("content-encoding")),
         "the client accepts no compression: {head:?}"
     );
-    let (mut digest, mut block, mut left) = (Context::new(&SHA256), vec![0; BLOCK], length);
+    let mut digest = Context::new(&SHA256);
+    let mut block = vec![0; BLOCK];
+    let mut left = length;
     while left > 0 {
         let most = left.min(BLOCK as u64) as usize;
         let read = reader

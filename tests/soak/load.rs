@@ -163,7 +163,8 @@ impl Load {
             began: now(),
         });
         let stop = CancellationToken::new();
-        let (shared, stopped) = (Arc::clone(&generator), stop.clone());
+        let shared = Arc::clone(&generator);
+        let stopped = stop.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let thread =
             std::thread::spawn(move || runtime.block_on(send_requests(shared, rate, traffic, stopped)));
@@ -211,7 +212,8 @@ impl Load {
 async fn send_requests(generator: Arc<LoadGenerator>, rate: f64, traffic: Traffic, stop: CancellationToken) {
     let mut background = JoinSet::new();
     for first_edge in 0..SLOW {
-        let (generator, stop) = (Arc::clone(&generator), stop.clone());
+        let generator = Arc::clone(&generator);
+        let stop = stop.clone();
         background.spawn(async move {
             let kind = RequestKind { connection_use: ConnectionUse::Busy, path: "/slow?ms=800" };
             for number in ((1 + first_edge as u64) * SLOW_NUMBER_RANGE..).take_while(|_| !stop.is_cancelled())
@@ -223,7 +225,8 @@ async fn send_requests(generator: Arc<LoadGenerator>, rate: f64, traffic: Traffi
         });
     }
     for first_edge in 0..if traffic == Traffic::All { WEB_SOCKETS } else { 0 } {
-        let (generator, stop) = (Arc::clone(&generator), stop.clone());
+        let generator = Arc::clone(&generator);
+        let stop = stop.clone();
         background.spawn(async move {
             if let Err(reason) = generator.web_socket(first_edge, &stop).await {
                 generator.fail(&format!("WebSocket {first_edge}"), reason);

@@ -55,7 +55,8 @@ fn requests_are_spread_evenly_below_the_soft_limit() {
         for number in 0..all {
             // The load does not wait for earlier responses.
             std::thread::sleep((began + interval * number).saturating_duration_since(now()));
-            let (edge, failed) = (edges[number as usize % edges.len()], &failed);
+            let edge = edges[number as usize % edges.len()];
+            let failed = &failed;
             scope.spawn(move || match Request::get(edge, "/").send() {
                 Ok(reply) if reply.status == 200 => {}
                 other => failed.lock().unwrap().push(format!("{other:?}")),

@@ -81,7 +81,9 @@ fn networks_stay_isolated_while_nodes_and_machines_change(user: User) {
 
     // All addresses that each app ever had. An address is never reused for another app.
     let mut owners: BTreeMap<String, &str> = BTreeMap::new();
-    let (deadline, mut rounds, mut answered) = (now() + DURATION.mul_f64(scale()), 0, BTreeSet::new());
+    let deadline = now() + DURATION.mul_f64(scale());
+    let mut rounds = 0;
+    let mut answered = BTreeSet::new();
     while rounds < 2 || now() < deadline {
         for (app, ..) in APPS {
             for address in addresses(&cluster, app).into_values() {
@@ -154,7 +156,8 @@ fn dns_answers_list_all_thirty_machines() {
     assert_eq!(machines.len(), 30);
     let values_of =
         |key: &str| machines.iter().map(|machine| json_string(&machine[key])).collect::<BTreeSet<_>>();
-    let (ids, addresses) = (values_of("id"), values_of("private_ip"));
+    let ids = values_of("id");
+    let addresses = values_of("private_ip");
     let caller = machines.iter().find(|machine| machine["region"] == "iad").unwrap();
     let dig = |question: &str| {
         let script = format!("dig +short {question}");

@@ -23,7 +23,8 @@ fn no_request_fails_while_nodes_and_machines_restart_one_after_the_other() {
     let began = now();
     let load = Load::start(&edges, rate, Traffic::All);
     for round in 0..rounds {
-        let (index, node) = (round % nodes.len(), &nodes[round % nodes.len()]);
+        let index = round % nodes.len();
+        let node = &nodes[round % nodes.len()];
         load.phase(format!("round {round}, {node} drains"));
         load.withdraw(index);
         cluster.skein(&["node", "drain", node]).expect_success();

@@ -87,7 +87,8 @@ impl Servers {
                 while let Ok((stream, _)) = listener.accept().await {
                     let count = Arc::clone(&count);
                     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-                        let (in_flight, answer) = (count.begin(), handler(&request));
+                        let in_flight = count.begin();
+                        let answer = handler(&request);
                         async move {
                             if !hold.is_zero() {
                                 tokio::time::sleep(hold).await;

@@ -74,7 +74,9 @@ impl WebSocket {
     ) -> Result<CloseReason, String> {
         let mut ticks = tokio::time::interval(MESSAGE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut sent, mut echoes, mut stopping) = (0u64, 0u64, false);
+        let mut sent = 0u64;
+        let mut echoes = 0u64;
+        let mut stopping = false;
         loop {
             while let Some((first, payload)) = self.frame()? {
                 match first {

@@ -52,7 +52,8 @@ impl Reply {
 
 impl Request {
     pub(crate) fn new(method: &str, to: SocketAddr, path: &str) -> Self {
-        let (method, path) = (method.to_owned(), path.to_owned());
+        let method = method.to_owned();
+        let path = path.to_owned();
         let timeout = Duration::from_secs(20);
         Self { to, method, path, headers: Vec::new(), body: Vec::new(), timeout }
     }

@@ -49,7 +49,8 @@ impl Layer {
         content: &[u8],
     ) -> Self {
         let is_link = kind.is_symlink() || kind.is_hard_link();
-        let (mut header, data) = (Header::new_gnu(), if is_link { &[][..] } else { content });
+        let mut header = Header::new_gnu();
+        let data = if is_link { &[][..] } else { content };
         header.set_entry_type(kind);
         header.set_mode(mode);
         header.set_uid(owner);

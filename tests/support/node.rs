@@ -12,7 +12,8 @@ use super::process::{ChildGuard, run, signal};
 use super::{Request, TIMEOUT, eventually};
 
 fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
-    let (config, data) = (folder.join("node.toml"), folder.join("data"));
+    let config = folder.join("node.toml");
+    let data = folder.join("data");
     let grace = if extra_config.contains("adopt_grace_ms") { "" } else { "adopt_grace_ms = 0" };
     let isolation = if extra_config.contains("isolation") { "" } else { "isolation = \"portable\"" };
     let toml = format!(

@@ -104,7 +104,8 @@ impl Rig {
         regions: [&str; N],
         settings: &str,
     ) -> (Computer, [Computer; N]) {
-        let (laptop, mut number) = (self.computer("laptop", 100), 0);
+        let laptop = self.computer("laptop", 100);
+        let mut number = 0;
         let servers = regions.map(|region| {
             number += 10;
             let server = self.computer(region, number);
@@ -175,7 +176,8 @@ impl Computer {
 
     /// Its region is its name. `OWN_IP` in the settings stands for its address.
     pub(crate) fn configure(&self, membership: &str, settings: &str) {
-        let (region, ip) = (&self.name, self.ip());
+        let region = &self.name;
+        let ip = self.ip();
         let settings = settings.replace("OWN_IP", &ip);
         let config = format!(
             "name = \"{region}-1\"\nregion = {region:?}\ndata_dir = \"/var/lib/skein\"\n{membership}\npublic_bind = \"::\"\n\

@@ -179,7 +179,8 @@ async fn start(State(state): State<Scenarios>, body: Result<Json<StartJson>, Jso
         cluster: Some(cluster.name.clone()),
         environment: state.environment.clone(),
     };
-    let (mut display, interpreter) = (state.latest.clone(), state.interpreter);
+    let mut display = state.latest.clone();
+    let interpreter = state.interpreter;
     // A thread of its own: the load must not delay the testbed's API, which the run observes.
     let spawned = std::thread::Builder::new().name("scenario".into()).spawn(move || {
         let run = || {

@@ -17,7 +17,8 @@ pub(in crate::deploy) type Variables = BTreeMap<String, Option<String>>;
 
 /// Splits `a=1 b="2 3" c` into names and values. Quotes and escapes stay in the text.
 pub(super) fn assignments(text: &str, escape: char) -> Vec<(&str, Option<&str>)> {
-    let (mut quote, mut is_escaped) = (None, false);
+    let mut quote = None;
+    let mut is_escaped = false;
     let is_separator = |c: char| {
         match (std::mem::take(&mut is_escaped), quote) {
             (true, _) => {}
@@ -68,7 +69,8 @@ impl Input<'_> {
         if depth > MAX_DEPTH {
             bail!("variables are nested more than {MAX_DEPTH} deep");
         }
-        let (escape, is_quoted) = (self.expander.escape, end == Some('"'));
+        let escape = self.expander.escape;
+        let is_quoted = end == Some('"');
         let mut text = String::new();
         loop {
             match self.chars.next() {

@@ -293,7 +293,8 @@ fn machine_is_not_created_if_a_node_with_unknown_machines_may_have_it() {
     let configs = configs_of(GROUPS);
     let is_allowed = |region: Option<&str>, is_default_region| {
         let actions = changes(&configs, &[], &[region.map(str::to_owned)], is_default_region);
-        let (node, node_region) = ("lhr-1".parse().unwrap(), "lhr".parse().unwrap());
+        let node = "lhr-1".parse().unwrap();
+        let node_region = "lhr".parse().unwrap();
         super::check_no_duplicates(&actions, is_default_region, &node, node_region).is_ok()
     };
     assert!(!is_allowed(None, true) && !is_allowed(Some("iad"), true) && !is_allowed(Some("lhr"), false));

@@ -104,7 +104,8 @@ fn app_cannot_speak_for_another_and_an_organization_sees_only_its_own_spans() {
             )
         })
     };
-    let (acme, personal) = (token("acme"), token("personal"));
+    let acme = token("acme");
+    let personal = token("personal");
     assert_eq!(names(&acme), ["forged"]);
     let own = names(&personal);
     assert!(own.contains(&"GET".to_owned()) && !own.contains(&"forged".to_owned()), "{own:?}");

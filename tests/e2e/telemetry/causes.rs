@@ -131,7 +131,8 @@ fn cold_start_has_no_failed_span_and_links_to_the_start() {
 #[test]
 fn scenario_is_a_trace_and_its_failed_expectation_leads_to_a_request() {
     crate::support::run_with_load();
-    let (environment, collector) = (TestEnvironment::new(), Collector::start());
+    let environment = TestEnvironment::new();
+    let collector = Collector::start();
     let file = environment.path().join("scenario.toml");
     let scenario = "title = \"Errors\"\nduration = \"4s\"\n\
                     cluster = { regions = [\"iad\", \"lhr\"], latency = \"none\", isolation = \"portable\" }\n\

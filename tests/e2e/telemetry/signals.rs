@@ -53,7 +53,8 @@ fn connections_flows_and_queries_are_sampled_like_requests() {
 
 #[test]
 fn spans_logs_metrics_and_the_access_log_follow_the_conventions() {
-    let (environment, collector) = (TestEnvironment::new(), Collector::start());
+    let environment = TestEnvironment::new();
+    let collector = Collector::start();
     let mut command = environment.command();
     command.args([
         "up",
