@@ -2,7 +2,7 @@
 
 set positional-arguments := true
 
-# In a static program, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
+# In a static binary, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
 # instead, which can take minutes in a virtual machine without a source of entropy.
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
 servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: upgrades::"
@@ -101,7 +101,7 @@ sim-releases *args:
 sim-planted *names:
     chaos/sim/mutations/check "$@"
 
-# Each bug of chaos/mutations, or those named, must be found by `skein chaos run`. Builds the program for each of them.
+# Each bug of chaos/mutations, or those named, must be found by `skein chaos run`. Builds the binary for each of them.
 chaos-planted *names:
     chaos/mutations/check "$@"
 
@@ -131,7 +131,7 @@ sim-fit *args:
 sim-figures:
     cargo run --release --locked --quiet -p skein-sim -- figures --out docs/performance
 
-# The program of the packages, as target/skein: static, and optimized with a profile of its load. The first time takes three builds.
+# The binary of the packages, as target/skein: static, and optimized with a profile of its load. The first time takes three builds.
 release:
     #!/usr/bin/env bash
     set -euo pipefail
@@ -156,7 +156,7 @@ release:
     build "-Cprofile-use=$pgo/skein.profdata"
     ln -f "$pgo/$host/release/skein" target/skein
 
-# That program, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
+# That binary, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
 package: release
     #!/usr/bin/env bash
     set -euo pipefail
@@ -177,7 +177,7 @@ package: release
     done
     ls "$out"
 
-# Measures the program that `cargo install` makes beside its peers; `just bench --help` lists the rows.
+# Measures the binary that `cargo install` makes beside its peers; `just bench --help` lists the rows.
 bench *args:
     cargo build --release --locked -p skein -p skein-bench
     target/release/skein-bench "$@"

@@ -1,4 +1,4 @@
-//! Tells the program its commit, and whether it is optimized.
+//! Tells the binary its commit, and whether it is optimized.
 
 #![expect(clippy::disallowed_methods, reason = "Cargo describes the build in the environment")]
 

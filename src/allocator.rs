@@ -1,7 +1,7 @@
-//! The program's allocator: mimalloc.
+//! The binary's allocator: mimalloc.
 //!
 //! The crate `mimalloc` passes the alignment with every allocation, and mimalloc then takes a slower path for most
-//! sizes above 1 KiB. Its plain `malloc` aligns like C's (`max_align_t`: 16 bytes on 64-bit computers), which is enough
+//! sizes above 1 KiB. Its plain `malloc` aligns like C's (`max_align_t`: 16 bytes on 64-bit hosts), which is enough
 //! for nearly every type. Tokio tasks are aligned to cache lines: they are allocated with a power-of-two size, which
 //! mimalloc aligns to that size.
 

@@ -84,7 +84,7 @@ const ALTERNATIVES: &[(&str, &str, &str)] = &[
     ("volumes create", "--no-encryption", "Skein does not encrypt volumes; leave it out"),
 ];
 
-/// Replaces the error for a word that flyctl knows. `words` is the command line, with the name of the program.
+/// Replaces the error for a word that flyctl knows. `words` is the command line, with the name of the binary.
 pub(crate) fn explain(error: clap::Error, program: &Command, words: &[OsString]) -> clap::Error {
     let context = if error.kind() == ErrorKind::InvalidSubcommand {
         ContextKind::InvalidSubcommand

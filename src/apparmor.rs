@@ -1,4 +1,4 @@
-//! The profile that lets this program alone use user namespaces where AppArmor restricts them, as on Ubuntu 24.04.
+//! The profile that lets this binary alone use user namespaces where AppArmor restricts them, as on Ubuntu 24.04.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub(crate) fn profile(program: &Path) -> String {
 
 pub(crate) fn instructions(profile: &str) -> String {
     format!(
-        "AppArmor restricts user namespaces here. These commands lift that for this program alone:\n\n\
+        "AppArmor restricts user namespaces here. These commands lift that for this binary alone:\n\n\
          sudo tee {FILE} <<'END'\n{profile}END\nsudo apparmor_parser -r {FILE}\n\n\
          The risk: everybody who can run or replace this file gets user namespaces for any command, and with them reaches\n\
          more of the kernel. To undo it: sudo apparmor_parser -R {FILE} && sudo rm {FILE}\n"

@@ -29,7 +29,7 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) enum CertsCommand {
     /// Prints the local authority's certificate as PEM, for example for curl --cacert
     Ca,
-    /// Makes this computer's browsers and programs trust the authority of all clusters of `skein up`
+    /// Makes this host's browsers and programs trust the authority of all clusters of `skein up`
     Trust(crate::local_authority::TrustArgs),
     /// Adds a host name to an app, and orders a certificate for it
     #[command(visible_alias = "create")]

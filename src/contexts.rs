@@ -32,7 +32,7 @@ pub(crate) struct Context {
     /// When the list of nodes was last fetched, in milliseconds since 1970.
     #[serde(default)]
     pub(crate) listed_ms: u64,
-    /// How `ssh` reaches the servers that were set up from this computer.
+    /// How `ssh` reaches the servers that were set up from this host.
     #[serde(default)]
     pub(crate) servers: BTreeMap<NodeName, String>,
 }
@@ -48,7 +48,7 @@ fn ip_of(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
-/// Whether the host of a URL is this computer.
+/// Whether the host of a URL is this host.
 pub(crate) fn is_this_computer(host: &str) -> bool {
     ip_of(host).map_or(host == "localhost" || host.ends_with(".localhost"), |ip| ip.is_loopback())
 }

@@ -57,7 +57,7 @@ pub(crate) struct Deployed {
     pub ips: Vec<IpJson>,
     /// The Machines that were skipped because their nodes are unreachable.
     pub skipped: Vec<Skipped>,
-    /// The number of the release; `None` while a node of the cluster runs an earlier program.
+    /// The number of the release; `None` while a node of the cluster runs an earlier binary.
     pub release: Option<u32>,
 }
 
@@ -308,7 +308,7 @@ fn check_nodes(
     Ok(())
 }
 
-/// A cluster with nodes of an earlier program stores no releases, so this command updates all Machines at once.
+/// A cluster with nodes of an earlier binary stores no releases, so this command updates all Machines at once.
 async fn deploy_unrecorded(fleet: ApiFleet, target: Target) -> anyhow::Result<BTreeMap<MachineId, bool>> {
     if !target.before().is_empty() {
         out::note("until every node is upgraded, a deploy updates all Machines at once, and undoes nothing");

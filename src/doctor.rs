@@ -1,4 +1,4 @@
-//! `skein doctor`: tests which isolation this computer supports, and shows how many files its nodes have open.
+//! `skein doctor`: tests which isolation this host supports, and shows how many files its nodes have open.
 //! It needs no cluster.
 
 use anyhow::Context as _;
@@ -15,11 +15,11 @@ use super::{apparmor, out};
 
 #[derive(Debug, Serialize)]
 struct Report {
-    /// The best isolation that this computer supports.
+    /// The best isolation that this host supports.
     isolation: Isolation,
     /// The reason why Machines can't have namespaces.
     missing: Option<IsolationProblem>,
-    /// Lifts the restriction of user namespaces for this program.
+    /// Lifts the restriction of user namespaces for this binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     apparmor_profile: Option<String>,
     /// Whether callers with an organization's token can run Machines here. The node must be able to start their
@@ -27,11 +27,11 @@ struct Report {
     serves_organizations: bool,
     /// How many organizations can have user ids of their own in images.
     id_ranges: u32,
-    /// Whether the computer has the cgroups with which a node limits Machines.
+    /// Whether the host has the cgroups with which a node limits Machines.
     cgroups: bool,
     /// The limit of open files for a node that is started from here. Connections count as files.
     open_files_limit: u64,
-    /// The nodes that run on this computer.
+    /// The nodes that run on this host.
     nodes: Vec<RunningNode>,
 }
 
@@ -50,7 +50,7 @@ struct RunningNode {
 /// Below this limit of open files, a hint is shown: some 2,000 clients use up this many.
 const LOW_OPEN_FILES_LIMIT: u64 = 4_096;
 
-/// Why Machines can't have namespaces on this computer.
+/// Why Machines can't have namespaces on this host.
 #[derive(Debug, Serialize)]
 struct IsolationProblem {
     /// The step that failed, and the system's error.
@@ -70,7 +70,7 @@ pub(crate) async fn run(ctx: &Ctx) -> anyhow::Result<()> {
     let id_ranges = ids::range_count();
     let cgroups = cgroups::exist();
     let needs_profile = missing.is_some() && apparmor::restricts_user_namespaces();
-    let program = needs_profile.then(std::env::current_exe).transpose().context("find this program")?;
+    let program = needs_profile.then(std::env::current_exe).transpose().context("find this binary")?;
     let apparmor_profile = program.as_deref().map(apparmor::profile);
     let report = Report {
         isolation,
@@ -104,7 +104,7 @@ pub(crate) async fn run(ctx: &Ctx) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The nodes on this computer that the caller has permission to inspect, from `/proc`.
+/// The nodes on this host that the caller has permission to inspect, from `/proc`.
 fn running_nodes() -> Vec<RunningNode> {
     let processes = all_processes().into_iter().flatten().flatten();
     let mut nodes: Vec<RunningNode> = processes.filter_map(|process| running_node(&process)).collect();

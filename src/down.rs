@@ -1,4 +1,4 @@
-//! `skein down` and `skein stop`: end a testbed on this computer.
+//! `skein down` and `skein stop`: end a testbed on this host.
 
 use std::process::ExitCode;
 

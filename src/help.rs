@@ -6,14 +6,14 @@ use clap::Command;
 use clap::builder::StyledStr;
 
 pub(crate) const GROUPS: [(&str, &str); 8] = [
-    ("A cluster on this computer", "up stop down run doctor"),
+    ("A cluster on this host", "up stop down run doctor"),
     ("Deploy apps", "deploy releases scale secrets config apps images volumes machines"),
     ("Reach an app", "curl open endpoint ssh console proxy"),
     ("See what happens", "status dashboard top logs explain traces trace checks snapshot chaos"),
     ("Addresses and networks", "ips certs services egress networks policies wireguard dig"),
     ("Clusters on servers", "server node backup keys login logout context"),
     ("Organizations and access", "orgs tokens"),
-    ("About this program", "regions platform version completions man"),
+    ("About this binary", "regions platform version completions man"),
 ];
 
 /// Replaces the list of subcommands by the groups. A command's own help lists its subcommands and aliases.

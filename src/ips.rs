@@ -58,7 +58,7 @@ pub(crate) enum IpsCommand {
         #[arg(short, long, requires = "private")]
         region: Option<String>,
     },
-    /// Allocates a pair of static addresses from which Machines of a region connect to other computers
+    /// Allocates a pair of static addresses from which Machines of a region connect to other hosts
     AllocateEgress {
         #[command(flatten)]
         app: AppArg,

@@ -24,7 +24,7 @@ pub(crate) fn running(data_dir: &Path) -> anyhow::Result<Option<RunningNodeJson>
     Ok(files::read(&data_dir.join(BOUND))?.filter(is_node))
 }
 
-/// The node's API, with the rights of the operator; `None` if this computer is no server.
+/// The node's API, with the rights of the operator; `None` if this host is no server.
 pub(crate) fn target() -> anyhow::Result<Option<Target>> {
     if !Path::new(CONFIG).exists() {
         return Ok(None);

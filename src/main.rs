@@ -104,7 +104,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Launches a cluster on this computer, or resumes a stopped one
+    /// Launches a cluster on this host, or resumes a stopped one
     Up(Box<up::UpArgs>),
     /// Stops a cluster, and keeps its apps, secrets and volumes
     Stop(down::DownArgs),
@@ -200,7 +200,7 @@ enum Verb {
     /// Network policies of an app: list, apply, remove, explain
     #[command(subcommand, visible_alias = "policy")]
     Policies(policies::PoliciesCommand),
-    /// Computers on a private network: create, list, remove, reset
+    /// Laptops on a private network: create, list, remove, reset
     #[command(subcommand, visible_alias = "wg")]
     Wireguard(wireguard::WireguardCommand),
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca, trust
@@ -217,7 +217,7 @@ enum Verb {
     /// Facts about the cluster, as on Fly.io: regions
     #[command(subcommand)]
     Platform(regions::PlatformCommand),
-    /// Shows which features for Machines this computer supports, and what is missing
+    /// Shows which features for Machines this host supports, and what is missing
     Doctor,
     /// Lists the recent traces of requests, faults and what the cluster did
     Traces(traces::TracesArgs),
@@ -229,7 +229,7 @@ enum Verb {
     Snapshot(snapshot::SnapshotArgs),
     /// Faults and scenarios: run, inject, heal, list
     Chaos(chaos::ChaosArgs),
-    /// Shows the version, format level and commit of this program
+    /// Shows the version, format level and commit of this binary
     Version,
     /// Prints completions for a shell
     Completions(generate::CompletionsArgs),

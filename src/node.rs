@@ -109,7 +109,7 @@ pub(crate) struct RunArgs {
     /// The address that other nodes connect to
     #[arg(long, default_value = "127.0.0.1:0")]
     backhaul: SocketAddr,
-    /// The address on which clients reach apps, at the apps' own ports: an address of this computer, 0.0.0.0 or ::
+    /// The address on which clients reach apps, at the apps' own ports: an address of this host, 0.0.0.0 or ::
     #[arg(long, value_name = "IP")]
     public: Option<IpAddr>,
     /// Creates a new cluster

@@ -78,7 +78,7 @@ pub(crate) fn certificate_hint(ca: &Path) -> String {
     )
 }
 
-/// The URLs of an app on this computer.
+/// The URLs of an app on this host.
 #[derive(Debug)]
 pub(crate) struct Web {
     /// The app's host name below the base domain.
@@ -112,7 +112,7 @@ impl Web {
         Ok(Some(Self { host: format!("{app}.{base_domain}"), is_secure, endpoints }))
     }
 
-    /// Whether the host name only resolves to this computer, as all names below `.localhost` do.
+    /// Whether the host name only resolves to this host, as all names below `.localhost` do.
     pub(crate) fn is_local(&self) -> bool {
         self.host.ends_with(".localhost")
     }

@@ -27,7 +27,7 @@ pub(crate) struct ProxyArgs {
     app: AppArg,
 }
 
-/// A port of this computer, and one of the private network.
+/// A port of this host, and one of the private network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ports {
     local: u16,

@@ -1,6 +1,6 @@
 //! `skein server`: sets servers up, upgrades and removes them, through the user's `ssh`.
 //!
-//! A first connection only looks at the server (`ssh`). A second one copies the program to a temporary name and runs it
+//! A first connection only looks at the server (`ssh`). A second one copies the binary to a temporary name and runs it
 //! as a helper, which answers requests (`protocol`, `helper`). Only its last request changes the server (`changes`), and
 //! the helper completes or undoes that by itself. So a connection can break at any time.
 

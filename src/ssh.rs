@@ -51,14 +51,14 @@ pub(crate) enum SftpCommand {
     Get {
         /// The file in the Machine
         remote: String,
-        /// The new file on this computer [default: the same name]
+        /// The new file on this host [default: the same name]
         local: Option<PathBuf>,
         #[command(flatten)]
         choice: MachineChoice,
     },
     /// Copies a file to a Machine
     Put {
-        /// The file on this computer
+        /// The file on this host
         local: PathBuf,
         /// The new file in the Machine [default: the same name]
         remote: Option<String>,

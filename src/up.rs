@@ -1,4 +1,4 @@
-//! `skein up`: starts or resumes a testbed, a cluster on this computer.
+//! `skein up`: starts or resumes a testbed, a cluster on this host.
 //!
 //! In the foreground, this process is the testbed's daemon and stops the testbed on Ctrl-C. With `--detach`, it starts
 //! a daemon in the background and waits until the testbed is ready.
@@ -180,7 +180,7 @@ impl Up {
         result
     }
 
-    /// Chooses the isolation of Machines. All nodes are on this computer, so a single test is enough.
+    /// Chooses the isolation of Machines. All nodes are on this host, so a single test is enough.
     async fn isolation(&self) -> anyhow::Result<Isolation> {
         let ChosenIsolation { isolation, reason } =
             match choose(self.plan.isolation, OWN_PROGRAM.as_ref()).await {

@@ -1,4 +1,4 @@
-//! `skein version`, and what `build.rs` has recorded about this program.
+//! `skein version`, and what `build.rs` has recorded about this binary.
 
 use skein_images::manifest::own_architecture;
 use skein_model::build::Build;
@@ -10,8 +10,8 @@ use crate::out;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Empty if the build did not know it.
 const COMMIT: &str = env!("SKEIN_BUILD_COMMIT");
-/// A text in the program's file whose last character is the level of optimization. It can be read without running the
-/// program, which may be for another processor.
+/// A text in the binary's file whose last character is the level of optimization. It can be read without running the
+/// binary, which may be for another processor.
 static OPT_LEVEL_MARK: &str = concat!("skein-opt-level=", env!("SKEIN_BUILD_OPT_LEVEL"));
 
 pub(crate) fn build() -> Build {
@@ -23,9 +23,9 @@ pub(crate) fn build() -> Build {
     }
 }
 
-/// Whether the file of a program says that it was built without optimization.
+/// Whether the file of a binary says that it was built without optimization.
 pub(crate) fn is_unoptimized(program: &[u8]) -> bool {
-    // The optimizer must keep the whole text in this program, and make no copy of a part.
+    // The optimizer must keep the whole text in this binary, and make no copy of a part.
     let mark = std::hint::black_box(OPT_LEVEL_MARK).as_bytes();
     let label = &mark[..mark.len() - 1];
     memchr::memmem::find(program, label).is_some_and(|at| program.get(at + label.len()) == Some(&b'0'))

@@ -1,4 +1,4 @@
-//! `skein wireguard`: connects computers to a private network as WireGuard peers.
+//! `skein wireguard`: connects laptops to a private network as WireGuard peers.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -176,7 +176,7 @@ impl Target {
     }
 }
 
-/// Creates a peer. The private key is generated here and never leaves this computer. If its configuration can't be
+/// Creates a peer. The private key is generated here and never leaves this host. If its configuration can't be
 /// written, the peer is removed again, because its private key is lost.
 async fn create(
     client: &Client,

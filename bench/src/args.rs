@@ -15,13 +15,13 @@ pub(crate) const BESIDE: &str = "beside";
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
-    /// The program to measure
+    /// The binary to measure
     #[arg(long, default_value = "target/release/skein")]
     pub(crate) skein: PathBuf,
     /// Measures this build of `just release` too
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) packaged: Option<PathBuf>,
-    /// Measures this build of the program too, as a peer
+    /// Measures this build of the binary too, as a peer
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) beside: Option<PathBuf>,
     /// Only these peers, for example nginx,haproxy, or `none`

@@ -1,4 +1,4 @@
-//! Benchmarks of the built program in comparison with other programs, as ratios measured in the same run.
+//! Benchmarks of the built binary in comparison with other programs, as ratios measured in the same run.
 //!
 //! The measured program has one core for itself. The clients, the app behind the program and this process
 //! share another core. Only the clusters that a row starts with `Cores::All`, and the `wireguard-go` processes of the

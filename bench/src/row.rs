@@ -143,7 +143,7 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "outside",
-        summary: "bulk between a Machine and a server on this computer",
+        summary: "bulk between a Machine and a server on this host",
         measure: |args| one(mesh::outside(args)),
     },
     Row {

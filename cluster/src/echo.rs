@@ -35,7 +35,7 @@ pub fn answer(datagram: &[u8]) -> Option<Vec<u8>> {
 /// The probes leave from a new port, so that no earlier traffic has opened a firewall.
 ///
 /// # Errors
-/// When this computer can't send to the address.
+/// When this host can't send to the address.
 pub async fn path_mtu(to: SocketAddr) -> io::Result<Option<u16>> {
     let (socket, header_bytes) = open(to).await?;
     let nonce = entropy::secret::<14>();

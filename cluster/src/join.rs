@@ -313,7 +313,7 @@ async fn exchange(connection: &Connection, request: &JoinRequest) -> Result<Vec<
 /// Answers the request of a joining node and waits until the node closes the connection, or closes it
 /// after a timeout. The connection has the limits of `backhaul::endpoint::unverified_transport`.
 ///
-/// `format_level` is the newest format level that the joining node's program reads.
+/// `format_level` is the newest format level that the joining node's binary reads.
 pub(crate) async fn answer(
     connection: Connection,
     format_level: u32,

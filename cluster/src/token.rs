@@ -1,4 +1,4 @@
-//! The text form of a join token, which an operator copies from one computer to another.
+//! The text form of a join token, which an operator copies from one host to another.
 //!
 //! The text is `skein1.` followed by the encoded token in hexadecimal. The token lists members to
 //! contact, pins the authority's certificate by its SHA-256, and contains a secret whose hash is in

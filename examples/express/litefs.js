@@ -1,6 +1,6 @@
 // What LiteFS does for a real app, as small as it can be: one writer, a `.primary` file on every
 // other machine, a position that grows with each write. Real LiteFS replicates over the network;
-// this one needs a directory that all machines see, as those of a testbed on one computer do.
+// this one needs a directory that all machines see, as those of a testbed on one host do.
 import fs from 'node:fs'
 import path from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'

@@ -12,7 +12,7 @@ pub(crate) fn name(key_id: &str) -> String {
     format!("backup-{key_id}.key")
 }
 
-/// The file, if this computer has created the key.
+/// The file, if this host has created the key.
 pub(crate) fn find(key_id: &str, ctx: &Ctx) -> Option<PathBuf> {
     Some(ctx.config_root()?.join(name(key_id))).filter(|file| file.exists())
 }

@@ -79,7 +79,7 @@ impl BuildArgs {
 }
 
 /// The fewest architectures with which the Machines that exist keep running, and each of the `regions` can have one. That
-/// of this computer is preferred, because a build for another one needs an emulator. `usual` is for nodes of earlier
+/// of this host is preferred, because a build for another one needs an emulator. `usual` is for nodes of earlier
 /// releases, which do not tell theirs.
 pub(super) fn architectures(
     nodes: &[NodeJson],

@@ -33,7 +33,7 @@ pub(super) struct Contents {
     pub(super) release: Option<MachineConfig>,
     /// The folder of the commands.
     folder: PathBuf,
-    /// Whether the user could have chosen an image instead of the folder on this computer.
+    /// Whether the user could have chosen an image instead of the folder on this host.
     has_choice: bool,
 }
 

@@ -230,7 +230,7 @@ impl<'a, 't> Reader<'a, 't> {
         }
     }
 
-    /// Notes where the files of the project that exist on this computer would be in the image.
+    /// Notes where the files of the project that exist on this host would be in the image.
     fn copy(
         &self,
         flags: &[Flag<'_>],

@@ -1,4 +1,4 @@
-//! Translates the paths of an image that is not built into paths of this computer.
+//! Translates the paths of an image that is not built into paths of this host.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
@@ -76,7 +76,7 @@ impl ImagePaths {
             .filter_map(move |copy| Some(resolve(&copy.local, path.strip_prefix(&copy.in_image).ok()?)))
     }
 
-    /// Finds an absolute path of the image on this computer.
+    /// Finds an absolute path of the image on this host.
     pub(super) fn place(&self, path: &str) -> Place {
         let path = resolve(Path::new("/"), Path::new(path));
         let Some(top) = top_folder(&path) else { return Place::Same };
@@ -93,7 +93,7 @@ impl ImagePaths {
         }
     }
 
-    /// The value of a variable with this computer's paths; `None` if all its paths exist only in the image.
+    /// The value of a variable with this host's paths; `None` if all its paths exist only in the image.
     pub(super) fn variable(&self, value: &str) -> Option<String> {
         let parts = || value.split(':').filter(|part| !part.is_empty());
         if parts().next().is_none() || !parts().all(|part| part.starts_with('/')) {
@@ -114,7 +114,7 @@ impl ImagePaths {
         Some(local.collect::<Vec<_>>().join(":")).filter(|value| !value.is_empty())
     }
 
-    /// A command with this computer's paths. Adds the paths that were not found to `missing`.
+    /// A command with this host's paths. Adds the paths that were not found to `missing`.
     pub(super) fn command(&self, words: &[String], missing: &mut BTreeSet<String>) -> Vec<String> {
         let mut words: Vec<String> = words.iter().map(|word| self.word(word, missing)).collect();
         if let Some(program) = words.first_mut().filter(|program| !program.contains('/')) {

@@ -18,11 +18,11 @@ pub(crate) enum Origin {
 /// What decides for a deploy without `--build`, `--copy` and `--image`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Situation {
-    /// Whether all nodes see the files of this computer.
+    /// Whether all nodes see the files of this host.
     pub(super) is_local: bool,
     /// Whether each process group has a command without an image.
     pub(super) has_commands: bool,
-    /// Whether the programs of those commands exist on this computer.
+    /// Whether the programs of those commands exist on this host.
     pub(super) has_programs: bool,
     /// Whether the app has Machines for which [`runs_in_place`] holds.
     pub(super) has_run_in_place: bool,

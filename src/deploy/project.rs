@@ -19,7 +19,7 @@ use crate::text;
 
 /// Where builders without a Dockerfile put an app.
 const USUAL_FOLDERS: [&str; 2] = ["/app", "/workspace"];
-/// Variables that describe this computer and its user. `ENV` does not replace them.
+/// Variables that describe this host and its user. `ENV` does not replace them.
 const COMPUTER_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
 /// What the Machines of a deploy run.
@@ -120,7 +120,7 @@ impl Project {
         Ok(project)
     }
 
-    /// Whether this computer has the program of each command. One on a volume is taken to exist.
+    /// Whether this host has the program of each command. One on a volume is taken to exist.
     pub(super) fn has_programs(&self, file: &AppConfig) -> bool {
         let path =
             file.env.get("PATH").map(Into::into).or_else(|| std::env::var_os("PATH")).unwrap_or_default();
@@ -233,13 +233,13 @@ fn other_command(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Resul
         Some(words) => Ok(("package.json".to_owned(), words)),
         None => bail!(
             "{}there is no command to run: give it after --, as in `skein deploy -- node server.js`, or in [processes]; \
-             no Dockerfile, Procfile or package.json here tells one that this computer has",
+             no Dockerfile, Procfile or package.json here tells one that this host has",
             notes.iter().flat_map(|note| [note.trim_start_matches("warning: "), "\n"]).collect::<String>()
         ),
     }
 }
 
-/// A Dockerfile, applied to this computer.
+/// A Dockerfile, applied to this host.
 struct Dockerfile {
     name: String,
     image: Image,
@@ -259,7 +259,7 @@ impl Dockerfile {
         self.paths.command(words, &mut self.missing)
     }
 
-    /// `ENTRYPOINT` and `CMD`, and the name of the file; `None` if they name no program that this computer has.
+    /// `ENTRYPOINT` and `CMD`, and the name of the file; `None` if they name no program that this host has.
     fn own_command(&mut self, notes: &mut Vec<String>) -> Option<(String, Vec<String>)> {
         let entrypoint = words(self.image.entrypoint.as_ref());
         let cmd = words(self.image.cmd.as_ref());
@@ -298,7 +298,7 @@ impl Dockerfile {
         let name = &self.name;
         let (note, line) = match local.first().filter(|program| !self.paths.can_run(program)) {
             Some(program) => {
-                (format!("ENTRYPOINT of {name} is left out: {program} is no program on this computer"), cmd)
+                (format!("ENTRYPOINT of {name} is left out: {program} is no program on this host"), cmd)
             }
             None if matches!(self.image.entrypoint, Some(Form::Shell { .. })) => (
                 format!(
@@ -345,7 +345,7 @@ impl Dockerfile {
             image.left_out.into_iter().collect(),
         );
         note(
-            "warning: these paths of the image are not on this computer",
+            "warning: these paths of the image are not on this host",
             missing.iter().map(String::as_str).collect(),
         );
         if paths.folder != project.folder {

@@ -51,7 +51,7 @@ pub(crate) fn architecture(status: &StatusJson) -> anyhow::Result<&str> {
 }
 
 impl ReadyImage {
-    /// An image in a registry or on this computer. A relative path starts at `folder`.
+    /// An image in a registry or on this host. A relative path starts at `folder`.
     pub(crate) async fn named(client: &Client, name: &str, folder: &Path) -> anyhow::Result<Self> {
         let mut architectures = vec![architecture(&client.status().await?)?.to_owned()];
         let Some((path, tag)) = local_place(name.trim(), folder) else {
@@ -106,13 +106,13 @@ impl ReadyImage {
         self.send_as(client, app, None).await
     }
 
-    /// The digest that an image of this computer has in the cluster.
+    /// The digest that an image of this host has in the cluster.
     pub(crate) fn digest(&self) -> anyhow::Result<Option<Digest>> {
         let Self::Local { parts, .. } = self else { return Ok(None) };
         Ok(Some(digest_of(&upload::top_manifest(parts)?)))
     }
 
-    /// As [`Self::send`]. An image of this computer gets the `tag`.
+    /// As [`Self::send`]. An image of this host gets the `tag`.
     pub(crate) async fn send_as(
         &self,
         client: &Client,
@@ -151,7 +151,7 @@ impl ReadyImage {
     }
 }
 
-/// The path and the tag of an image on this computer.
+/// The path and the tag of an image on this host.
 fn local_place(name: &str, folder: &Path) -> Option<(PathBuf, Option<String>)> {
     let Some(rest) = LOCAL_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)) else {
         let is_archive = ARCHIVE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) && !name.contains(':');

@@ -71,7 +71,7 @@ async fn add(network: IpNet, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         && let Err(error) = probe(address).await
     {
         out::note(&format!(
-            "warning: this computer does not reach {address} ({error}); check that your provider routes the pool to the \
+            "warning: this host does not reach {address} ({error}); check that your provider routes the pool to the \
              server before an app gets an address"
         ));
     }

@@ -90,7 +90,7 @@ pub(super) async fn upgrade() -> anyhow::Result<()> {
     };
     let outcome = match switch_to(&earlier_units).await {
         Ok(()) => "the earlier one runs again".to_owned(),
-        // The new program may have raised the format level before it failed.
+        // The new binary may have raised the format level before it failed.
         Err(earlier) if switch_to(&new_units).await.is_ok() => {
             format!("runs at a second attempt, since the earlier one no longer does ({earlier:#})")
         }
@@ -102,7 +102,7 @@ pub(super) async fn upgrade() -> anyhow::Result<()> {
         }
     };
     remove(PREVIOUS)?;
-    Err(error.context(format!("the new program has failed, and {outcome}")))
+    Err(error.context(format!("the new binary has failed, and {outcome}")))
 }
 
 /// Each step can be repeated.

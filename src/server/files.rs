@@ -9,7 +9,7 @@ use anyhow::Context as _;
 
 use super::protocol::PROGRAM;
 
-/// The program from before a change, until the node is ready with the new one.
+/// The binary from before a change, until the node is ready with the new one.
 pub(super) const PREVIOUS: &str = "/usr/local/bin/.skein.previous";
 
 pub(super) fn read(path: &str) -> anyhow::Result<Option<String>> {
@@ -39,7 +39,7 @@ pub(super) fn remove(path: impl AsRef<Path>) -> anyhow::Result<()> {
     folder_tree::remove(path.as_ref()).with_context(|| format!("remove {}", path.as_ref().display()))
 }
 
-/// Makes the helper's program the installed one.
+/// Makes the helper's binary the installed one.
 pub(super) fn install_program() -> anyhow::Result<()> {
     let install = || {
         let own = std::env::current_exe()?;
@@ -62,7 +62,7 @@ pub(super) fn restore_program() -> anyhow::Result<()> {
     }
 }
 
-/// Exchanges the installed program and the previous one. The server has one of them at all times.
+/// Exchanges the installed binary and the previous one. The server has one of them at all times.
 pub(super) fn exchange_programs() -> anyhow::Result<()> {
     let aside = format!("{PREVIOUS}.new");
     let exchange = || {

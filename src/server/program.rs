@@ -1,4 +1,4 @@
-//! The program that is copied to servers.
+//! The binary that is copied to servers.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::{out, version};
 
 #[derive(Debug, Args)]
 pub(crate) struct ProgramArg {
-    /// The program for the server, as `just package` makes it [default: this one]
+    /// The binary for the server, as `just package` makes it [default: this one]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
 }
@@ -25,14 +25,14 @@ pub(super) struct Program {
     architecture: &'static str,
 }
 
-/// The next step for a program that does not run on a server.
+/// The next step for a binary that does not run on a server.
 pub(super) const REMEDY: &str =
-    "name a static program for that server with --program FILE; `just package` makes one";
+    "name a static binary for that server with --program FILE; `just package` makes one";
 
 impl ProgramArg {
     pub(super) fn read(&self) -> anyhow::Result<Program> {
         let path =
-            self.program.clone().map_or_else(std::env::current_exe, Ok).context("find this program")?;
+            self.program.clone().map_or_else(std::env::current_exe, Ok).context("find this binary")?;
         let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         let architecture = architecture(&bytes, &path)?;
         if version::is_unoptimized(&bytes) {
@@ -50,7 +50,7 @@ impl ProgramArg {
 fn architecture(program: &[u8], path: &Path) -> anyhow::Result<&'static str> {
     let machine = program.strip_prefix(b"\x7fELF").and_then(|_| program.get(18..20));
     match machine.with_context(|| {
-        format!("{} is no program for Linux; unpack it if it is an archive", path.display())
+        format!("{} is no binary for Linux; unpack it if it is an archive", path.display())
     })? {
         [0x3e, 0] => Ok("x86_64"),
         [0xb7, 0] => Ok("aarch64"),

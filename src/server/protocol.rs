@@ -52,9 +52,9 @@ pub(super) enum Request {
     Install { config: String, acme_root: Option<String> },
     /// Starts the server's node if it does not run, or if `config` replaces its `node.toml`.
     Start { config: Option<String> },
-    /// Restarts the node with the helper's program and units. After a failure it has the earlier ones again.
+    /// Restarts the node with the helper's binary and units. After a failure it has the earlier ones again.
     Upgrade,
-    /// From version 0.4.0 on: stops the node and its Machines, and removes the program and the units.
+    /// From version 0.4.0 on: stops the node and its Machines, and removes the binary and the units.
     Uninstall { purge: bool },
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Member {
     pub(super) authority: String,
     /// The content of `operator.token`.
     pub(super) token: Option<String>,
-    /// Whether the node runs, and with the helper's program and units.
+    /// Whether the node runs, and with the helper's binary and units.
     pub(super) runs_helper_program: bool,
     /// Whether the node can restart without a drain.
     #[serde(default)]

@@ -49,7 +49,7 @@ enum Part {
 }
 
 async fn part_of(server: &Server, member: Option<&Member>, ctx: &Ctx) -> anyhow::Result<Part> {
-    // A server without the program has only the data that an earlier command has left.
+    // A server without the binary has only the data that an earlier command has left.
     let (Some(member), Some(_)) = (member, &server.installed) else { return Ok(Part::Nothing) };
     // No node can answer for a cluster whose only one is down.
     if member.pid.is_none()

@@ -322,7 +322,7 @@ async fn log_in_with(
     )
 }
 
-/// Exchanges a token that is in a file on the server for one that only this computer has.
+/// Exchanges a token that is in a file on the server for one that only this host has.
 async fn own_token(client: &Client, target: Target) -> anyhow::Result<Target> {
     let tokens = client.tokens().await?;
     if !tokens.iter().any(|token| token.name == OPERATOR_TOKEN_NAME && target.token.contains(&token.id)) {
@@ -341,7 +341,7 @@ pub(super) async fn add(args: ServerArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let members: Vec<SocketAddr> = shared.nodes.iter().map(|(_, address)| *address).collect();
     ensure!(
         !members.iter().all(|member| member.ip().is_loopback()),
-        "this cluster runs on one computer only; name one on servers with --context, or create it with `skein server init`"
+        "this cluster runs on one host only; name one on servers with --context, or create it with `skein server init`"
     );
     let mut setup = Setup::survey(&args, &members).await?;
     let is_free = |name: &NodeName| shared.nodes.iter().all(|(other, _)| other != name);

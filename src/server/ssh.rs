@@ -40,7 +40,7 @@ pub(super) struct Server {
     pub(super) architecture: String,
     pub(super) has_systemd: bool,
     needs_sudo: bool,
-    /// The SHA-256 of the installed program.
+    /// The SHA-256 of the installed binary.
     pub(super) installed: Option<String>,
 }
 
@@ -134,7 +134,7 @@ impl Server {
         let settings = String::from_utf8_lossy(&output.stdout);
         let host = settings.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or_default();
         let advice =
-            || format!("this computer knows no public address of {host:?}; name it with --advertise IP");
+            || format!("this host knows no public address of {host:?}; name it with --advertise IP");
         let found = tokio::net::lookup_host((host, 0)).await.with_context(advice)?;
         let mut addresses: Vec<IpAddr> =
             found.map(|address| address.ip()).filter(|ip| !ip.is_loopback()).collect();
@@ -165,7 +165,7 @@ impl Server {
         let copied = program.filter(|program| self.installed.as_ref() != Some(&program.sha256));
         let script = match copied {
             None => format!("{PROGRAM} {HELPER_SUBCOMMAND}"),
-            // The copy is in the folder of its final name: other folders may forbid programs.
+            // The copy is in the folder of its final name: other folders may forbid binaries.
             Some(Program { bytes, sha256, .. }) => format!(
                 "set -e; umask 022; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
                  head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; $f {HELPER_SUBCOMMAND}",
@@ -190,7 +190,7 @@ impl Server {
         let bytes = copied.map_or(&[][..], |program| &program.bytes);
         let mut progress = Progress::default();
         for (index, chunk) in bytes.chunks(UPLOAD_CHUNK).enumerate() {
-            progress.show("copying the program", (index * UPLOAD_CHUNK) as u64, bytes.len() as u64);
+            progress.show("copying the binary", (index * UPLOAD_CHUNK) as u64, bytes.len() as u64);
             helper.write(chunk).await?;
         }
         drop(progress);
@@ -247,10 +247,10 @@ impl Helper {
                  so repeat the command"
             ),
             Some(_) if String::from_utf8_lossy(&output.stderr).contains(COPY_IS_WHOLE) => {
-                anyhow!("the program does not run on {destination} ({said}); {REMEDY}")
+                anyhow!("the binary does not run on {destination} ({said}); {REMEDY}")
             }
             Some(_) => anyhow!(
-                "the program can't be copied to {destination} or run there: {said}; mend that, and repeat the command"
+                "the binary can't be copied to {destination} or run there: {said}; mend that, and repeat the command"
             ),
         })
     }

@@ -39,7 +39,7 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let mut nodes = client.nodes().await?;
     ensure!(
         !shared.nodes.iter().all(|(_, address)| address.ip().is_loopback()),
-        "this cluster runs on one computer only; name one on servers with --context"
+        "this cluster runs on one host only; name one on servers with --context"
     );
     check_health(&nodes)?;
     // With the leader last, the registry needs one election.
@@ -105,7 +105,7 @@ fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the server's node, unless it ran the program already.
+/// Returns the server's node, unless it ran the binary already.
 async fn upgrade(
     client: &Client,
     server: &Server,
@@ -119,7 +119,7 @@ async fn upgrade(
     checks::membership(&server.destination, &member, shared)?;
     let name = member.name;
     if member.runs_helper_program {
-        out::note(&format!("{name} runs this program already"));
+        out::note(&format!("{name} runs this binary already"));
         return helper.close().await.map(|_| None);
     }
     check_health(&client.nodes().await?)?;
@@ -131,7 +131,7 @@ async fn upgrade(
     }
     helper.close().await?;
     until_listed(client, &name).await?;
-    out::note(&format!("{name} is ready with the new program"));
+    out::note(&format!("{name} is ready with the new binary"));
     Ok(Some(name))
 }
 

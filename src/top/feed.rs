@@ -40,7 +40,7 @@ impl Feed {
         loop {
             if let Some(event) = self.parser.next() {
                 let json = serde_json::from_slice(event.data.as_bytes())
-                    .context("an event can't be read; are the program and the cluster of one version?")?;
+                    .context("an event can't be read; are the binary and the cluster of one version?")?;
                 return Ok(if event.name == "state" { Event::State(json) } else { Event::Changes(json) });
             }
             if self.parser.buffered() > MAX_EVENT {

@@ -17,7 +17,7 @@ pub(super) async fn run(ctx: &Ctx, app: &AppName, machine: MachineId) -> anyhow:
     let settings = tcgetattr(rustix::stdio::stdin()).context("read the settings of the terminal")?;
     // Declared before the process, so that it is dropped after it: a killed process can't restore the settings.
     let _restore = RestoreTerminal(settings);
-    let mut command = Command::new(std::env::current_exe().context("find this program")?);
+    let mut command = Command::new(std::env::current_exe().context("find this binary")?);
     if let Some(cluster) = &ctx.cluster {
         command.args(["--cluster", cluster]);
     }

@@ -57,10 +57,10 @@ pub(crate) struct ClusterArgs {
     /// A PEM file with the root certificate of that directory's server
     #[arg(long, value_name = "FILE", requires = "acme_directory")]
     pub(super) acme_root: Option<PathBuf>,
-    /// The name server that looks up host names for certificates, such as 127.0.0.1:8053; may be repeated [default: this computer's name servers]
+    /// The name server that looks up host names for certificates, such as 127.0.0.1:8053; may be repeated [default: this host's name servers]
     #[arg(long, value_name = "ADDRESS")]
     pub(super) acme_resolver: Vec<SocketAddr>,
-    /// Addresses of this computer for static egress, as many IPv4 as IPv6 [default: loopback addresses that stand in for them]
+    /// Addresses of this host for static egress, as many IPv4 as IPv6 [default: loopback addresses that stand in for them]
     #[arg(long, value_name = "IP,…", value_delimiter = ',')]
     pub(super) egress_addresses: Vec<IpAddr>,
     /// Pulls the images of a registry from this URL instead; may be repeated [default registry: docker.io]
@@ -90,7 +90,7 @@ fn mirror(text: &str) -> Result<(String, String), String> {
 /// How Machines are isolated from each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Isolation {
-    /// Network namespaces where this computer can make them, plain processes elsewhere
+    /// Network namespaces where this host can make them, plain processes elsewhere
     Auto,
     /// Network namespaces
     Netns,
@@ -185,7 +185,7 @@ impl ClusterArgs {
         Ok(LaunchOptions {
             name: name.clone(),
             nodes,
-            exe: std::env::current_exe().context("find this program")?,
+            exe: std::env::current_exe().context("find this binary")?,
             upgrade_from: None,
             prepare: skein_descriptors::restore_limits,
             latency: match self.latency {

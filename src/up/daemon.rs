@@ -23,7 +23,7 @@ use crate::out::{self, note};
 use crate::signals::{End, Signals};
 
 /// What a daemon has to do. It reads this from its standard input, because options can contain secrets, and every user of
-/// the computer can see its arguments.
+/// the host can see its arguments.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) options: ClusterArgs,
@@ -67,7 +67,7 @@ impl Daemon {
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&log_path);
         let log = log.with_context(|| format!("open {}", log_path.display()))?;
         descriptors::close_all_on_exec().context("keep the caller's open files from the daemon")?;
-        let mut command = Command::new(std::env::current_exe().context("find this program")?);
+        let mut command = Command::new(std::env::current_exe().context("find this binary")?);
         command.args(["up", "--daemon", "--name", dir.name().as_str()]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut daemon = Self(command.spawn().context("start the daemon")?);

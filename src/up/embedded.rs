@@ -18,7 +18,7 @@ use crate::deploy::Deploy;
 
 /// The maximum number of running testbeds whose names differ only in the added number.
 const MAX_CLUSTERS: u32 = 100;
-/// An address of this computer at which no name server answers. Such a testbed orders no certificates.
+/// An address of this host at which no name server answers. Such a testbed orders no certificates.
 const NO_RESOLVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9);
 
 /// A running testbed.
@@ -35,7 +35,7 @@ pub(crate) struct EmbeddedOptions {
     pub(crate) nodes: Vec<NodeSpec>,
     pub(crate) latency: Latency,
     pub(crate) isolation: IsolationChoice,
-    /// The program that each node runs until its first restart; `None` for this program.
+    /// The binary that each node runs until its first restart; `None` for this binary.
     pub(crate) upgrade_from: Option<PathBuf>,
     /// The collectors besides the testbed's own.
     pub(crate) otlp: Vec<String>,
@@ -63,7 +63,7 @@ impl EmbeddedCluster {
             let options = LaunchOptions {
                 name,
                 nodes: nodes.clone(),
-                exe: std::env::current_exe().context("find this program")?,
+                exe: std::env::current_exe().context("find this binary")?,
                 upgrade_from: upgrade_from.clone(),
                 prepare: skein_descriptors::restore_limits,
                 latency,

@@ -189,7 +189,7 @@ pub(super) fn is_private(error: &anyhow::Error) -> bool {
     error.downcast_ref::<CallError>().and_then(CallError::status) == Some(422)
 }
 
-/// The command that starts this program: its name if `PATH` contains it, else its path.
+/// The command that starts this binary: its name if `PATH` contains it, else its path.
 fn program() -> String {
     const NAME: &str = "skein";
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -31,7 +31,7 @@ const REPORT_LIFETIME: Duration = Duration::from_millis(250);
 /// The number of nodes whose reports about the others are combined.
 const REPORTERS: usize = 3;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for connecting to an edge on this computer.
+/// The timeout for connecting to an edge on this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of connections of all fronts. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 10_000;

@@ -1,5 +1,5 @@
 //! The static egress addresses of a testbed's nodes: the addresses from which Machines connect to other
-//! computers.
+//! hosts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,15 +8,15 @@ const PAIRS: u8 = 8;
 
 /// The addresses of node number `index` (from 0) of `nodes`, as `egress_addresses` in `node.toml` expects them.
 ///
-/// If the user has given addresses of this computer, the nodes get them in turn. Otherwise they get loopback addresses,
-/// which only servers on this computer see, with IPv6 addresses from the documentation prefix (RFC 3849).
+/// If the user has given addresses of this host, the nodes get them in turn. Otherwise they get loopback addresses,
+/// which only servers on this host see, with IPv6 addresses from the documentation prefix (RFC 3849).
 pub(crate) fn addresses(given: &[IpAddr], index: usize, nodes: usize) -> Vec<IpAddr> {
     if !given.is_empty() {
         let of_version = |is_ipv4: bool| given.iter().filter(move |ip| ip.is_ipv4() == is_ipv4).copied();
         let own = |version| of_version(version).skip(index).step_by(nodes.max(1));
         return own(true).chain(own(false)).collect();
     }
-    // The IPv4 addresses are in 127.128.0.0/9, apart from those that other programs on this computer use.
+    // The IPv4 addresses are in 127.128.0.0/9, apart from those that other programs on this host use.
     let [high, low] = (index as u16).to_be_bytes();
     let pair = |number: u8| {
         let v4 = Ipv4Addr::new(127, 128 | high, low, number);

@@ -28,9 +28,9 @@ use crate::{egress, kept};
 
 /// The number of nodes that become voters of the registry. They start before the other nodes.
 const VOTERS: usize = 3;
-/// The number of nodes that start at the same time on a computer with few cores.
+/// The number of nodes that start at the same time on a host with few cores.
 const MIN_CONCURRENT_STARTS: usize = 12;
-/// The domain below which every app is available. Browsers and curl resolve all names below it to this computer.
+/// The domain below which every app is available. Browsers and curl resolve all names below it to this host.
 pub(crate) const BASE_DOMAIN: &str = "localhost";
 /// The lifetime of join tokens. Nodes use them directly after their start.
 const JOIN_TTL_SECONDS: u64 = 600;
@@ -64,9 +64,9 @@ pub struct LaunchOptions {
     pub name: ClusterName,
     /// The nodes, at least one. The first node creates the cluster.
     pub nodes: Vec<NodeSpec>,
-    /// The program, which must support `node run --config FILE`.
+    /// The binary, which must support `node run --config FILE`.
     pub exe: PathBuf,
-    /// The program of an earlier release that each node runs until its first restart, to try an upgrade.
+    /// The binary of an earlier release that each node runs until its first restart, to try an upgrade.
     pub upgrade_from: Option<PathBuf>,
     /// A function that can modify the command of each node before it runs.
     pub prepare: fn(&mut Command),
@@ -87,7 +87,7 @@ pub struct LaunchOptions {
     pub acme: AcmeOptions,
     /// The URLs that are asked instead of registries, by the names of the registries.
     pub registry_mirrors: BTreeMap<String, String>,
-    /// Addresses of this computer from which Machines can connect to others, as many IPv4 as IPv6 addresses.
+    /// Addresses of this host from which Machines can connect to others, as many IPv4 as IPv6 addresses.
     /// If empty, loopback addresses stand in for them.
     pub egress_addresses: Vec<IpAddr>,
     /// The log filter of the nodes, as in `RUST_LOG`. `None` uses the nodes' default.
@@ -234,8 +234,8 @@ async fn resume(
     Ok((token, client))
 }
 
-/// The registry's leader serves all other nodes. With the same share of a busy computer as each of a hundred nodes, it
-/// would fall behind, and their retries would keep the computer busy.
+/// The registry's leader serves all other nodes. With the same share of a busy host as each of a hundred nodes, it
+/// would fall behind, and their retries would keep the host busy.
 fn nodes_with_low_priority(nodes: &[NodeSpec]) -> BTreeSet<NodeName> {
     if nodes.len() <= LARGE_CLUSTER {
         return BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Runs a cluster on one computer: launches nodes as processes, forwards API requests to live nodes, and
+//! Runs a cluster on one host: launches nodes as processes, forwards API requests to live nodes, and
 //! collects traces.
 //!
 //! A node is the same binary, started again. The testbed uses only the node's API and the files in which

@@ -136,7 +136,7 @@ pub struct AcmeOptions {
     /// A PEM file with the root certificate of the authority's own server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub root: Option<PathBuf>,
-    /// Name servers that can resolve the host names. If empty, the computer's own name servers are used.
+    /// Name servers that can resolve the host names. If empty, the host's own name servers are used.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
 }

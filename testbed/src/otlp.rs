@@ -2,7 +2,7 @@
 //! of traces in memory.
 //!
 //! The receiver runs on a thread with the lowest priority, because spans arrive in bursts and must not
-//! delay the nodes on the same computer.
+//! delay the nodes on the same host.
 
 mod convert;
 mod serve;

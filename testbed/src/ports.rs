@@ -20,7 +20,7 @@ impl LocalPort {
         let ipv4 = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
         match TcpListener::bind((Ipv6Addr::LOCALHOST, ipv4.local_addr()?.port())).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && port != 0 => Err(error),
-            // The computer may have no IPv6.
+            // The host may have no IPv6.
             ipv6 => Ok(Self { ipv4, ipv6: ipv6.ok() }),
         }
     }

@@ -116,7 +116,7 @@ impl Process {
         self.process_state.clone()
     }
 
-    /// Lets the process and its children have about a tenth of the usual share of a busy computer.
+    /// Lets the process and its children have about a tenth of the usual share of a busy host.
     pub(crate) fn lower_priority(&self) -> io::Result<()> {
         const STEPS: i32 = 10;
         let own = rustix::process::getpriority_process(None)?;

@@ -81,7 +81,7 @@ pub(crate) struct Starter {
     pub(crate) exe: PathBuf,
     pub(crate) upgrade_from: Option<PathBuf>,
     pub(crate) prepare: fn(&mut Command),
-    /// The nodes that give way to the others on a busy computer.
+    /// The nodes that give way to the others on a busy host.
     pub(crate) low_priority: BTreeSet<NodeName>,
     pub(crate) progress: Progress,
 }
@@ -97,7 +97,7 @@ impl Starter {
         write_toml(&config_path(node), toml::Table::try_from(config))
     }
 
-    /// The program and the configuration for the next start of `node`.
+    /// The binary and the configuration for the next start of `node`.
     fn program_and_config(&self, node: &Node) -> (&Path, PathBuf) {
         match &self.upgrade_from {
             Some(earlier) if node.view().incarnation == 0 => (earlier, config_path_before_upgrade(node)),
@@ -111,7 +111,7 @@ impl Starter {
         self.wait_for_addresses(node, started).await
     }
 
-    /// As [`Self::start`], but never with the program of an earlier release.
+    /// As [`Self::start`], but never with the binary of an earlier release.
     pub(crate) async fn start_current_program(&self, node: &Node) -> Result<RunningNodeJson, TestbedError> {
         let started = blocking(|| self.spawn(node, &self.exe, config_path(node)))?;
         self.wait_for_addresses(node, started).await

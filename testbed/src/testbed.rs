@@ -1,4 +1,4 @@
-//! A running cluster on this computer, as controlled by its launcher.
+//! A running cluster on this host, as controlled by its launcher.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

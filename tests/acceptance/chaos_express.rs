@@ -34,7 +34,7 @@ impl Express {
         run(&mut patch, COMMAND_TIMEOUT).expect_success();
     }
 
-    /// The bug shows only after the link has been given up, some 4 s into the partition. On a busy computer, the app may
+    /// The bug shows only after the link has been given up, some 4 s into the partition. On a busy host, the app may
     /// stall for the rest of the example's 8 s.
     fn lengthen_partition(&self) {
         let path = self.folder.join("virginia-away.toml");

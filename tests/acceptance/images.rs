@@ -1,4 +1,4 @@
-//! PostgreSQL, Django and Node.js in images whose bases are made of this computer's own programs.
+//! PostgreSQL, Django and Node.js in images whose bases are made of this host's own programs.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The sizes of Machines, in a virtual machine: the test must not change the cgroups of this computer.
+//! The sizes of Machines, in a virtual machine: the test must not change the cgroups of this host.
 
 use std::fs;
 use std::process::Command;

@@ -11,7 +11,7 @@ use crate::support::{TIMEOUT, skipped};
 /// The files that use metrics.
 const METRIC_USERS: [&str; 2] = ["docs/grafana/skein.json", "docs/prometheus/alerts.yml"];
 
-/// The folders with the source of the program's metrics.
+/// The folders with the source of the binary's metrics.
 const SOURCES: [&str; 6] = [
     "actors/api-server/src",
     "actors/node/src",
@@ -54,7 +54,7 @@ fn dashboard_and_alerts_use_only_metrics_that_exist() {
             !is_declared(name) && !histogram.is_some_and(is_declared)
         });
         let unknown: Vec<&String> = unknown.collect();
-        assert!(unknown.is_empty(), "{file} uses metrics that the program does not have: {unknown:?}");
+        assert!(unknown.is_empty(), "{file} uses metrics that the binary does not have: {unknown:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! `examples/replicas` as its guide shows it, with base images that are made of this computer's own programs.
+//! `examples/replicas` as its guide shows it, with base images that are made of this host's own programs.
 
 use std::path::Path;
 

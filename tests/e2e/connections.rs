@@ -75,7 +75,7 @@ fn client_args(how: &str, host: &str, port: u16, cases: &[(&str, &str, &str)]) -
 /// Where a client runs.
 #[derive(Clone, Copy)]
 enum Client<'a> {
-    /// On the cluster's computer.
+    /// On the cluster's host.
     Host,
     Machine(&'a str),
 }
@@ -238,7 +238,7 @@ fn connections_of_machines_with_a_network_are_like_direct_ones() {
     let (_proxies, mut paths) = proxy_paths(&cluster);
     paths.push(Path::new("direct", Client::Host, "10.77.9.2", 7000));
     for ip in ["10.77.9.2", "fd77:9::2"] {
-        paths.push(Path::new(format!("other computer at {ip}"), Client::Machine(&callers[0].0), ip, 7000));
+        paths.push(Path::new(format!("other host at {ip}"), Client::Machine(&callers[0].0), ip, 7000));
     }
     for ((caller, node), (fixed, fixed_node)) in callers.iter().zip(&fixed) {
         paths.push(Path::new(format!("Flycast at {node}"), Client::Machine(caller), "steps.flycast", 7000));

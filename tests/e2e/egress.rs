@@ -1,4 +1,4 @@
-//! Tests of static egress addresses. A test server on another host, or on this computer, records from which addresses
+//! Tests of static egress addresses. A test server on another host, or on this host, records from which addresses
 //! Machines connect.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -226,7 +226,7 @@ fn last_pair_serves_one_app_until_it_is_released() {
     assert!(refused.contains("10.77.9.11 (iad-1)"), "{refused}");
 }
 
-/// Deploys the app `db`: a server on this computer that answers each connection with the address of its client.
+/// Deploys the app `db`: a server on this host that answers each connection with the address of its client.
 fn deploy_external_server(cluster: &Cluster) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

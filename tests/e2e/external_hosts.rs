@@ -85,7 +85,7 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
     let setup = "ip -6 route add local 2001:db8:5ce1::/64 dev lo; \
                  sysctl -qw net.ipv6.conf.all.forwarding=1 net.ipv4.ip_nonlocal_bind=1 net.ipv6.ip_nonlocal_bind=1";
     run(command_in(&cluster_host, "sh").args(["-ec", setup]), TIMEOUT).expect_success();
-    let _services = [service(&cluster_host, "this computer"), service(&other_host, "another computer")];
+    let _services = [service(&cluster_host, "this host"), service(&other_host, "another host")];
     run(command_in(&other_host, "ip").args(["addr", "add", "fd99::2/128", "dev", "lo"]), TIMEOUT)
         .expect_success();
     let (cluster, machine) = testbed(&cluster_host);
@@ -98,8 +98,8 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
     };
 
     let others = ["10.77.9.2", "fd77:9::2"];
-    let answered = others.map(|ip| format!("{ip} another computer"));
-    eventually("another computer answers", TIMEOUT, || {
+    let answered = others.map(|ip| format!("{ip} another host"));
+    eventually("another host answers", TIMEOUT, || {
         let mut lines = call(&others);
         lines.dedup();
         if lines == answered { Ok(()) } else { Err(lines) }
@@ -115,7 +115,7 @@ fn machines_reach_other_hosts_but_no_service_of_their_own_host() {
 fn finished_udp_exchanges_do_not_count_towards_the_flow_limit() {
     require!(root);
     let (cluster_host, other_host) = two_hosts();
-    let _service = service(&other_host, "another computer");
+    let _service = service(&other_host, "another host");
     let (cluster, machine) = testbed(&cluster_host);
     // Each query uses its own socket, as DNS resolvers do.
     let ask = "import socket\n\
@@ -127,6 +127,6 @@ fn finished_udp_exchanges_do_not_count_towards_the_flow_limit() {
     let exec = ["machines", "exec", &machine, "--", "python3", "-c", ask];
     eventually("the service answers every time", TIMEOUT, || {
         let result = cluster.skein(&exec);
-        if result.stdout == "{'another computer'} another computer\n" { Ok(()) } else { Err(result) }
+        if result.stdout == "{'another host'} another host\n" { Ok(()) } else { Err(result) }
     });
 }

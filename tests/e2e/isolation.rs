@@ -47,7 +47,7 @@ fn each_machine_has_its_own_network_namespace(user: User) {
     }
     networks.sort();
     networks.dedup();
-    assert_eq!(networks.len(), 3, "this computer's and one per Machine: {networks:?}");
+    assert_eq!(networks.len(), 3, "this host's and one per Machine: {networks:?}");
 }
 
 fn exec_runs_in_the_namespaces_of_the_machine(user: User) {

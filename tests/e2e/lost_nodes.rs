@@ -52,7 +52,7 @@ fn machines_are_removed_when_their_app_is_destroyed() {
     });
     wait_until_app_is_removed(&cluster, "short-lived");
 
-    // Given: a node that is down while an app with a Machine on that node is deleted. No other cluster on this computer
+    // Given: a node that is down while an app with a Machine on that node is deleted. No other cluster on this host
     // has an app of that name.
     cluster.skein(&["apps", "create", "left-behind"]).expect_success();
     cluster

@@ -1,4 +1,4 @@
-//! Black-box tests of the built program: they start `skein up` and send requests, faults and invalid input.
+//! Black-box tests of the built binary: they start `skein up` and send requests, faults and invalid input.
 //! The tests use commands, their output and the API. Some also read, change or remove files of a node.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]

@@ -149,7 +149,7 @@ fn only_machine_is_replaced_without_a_gap_and_survives_each_kind_of_bad_version(
     );
     under_load(&app, 20, || {
         deploy(&app, "-e VERSION=2 -e BOOT=1 --remote-only").expect_success();
-        // A crash ends the wait, so it can have as much time as a busy computer needs.
+        // A crash ends the wait, so it can have as much time as a busy host needs.
         for (fault, seconds, message) in [
             ("at-once", 60, "  no database"),
             ("later", 60, "code 3"),

@@ -1,4 +1,4 @@
-//! Tests that programs and nodes tell which release they are.
+//! Tests that binaries and nodes tell which release they are.
 
 use crate::support::cluster::Cluster;
 

@@ -51,7 +51,7 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
     (
         "skein-testbed",
         &[CLIENTS, &["folder-tree", "skein-dashboard", "skein-otlp", "skein-splice"]],
-        "it starts the built program and uses only its API; the dashboard must load while no node lives",
+        "it starts the built binary and uses only its API; the dashboard must load while no node lives",
     ),
     (
         "skein-chaos",
@@ -159,7 +159,7 @@ const TWICE: &[(&str, &str)] = &[
     ("zstd", "async-compression uses 0.14, and chitchat 0.13; both use the same C library"),
 ];
 
-/// Licences that are compatible with distributing the program under Apache-2.0.
+/// Licences that are compatible with distributing the binary under Apache-2.0.
 const LICENCES: &[&str] = &[
     "0BSD",
     "Apache-2.0",
@@ -323,7 +323,7 @@ fn packages_of_the_design_are_direct_dependencies_of_the_program() {
     for package in DESIGN {
         assert!(
             direct.contains(package),
-            "no crate of the program depends on {package}; see docs/ARCHITECTURE.md"
+            "no crate of the binary depends on {package}; see docs/ARCHITECTURE.md"
         );
     }
 }

@@ -62,7 +62,7 @@ fn running_testbed_takes_the_commands_unless_a_context_is_named() {
             .run("skein apps create live --context apps.example.net")
             .starts_with("target: context apps.example.net\n")
     );
-    world.refused("skein server add root@10.66.0.20 --region lhr", &["one computer only", "--context"]);
+    world.refused("skein server add root@10.66.0.20 --region lhr", &["one host only", "--context"]);
     assert!(apps("").contains("trial") && !apps("").contains("live"));
     world.run("skein down");
     assert!(apps("").contains("live") && !apps("").contains("trial"));

@@ -15,7 +15,7 @@ exec chroot root sh -ec 'dpkg -i /tmp/skein.deb >&2; systemd-analyze verify skei
     skein up --detach --regions iad,lhr --acme-resolver 127.0.0.1:9 >/dev/null 2>&1; skein status; skein machines list; skein down
     dpkg -L skein'"#;
 
-/// `SKEIN_PACKAGE` names a package of `just package`; by default one is made of the program that the tests have.
+/// `SKEIN_PACKAGE` names a package of `just package`; by default one is made of the binary that the tests have.
 #[test]
 fn package_installs_in_a_fresh_debian_and_runs_a_cluster() {
     require!(root);
@@ -31,7 +31,7 @@ fn package_installs_in_a_fresh_debian_and_runs_a_cluster() {
             run(pack.arg(SKEIN).arg(folder).env("SKEIN_COMPRESSION", "1"), timeout).expect_success();
         }
     }
-    // The same release and mirror as this computer's.
+    // The same release and mirror as this host's.
     let bootstrap = r#". /etc/os-release; mirror=$(apt-get indextargets --format '$(REPO_URI)' "Codename: $VERSION_CODENAME" | head -n 1)
         debootstrap --variant=minbase --include=systemd "$VERSION_CODENAME" "$0/root" "$mirror""#;
     run(Command::new("unshare").args(["--mount", "sh", "-ec", bootstrap]).arg(folder), timeout)

@@ -184,7 +184,7 @@ fn pool_gives_a_dedicated_address(world: &World, servers: &[Server; 3]) {
     let add = "skein ips pool add 10.77.0.8";
     world.refused(add, &["no server accepts", "ip route add local 10.77.0.8/32 dev lo"]);
     servers[1].computer.sh("ip route add local 10.77.0.8 dev lo").expect_success();
-    world.prints(add, &["lhr-1", "this computer does not reach 10.77.0.8"]);
+    world.prints(add, &["lhr-1", "this host does not reach 10.77.0.8"]);
     assert!(!world.run(&format!("ip route add 10.77.0.8 via 10.66.0.20; {add}")).contains("warning"));
     world.refused("skein ips pool add 10.77.0.0/24", &["overlaps with the pool 10.77.0.8/32"]);
     world.refused("skein ips pool add 10.66.0.0/24", &["10.66.0.10, which a server uses"]);

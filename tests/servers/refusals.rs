@@ -16,7 +16,7 @@ fn unfit_server_is_refused_and_stays_as_it_was() {
     );
     world.refused(&init.replace("root@", "stranger@"), &["Permission denied", "ssh-copy-id"]);
     world.refused(&init.replace("root@", "guest@"), &["without a password", "NOPASSWD"]);
-    world.refused(&format!("{init} --program /etc/hosts"), &["no program for Linux"]);
+    world.refused(&format!("{init} --program /etc/hosts"), &["no binary for Linux"]);
     world.laptop.write("/root/arm", [&b"\x7fELF"[..], &[0; 14], &[0xb7, 0]].concat());
     world.refused(&format!("{init} --program /root/arm"), &["is for aarch64", "--program FILE"]);
     world.refused(&format!("{init} --program /usr/bin/false"), &["does not run on", "--program FILE"]);
@@ -56,7 +56,7 @@ fn unfit_server_is_refused_and_stays_as_it_was() {
         server.computer.sh("sha256sum < /usr/local/bin/skein").expect_success(),
         world.run("sha256sum < /opt/bin/skein")
     );
-    assert!(world.run("skein server upgrade").contains("runs this program already"));
+    assert!(world.run("skein server upgrade").contains("runs this binary already"));
 }
 
 #[test]

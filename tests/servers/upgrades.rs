@@ -1,7 +1,7 @@
 //! Upgrades under load, and those that go wrong.
 //!
 //! The tests with load make `SKEIN_SCALE` upgrades to `SKEIN_PROGRAM`, on servers that begin with `SKEIN_FIRST_PROGRAM`.
-//! Both are the built program by default.
+//! Both are the built binary by default.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use crate::support::streams_app::{self, CURL};
 use crate::support::{env, run_alone, scale};
 use crate::world::{Server, World, init_command};
 
-/// The next release is the same program with one more byte.
+/// The next release is the same binary with one more byte.
 const UPGRADE: &str = "echo >> /root/next; skein server upgrade --program /root/next";
 const DATABASE: &str = "app = 'db'\nmounts = { source = 'data', destination = '/data' }
 [[services]]\nprotocol = 'tcp'\ninternal_port = 5432\nports = [{ port = 5432 }]";

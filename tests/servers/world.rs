@@ -1,4 +1,4 @@
-//! A laptop, rented servers, and a computer that stands in for the internet: DNS, pebble, and a store of S3.
+//! A laptop, rented servers, and a host that stands in for the internet: DNS, pebble, and a store of S3.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use crate::support::{TIMEOUT, eventually};
 const INTERNET: &str = "10.66.0.2";
 pub(crate) const ACME: &str = "--acme-directory https://10.66.0.2:14000/dir --acme-root /root/pebble.pem";
 
-/// Gives a computer an `/etc` and a `/usr/local` of its own.
+/// Gives a host an `/etc` and a `/usr/local` of its own.
 const OWN_FILES: &str = "mkdir -p /own/etc /own/work /own/local/bin; chmod 755 /; mount --bind /own/local /usr/local
 mount -t overlay -o lowerdir=/etc,upperdir=/own/etc,workdir=/own/work overlay /etc
 rm -f /etc/resolv.conf; echo nameserver 10.66.0.2 > /etc/resolv.conf; echo 127.0.0.1 localhost $(hostname) > /etc/hosts";
@@ -121,7 +121,7 @@ END"
 
     /// Starts SeaweedFS with the bucket `backups`, and gives the laptop its credentials.
     pub(crate) fn start_s3(&self, weed: &std::path::Path) {
-        // A symbolic link could lead nowhere in the files of another computer.
+        // A symbolic link could lead nowhere in the files of another host.
         let weed = &weed.canonicalize().unwrap();
         let Self { internet, laptop, .. } = self;
         fs::hard_link(weed, internet.path("/opt/bin/weed"))

@@ -409,6 +409,6 @@ pub(crate) fn rate(edges: &[SocketAddr], target: f64) -> f64 {
     });
     let capacity = (clients().count() * REQUESTS_PER_CLIENT) as f64
         / now().saturating_duration_since(began).as_secs_f64();
-    eprintln!("load: {capacity:.0} requests/s over new connections is the capacity of this computer");
+    eprintln!("load: {capacity:.0} requests/s over new connections is the capacity of this host");
     target.min(capacity / 4.0)
 }

@@ -89,7 +89,7 @@ fn requests_are_spread_evenly_below_the_soft_limit() {
     assert!(maxima[..RUNNING].iter().all(|maximum| *maximum > 1), "both Machines got requests: {maxima:?}");
     if maxima[..RUNNING].iter().all(|maximum| *maximum >= SOFT_LIMIT) {
         eprintln!(
-            "load balancing: this computer is so slow that both reached their soft limit, so a third may start"
+            "load balancing: this host is so slow that both reached their soft limit, so a third may start"
         );
         return;
     }

@@ -18,7 +18,7 @@ use super::{TIMEOUT, eventually};
 /// The deadline of a `skein` command. It is long enough for `skein up` on a busy host with two cores.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The path of the built program.
+/// The path of the built binary.
 pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
 
 /// The environment in which one test runs `skein`: a temporary folder that contains `SKEIN_HOME`, and a unique cluster
@@ -88,7 +88,7 @@ impl TestEnvironment {
     ///
     /// The command gets its own mount namespace, so these bind mounts do not affect the host:
     /// - a `/dev/net/tun` that every user may open;
-    /// - the program, at a path that `user` can reach;
+    /// - the binary, at a path that `user` can reach;
     /// - `/etc/subuid` and `/etc/subgid` with subordinate ids for [`User::WithSubordinateIds`].
     fn command_as(&self, user: &str) -> Command {
         let script = "dir=$0 program=$1 user=$2; shift 2; \
@@ -145,7 +145,7 @@ impl Drop for TestEnvironment {
 }
 
 /// Adds the options of `skein up` that `args` leave open. Only a test that asks for distances waits for them, and no
-/// test asks the computer's name server about host names, or Docker Hub for an image.
+/// test asks the host's name server about host names, or Docker Hub for an image.
 fn add_defaults(up: &mut Command, args: &[&str], isolation: &str) {
     for option in [
         ["--isolation", isolation],

@@ -1,4 +1,4 @@
-//! Makes OCI images without a network, from BusyBox and other programs of this computer.
+//! Makes OCI images without a network, from BusyBox and other programs of this host.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -88,7 +88,7 @@ impl Layer {
         self.entry(path, EntryType::Symlink, (0o777, 0), target.as_bytes())
     }
 
-    /// Adds files and folders of this computer under their own paths, with the libraries that their programs need.
+    /// Adds files and folders of this host under their own paths, with the libraries that their programs need.
     pub(crate) fn installed(self, paths: &[impl AsRef<Path>]) -> Self {
         let script = format!(
             "find \"$@\" -xtype f -not -path '*/__pycache__/*'; \

@@ -1,11 +1,11 @@
 //! Limits how many tests have clusters at once, so that tests with load do not disturb the others.
 //!
-//! A test has its share of the computer from its first cluster or browser until its thread ends.
+//! A test has its share of the host from its first cluster or browser until its thread ends.
 
 use std::cell::OnceCell;
 use std::sync::{Condvar, Mutex};
 
-/// The number of shares of the computer.
+/// The number of shares of the host.
 const ALL: u32 = 12;
 /// The shares of a test that keeps a core busy.
 const LOAD: u32 = 4;
@@ -48,7 +48,7 @@ pub(crate) fn run_with_load() {
     assert!(take(LOAD) >= LOAD, "the test has already begun");
 }
 
-/// Waits for the shares that the tests of this program usually need.
+/// Waits for the shares that the tests of this binary usually need.
 pub(crate) fn run_beside_others() {
     take(match env!("CARGO_CRATE_NAME") {
         "soak" | "servers" => LOAD,

@@ -1,7 +1,7 @@
 //! Shared code of the black-box tests: clusters that run the built program, a minimal HTTP client, processes,
 //! and waiting for conditions.
 
-#![allow(dead_code, unused_imports, unused_macros, reason = "each test program uses a part of it")]
+#![allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses a part of it")]
 
 pub(crate) mod cluster;
 pub(crate) mod collector;

@@ -1,4 +1,4 @@
-//! An image of this computer's PostgreSQL.
+//! An image of this host's PostgreSQL.
 
 use std::fs;
 use std::path::Path;

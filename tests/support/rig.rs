@@ -1,5 +1,5 @@
 //! Servers and a laptop on one switch. Each has its own network, processes and files, and only reads `/usr` and `/etc` of
-//! this computer. Nothing in the rig has a route to the outside. It needs root.
+//! this host. Nothing in the rig has a route to the outside. It needs root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use super::cluster::{COMMAND_TIMEOUT, SKEIN, TestEnvironment};
 use super::process::{ChildGuard, CommandResult, alive, run};
 use super::{TIMEOUT, eventually};
 
-/// The first process of a computer. Its arguments are the folder of its disk and the program.
+/// The first process of a host. Its arguments are the folder of its disk and the binary.
 const INIT: &str = r#"
 cd "$0"; mkdir -p usr etc proc sys dev run opt/bin root home var/lib var/log; mkdir -p -m 1777 tmp var/tmp
 for name in bin sbin lib lib64; do ln -sfn usr/$name $name; done
@@ -32,7 +32,7 @@ pub(crate) struct Rig {
 }
 
 pub(crate) struct Computer {
-    /// Ends all processes of the computer when it is dropped.
+    /// Ends all processes of the host when it is dropped.
     power: Option<ChildGuard>,
     /// The first process.
     pid: u32,
@@ -59,7 +59,7 @@ impl Rig {
         Self { switch, environment }
     }
 
-    /// Starts a computer with an empty disk and the addresses 10.66.0.`number` and fd66::`number`.
+    /// Starts a host with an empty disk and the addresses 10.66.0.`number` and fd66::`number`.
     pub(crate) fn computer(&self, name: &str, number: u8) -> Computer {
         let disk = self.environment.path().join(name);
         fs::create_dir(&disk).unwrap();
@@ -83,7 +83,7 @@ impl Rig {
             INIT,
         ]);
         let power = ChildGuard::start(unshare.arg(&computer.disk).arg(SKEIN).stdin(Stdio::null()));
-        eventually("the computer boots", TIMEOUT, || fs::remove_file(computer.path("/var/log/booted")));
+        eventually("the host boots", TIMEOUT, || fs::remove_file(computer.path("/var/log/booted")));
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", power.pid())).unwrap();
         (computer.pid, computer.power) = (children.trim().parse().unwrap(), Some(power));
         let Computer { pid, number, .. } = computer;
@@ -205,14 +205,14 @@ impl Computer {
     pub(crate) fn power_off(&mut self) {
         if self.power.take().is_some() {
             eventually(
-                "the computer is off",
+                "the host is off",
                 TIMEOUT,
                 || if alive(self.pid) { Err(self.pid) } else { Ok(()) },
             );
         }
     }
 
-    /// Waits until a request from this computer to an app at `server` is answered with `expected`.
+    /// Waits until a request from this host to an app at `server` is answered with `expected`.
     #[track_caller]
     pub(crate) fn expect_page(&self, server: &Self, app: &str, path: &str, expected: &str) {
         let request = format!("curl -sS -m 10 -H 'host: {app}.{BASE_DOMAIN}' http://{}{path}", server.ip());

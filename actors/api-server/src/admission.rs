@@ -44,7 +44,7 @@ pub(super) enum Access {
     /// All tokens, and programs in Machines, which have no token. The route must not reveal or change
     /// other apps.
     Machine,
-    /// Tokens for the whole cluster, and clients on the node's own computer without a token.
+    /// Tokens for the whole cluster, and clients on the node's own host without a token.
     Loopback,
 }
 
@@ -91,7 +91,7 @@ pub(super) async fn admit(
     Ok(if call.is_safe { (referral, response).into_response() } else { response })
 }
 
-/// Whether the client is on this computer. Calls that other nodes forward, and calls over `/.fly/api`, have no client
+/// Whether the client is on this host. Calls that other nodes forward, and calls over `/.fly/api`, have no client
 /// address.
 fn is_from_loopback(request: &Request) -> bool {
     let client = request.extensions().get::<ConnectInfo<SocketAddr>>();

@@ -15,7 +15,7 @@ pub struct AcmeConfig {
     pub external_account: Option<ExternalAccount>,
     /// Additional root certificates for the authority's own server.
     pub roots: Vec<CertificateDer<'static>>,
-    /// The name servers. Each must be able to resolve every name. If empty, the computer's name servers are
+    /// The name servers. Each must be able to resolve every name. If empty, the host's name servers are
     /// used.
     pub resolvers: Vec<SocketAddr>,
 }

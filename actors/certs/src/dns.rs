@@ -29,11 +29,11 @@ impl std::fmt::Debug for Resolver {
 }
 
 impl Resolver {
-    /// Returns a resolver that uses these name servers. If there are none, it uses the computer's name
+    /// Returns a resolver that uses these name servers. If there are none, it uses the host's name
     /// servers.
     ///
     /// # Errors
-    /// A description of the problem if the computer's configuration cannot be used.
+    /// A description of the problem if the host's configuration cannot be used.
     pub fn new(servers: &[SocketAddr]) -> Result<Self, String> {
         let runtime = TokioRuntimeProvider::default();
         let builder = if servers.is_empty() {
@@ -59,7 +59,7 @@ impl Resolver {
         options.attempts = 1;
         options.preserve_intermediates = true;
         // Clients and certificate authorities see the records of the zone. The hosts file often has another address
-        // for the computer's own name.
+        // for the host's own name.
         options.use_hosts_file = ResolveHosts::Never;
         builder.build().map(Self).map_err(|error| error.to_string())
     }

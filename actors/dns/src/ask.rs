@@ -1,4 +1,4 @@
-//! Resolves a single name for the program itself, through the same code as queries from the network: for
+//! Resolves a single name for the binary itself, through the same code as queries from the network: for
 //! `skein dig`, and for connections that the API or the SOCKS proxy opens to a name.
 
 use hickory_proto::ProtoError;

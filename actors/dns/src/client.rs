@@ -11,7 +11,7 @@ use skein_model::sixpn::PrivateAddress;
 pub enum DnsClient {
     /// A Machine or WireGuard peer, known by the interface or tunnel that the query came from. It sees its own network.
     Member(PrivateAddress),
-    /// A program on this computer, or a user of `skein dig`, that may see this network.
+    /// A program on this host, or a user of `skein dig`, that may see this network.
     Network(NetworkId),
     /// A client with this address, on a public port. Such clients see only the cluster's base domain, and their queries are
     /// never forwarded to upstream servers.

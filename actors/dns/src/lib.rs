@@ -4,7 +4,7 @@
 //! [`crate::answer`] decides the answers. hickory-server does the work of the protocol, with the zone handlers
 //! of `zones.rs`. [`Dns::answer`] takes the bytes of a query and needs no socket: the router of the
 //! private network calls it for Machines and WireGuard peers. An actor ([`DnsServer`]) owns the
-//! ports of this computer, the upstream servers and their cache.
+//! ports of this host, the upstream servers and their cache.
 
 pub mod answer;
 

@@ -134,7 +134,7 @@ impl UdpServices {
             (Some(Upstream::Inside(address, _)), Some(network)) => {
                 network.deliver(address.v6, edge, &datagram, self.state.config.udp_idle)
             }
-            // The Machine's program listens on this computer.
+            // The Machine's program listens on this host.
             (Some(upstream), _) => match upstream.destination(datagram.flow.public.port()) {
                 Some(to) => self.machines.deliver(self, edge, &datagram, to.address),
                 None => Err(io::ErrorKind::ConnectionRefused.into()),
@@ -146,7 +146,7 @@ impl UdpServices {
         }
     }
 
-    /// Whether the socket of a public address receives from other computers, and is no mapping to loopback. Behind NAT,
+    /// Whether the socket of a public address receives from other hosts, and is no mapping to loopback. Behind NAT,
     /// it is bound to a private address.
     pub(crate) fn is_bound_to(&self, public: SocketAddr) -> bool {
         self.sockets

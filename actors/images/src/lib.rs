@@ -2,7 +2,7 @@
 //!
 //! The registry says which images exist and which nodes hold them (`skein_model::facts::Image`). Each node keeps blobs
 //! and unpacked trees in its data directory, behind the handle [`Images`]. [`local`] is the command line's side: it
-//! reads and makes images on the user's computer.
+//! reads and makes images on the user's host.
 
 mod architectures;
 mod blobs;

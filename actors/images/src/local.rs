@@ -1,4 +1,4 @@
-//! Images on the user's computer: read from a layout or an archive, or made from a folder. All functions block.
+//! Images on the user's host: read from a layout or an archive, or made from a folder. All functions block.
 
 mod ignore;
 mod pack;

@@ -18,7 +18,7 @@ pub(crate) const MEDIA_TYPES: [&str; 4] = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIF
 /// The label of an image that is a packed folder.
 pub(crate) const FOLDER_LABEL: &str = "dev.skein.folder";
 
-/// The architecture of this program, by the name that images use.
+/// The architecture of this binary, by the name that images use.
 pub fn own_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -198,7 +198,7 @@ impl Images {
         let progress = self.0.transfers.begin(image.app, image.digest.to_string(), "unpacking", total);
         let org = self.org_of(image.app)?;
         let mut family = Vec::new();
-        // Until then, the node may return to a program that would take a reduced tree for a whole one.
+        // Until then, the node may return to a binary that would take a reduced tree for a whole one.
         if self.facts().level() >= DISKS_LEVEL {
             let marks = layers.iter().map(|layer| layer.digest.to_string()).chain([image.app.to_string()]);
             family.extend(marks.map(|mark| format!("{org} {} {mark}", ownership.on_server(0, 0).uid)));

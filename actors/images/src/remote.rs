@@ -186,7 +186,7 @@ impl Remote {
         headers: &HeaderMap,
     ) -> Result<Reply, ImageError> {
         let reply = match self.follow(method, path, headers).await {
-            // As with Docker, a registry on this computer needs no TLS.
+            // As with Docker, a registry on this host needs no TLS.
             Err(ImageError::Unavailable(_))
                 if self.is_local() && self.base.scheme() == "https" && !self.has_answered =>
             {

@@ -35,7 +35,7 @@ pub struct RunAs {
 pub enum Program {
     /// A command, which is looked up in the `PATH` of the process.
     Named(String),
-    /// This program itself. It works even if its path can't be read.
+    /// This binary itself. It works even if its path can't be read.
     Own,
 }
 
@@ -150,11 +150,11 @@ pub struct NamespaceSettings {
     pub hostname: String,
     /// The address in the private network.
     pub address: Ipv6Addr,
-    /// A folder of this computer with a socket to the API. The Machine sees the socket as `/.fly/api`.
+    /// A folder of this host with a socket to the API. The Machine sees the socket as `/.fly/api`.
     pub api: Option<PathBuf>,
-    /// Folders and files of this computer that the Machine does not see.
+    /// Folders and files of this host that the Machine does not see.
     pub hidden: Vec<PathBuf>,
-    /// Folders of this computer, and where the Machine sees them.
+    /// Folders of this host, and where the Machine sees them.
     pub mounts: Vec<(PathBuf, PathBuf)>,
     pub image: Option<ImageMount>,
 }

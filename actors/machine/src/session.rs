@@ -2,7 +2,7 @@
 //!
 //! A client opens the stream of a terminal, with the words of [`Request::to_words`] as its command. The Machine's node
 //! answers with [`GREETING`], and connects the frames with the pipes of a process. That is the command itself, or
-//! this program as a helper if the session needs a terminal, another user or a file.
+//! this binary as a helper if the session needs a terminal, another user or a file.
 //!
 //! An earlier release takes the words for a command that does not exist, so its answer lacks the greeting. Any other
 //! command gets the stream of those releases: the output of a terminal, [`END_MARKER`], and the exit code.

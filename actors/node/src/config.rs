@@ -73,7 +73,7 @@ pub struct NodeConfig {
     /// free port, which is kept across restarts.
     #[serde(default = "loopback")]
     pub wireguard_bind: SocketAddr,
-    /// The address on which the edge accepts clients' connections to public addresses: an address of this computer, or
+    /// The address on which the edge accepts clients' connections to public addresses: an address of this host, or
     /// `0.0.0.0` or `::` for all. Absent by default, as in a testbed, where `skein endpoint` prints the local addresses
     /// instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,7 +83,7 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "AppPorts::is_default")]
     pub app_ports: AppPorts,
     /// The number of threads that handle requests; one per core by default. With 1 the whole node runs on one thread,
-    /// which costs least where many nodes share a computer: a testbed of more than 10 nodes sets this.
+    /// which costs least where many nodes share a host: a testbed of more than 10 nodes sets this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<NonZeroU32>,
     /// Creates a new cluster with this node as its first.
@@ -146,7 +146,7 @@ pub struct NodeConfig {
     /// `auto`, the default: `netns` where the system supports namespaces.
     #[serde(default)]
     pub isolation: IsolationChoice,
-    /// Directories and files of this computer that are hidden from Machines in `netns`, besides `data_dir`, this
+    /// Directories and files of this host that are hidden from Machines in `netns`, besides `data_dir`, this
     /// file and `acme.root`. A testbed names its state directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hide_from_machines: Vec<PathBuf>,
@@ -158,7 +158,7 @@ pub struct NodeConfig {
     /// none, and `personal` in a testbed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_orgs: Option<Vec<OrgSlug>>,
-    /// The addresses of this server from which apps can have their Machines connect to other computers, as IPv4 and
+    /// The addresses of this server from which apps can have their Machines connect to other hosts, as IPv4 and
     /// IPv6 addresses in pairs. None by default.
     #[serde(default, skip_serializing_if = "EgressPool::is_empty")]
     pub egress_addresses: EgressPool,
@@ -233,7 +233,7 @@ pub struct Acme {
     /// A PEM file with the root certificate of the directory's own server, where no public root certifies it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub root: Option<PathBuf>,
-    /// Name servers that resolve host names, as address and port; those of the computer by default.
+    /// Name servers that resolve host names, as address and port; those of the host by default.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
     /// Whether apps with a public port for TLS get a certificate for `<app>.<base domain>` by themselves.

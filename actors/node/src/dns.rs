@@ -75,7 +75,7 @@ pub(super) fn server(
     let upstream = match &settings.upstreams {
         Some(servers) if servers.is_empty() => None,
         Some(servers) => Some(Upstream::new(servers)?),
-        // A computer without a configured resolver can still serve private names.
+        // A host without a configured resolver can still serve private names.
         None => Upstream::system()
             .inspect_err(|error| tracing::warn!(%error, "queries for public names are refused: there is no upstream DNS server"))
             .ok(),

@@ -1,4 +1,4 @@
-//! Static egress addresses: a Machine to which the registry has given a pair of them connects to other computers from
+//! Static egress addresses: a Machine to which the registry has given a pair of them connects to other hosts from
 //! these addresses only.
 //!
 //! The node whose server has the pair opens the connections, also those of Machines on other nodes of its region, which
@@ -34,7 +34,7 @@ use super::udp_flows::nat::{InnerSocket, Nat};
 
 /// The longest wait until this node knows which pair a new Machine has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// An address of no computer, from the documentation prefix of RFC 9637. Only the route to it matters.
+/// An address of no host, from the documentation prefix of RFC 9637. Only the route to it matters.
 const ELSEWHERE: Ipv6Addr = Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1);
 
 /// The static egress addresses of a node. Clones share them.
@@ -55,10 +55,10 @@ impl std::fmt::Debug for Egress {
     }
 }
 
-/// A connection to another computer.
+/// A connection to another host.
 pub(super) struct OutsideConnection {
     pub(super) stream: Box<dyn Stream>,
-    /// The address that the other computer sees.
+    /// The address that the other host sees.
     pub(super) source: SocketAddr,
 }
 
@@ -87,11 +87,11 @@ impl Egress {
         }
     }
 
-    /// Connects a Machine of this node to another computer: from its pair, or from the address of this node if it has
+    /// Connects a Machine of this node to another host: from its pair, or from the address of this node if it has
     /// none.
     ///
     /// # Errors
-    /// If the other computer or the node of the pair can't be reached.
+    /// If the other host or the node of the pair can't be reached.
     pub(super) async fn connect(
         &self,
         machine: Option<MachineId>,
@@ -103,8 +103,8 @@ impl Egress {
         }
     }
 
-    /// Connects a Machine of this node to another computer, and returns the source address that the
-    /// other computer sees.
+    /// Connects a Machine of this node to another host, and returns the source address that the
+    /// other host sees.
     ///
     /// # Errors
     /// As for the Machine's own connections.
@@ -180,7 +180,7 @@ impl Egress {
 
     /// The address that a connection from this node is bound to; `None` to let the kernel choose.
     fn source(&self, pair: Option<AddressPair>, to: IpAddr) -> io::Result<Option<IpAddr>> {
-        // Stand-ins are loopback addresses, which no other computer could answer.
+        // Stand-ins are loopback addresses, which no other host could answer.
         if let Some(pair) = pair.filter(|pair| !pair.is_simulated()) {
             return Ok(Some(pair.source_for(to)));
         }

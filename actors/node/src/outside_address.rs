@@ -1,4 +1,4 @@
-//! Which addresses outside the private network Machines may connect to from this computer.
+//! Which addresses outside the private network Machines may connect to from this host.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use skein_model::sixpn::outside;
 use skein_netlink::{Netlink, Route};
 
-/// Checks an address outside the private network that a Machine connects to from this computer, against this computer's
+/// Checks an address outside the private network that a Machine connects to from this host, against this host's
 /// current routes.
 ///
 /// # Errors
@@ -14,7 +14,7 @@ use skein_netlink::{Netlink, Route};
 pub(super) fn check(to: SocketAddr) -> io::Result<SocketAddr> {
     let ip = to.ip().to_canonical();
     let netlink = Netlink::open()
-        .inspect_err(|error| tracing::warn!(%error, "Machines reach nothing outside: this computer's routes can't be read"))?;
+        .inspect_err(|error| tracing::warn!(%error, "Machines reach nothing outside: this host's routes can't be read"))?;
     let route = match netlink.route_to(ip)? {
         Route::Unicast { prefix_bits } => outside::Route::Unicast { prefix_bits },
         Route::Local => outside::Route::Local,
@@ -27,7 +27,7 @@ pub(super) fn check(to: SocketAddr) -> io::Result<SocketAddr> {
     Ok(SocketAddr::new(ip, to.port()))
 }
 
-/// Whether other computers can know this computer by the address.
+/// Whether other hosts can know this host by the address.
 ///
 /// # Errors
 /// If no route leads to the address.

@@ -1,6 +1,6 @@
 //! Connections from Machines that the router of the private network does not carry itself: to this node's own servers,
 //! to public and Flycast addresses of apps (served by this node's edge), to Machines of this node without a network of
-//! their own, and to other computers.
+//! their own, and to other hosts.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -40,7 +40,7 @@ const MAX_ASKED_EDGES: usize = 4;
 #[derive(Debug, Clone)]
 pub(super) struct OutsideConnector {
     pub(super) own: NodeNumber,
-    /// Connects Machines to other computers.
+    /// Connects Machines to other hosts.
     pub(super) egress: Egress,
     pub(super) dns: Dns,
     pub(super) reader: SnapshotReader,
@@ -212,7 +212,7 @@ impl OutsideConnector {
     }
 
     /// The calling Machine, whose static egress addresses the connection must use if it has some. `None` if no Machine
-    /// has any, and for users' computers.
+    /// has any, and for users' laptops.
     ///
     /// # Errors
     /// If this node has no such Machine. It could have static addresses, and must not connect from another.
@@ -224,7 +224,7 @@ impl OutsideConnector {
         Ok(Some(machine.id))
     }
 
-    /// The source address of a connection to `server` if it is a server on this computer (`--external`) and the caller
+    /// The source address of a connection to `server` if it is a server on this host (`--external`) and the caller
     /// has static egress addresses of a testbed. These are loopback addresses, which only such servers can see.
     ///
     /// # Errors
@@ -309,7 +309,7 @@ impl OutsideConnector {
     }
 }
 
-/// Serves the API over an in-process connection until the node shuts down. The connection avoids this computer's
+/// Serves the API over an in-process connection until the node shuts down. The connection avoids this host's
 /// loopback, because callers on loopback have more rights.
 fn serve_api(tasks: &TaskGroup, api: Router, client: SocketAddr) -> DuplexStream {
     let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);

@@ -150,7 +150,7 @@ impl Socks {
         if let Some(ip) = private.filter(|ip| PrivateAddress::of(*ip).is_some()) {
             return Some(SocketAddr::new(IpAddr::V6(ip), port));
         }
-        // Public names are resolved by this computer, which may have no IPv6.
+        // Public names are resolved by this host, which may have no IPv6.
         let addresses = tokio::net::lookup_host((&*name, port)).await;
         addresses.inspect_err(|error| log(error)).ok()?.next()
     }

@@ -14,7 +14,7 @@ use skein_model::facts::Facts;
 const FOLDER_IN_MACHINE: &str = "/.fly/node";
 /// The roots of the cluster's authorities.
 const OWN_ROOTS: &str = "ca.pem";
-/// The roots that this computer trusts, and those of the cluster.
+/// The roots that this host trusts, and those of the cluster.
 const ALL_ROOTS: &str = "ca-bundle.pem";
 
 /// Creates the certificate files.
@@ -22,17 +22,17 @@ const ALL_ROOTS: &str = "ca-bundle.pem";
 pub(super) struct TrustedRoots {
     /// The folder of the files that Machines share by hard links.
     folder: PathBuf,
-    /// The certificates that this computer trusts, as PEM; empty if it has no such file.
+    /// The certificates that this host trusts, as PEM; empty if it has no such file.
     system: Vec<u8>,
 }
 
 impl TrustedRoots {
-    /// Reads the certificates of this computer. `folder` has to exist when [`Self::link`] is called.
+    /// Reads the certificates of this host. `folder` has to exist when [`Self::link`] is called.
     pub(super) fn new(folder: PathBuf) -> Self {
         let file = openssl_probe::probe().cert_file;
         let system = file.as_ref().and_then(|file| {
             let read = std::fs::read(file);
-            read.inspect_err(|error| tracing::warn!(file = %file.display(), %error, "the trusted certificates of this computer can't be read")).ok()
+            read.inspect_err(|error| tracing::warn!(file = %file.display(), %error, "the trusted certificates of this host can't be read")).ok()
         });
         Self { folder, system: system.unwrap_or_default() }
     }
@@ -61,7 +61,7 @@ impl TrustedRoots {
                 std::fs::set_permissions(&shared, std::fs::Permissions::from_mode(0o644))?;
             }
             std::fs::hard_link(&shared, &link)?;
-            // Without the certificates of this computer, programs could verify no public server.
+            // Without the certificates of this host, programs could verify no public server.
             if name == OWN_ROOTS || !self.system.is_empty() {
                 for variable in variable_names {
                     variables.insert((*variable).to_owned(), format!("{FOLDER_IN_MACHINE}/{name}"));

@@ -2,8 +2,8 @@
 //!
 //! | module | the flow leaves |
 //! |---|---|
-//! | `connected` | from a socket of its own, for a server on this computer |
-//! | `nat` | from the port that the Machine's socket has for all other computers |
+//! | `connected` | from a socket of its own, for a server on this host |
+//! | `nat` | from the port that the Machine's socket has for all other hosts |
 //! | `service` | from the app's public address, if the Machine sends from the port of a UDP service |
 //! | `relayed` | in one of these ways from another node |
 

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 /// The time between two checks. Checks are counted instead of the time, so a pause of the whole process, such as a
-/// suspended computer, counts as one check.
+/// suspended host, counts as one check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A thread that has missed this many checks is reported in the log.
 const MISSED_UNTIL_WARNING: u32 = 2;

@@ -78,7 +78,7 @@ pub trait Fleet: Clone + Send + Sync + 'static {
     fn machine(&self, id: MachineId, node: &NodeName) -> impl Reply<MachineJson>;
     /// Whether edges know that the Machine accepts connections.
     fn is_routed(&self, id: MachineId) -> impl Reply<bool>;
-    /// Whether Machines share the ports of their computer.
+    /// Whether Machines share the ports of their host.
     fn is_portable(&self) -> impl Reply<bool>;
     /// The lines with numbers above `after`.
     fn logs(&self, id: MachineId, node: &NodeName, after: u64) -> impl Reply<Vec<(u64, String)>>;

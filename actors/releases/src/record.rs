@@ -82,7 +82,7 @@ impl Survey {
         Ok((Command::BeginRollout { release, kept: history.needed(&target), secrets }, target))
     }
 
-    /// The command that records Machines which no release describes, such as those of an earlier program.
+    /// The command that records Machines which no release describes, such as those of an earlier binary.
     pub fn adopt(
         &self,
         facts: &Facts,

@@ -34,11 +34,11 @@ impl MeshSecret {
 pub enum TunnelRemote {
     /// Another node.
     Node(NodeNumber),
-    /// A user's computer, by its number, which is at least [`FIRST_PEER`].
+    /// A user's laptop, by its number, which is at least [`FIRST_PEER`].
     UserComputer(u32),
 }
 
-/// Set in the indexes of tunnels to users' computers, and clear in those of tunnels to nodes. An index has 24
+/// Set in the indexes of tunnels to users' laptops, and clear in those of tunnels to nodes. An index has 24
 /// bits: boringtun uses the other 8 bits of the receiver index in datagrams to number the sessions of the
 /// tunnel.
 const USER_COMPUTER_BIT: u32 = 1 << 23;

@@ -1,5 +1,5 @@
 //! The private network of Machines: the router of a node, the WireGuard tunnels to other nodes and to users'
-//! computers, and connections that leave the network.
+//! laptops, and connections that leave the network.
 //!
 //! `crate::packets::packet` decides how a packet is handled, and this crate carries out the decision.
 //! Both ends of a tunnel check the source address of each packet: it must belong to a Machine of the other
@@ -11,11 +11,11 @@
 //! | `router` | decides about each packet |
 //! | `flows`, `link_probes` | connections that end at this node; whether the tunnels to other nodes work |
 //! | `delivery` | delivers packets to Machines, peers and other nodes |
-//! | `peer_actor` | the actor of each node and computer that may have a tunnel |
-//! | `mesh`, `peers` | the tunnels; where users' computers are |
+//! | `peer_actor` | the actor of each node and laptop that may have a tunnel |
+//! | `mesh`, `peers` | the tunnels; where users' laptops are |
 //! | `policies`, `flow_table` | network policies; the open connections |
 //! | `service_clients`, `stack` | the clients of UDP services; TCP |
-//! | `endpoints`, `outcome`, `outside` | remote sides of tunnels; outcomes; the interface to the program |
+//! | `endpoints`, `outcome`, `outside` | remote sides of tunnels; outcomes; the interface to the binary |
 
 pub mod packets;
 

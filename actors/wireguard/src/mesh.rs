@@ -1,4 +1,4 @@
-//! WireGuard tunnels to other nodes and to users' computers. A tunnel is made when there is a packet for it,
+//! WireGuard tunnels to other nodes and to users' laptops. A tunnel is made when there is a packet for it,
 //! or when the remote side begins a handshake.
 
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ struct Tunnel {
 struct Session {
     /// The state of the WireGuard protocol.
     state: Tunn,
-    /// The address of the remote side. For a user's computer, the source address of its last valid datagram.
+    /// The address of the remote side. For a user's laptop, the source address of its last valid datagram.
     remote_address: Option<SocketAddr>,
 }
 
@@ -103,7 +103,7 @@ impl Mesh {
         self.tunnels.load().get(&remote)?.lock().state.time_since_last_handshake()
     }
 
-    /// The addresses from which users' computers last sent a valid datagram.
+    /// The addresses from which users' laptops last sent a valid datagram.
     pub(crate) fn computer_addresses(&self) -> Vec<(TunnelRemote, SocketAddr)> {
         let tunnels = self.tunnels.load();
         let computers = tunnels.range(TunnelRemote::UserComputer(0)..);
@@ -174,7 +174,7 @@ impl Mesh {
         }
         let mut buffer = [0; MAX_DATAGRAM];
         let mut session = tunnel.lock();
-        // The address of a user's computer is unknown until it has sent a packet. boringtun queues some
+        // The address of a user's laptop is unknown until it has sent a packet. boringtun queues some
         // packets until then.
         if let TunnResult::WriteToNetwork(datagram) = session.state.encapsulate(packet, &mut buffer) {
             let remote_address = session.remote_address;
@@ -184,7 +184,7 @@ impl Mesh {
         Outcome::Sent
     }
 
-    /// Passes the packets of other nodes and of users' computers to `take`, until cancelled.
+    /// Passes the packets of other nodes and of users' laptops to `take`, until cancelled.
     ///
     /// # Errors
     /// If the socket can't be read any more.
@@ -301,7 +301,7 @@ impl Mesh {
                 TunnResult::Err(_) => false,
                 TunnResult::Done | TunnResult::WriteToTunnelV4(..) | TunnResult::WriteToTunnelV6(..) => true,
             };
-            // The address of a node is known from gossip. A user's computer may change its address at any
+            // The address of a node is known from gossip. A user's laptop may change its address at any
             // time (roaming).
             if tunnel.endpoint.address.is_none() && is_authenticated && !datagram.is_empty() {
                 session.remote_address = Some(from);

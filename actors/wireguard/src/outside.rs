@@ -42,7 +42,7 @@ pub enum UdpEvent {
     Unreachable,
 }
 
-/// The node's own servers, other computers, and Machines without a network of their own.
+/// The node's own servers, other hosts, and Machines without a network of their own.
 pub trait OutsideNetwork: Send + Sync {
     /// Whether `machine` is a Machine of this node without a network of its own. [`Self::connect`] then
     /// connects to its process.

@@ -1,5 +1,5 @@
 //! The actor that owns the key, the endpoint and the lifecycle of one WireGuard peer: another node, or a user's
-//! computer.
+//! laptop.
 //!
 //! The actor publishes the key and the endpoint in the [`Mesh`], where packets find them without a message. The cipher
 //! state of the tunnel stays with the packets, so they continue to pass while a failed actor is restarted.
@@ -15,13 +15,13 @@ use skein_supervise::{AddError, Address, Child, Supervised, SupervisorMessage};
 use crate::endpoints::{TunnelEndpoint, TunnelRemote};
 use crate::mesh::Mesh;
 
-/// How often the actors of users' computers learn of new addresses. A peer that changes its address with each
+/// How often the actors of users' laptops learn of new addresses. A peer that changes its address with each
 /// datagram can therefore not fill a mailbox.
 const ROAM_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 enum PeerMessage {
-    /// The peer has another address: a node has announced it, or a computer's datagrams come from it.
+    /// The peer has another address: a node has announced it, or a laptop's datagrams come from it.
     Roam(SocketAddr),
     /// The peer has another public key. The tunnel for the previous one ends.
     NewKey([u8; 32]),
@@ -43,13 +43,13 @@ struct PeerState {
     mesh: Arc<Mesh>,
     remote: TunnelRemote,
     key: [u8; 32],
-    /// `None` for a computer that has not connected to this node.
+    /// `None` for a laptop that has not connected to this node.
     address: Option<SocketAddr>,
 }
 
 impl PeerState {
     fn publish(&self) {
-        // A computer may send from any address, and its tunnel replies there at once.
+        // A laptop may send from any address, and its tunnel replies there at once.
         let address = self.address.filter(|_| matches!(self.remote, TunnelRemote::Node(_)));
         self.mesh.set_endpoint(self.remote, Some(TunnelEndpoint { key: self.key, address }));
     }
@@ -181,7 +181,7 @@ impl PeerActors {
         }
     }
 
-    /// Tells the actors of users' computers where their datagrams come from. Never returns.
+    /// Tells the actors of users' laptops where their datagrams come from. Never returns.
     pub(crate) async fn follow_roaming(&self) {
         loop {
             skein_clock::next_tick(ROAM_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! The WireGuard peers of private networks: the computers of users. A peer is configured with one node as its
+//! The WireGuard peers of private networks: the laptops of users. A peer is configured with one node as its
 //! gateway, but may connect to any node. This module records which node each peer is connected to.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::endpoints::{TunnelEndpoint, TunnelRemote};
 /// gateway, in milliseconds. The announcement is repeated for new nodes, and because messages can be lost.
 const ANNOUNCE_INTERVAL_MS: u64 = 10_000;
 
-/// A user's computer.
+/// A user's laptop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
     pub address: PrivateAddress,

@@ -140,7 +140,7 @@ impl PacketRouter {
     }
 
     /// Replaces the packet filters of this node's Machines. They also apply to open connections. Open connections to
-    /// other computers and to the node's own servers end at once if the new filters deny them.
+    /// other hosts and to the node's own servers end at once if the new filters deny them.
     pub fn set_filters(&self, filters: Filters) {
         let inner = &self.0;
         inner.policies.set(filters);
@@ -154,7 +154,7 @@ impl PacketRouter {
         });
     }
 
-    /// Ends the connections of a Machine of this node to other computers.
+    /// Ends the connections of a Machine of this node to other hosts.
     pub fn end_outside_connections(&self, machine: PrivateAddress) {
         let inner = &self.0;
         inner.flows.end_denied(|client, _, to| {

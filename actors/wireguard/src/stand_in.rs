@@ -1,7 +1,7 @@
 //! Addresses under which a Machine sees clients whose real address can't be the source of its packets.
 //!
 //! Linux drops packets from loopback addresses that arrive at another interface, and a Machine that listens on
-//! IPv4 only cannot receive IPv6 packets. The client keeps its port, so several clients of one computer remain
+//! IPv4 only cannot receive IPv6 packets. The client keeps its port, so several clients of one host remain
 //! distinguishable.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

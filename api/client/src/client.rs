@@ -53,7 +53,7 @@ impl Target {
 
 /// A client for one API. Clones share their connections.
 ///
-/// Proxies from the environment are not used, because clusters are usually on the same computer or network.
+/// Proxies from the environment are not used, because clusters are usually on the same host or network.
 #[derive(Debug, Clone)]
 pub struct Client {
     nodes: Nodes,

@@ -62,7 +62,7 @@ impl fmt::Display for CallError {
             (Self::Unreachable { .. }, true) => write!(f, "no answer from {api}{path}"),
             (Self::Unreadable { .. }, false) => write!(
                 f,
-                "the answer of {path} can't be read; do the program and the cluster have the same version?"
+                "the answer of {path} can't be read; do the binary and the cluster have the same version?"
             ),
             (Self::Unreadable { .. }, true) => write!(f, "the answer of {api}{path} can't be read"),
         }

@@ -191,13 +191,13 @@ pub struct StatusJson {
     /// The architecture of the node's images, such as `amd64`. `None` until every node has a release that stores images.
     #[serde(default)]
     pub image_architecture: Option<String>,
-    /// Whether every node has a program that stores releases.
+    /// Whether every node has a binary that stores releases.
     #[serde(default)]
     pub has_releases: bool,
     /// Whether secrets, restarts and moves are releases too, and a release can be partial or cancelled.
     #[serde(default)]
     pub has_rollouts: bool,
-    /// The id of the node's computer, if the cluster has no other.
+    /// The id of the node's host, if the cluster has no other.
     #[serde(default)]
     pub computer: Option<String>,
     /// What is wrong with the cluster's backups. Only the operator gets it.

@@ -15,7 +15,7 @@ use crate::benchmark::Benchmark;
 /// valgrind or one of the builds cannot be run.
 #[expect(clippy::print_stdout, reason = "the table is this program's output")]
 pub(crate) fn run(base: &Path, limit: f64, benchmarks: &[Benchmark], planted: bool) -> anyhow::Result<bool> {
-    let own = std::env::current_exe().context("find this program")?;
+    let own = std::env::current_exe().context("find this binary")?;
     let benchmarks = if benchmarks.is_empty() { Benchmark::value_variants() } else { benchmarks };
     let mut within_limit = true;
     println!("{:<10} {:>14} {:>14} {:>8}", "", "before", "now", "ratio");

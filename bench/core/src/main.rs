@@ -36,7 +36,7 @@ enum Verb {
         #[arg(long)]
         planted: bool,
     },
-    /// Counts instructions here and with another build of this program
+    /// Counts instructions here and with another build of this binary
     Compare {
         /// The other build, made from the parent commit
         #[arg(long, value_name = "PROGRAM")]

@@ -1,4 +1,4 @@
-//! Skein: a cluster of the measured program, controlled only through its command line and API.
+//! Skein: a cluster of the measured binary, controlled only through its command line and API.
 
 use std::fs::Permissions;
 use std::net::SocketAddr;
@@ -130,7 +130,7 @@ fn start_machine(args: &Args, isolation: &str, listen: &str) -> anyhow::Result<S
     // Machines of a node that runs as root run as the user `nobody`, which may not have access to every
     // folder.
     let app = cluster.home().join("app");
-    std::fs::copy(std::env::current_exe()?, &app).context("copy this program")?;
+    std::fs::copy(std::env::current_exe()?, &app).context("copy this binary")?;
     std::fs::set_permissions(cluster.home(), Permissions::from_mode(0o755))?;
     let toml = cluster.home().join("fly.toml");
     std::fs::write(&toml, FLY_TOML)?;
@@ -245,7 +245,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Runs a command of the program against this cluster and returns its standard output.
+    /// Runs a command of the binary against this cluster and returns its standard output.
     pub(crate) fn skein(&self, args: &[&str]) -> anyhow::Result<String> {
         self.output(self.command().args(args))
     }

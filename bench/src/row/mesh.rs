@@ -14,7 +14,7 @@ use crate::program::skein::{Cluster, Cores};
 use crate::report::{Better, Report};
 use crate::{Args, LOAD_CORE, PROXY_CORE};
 
-/// An app that consists of a server on this computer.
+/// An app that consists of a server on this host.
 const SERVER_TOML: &str = "app = \"server\"\n[[services]]\ninternal_port = 5201\nprotocol = \"tcp\"\n";
 /// The time that an `iperf3` run may take in addition to its measurement.
 const TIMEOUT: Duration = Duration::from_secs(20);

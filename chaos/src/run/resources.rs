@@ -19,7 +19,7 @@ const ALLOWED_GROWTH: Resources = Resources { processes: 0, descriptors: 200, me
 /// The resources of each node, with the id of its process.
 pub(super) type NodeResources = BTreeMap<NodeName, (u32, Resources)>;
 
-/// Reads the resources of all nodes that run. All run on this computer.
+/// Reads the resources of all nodes that run. All run on this host.
 ///
 /// # Errors
 /// [`RunError::Resources`] if a process runs and can't be read, for example because another user owns it.

@@ -1,4 +1,4 @@
-//! The scenarios that are built into the program.
+//! The scenarios that are built into the binary.
 
 /// A built-in scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,15 +1,15 @@
-//! Which program a node runs.
+//! Which binary a node runs.
 
 use serde::{Deserialize, Serialize};
 
-/// The newest format level among the programs that publish only their version.
+/// The newest format level among the binaries that publish only their version.
 const LAST_UNSTATED_LEVEL: u32 = 3;
 
 /// Each member is absent if it is not known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     pub version: Option<String>,
-    /// The newest format level that the program reads.
+    /// The newest format level that the binary reads.
     pub format_level: Option<u32>,
     pub commit: Option<String>,
     /// By the name that images use, such as `amd64`.

@@ -20,13 +20,13 @@ pub const MAX_LENGTH: usize = 16 << 20;
 pub enum CodecError {
     #[error("empty message")]
     Empty,
-    /// The bytes have a version that this program cannot read.
-    #[error("{format}: format version {found} is not known here; this program reads versions up to {newest}")]
+    /// The bytes have a version that this binary cannot read.
+    #[error("{format}: format version {found} is not known here; this binary reads versions up to {newest}")]
     Version {
         format: &'static str,
         /// The version of the bytes.
         found: u8,
-        /// The newest version that this program reads.
+        /// The newest version that this binary reads.
         newest: u8,
     },
     /// The bytes are not a valid value of this type.
@@ -55,7 +55,7 @@ impl<T> Format<T> {
         Self { name, version: 1, older: |_, _| None }
     }
 
-    /// A format with older versions. `version` is the version that this program writes, and `older` reads
+    /// A format with older versions. `version` is the version that this binary writes, and `older` reads
     /// each earlier version with [`decode_body`].
     pub const fn with_older_versions(name: &'static str, version: u8, older: ReadOlder<T>) -> Self {
         Self { name, version, older }

@@ -1,4 +1,4 @@
-//! The ports of a testbed. They follow from names, so a cluster has the same ones at each start and on each computer.
+//! The ports of a testbed. They follow from names, so a cluster has the same ones at each start and on each host.
 
 /// The first port. Linux takes those of outgoing connections from 32,768 on.
 const FIRST: u32 = 20_000;

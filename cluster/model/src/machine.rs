@@ -283,7 +283,7 @@ pub const DEPLOYMENT_KEY: &str = "skein_deployment";
 pub const RELEASE_KEY: &str = "skein_release";
 /// The metadata key for the purpose of a Machine that a release destroys again.
 pub const ROLE_KEY: &str = "skein_role";
-/// The image of a Machine that runs a command of its node's computer.
+/// The image of a Machine that runs a command of its node's host.
 pub const COMMAND_IMAGE: &str = "skein/command";
 
 impl MachineConfig {

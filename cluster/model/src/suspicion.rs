@@ -37,7 +37,7 @@ pub trait Proximity {
     }
 }
 
-/// The round-trip time is the minimum of this many samples, since load on a computer delays some samples but
+/// The round-trip time is the minimum of this many samples, since load on a host delays some samples but
 /// not all.
 const SAMPLES: usize = 4;
 /// A peer counts as continuously in use if the time between two uses is at most this, in microseconds.

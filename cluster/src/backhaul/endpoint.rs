@@ -65,7 +65,7 @@ pub(super) fn initial_streams(config: &BackhaulConfig) -> u32 {
 
 /// The settings of dialled and of accepted connections.
 pub(super) struct QuicSettings {
-    /// For other computers, and for this one.
+    /// For other hosts, and for this one.
     paths: [(ClientConfig, Arc<ServerConfig>); 2],
     pub(super) has_wide_windows: bool,
 }

@@ -27,7 +27,7 @@ pub trait Inbound: Send + Sync + 'static {
     fn gossip(&self, peer: NodeNumber, message: Bytes);
     /// Handles a datagram of a UDP service.
     fn udp(&self, _peer: NodeNumber, _message: Bytes) {}
-    /// Opens a connection from a Machine of the peer to another computer. The future owns the stream, and
+    /// Opens a connection from a Machine of the peer to another host. The future owns the stream, and
     /// closes it by default.
     fn outbound(
         &self,
@@ -62,7 +62,7 @@ pub trait JoinPolicy: Send + Sync + 'static {
         from: SocketAddr,
     ) -> BoxFuture<'static, Result<JoinReply, JoinRefusal>>;
 
-    /// Returns the format level of the cluster. A node whose program reads only older levels cannot
+    /// Returns the format level of the cluster. A node whose binary reads only older levels cannot
     /// join.
     fn level(&self) -> u32;
 }

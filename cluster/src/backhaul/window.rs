@@ -27,7 +27,7 @@ const GROWTH_ROUND_TRIPS: u32 = 4;
 /// a connection.
 const MAX_SPARE: u64 = 128 << 20;
 
-/// The bytes by which the windows of a node may grow together: at most a sixteenth of the computer's memory.
+/// The bytes by which the windows of a node may grow together: at most a sixteenth of the host's memory.
 pub(super) fn spare_bytes() -> usize {
     let memory = nix::sys::sysinfo::sysinfo().map_or(0, |system| system.ram_total());
     (memory / 16).min(MAX_SPARE) as usize

@@ -1,6 +1,6 @@
 //! The handle with which a process sends events, finished spans, lines of Machines and metrics to its collectors.
 //!
-//! Encoding and sending takes milliseconds. On a computer with few cores, a thread of normal priority would delay the
+//! Encoding and sending takes milliseconds. On a host with few cores, a thread of normal priority would delay the
 //! proxy for that time. So all of it runs on threads of the lowest priority, which run when the proxy is idle.
 
 use std::sync::Arc;

@@ -94,7 +94,7 @@ pub struct Telemetry {
     log: Arc<LogQueue>,
 }
 
-/// Installs the process-wide subscriber. Only the program calls this, once, and never a library.
+/// Installs the process-wide subscriber. Only the binary calls this, once, and never a library.
 ///
 /// # Errors
 /// When the filter or the collector's address is not valid, or a subscriber is installed already.

@@ -128,10 +128,10 @@ pub async fn connect(to: SocketAddr, usage: DescriptorUse) -> io::Result<TcpStre
     new_socket(to, usage)?.connect(to).await
 }
 
-/// Like [`connect`], but from this address of the computer.
+/// Like [`connect`], but from this address of the host.
 ///
 /// # Errors
-/// The same as [`connect`], also if the computer does not have the address.
+/// The same as [`connect`], also if the host does not have the address.
 pub async fn connect_from(source: IpAddr, to: SocketAddr, usage: DescriptorUse) -> io::Result<TcpStream> {
     let socket = new_socket(to, usage)?;
     choose_port_on_connect(&socket)?;

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 /// The maximum number of links to missing folders that are followed for one path.
 const MAX_LINKS: usize = 8;
-/// How often a path is resolved again, which the kernel asks for after any rename or mount on the computer.
+/// How often a path is resolved again, which the kernel asks for after any rename or mount on the host.
 const MAX_TRIES: usize = 1_000;
 
 /// The user and the group of a file.

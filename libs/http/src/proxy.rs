@@ -28,7 +28,7 @@ impl Proxies {
         Self(Some(Arc::new(Matcher::from_env())))
     }
 
-    /// As in Go's programs, this computer is always reached directly.
+    /// As in Go's programs, this host is always reached directly.
     pub fn for_url(&self, url: &Uri) -> Option<Proxy> {
         let host = url.host()?.trim_matches(['[', ']']);
         let is_local =

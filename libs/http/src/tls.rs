@@ -11,7 +11,7 @@ pub fn public_roots() -> RootCertStore {
     RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() }
 }
 
-/// Adds the authorities that this computer trusts, if it has a file of them.
+/// Adds the authorities that this host trusts, if it has a file of them.
 ///
 /// # Errors
 /// Why that file can't be read.

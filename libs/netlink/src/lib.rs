@@ -72,7 +72,7 @@ impl Netlink {
         self.ask(RouteNetlinkMessage::NewLink(link), NLM_F_ACK).map(drop)
     }
 
-    /// Adds an address to an interface on whose link there is no other computer.
+    /// Adds an address to an interface on whose link there is no other host.
     pub fn add_address(&self, index: u32, ip: IpAddr, prefix_bits: u8) -> io::Result<()> {
         let mut address = AddressMessage::default();
         (address.header.family, address.header.prefix_len, address.header.index) =

@@ -26,7 +26,7 @@ const CWR: u8 = 0x80;
 
 /// The ones' complement sum of 16-bit words (RFC 1071), added to `start`.
 fn sum(bytes: &[u8], start: u16) -> u16 {
-    // Wide words in the computer's own byte order give the same sum, and the compiler adds several at once.
+    // Wide words in the host's own byte order give the same sum, and the compiler adds several at once.
     let (words, rest) = bytes.as_chunks::<4>();
     let mut last = [0; 4];
     last[..rest.len()].copy_from_slice(rest);

@@ -39,7 +39,7 @@ pub(super) struct RunContext<'a> {
     pub(super) args: &'a RunArgs,
     /// The running cluster that `--cluster` names.
     pub(super) running: Option<&'a ClusterJson>,
-    /// The absolute path of the program that `--upgrade-from` names.
+    /// The absolute path of the binary that `--upgrade-from` names.
     pub(super) upgrade_from: Option<&'a Path>,
     /// The directory for the state of clusters.
     pub(super) home: PathBuf,
@@ -55,14 +55,14 @@ pub(super) fn app_name(path: &Path) -> anyhow::Result<AppName> {
     Ok(name.parse()?)
 }
 
-/// The absolute path of the program that `--upgrade-from` names.
+/// The absolute path of the binary that `--upgrade-from` names.
 pub(super) fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
     let context = || format!("--upgrade-from {}", path.display());
     let program = path.canonicalize().with_context(context)?;
     let metadata = program.metadata().with_context(context)?;
     if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
         bail!(
-            "{}: this is not an executable file; name the program `skein` of an earlier release",
+            "{}: this is not an executable file; name the binary `skein` of an earlier release",
             context()
         );
     }

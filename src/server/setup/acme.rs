@@ -28,7 +28,7 @@ pub(super) struct AcmeArgs {
     /// HMAC key of the external account, in base64url
     #[arg(long, value_name = "KEY", requires = "acme_eab_kid")]
     acme_eab_hmac_key: Option<String>,
-    /// A PEM file on this computer with the root certificate of that directory's server
+    /// A PEM file on this host with the root certificate of that directory's server
     #[arg(long, value_name = "FILE")]
     acme_root: Option<PathBuf>,
     /// The name server that looks up host names for certificates; may be repeated [default: those of each server]

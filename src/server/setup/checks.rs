@@ -8,7 +8,7 @@ use skein_cluster::identity::{certificate_from_pem, cluster_id};
 use crate::server::protocol::{DATA_DIR, Member, Request};
 use crate::server::ssh::Helper;
 
-/// The greatest difference between the clocks of the server and of this computer, in milliseconds.
+/// The greatest difference between the clocks of the server and of this host, in milliseconds.
 const MAX_CLOCK_MS: u64 = 10_000;
 
 pub(super) async fn clock(helper: &mut Helper, destination: &str) -> anyhow::Result<()> {
@@ -17,7 +17,7 @@ pub(super) async fn clock(helper: &mut Helper, destination: &str) -> anyhow::Res
     let off_ms = server_ms.abs_diff(server_ms.max(before_ms).min(clock::unix_ms()));
     ensure!(
         off_ms <= MAX_CLOCK_MS,
-        "the clocks of {destination} and of this computer differ by {} s; run `timedatectl set-ntp true` where it is wrong",
+        "the clocks of {destination} and of this host differ by {} s; run `timedatectl set-ntp true` where it is wrong",
         off_ms / 1_000
     );
     Ok(())

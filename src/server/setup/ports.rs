@@ -132,7 +132,7 @@ impl Findings {
         }
     }
 
-    /// Only the API has to be open to this computer. The other ports may be open to just those who need them.
+    /// Only the API has to be open to this host. The other ports may be open to just those who need them.
     async fn test_from_here(&mut self, args: &ServerArgs, ip: IpAddr, wanted: Vec<(Port, &'static str)>) {
         let test = |(port, purpose): (Port, _)| async move {
             (!port.is_reached(ip).await).then_some((port, purpose))
@@ -147,7 +147,7 @@ impl Findings {
                 ""
             };
             self.add(
-                format!("this computer does not reach {port} of {ip}, for {purpose}{advice}"),
+                format!("this host does not reach {port} of {ip}, for {purpose}{advice}"),
                 Some(&args.destination),
                 port,
                 is_api,

@@ -1,7 +1,7 @@
 //! A replacement for a node: a process that implements only the part of the API that the launcher and fault
 //! injection use.
 //!
-//! The program is a script that runs this test binary again, with the test that calls [`serve`].
+//! The binary is a script that runs this test binary again, with the test that calls [`serve`].
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ const CONFIG: &str = "SKEIN_FAKE_NODE_CONFIG";
 /// The operator's token of all test clusters.
 pub(crate) const TOKEN: &str = "skt_fake";
 
-/// Returns a program that supports `node run --config FILE`. It runs the test `entry` of this test binary.
+/// Returns a binary that supports `node run --config FILE`. It runs the test `entry` of this test binary.
 pub(crate) fn program(dir: &Path, entry: &str) -> PathBuf {
     let test_binary = std::env::current_exe().unwrap();
     script(

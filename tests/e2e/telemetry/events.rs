@@ -81,7 +81,7 @@ fn release_backup_and_election_have_traces() {
     collector.child(&collector.event("machine start", &machine), "machine readiness");
 
     inject(&cluster, "fail-checks shop");
-    // An event can have further causes, and a check can fail earlier on a busy computer.
+    // An event can have further causes, and a check can fail earlier on a busy host.
     let fault = collector.event("fault injection", "fail-checks shop");
     let check = collector.span("a check that the fault makes fail", |span| {
         span.is_event("machine check", "fails its check") && span.links.contains(&fault.id)

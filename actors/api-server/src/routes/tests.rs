@@ -379,7 +379,7 @@ async fn responses_match_the_table(node: &mut TestNode) {
         for caller in ALL_CALLERS {
             let answer = node.call(&route, caller).await;
             let entry = answer.table_entry();
-            // `/metrics` names all apps and is open to every client on the node's computer.
+            // `/metrics` names all apps and is open to every client on the node's host.
             let is_outsider = [CallerKind::Stranger, CallerKind::Neighbour, CallerKind::OtherApp]
                 .contains(&caller)
                 && route.path != "/metrics";

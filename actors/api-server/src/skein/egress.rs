@@ -1,4 +1,4 @@
-//! `/skein/v1/apps/{app}/egress_ips`: the static addresses from which an app's Machines connect to other computers.
+//! `/skein/v1/apps/{app}/egress_ips`: the static addresses from which an app's Machines connect to other hosts.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -191,7 +191,7 @@ pub(super) async fn promote(
     Ok(ok(&egress_json(&facts, pair)))
 }
 
-/// Connects from a Machine of this node to another computer, by IPv6 and IPv4 if its name has both addresses.
+/// Connects from a Machine of this node to another host, by IPv6 and IPv4 if its name has both addresses.
 pub(super) async fn check(
     State(state): State<ApiState>,
     target: TargetMachine,

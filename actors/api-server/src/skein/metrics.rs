@@ -140,7 +140,7 @@ fn add_versions(families: &mut Families, node: &NodeHandle) {
         ("format_level", build.format_level.unwrap_or_default().to_string()),
         ("commit", build.commit.unwrap_or_default()),
     ];
-    let help = "Always 1. The labels name this node's program, and the newest format level that it reads.";
+    let help = "Always 1. The labels name this node's binary, and the newest format level that it reads.";
     families.gauges("skein_build_info", help, [(labels, 1.0)]);
     let help = "The format level that the cluster uses. It rises when all nodes read a newer one.";
     families.gauges("skein_cluster_format_level", help, [(vec![], f64::from(cluster_level))]);

@@ -41,7 +41,7 @@ pub(super) async fn networks(
     Ok(ok(&networks.collect::<Vec<_>>()))
 }
 
-/// The address at which users' computers reach a node. Other nodes use `between_nodes`.
+/// The address at which users' laptops reach a node. Other nodes use `between_nodes`.
 fn gateway_address(facts: &Facts, node: NodeNumber, between_nodes: SocketAddr) -> SocketAddr {
     facts.entrance(node).and_then(|entrance| entrance.wireguard).unwrap_or(between_nodes)
 }

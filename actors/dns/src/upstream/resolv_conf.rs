@@ -1,11 +1,11 @@
-//! Follows `/etc/resolv.conf`, which changes when this computer joins another network.
+//! Follows `/etc/resolv.conf`, which changes when this host joins another network.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use super::servers::{Upstream, UpstreamError};
 
-/// The resolver configuration of this computer.
+/// The resolver configuration of this host.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// How often [`RESOLV_CONF`] is checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

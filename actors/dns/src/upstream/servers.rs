@@ -38,7 +38,7 @@ const MAX_IN_FLIGHT_PER_CONNECTION: usize = 4_096;
 #[derive(Debug, thiserror::Error)]
 pub enum UpstreamError {
     /// `/etc/resolv.conf` cannot be used.
-    #[error("this computer's resolver configuration can't be used: {0}; set `dns.upstreams` in node.toml")]
+    #[error("this host's resolver configuration can't be used: {0}; set `dns.upstreams` in node.toml")]
     System(NetError),
     /// The resolver cannot be initialized.
     #[error("create the resolver for upstream DNS servers")]
@@ -96,7 +96,7 @@ impl Upstream {
         Self::from_configs(servers.iter().map(server).collect(), false)
     }
 
-    /// Uses the servers in this computer's `/etc/resolv.conf`. The DNS actor follows changes of the file.
+    /// Uses the servers in this host's `/etc/resolv.conf`. The DNS actor follows changes of the file.
     pub fn system() -> Result<Self, UpstreamError> {
         let (config, _) = hickory_resolver::system_conf::read_system_conf().map_err(UpstreamError::System)?;
         Self::from_configs(config.name_servers, true)

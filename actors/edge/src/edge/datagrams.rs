@@ -74,7 +74,7 @@ impl Edge {
         Ok(bound)
     }
 
-    /// Closes the sockets for other computers for whose public and local address `keep` is false, and returns their public
+    /// Closes the sockets for other hosts for whose public and local address `keep` is false, and returns their public
     /// addresses. Their flows end.
     pub async fn retain_public_udp(&self, keep: impl Fn(SocketAddr, SocketAddr) -> bool) -> Vec<SocketAddr> {
         let mut listeners = self.0.listeners.lock().await;
@@ -127,7 +127,7 @@ matches!(*key, ListenerKey::Udp(public) if self.receives_at(public) && !keep(pub
         self.0.udp.on_message(peer, message);
     }
 
-    /// Whether this edge receives datagrams from other computers at this public address and port.
+    /// Whether this edge receives datagrams from other hosts at this public address and port.
     pub fn receives_at(&self, public: SocketAddr) -> bool {
         self.0.udp.is_bound_to(public)
     }

@@ -1,4 +1,4 @@
-//! The interface through which datagrams reach Machines that have a network of their own. The program that contains
+//! The interface through which datagrams reach Machines that have a network of their own. The binary that contains
 //! this crate implements it.
 
 use std::io;

@@ -53,7 +53,7 @@ async fn proxy_header_names_the_client_and_the_public_address() {
         let expected = format!("PROXY TCP4 127.0.0.1 {dedicated} {} 5003\r\nhello", client.port());
         assert_eq!(String::from_utf8_lossy(&all), expected, "node {node}");
         let (all, client) = send_hello(cluster.map(0, v6.into(), 5009).await).await;
-        // On a computer without IPv6, the edge's IPv6 addresses are mapped to an IPv4 listener.
+        // On a host without IPv6, the edge's IPv6 addresses are mapped to an IPv4 listener.
         let mapped = if client.is_ipv4() { "::ffff:" } else { "" };
         let source = format!("{mapped}{}", client.ip());
         let expected = format!("PROXY TCP6 {source} {v6} {} 5009\r\nhello", client.port());

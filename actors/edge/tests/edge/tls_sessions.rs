@@ -135,7 +135,7 @@ async fn handshakes_beyond_the_limit_per_client_or_name_are_refused() {
                 Err(refused) => break refused,
             }
         };
-        // On a slow computer, the loop can last longer than a second. The limit then allows more handshakes.
+        // On a slow host, the loop can last longer than a second. The limit then allows more handshakes.
         let elapsed = began.elapsed();
         assert!(passed <= 1 + elapsed.as_secs(), "{code}: {passed} handshakes passed in {elapsed:?}");
         match code {

@@ -46,7 +46,7 @@ pub(super) struct Reply {
 }
 
 impl Connector {
-    /// Trusts the public authorities and those of this computer.
+    /// Trusts the public authorities and those of this host.
     pub(super) fn new(check: Option<AddressCheck>, mirror: Option<Origin>) -> Self {
         let mut roots = skein_http::public_roots();
         if let Err(error) = skein_http::add_system_roots(&mut roots) {

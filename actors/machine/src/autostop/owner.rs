@@ -178,7 +178,7 @@ impl ActivityTracker {
     }
 }
 
-/// Whether `now` is so long after the last observation that this process was paused, or the computer slept.
+/// Whether `now` is so long after the last observation that this process was paused, or the host slept.
 fn was_paused(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
     last.is_some_and(|last| now.saturating_duration_since(last) > interval * 3)
 }

@@ -1,4 +1,4 @@
-//! A program for the tests of this crate, which is never installed. Its first argument selects the role:
+//! A binary for the tests of this crate, which is never installed. Its first argument selects the role:
 //! `machine-init` (as `skein machine-init`), a sample app (`hello`), a node that tests can kill (`node`), or
 //! a check for namespaces (`probe`).
 

@@ -19,7 +19,7 @@ use super::telemetry::TelemetryReceiver;
 use crate::error::MachineError;
 use crate::processes::cgroups::Cgroups;
 
-/// The running program, even if its file was replaced or removed.
+/// The running binary, even if its file was replaced or removed.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// The default of [`MachinesConfig::listens_within`]: half of the time that a request may wait for a Machine.
@@ -32,7 +32,7 @@ pub struct MachinesConfig {
     pub node: NodeNumber,
     pub node_name: NodeName,
     pub region: RegionCode,
-    /// The program that is `skein machine-init` and the sample app.
+    /// The binary that is `skein machine-init` and the sample app.
     pub exe: InitProgram,
     pub store: Store,
     /// The directory of the node. Volumes are in it, and the sockets by which a restarted node takes its
@@ -50,7 +50,7 @@ pub struct MachinesConfig {
     pub secrets: AppSecrets,
     /// Decides which volumes a Machine can get; `None` if there is no registry, and it can get any.
     pub volume_apps: Option<VolumeApps>,
-    /// The addresses from which Machines connect to other computers; `None` if the node has none for them.
+    /// The addresses from which Machines connect to other hosts; `None` if the node has none for them.
     pub egress: Option<Arc<dyn EgressAddresses>>,
     /// Creates the sockets by which Machines with a network of their own reach the API, at `/.fly/api`.
     /// `None` if there are no such sockets.
@@ -69,7 +69,7 @@ pub struct MachinesConfig {
     pub working_dir: PathBuf,
     /// `None` if the node stores no images.
     pub images: Option<Images>,
-    /// Whether organizations can run commands on this computer's own programs.
+    /// Whether organizations can run commands on this host's own programs.
     pub host_processes: bool,
     pub trusted_apps: TrustedApps,
     pub sizes: SizeSettings,
@@ -78,7 +78,7 @@ pub struct MachinesConfig {
 }
 
 impl MachinesConfig {
-    /// The settings of a node that runs this program. Environment and working directory are read here, once.
+    /// The settings of a node that runs this binary. Environment and working directory are read here, once.
     /// Machines are processes without namespaces, and end with the node.
     pub fn new(
         node: NodeNumber,
@@ -135,9 +135,9 @@ impl MachinesConfig {
 /// How to start `skein machine-init`.
 #[derive(Debug, Clone)]
 pub struct InitProgram {
-    /// The program, which is opened once: [`OWN_PROGRAM`] except in tests.
+    /// The binary, which is opened once: [`OWN_PROGRAM`] except in tests.
     pub path: PathBuf,
-    /// Folders and files of this computer that Machines with namespaces do not see.
+    /// Folders and files of this host that Machines with namespaces do not see.
     pub hidden: Vec<PathBuf>,
 }
 
@@ -198,7 +198,7 @@ impl std::fmt::Debug for VolumeApps {
     }
 }
 
-/// The addresses from which Machines connect to other computers.
+/// The addresses from which Machines connect to other hosts.
 pub trait EgressAddresses: std::fmt::Debug + Send + Sync {
     /// Gives a new Machine addresses if its app has any in this region. From then on, its connections leave
     /// from them.
@@ -207,7 +207,7 @@ pub trait EgressAddresses: std::fmt::Debug + Send + Sync {
     /// The reason why the Machine can't be created, for the caller of the API.
     fn assign(&self, machine: MachineId, app: AppId) -> BoxFuture<'static, Result<(), String>>;
 
-    /// The IPv6 address from which a Machine connects to other computers; `None` if it can't.
+    /// The IPv6 address from which a Machine connects to other hosts; `None` if it can't.
     fn public_ip(&self, machine: MachineId) -> Option<Ipv6Addr>;
 }
 
@@ -224,8 +224,8 @@ impl std::fmt::Debug for ApiSockets {
 /// Why the Machines of a node could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The program could not be opened, or a thread not be started.
-    #[error("the program for machine-init could not be prepared")]
+    /// The binary could not be opened, or a thread not be started.
+    #[error("the binary for machine-init could not be prepared")]
     Program(#[from] std::io::Error),
     #[error("the store of Machines could not be read")]
     Store(#[from] StoreError),

@@ -105,7 +105,7 @@ impl Privileged {
         })
     }
 
-    /// The working directory of processes: the operator's folder if this computer has it, otherwise `usual`.
+    /// The working directory of processes: the operator's folder if this host has it, otherwise `usual`.
     pub fn working_dir<'a>(&'a self, usual: &'a Path) -> &'a Path {
         let chosen = self.folder.as_deref().filter(|folder| folder.is_dir());
         Some(chosen.unwrap_or(usual)).filter(|folder| folder.is_absolute()).unwrap_or(Path::new("/"))
@@ -113,7 +113,7 @@ impl Privileged {
 
     /// The `PATH` that the operator chose, and the home directory of the process's user: the folder's owner, or
     /// the node's user if the node does not run as root. There is no home directory if `user` or `is_changed`
-    /// determines the user. Empty if this computer does not have the folder.
+    /// determines the user. Empty if this host does not have the folder.
     pub fn environment(&self) -> BTreeMap<String, String> {
         let Some(owner) = self.folder.as_deref().and_then(owner) else { return BTreeMap::new() };
         let home = || {
@@ -174,7 +174,7 @@ pub(crate) fn nobody() -> Result<RunAs, MachineError> {
     )))
 }
 
-/// The owner of a folder; `None` when there is no such folder on this computer.
+/// The owner of a folder; `None` when there is no such folder on this host.
 fn owner(folder: &Path) -> Option<RunAs> {
     let found = std::fs::metadata(folder).ok().filter(std::fs::Metadata::is_dir)?;
     Some(RunAs { uid: found.uid(), gid: found.gid() })
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(
             missing_folder.working_dir(Path::new("/usual")),
             Path::new("/usual"),
-            "a folder of another computer"
+            "a folder of another host"
         );
         assert!(missing_folder.environment().is_empty());
         if !nix::unistd::geteuid().is_root() {

@@ -193,7 +193,7 @@ fn close_range(first: RawFd, last: RawFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Serves a session without `exec`, because an image may lack the C library that this program was linked with.
+/// Serves a session without `exec`, because an image may lack the C library that this binary was linked with.
 fn serve_session(process: &Process) -> ! {
     let code = session::serve(process.args.get(1..).unwrap_or_default(), &process.env);
     #[allow(unsafe_code, reason = "ends the child without running the exit handlers of this process")]
@@ -203,7 +203,7 @@ fn serve_session(process: &Process) -> ! {
 }
 
 /// Runs in the new process, after the change of the user. With `keeps_groups`, the process still has the
-/// supplementary groups of the node's user, which may give access to this computer's files.
+/// supplementary groups of the node's user, which may give access to this host's files.
 fn before_exec(process: &Process, init: Pid, keeps_groups: bool, is_in_image: bool) -> io::Result<()> {
     if keeps_groups {
         unistd::setgroups(&[])?;

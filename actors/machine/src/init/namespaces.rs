@@ -57,7 +57,7 @@ const JOIN_SESSION_KEYRING: libc::c_int = 1;
 /// Why the inside of the namespaces could not be set up.
 #[derive(Debug)]
 pub(super) enum SetUpError {
-    /// This computer does not permit a step.
+    /// This host does not permit a step.
     Step(NamespaceError),
     /// The Machine's image, or a volume or a path of its configuration, can't be used. With the reason for people.
     Refused(String),
@@ -190,7 +190,7 @@ pub(super) fn replace_proc(is_trusted: bool) -> io::Result<()> {
     if is_trusted { Ok(()) } else { own_folders::protect_kernel_settings() }
 }
 
-/// Makes the file system of a Machine that runs this computer's programs, except for its volumes.
+/// Makes the file system of a Machine that runs this host's programs, except for its volumes.
 fn make_file_system(
     settings: &NamespaceSettings,
     process: Option<&Process>,

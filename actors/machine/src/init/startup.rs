@@ -21,7 +21,7 @@ use super::run::Supervisor;
 use super::{app, namespaces};
 use crate::protocol::{self, FromInit, ToInit};
 
-/// Makes the kernel end a Machine before its node when the computer runs out of memory (`proc_pid_oom_score_adj(5)`).
+/// Makes the kernel end a Machine before its node when the host runs out of memory (`proc_pid_oom_score_adj(5)`).
 const OOM_SCORE_ADJUSTMENT: &str = "500";
 
 /// Runs as machine-init. Standard input is the socket to the node. The arguments have no effect: they name
@@ -84,7 +84,7 @@ fn start() -> io::Result<ExitCode> {
     };
     if let Some(Err(error)) = launch.as_deref().map(|launch| confinement.add_users(launch)) {
         let text =
-            format!("the image can't have its own users: {error}; allow user namespaces on this computer");
+            format!("the image can't have its own users: {error}; allow user namespaces on this host");
         return finish(stream, &refused(text));
     }
     let interface = match inside.as_ref().map(|inside| namespaces::set_up(inside, launch.as_deref())) {

@@ -21,7 +21,7 @@ impl Machines {
         self.shared.config.runnable_images().map(drop)
     }
 
-    /// Whether the author can run commands on this computer's own programs.
+    /// Whether the author can run commands on this host's own programs.
     pub fn allows_host_processes(&self, author: Author) -> bool {
         author == Author::Operator || self.shared.config.host_processes
     }

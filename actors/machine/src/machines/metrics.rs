@@ -15,7 +15,7 @@ use super::handle::Machines;
 use crate::processes::usage::{ProcessTree, Usage};
 use crate::state::table::Entry;
 
-/// How long a reading is reused, since it goes through all processes of the computer.
+/// How long a reading is reused, since it goes through all processes of the host.
 const MAX_AGE_MS: u64 = 2_000;
 const READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 

@@ -25,7 +25,7 @@ const CPU_PERIOD: u64 = 100_000;
 /// Why a node enforces no limits.
 #[derive(Debug, thiserror::Error)]
 pub enum NoCgroups {
-    #[error("this computer has no control groups of version 2 for memory, CPUs and processes")]
+    #[error("this host has no control groups of version 2 for memory, CPUs and processes")]
     Missing,
     #[error("the node has no control group of its own; start it from a systemd unit with `Delegate=yes`")]
     NotDelegated,

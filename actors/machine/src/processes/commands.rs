@@ -110,7 +110,7 @@ pub(crate) struct CommandRunner {
     /// The Machine's first process. A command gets its environment and working directory, and its user if the
     /// operator starts the command.
     pub(crate) first_process: Process,
-    /// `false` if commands would be this computer's programs, and organizations may run only images.
+    /// `false` if commands would be this host's programs, and organizations may run only images.
     pub(crate) admits_organization: bool,
 }
 

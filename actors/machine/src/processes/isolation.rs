@@ -1,4 +1,4 @@
-//! Finds out whether Machines can have namespaces of their own on this computer.
+//! Finds out whether Machines can have namespaces of their own on this host.
 //!
 //! Reading the kernel's settings is not enough, because device permissions, security modules and container runtimes can
 //! also forbid namespaces. The probe therefore starts a `skein machine-init` process, which creates the namespaces that
@@ -18,7 +18,7 @@ use super::spawner::Spawner;
 use crate::config::InitProgram;
 use crate::protocol::{self, FromInit, NamespaceError, NamespaceSettings, ToInit};
 
-/// The timeout of the probe, long enough for a busy computer. A probe usually takes milliseconds.
+/// The timeout of the probe, long enough for a busy host. A probe usually takes milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The isolation of Machines on this node.
@@ -56,7 +56,7 @@ impl Unavailable {
     }
 }
 
-/// Runs the program at `exe` as machine-init to test whether it can create the namespaces of a Machine.
+/// Runs the binary at `exe` as machine-init to test whether it can create the namespaces of a Machine.
 pub async fn probe(exe: &Path) -> Result<(), Unavailable> {
     let spawner = Spawner::new(&InitProgram { path: exe.to_owned(), hidden: Vec::new() }, None)?;
     let settings = NamespaceSettings {

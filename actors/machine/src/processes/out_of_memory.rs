@@ -3,7 +3,7 @@
 use crate::life::SIGKILL;
 use crate::restart::Exit;
 
-/// The kernel's count of such kills since the start of this computer; `None` if the kernel does not report
+/// The kernel's count of such kills since the start of this host; `None` if the kernel does not report
 /// it.
 pub(crate) fn kill_count() -> Option<i64> {
     procfs::vmstat().ok()?.get("oom_kill").copied()

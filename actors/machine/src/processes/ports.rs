@@ -2,7 +2,7 @@
 //!
 //! A process binds its port a while after the node has chosen it. Until then nothing else may get the port.
 //! The range lies below the kernel's ephemeral ports, so no outgoing connection takes one. An abstract Unix
-//! socket with the port's number in its name keeps other nodes on this computer from choosing the port. The
+//! socket with the port's number in its name keeps other nodes on this host from choosing the port. The
 //! kernel removes that name when its owner ends.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};

@@ -36,7 +36,7 @@ struct Job {
 }
 
 impl Spawner {
-    /// Opens the program. Its path may change afterwards.
+    /// Opens the binary. Its path may change afterwards.
     pub(crate) fn new(
         InitProgram { path, hidden }: &InitProgram,
         cgroups: Option<Cgroups>,

@@ -19,7 +19,7 @@ pub(crate) struct Usage {
     pub(crate) devices: Vec<DeviceStatus>,
 }
 
-/// All processes of the computer at one moment, by their parents.
+/// All processes of the host at one moment, by their parents.
 pub(crate) struct ProcessTree(BTreeMap<i32, Vec<Stat>>);
 
 impl ProcessTree {

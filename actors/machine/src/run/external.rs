@@ -19,10 +19,10 @@ pub(super) fn prepare(address: &str, report: impl Fn(ProcessEvent) + Send + Sync
                 ProcessEvent::Running
             }
             Ok(None) => ProcessEvent::LaunchFailed(format!(
-                "{address} has no IP address; use a host name that this computer can resolve"
+                "{address} has no IP address; use a host name that this host can resolve"
             )),
             Err(error) => ProcessEvent::LaunchFailed(format!(
-                "{address} could not be resolved: {error}; use a host name that this computer can resolve"
+                "{address} could not be resolved: {error}; use a host name that this host can resolve"
             )),
         };
         report(event);

@@ -22,7 +22,7 @@ use crate::protocol::{ImageMount, Launch, Program, RunAs, UserMap};
 use crate::state::host::MachineHost;
 use crate::volumes::folders;
 
-/// Where a packed folder is, unless it is a copy of a folder on this computer.
+/// Where a packed folder is, unless it is a copy of a folder on this host.
 pub const APP_FOLDER: &str = "/app";
 
 /// The image of a configuration.

@@ -376,7 +376,7 @@ fn sample_app_port(program: &Program, stored: &StoredMachine) -> Option<String> 
 }
 
 /// An IPv6 address from the documentation prefix (RFC 3849) for Machines that can't connect to other
-/// computers by IPv6, since programs expect an address.
+/// hosts by IPv6, since programs expect an address.
 fn stand_in_ip(node: NodeNumber) -> Ipv6Addr {
     let [high, low] = [(node.0 >> 16) as u16, node.0 as u16];
     Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, high, low)

@@ -11,7 +11,7 @@ use skein_images::ImageUser;
 use super::request::{Action, GREETING, Request};
 use super::{files, pty};
 
-/// The hidden subcommand of this program that [`main`] serves.
+/// The hidden subcommand of this binary that [`main`] serves.
 pub const SUBCOMMAND: &str = "machine-terminal";
 /// Without a request, this separates the output of the terminal from the exit code.
 pub const END_MARKER: &[u8] = b"\0\0skein-end\0";

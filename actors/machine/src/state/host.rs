@@ -59,7 +59,7 @@ pub(crate) struct MachineHost {
 }
 
 impl MachineHost {
-    /// Opens the program for machine-init, and prepares the directory of the node.
+    /// Opens the binary for machine-init, and prepares the directory of the node.
     pub(crate) async fn new(config: MachinesConfig, publisher: LocalPublisher) -> Result<Self, StartError> {
         let last_number = config.store.get::<u32>(META, LAST_NUMBER).await?.unwrap_or(0);
         let adopt_dir = config.data_dir.join("init");

@@ -18,7 +18,7 @@ use skein_model::{AppId, MachineId, NetworkId, NodeNumber};
 use skein_storage::store::Store;
 use tempfile::TempDir;
 
-/// The timeout for each expected event, long enough for a busy computer.
+/// The timeout for each expected event, long enough for a busy host.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_machine-init-test");
 

@@ -67,7 +67,7 @@ async fn machines_share_no_memory_terminals_queues_or_temporary_files() {
     let visible = run(&node, other, &format!("ls -d {paths} /dev/pts/0 2>/dev/null")).await;
     assert_eq!(visible, "");
     for path in paths.split(' ') {
-        assert!(!Path::new(path).exists(), "{path} is on this computer");
+        assert!(!Path::new(path).exists(), "{path} is on this host");
     }
     node.end().await;
 }
@@ -151,7 +151,7 @@ async fn root_in_a_machine_has_no_disk_access_and_only_its_own_network() {
     assert_eq!(
         run(&node, id, "ls /sys/class/net").await,
         "eth0\nlo\n",
-        "the Machine's network, not this computer's"
+        "the Machine's network, not this host's"
     );
     node.end().await;
 }
@@ -234,7 +234,7 @@ async fn mount_points_are_created_in_the_machine_or_in_its_volumes_only() {
     let Some(node) = node().await else { return };
     let hosts = [public_folder("/tmp"), public_folder("/var/tmp")];
     let [in_tmp, in_var] = hosts.each_ref().map(|folder| folder.path().join("new/data"));
-    // `/var/run` is a link of the system on most computers.
+    // `/var/run` is a link of the system on most hosts.
     let paths = [Path::new("/data/a/b"), Path::new("/data"), Path::new("/var/run/data"), &in_tmp, &in_var];
     let id = machine(&node, mounting(&node, &paths)).await;
     for (number, path) in paths.iter().enumerate() {

@@ -242,7 +242,7 @@ impl Drop for Immutable {
     }
 }
 
-/// This is the only test of this program that depends on the wall clock, which it changes for all.
+/// This is the only test of this binary that depends on the wall clock, which it changes for all.
 #[tokio::test]
 async fn counted_age_of_a_snapshot_survives_a_restart() {
     let node = node().await;

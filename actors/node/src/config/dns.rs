@@ -17,7 +17,7 @@ pub struct DnsSettings {
     /// the organization `personal`. Default `127.0.0.1:0`: any free port, which is kept across restarts.
     pub bind: SocketAddr,
     /// Upstream resolvers for names outside the private network, as addresses with or without a port. When absent, the
-    /// resolvers of this computer; with an empty list, such names are refused.
+    /// resolvers of this host; with an empty list, such names are refused.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "servers")]
     pub upstreams: Option<Vec<SocketAddr>>,
     /// The address of the public DNS server for the base domain, for example `203.0.113.5:53`; none by default.

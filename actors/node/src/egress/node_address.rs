@@ -42,7 +42,7 @@ fn replacement(
     candidates.max_by_key(|ip| (bits(*ip) ^ bits(chosen)).leading_zeros())
 }
 
-/// The version of an address and the range in which it is valid. Other computers could not answer an address of another
+/// The version of an address and the range in which it is valid. Other hosts could not answer an address of another
 /// kind.
 fn kind(ip: IpAddr) -> (bool, bool, bool, bool) {
     let (is_private, is_link_local) = match ip {

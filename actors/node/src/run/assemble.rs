@@ -44,7 +44,7 @@ pub(super) struct Assembled {
     pub(super) dns_server: DnsServer,
     pub(super) outside: OutsideConnector,
     pub(super) private: PrivateNetwork,
-    /// With the address at which other computers reach it.
+    /// With the address at which other hosts reach it.
     pub(super) wireguard: WireGuardEndpoint,
     pub(super) autostop: (AutostopConfig, Autostop, DemandReceiver),
     pub(super) socks_secrets: SocksSecrets,

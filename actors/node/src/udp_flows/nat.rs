@@ -1,4 +1,4 @@
-//! Translates the addresses of datagrams between Machines and other computers, as RFC 4787 asks of a NAT.
+//! Translates the addresses of datagrams between Machines and other hosts, as RFC 4787 asks of a NAT.
 //!
 //! A socket of a Machine has one *mapping*: a socket of this node, whose port all destinations see (REQ-1). The mapping
 //! lasts as long as one of its flows. It takes datagrams from every port of the addresses that its flows lead to, and
@@ -71,7 +71,7 @@ struct OuterPort {
 struct NatFlow {
     mapping: Arc<Mapping>,
     to: SocketAddr,
-    /// The mapping at `to`, if the flow leads to this computer.
+    /// The mapping at `to`, if the flow leads to this host.
     hairpin: Option<Weak<Mapping>>,
     events: mpsc::Receiver<UdpEvent>,
 }
@@ -86,10 +86,10 @@ impl Nat {
     }
 
     /// Opens a flow from `source`, or from the address that the kernel chooses. `is_own` tells that `to` is an address
-    /// of this computer.
+    /// of this host.
     ///
     /// # Errors
-    /// If there is no socket for a new mapping, or if `to` is of this computer and not that of a mapping.
+    /// If there is no socket for a new mapping, or if `to` is of this host and not that of a mapping.
     pub(crate) fn open(
         &self,
         inner: InnerSocket,
@@ -232,7 +232,7 @@ fn take_icmp_error(socket: &UdpSocket) -> io::Result<Option<(SocketAddr, UdpEven
 impl UdpFlow for NatFlow {
     fn send<'a>(&'a mut self, payload: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async {
-            // Once the other mapping has ended, a service of this computer may have its port.
+            // Once the other mapping has ended, a service of this host may have its port.
             let target =
                 self.hairpin.as_ref().map(|target| target.upgrade().ok_or(io::ErrorKind::ConnectionRefused));
             let _held = target.transpose()?;

@@ -82,7 +82,7 @@ pub(crate) fn open_for_peer(
 
 impl UdpFlow for ServiceFlow {
     fn send<'a>(&'a mut self, payload: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        // When a port is closed, a service of this computer may get what is sent there.
+        // When a port is closed, a service of this host may get what is sent there.
         let sent = if self.is_to_service && !self.edge.receives_at(self.flow.client) {
             Err(io::ErrorKind::ConnectionRefused.into())
         } else {

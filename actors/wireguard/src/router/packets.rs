@@ -114,7 +114,7 @@ impl Inner {
             PacketAction::Node(node) => self.answer_if_absent(from, bytes, self.delivery.send(node, bytes)),
             PacketAction::Server(_) => self.serve(from, bytes),
             PacketAction::Flycast(to) => self.serve_flycast(from, to, bytes),
-            // Peers reach other computers without the private network.
+            // Peers reach other hosts without the private network.
             PacketAction::Outside(_) => self.answer(from, reply::no_route(bytes), Outcome::Unreachable),
             PacketAction::Drop(why) => why.into(),
         }
@@ -155,7 +155,7 @@ impl Inner {
         self.answer(from, answer, Outcome::Denied)
     }
 
-    /// Sends the payload of a Machine's packet to another computer. Policies do not apply to the responses of UDP
+    /// Sends the payload of a Machine's packet to another host. Policies do not apply to the responses of UDP
     /// services.
     fn send_outside(&self, from: PrivateAddress, action: PacketAction, bytes: &[u8]) -> Outcome {
         if self.handle_udp_service_packet(from, bytes) {

@@ -25,7 +25,7 @@ pub(super) const PROXY: SocketAddr = SocketAddr::new(NEAR, 80);
 pub(super) const APP: SocketAddr = SocketAddr::new(FAR, 8080);
 
 pub(super) enum Proxy {
-    /// A node at each end, of this program.
+    /// A node at each end, of this binary.
     Skein(PathBuf),
     /// nginx at the near end, with this congestion control of the kernel.
     Nginx(&'static str),

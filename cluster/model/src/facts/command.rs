@@ -44,7 +44,7 @@ pub struct Proposal {
 }
 
 /// A change of facts. New variants are added at the end and belong to a format level ([`Command::level`]).
-/// Existing variants get no new fields, so that every program can read the log of older ones.
+/// Existing variants get no new fields, so that every binary can read the log of older ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Initializes the cluster. This is the first command in the log.

@@ -41,7 +41,7 @@ impl Facts {
         self.entrances.get(&node)
     }
 
-    /// Whether clients reach some node from other computers.
+    /// Whether clients reach some node from other hosts.
     pub fn is_on_servers(&self) -> bool {
         !self.server_addresses.is_empty()
     }

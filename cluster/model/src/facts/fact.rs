@@ -78,7 +78,7 @@ pub enum FactKey {
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
-/// format level. Existing variants get no new fields, so that every program can read the data of older ones.
+/// format level. Existing variants get no new fields, so that every binary can read the data of older ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
     Settings(Settings),

@@ -2,7 +2,7 @@
 //!
 //! All nodes apply the same log, so a node that does not know a command would have to stop. Every kind of
 //! command therefore belongs to a level, and the registry only accepts it once the cluster has reached that
-//! level. The level rises when all nodes run a program that can read the next one. It never falls.
+//! level. The level rises when all nodes run a binary that can read the next one. It never falls.
 //!
 //! Changed rules follow the same principle. When a rule of [`Facts::apply`] changes, the old rule still
 //! applies below the level that introduced the new one. Otherwise nodes of two releases would derive
@@ -14,7 +14,7 @@ use super::Facts;
 use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
 
-/// The newest level that this program can read.
+/// The newest level that this binary can read.
 pub const NEWEST_LEVEL: u32 = 4;
 /// The level from which a release records each Machine, can be cancelled, and also changes secrets and moves volumes.
 pub const ROLLOUTS_LEVEL: u32 = 4;

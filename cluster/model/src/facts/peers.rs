@@ -1,4 +1,4 @@
-//! WireGuard peers: users' computers on a private network. Each peer has one node as its gateway.
+//! WireGuard peers: users' hosts on a private network. Each peer has one node as its gateway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -167,7 +167,7 @@ fn explain_machine(
     explanation.apply_policies(snapshot, app, machine, Direction::Ingress, port);
 }
 
-/// Explains a connection to a computer outside of the private network.
+/// Explains a connection to a host outside of the private network.
 fn explain_outside(explanation: &mut ConnectionExplanation, ip: IpAddr) {
     // Only the Machine's node knows its routes.
     match outside::check(ip, Route::Unicast { prefix_bits: 0 }) {

@@ -23,7 +23,7 @@ pub enum Route {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// The host's own services would answer.
-    #[error("it is an address of this computer")]
+    #[error("it is an address of this host")]
     ThisComputer,
     /// Broadcast and multicast have no single receiver.
     #[error("it is a broadcast or multicast address")]
@@ -38,7 +38,7 @@ pub enum Refused {
     /// Unique-local addresses are not routed on the public internet (RFC 4193 section 4.3), and clouds use
     /// them for services of the server itself.
     #[error(
-        "it is a unique-local address, and this computer has no route to its network but the default one"
+        "it is a unique-local address, and this host has no route to its network but the default one"
     )]
     UniqueLocal,
 }

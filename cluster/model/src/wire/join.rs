@@ -8,7 +8,7 @@ use crate::id::NodeNumber;
 use crate::region::RegionCode;
 
 /// The ALPN protocols for joining the cluster, used by nodes without a certificate. Each number is the newest
-/// [format level](crate::facts::NEWEST_LEVEL) that the joining program reads. The newest comes first.
+/// [format level](crate::facts::NEWEST_LEVEL) that the joining binary reads. The newest comes first.
 pub const JOIN_ALPNS: [(u32, &[u8]); 4] =
     [(4, b"skein-join/4"), (3, b"skein-join/3"), (2, b"skein-join/2"), (1, b"skein-join/1")];
 

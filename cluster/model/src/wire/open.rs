@@ -24,14 +24,14 @@ pub enum Open {
     Relayed(Box<RelayedQuery>),
     /// One datagram of a UDP service that is too large for a datagram of the backhaul.
     Udp(Vec<u8>),
-    /// A connection from a Machine to another computer. The receiving node opens it from the Machine's static
+    /// A connection from a Machine to another host. The receiving node opens it from the Machine's static
     /// egress address. The response is `Refused`, or an `Answer` with the source address and port. After that,
     /// the stream carries the bytes of a TCP connection, or each datagram as `Data`.
     Outbound(Outbound),
     /// A terminal in a Machine of the receiving node, for a client of the sending node's API. The response is an
     /// `Answer` with a `Result<(), TerminalRefusal>`. After `Ok`, the rest of the stream is raw bytes.
     Terminal(Box<OpenTerminal>),
-    /// From format level 3 on, a UDP flow from a Machine to another computer. The response is `Refused`, or an empty
+    /// From format level 3 on, a UDP flow from a Machine to another host. The response is `Refused`, or an empty
     /// `Answer`. Then each datagram is one `Data`. Those for the Machine begin with two bytes: their sender's port, or 0
     /// for the port of the flow. A later `Refused` is an ICMP error, after which the flow goes on.
     Datagrams(Box<OutboundDatagrams>),
@@ -45,7 +45,7 @@ pub enum Open {
     CompressedGossip(Vec<u8>),
 }
 
-/// A UDP flow from a Machine to another computer.
+/// A UDP flow from a Machine to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutboundDatagrams {
     pub machine: MachineId,
@@ -56,7 +56,7 @@ pub struct OutboundDatagrams {
     pub is_service: bool,
 }
 
-/// A connection from a Machine to another computer.
+/// A connection from a Machine to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outbound {
     pub machine: MachineId,

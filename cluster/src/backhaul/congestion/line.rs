@@ -1,4 +1,4 @@
-//! Two QUIC endpoints on a line in memory. With Tokio's paused clock, results do not depend on the computer's speed.
+//! Two QUIC endpoints on a line in memory. With Tokio's paused clock, results do not depend on the host's speed.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};

@@ -44,7 +44,7 @@ pub enum ProposeError {
          released; existing apps keep running; if the others are lost for good, see `skein node recover --help`"
     )]
     NoMajority { reached: usize, voters: usize },
-    /// The cluster's format level does not allow this command yet, because some node may run a program that
+    /// The cluster's format level does not allow this command yet, because some node may run a binary that
     /// cannot read it.
     #[error(
         "this needs all nodes to run this version of Skein (format level {needed}, the cluster is at {level}); upgrade \
@@ -285,7 +285,7 @@ impl RaftRegistry {
         if !view.leads || view.voters.len() < 2 || !silent {
             return None;
         }
-        // Reachable voters may only be slow, for example on a busy computer, and can still accept
+        // Reachable voters may only be slow, for example on a busy host, and can still accept
         // the write.
         let (reached, voters) = self.minority(view)?;
         Some(NotAccepted::NoMajority { reached: reached as u32, voters: voters as u32 })

@@ -21,7 +21,7 @@ mod slow_links;
 mod snapshots;
 mod trust;
 
-/// Longer than any operation takes on a busy computer.
+/// Longer than any operation takes on a busy host.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The size of the largest message that a [`TestNetwork`] carries. A frame of the backhaul has such a limit, too.

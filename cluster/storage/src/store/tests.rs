@@ -58,7 +58,7 @@ async fn unreadable_row_is_reported_and_kept() {
     assert_eq!(
         error.to_string(),
         "row \"future\" of table \"machines\": number: format version 9 is not known here; \
-         this program reads versions up to 1"
+         this binary reads versions up to 1"
     );
     assert!(error.source().is_none(), "`{{:#}}` of anyhow would repeat the cause");
     assert_eq!(store.get_bytes("machines", "future").unwrap(), Some(vec![9, 1]));

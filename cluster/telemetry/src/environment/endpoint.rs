@@ -15,7 +15,7 @@ use crate::collector::{Collector, Transport, default_transport, url};
 const PROTOCOLS: [(&str, Transport); 3] =
     [("grpc", Transport::Grpc), ("http/protobuf", Transport::Http), ("http/json", Transport::HttpJson)];
 
-/// With `has_default`, the collector is on this computer if no variable names it.
+/// With `has_default`, the collector is on this host if no variable names it.
 pub(super) fn collector(variables: &mut Variables<'_>, signal: &str, has_default: bool) -> Option<Collector> {
     let mut collector = address(variables, signal, has_default)?;
     collector.headers = variables.otlp(signal, "HEADERS", headers).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Folders and files of this computer that a Machine must not see, such as the node's keys. If the node does
+//! Folders and files of this host that a Machine must not see, such as the node's keys. If the node does
 //! not run as root, its Machines have the same user, so file permissions do not protect these files.
 
 use std::os::unix::fs::OpenOptionsExt;
@@ -42,10 +42,10 @@ fn mount_over(path: &Path, points: &mut MountPoints) -> io::Result<()> {
     bind(Path::new(EMPTY_FILE), path)
 }
 
-/// Replaces the name of a file by one in the Machine's own file system. A mount over this computer's file would
+/// Replaces the name of a file by one in the Machine's own file system. A mount over this host's file would
 /// end when an editor puts a new version in its place.
 ///
-/// A folder to which the Machine's user can add files stays this computer's, because new files would be lost.
+/// A folder to which the Machine's user can add files stays this host's, because new files would be lost.
 fn separate_from_host(file: &Path, points: &mut MountPoints) -> io::Result<()> {
     let folder = open_path(file.parent().unwrap_or(file))?;
     let metadata = folder.metadata()?;

@@ -1,7 +1,7 @@
 //! The file system of a Machine that runs an image: an overlay whose only lower layer is the unpacked image.
 //!
 //! An organization has made the image, and machine-init has the rights of root. Every path of the configuration is
-//! therefore resolved inside the image while nothing of this computer is mounted there. No process of the Machine runs
+//! therefore resolved inside the image while nothing of this host is mounted there. No process of the Machine runs
 //! yet, so nothing changes between two steps.
 
 use std::fs::{self, File};

@@ -2,7 +2,7 @@
 //!
 //! An organization chooses these paths, and machine-init has the rights of root. It therefore opens one
 //! component of a path after the other, follows no link that a Machine can have made, and creates no folder
-//! on this computer.
+//! on this host.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
@@ -100,7 +100,7 @@ impl MountPoints {
         }
     }
 
-    /// Opens the folder of a file, so that the file can be written without changing one of this computer.
+    /// Opens the folder of a file, so that the file can be written without changing one of this host.
     pub(super) fn writable_folder(&mut self, file: &Path) -> Result<File, MountError> {
         let (Some(parent), Some(name)) = (file.parent(), file.file_name()) else {
             return Err(MountError::Reserved);
@@ -113,7 +113,7 @@ impl MountPoints {
             if step.place == Place::Host { self.replace_by_copy(&step.folder)? } else { step.folder };
         let entry = Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name);
         match umount2(&entry, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            // No file of this computer is mounted there.
+            // No file of this host is mounted there.
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => Ok(folder),
             Err(error) => Err(error.into()),
         }
@@ -166,7 +166,7 @@ impl MountPoints {
         Step { folder, name, place, is_shared: parent.is_shared || is_writable }
     }
 
-    /// Opens an entry of a folder, or creates it as a folder. A folder of this computer is replaced by a copy
+    /// Opens an entry of a folder, or creates it as a folder. A folder of this host is replaced by a copy
     /// for that.
     fn open_or_create(&mut self, step: &mut Step, name: &OsStr) -> io::Result<File> {
         // What is in a folder that is closed to the Machine's user must make no difference.

@@ -1,4 +1,4 @@
-//! Mounts files and folders of this computer in the Machine's file system.
+//! Mounts files and folders of this host in the Machine's file system.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::{self, File};
@@ -14,12 +14,12 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::stat::Mode;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-/// Where this computer's file system is until everything is mounted.
+/// Where this host's file system is until everything is mounted.
 pub(super) const HOST: &str = "/.host";
 /// The absent arguments of `mount`.
 pub(super) const NONE: Option<&str> = None;
 
-/// Bind-mounts an entry of this computer's file system at `to`. A symbolic link is copied. Sockets, pipes and
+/// Bind-mounts an entry of this host's file system at `to`. A symbolic link is copied. Sockets, pipes and
 /// devices are left out.
 pub(super) fn bind_entry(entry: &fs::DirEntry, to: &Path) -> io::Result<()> {
     let from = entry.path();

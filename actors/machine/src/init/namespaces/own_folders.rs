@@ -1,6 +1,6 @@
 //! The folders that each Machine has for itself: `/dev`, `/run`, `/sys` and `/tmp`.
 //!
-//! Through this computer's folders of these names, a Machine could reach the computer's services (sockets in
+//! Through this host's folders of these names, a Machine could reach the host's services (sockets in
 //! `/run`) and other Machines (shared memory, terminals, temporary files), whatever network it is in. File
 //! permissions would not prevent that, because Machines of different tenants have the same user.
 
@@ -16,7 +16,7 @@ use super::mounts::{HOST, NONE, bind, bind_entry, create_dir, read_only, remount
 
 /// The paths of the folders that each Machine has for itself.
 const PATHS: [&str; 4] = ["/dev", "/run", "/sys", "/tmp"];
-/// Entries of `/dev` that are created for each Machine, instead of binding this computer's.
+/// Entries of `/dev` that are created for each Machine, instead of binding this host's.
 const IN_DEV: [&str; 4] = ["mqueue", "ptmx", "pts", "shm"];
 /// Read and write permission for every user.
 const OPEN_TO_ALL: u32 = 0o006;
@@ -26,7 +26,7 @@ pub(super) fn contains(path: &Path) -> bool {
     PATHS.iter().any(|own| Path::new(own) == path)
 }
 
-/// Creates the folders. This computer's file system must still be mounted at [`HOST`], because the kernel
+/// Creates the folders. This host's file system must still be mounted at [`HOST`], because the kernel
 /// refuses a new `/sys` otherwise.
 pub(super) fn make() -> io::Result<()> {
     PATHS.iter().try_for_each(|path| create_dir(Path::new(path)))?;
@@ -38,7 +38,7 @@ pub(super) fn make() -> io::Result<()> {
     make_tmp(&host.join("tmp"))
 }
 
-/// Fills `/dev` with the devices that every user of this computer may open, such as `/dev/null`. It contains
+/// Fills `/dev` with the devices that every user of this host may open, such as `/dev/null`. It contains
 /// no disks, not even for programs that run as root. Shared memory, message queues and terminals are the
 /// Machine's own.
 fn make_dev(host: &Path) -> io::Result<()> {
@@ -91,7 +91,7 @@ fn bind_device(entry: &fs::DirEntry, to: &Path) -> io::Result<()> {
     bind(&entry.path(), to)
 }
 
-/// Fills `/run` with this computer's symbolic links only. Some systems find their programs through them:
+/// Fills `/run` with this host's symbolic links only. Some systems find their programs through them:
 /// NixOS uses `/run/current-system`.
 fn make_run(host: &Path) -> io::Result<()> {
     for entry in fs::read_dir(host).into_iter().flatten() {
@@ -117,7 +117,7 @@ pub(super) fn make_sys(host: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Shows the limits of this computer's control groups, which language runtimes read to choose the size of their heaps.
+/// Shows the limits of this host's control groups, which language runtimes read to choose the size of their heaps.
 pub(super) fn bind_cgroups(host: &Path) -> io::Result<()> {
     let groups = host.join("fs/cgroup");
     let to = Path::new("/sys/fs/cgroup");
@@ -128,7 +128,7 @@ pub(super) fn bind_cgroups(host: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts `/tmp`, whose new files stay in the Machine. The files that this computer has there when the
+/// Mounts `/tmp`, whose new files stay in the Machine. The files that this host has there when the
 /// Machine starts are bind-mounted, because users start apps from `/tmp`. The sockets of desktops are left
 /// out: they are in folders such as `.X11-unix`.
 fn make_tmp(host: &Path) -> io::Result<()> {
@@ -148,14 +148,14 @@ fn make_tmp(host: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts a file system in memory that every user may write to. It holds at most half of the computer's
+/// Mounts a file system in memory that every user may write to. It holds at most half of the host's
 /// memory, the kernel's default.
 fn mount_tmpfs(at: &str) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     Ok(mount(Some("tmpfs"), at, Some("tmpfs"), flags, Some("mode=1777"))?)
 }
 
-/// Keeps programs that run as root from changing the settings of this computer's kernel. The settings of the
+/// Keeps programs that run as root from changing the settings of this host's kernel. The settings of the
 /// Machine's own network stay writable.
 pub(super) fn protect_kernel_settings() -> io::Result<()> {
     for path in ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"].map(Path::new) {

@@ -1,8 +1,8 @@
 //! A Machine's file system.
 //!
-//! Its top is a small file system in memory, with this computer's folders bound below it. The folders through
-//! which programs reach services of the computer, or programs of other Machines, are the Machine's own.
-//! Nothing is left on the computer, because all mounts end with the namespace.
+//! Its top is a small file system in memory, with this host's folders bound below it. The folders through
+//! which programs reach services of the host, or programs of other Machines, are the Machine's own.
+//! Nothing is left on the host, because all mounts end with the namespace.
 
 use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::os::fd::OwnedFd;
@@ -25,14 +25,14 @@ pub(super) const FLY: &str = "/.fly";
 /// Where machine-init has the Machine's files after [`leave_machine`].
 pub(in crate::init) const MACHINE_ROOT: &str = "/machine";
 
-/// Keeps all further mounts from propagating to this computer.
+/// Keeps all further mounts from propagating to this host.
 pub(super) fn make_private() -> io::Result<()> {
     Ok(mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?)
 }
 
 /// Makes the top and everything below it, except `/proc`.
 pub(super) fn make() -> io::Result<()> {
-    // A folder that exists on every computer. `pivot_root` moves the new mount to `/`, so this folder is
+    // A folder that exists on every host. `pivot_root` moves the new mount to `/`, so this folder is
     // accessible again afterwards.
     let top = "/proc";
     mount(
@@ -66,7 +66,7 @@ pub(super) struct WorkingDir<'a> {
 }
 
 impl<'a> WorkingDir<'a> {
-    /// Opens the folder on this computer. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
+    /// Opens the folder on this host. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
     /// which another user may have made.
     pub(super) fn open(path: &'a Path) -> io::Result<Option<Self>> {
         if !path.ancestors().any(own_folders::contains) {
@@ -94,7 +94,7 @@ impl<'a> WorkingDir<'a> {
     }
 }
 
-/// Mounts `/proc` for this process namespace. The computer's own `/proc` must still be mounted, because the
+/// Mounts `/proc` for this process namespace. The host's own `/proc` must still be mounted, because the
 /// kernel refuses this otherwise.
 pub(super) fn mount_proc() -> io::Result<()> {
     mount_proc_at(Path::new("/proc"))
@@ -129,7 +129,7 @@ pub(in crate::init) fn leave_machine() -> io::Result<()> {
     Ok(chdir("/")?)
 }
 
-/// Unmounts this computer's file system from [`HOST`].
+/// Unmounts this host's file system from [`HOST`].
 pub(super) fn leave_host() -> io::Result<()> {
     umount2(HOST, MntFlags::MNT_DETACH)?;
     fs::remove_dir(HOST)

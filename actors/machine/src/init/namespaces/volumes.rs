@@ -1,6 +1,6 @@
 //! Mounts the volumes of a Machine.
 //!
-//! The folders are opened before the Machine's file system exists. Among this computer's files they are mounted when
+//! The folders are opened before the Machine's file system exists. Among this host's files they are mounted when
 //! everything else is in place. No path that machine-init uses can therefore lead through the files of a volume.
 
 use std::os::fd::OwnedFd;

@@ -195,7 +195,7 @@ impl FlycastAddress {
     }
 }
 
-/// A user's computer on a private network.
+/// A user's laptop on a private network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The organization of the network. The peer's name is unique in it.

@@ -74,7 +74,7 @@ async fn isolated_leader_refuses_writes_while_the_others_accept_them() {
     }
 }
 
-/// On a busy computer, all voters can be reachable and still answer too late. This is not a lost
+/// On a busy host, all voters can be reachable and still answer too late. This is not a lost
 /// majority.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_succeeds_although_the_voters_answer_late() {
