@@ -56,7 +56,7 @@ suites:
     suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: removal:: upgrades:: wildcard::
     exit "$status"
 
-# The tests that start nodes as on servers, each with its own folder or network. `test-all` has only a part of those with SSH.
+# The tests that start nodes as on servers, each with its own directory or network. `test-all` has only a part of those with SSH.
 test-servers:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast --test e2e --test acceptance --test servers -- {{ servers }}
 

@@ -10,7 +10,7 @@ const OWN_APP: &str =
     "deploy it as an app with a volume, such as with `skein deploy --image IMAGE --flycast`";
 const NO_CONTAINERS: &str = "a Machine has one process tree and no containers; leave it out";
 const ONLY_DOCKERFILES: &str =
-    "Skein builds only Dockerfiles; `skein deploy --copy` sends the folder without a build";
+    "Skein builds only Dockerfiles; `skein deploy --copy` sends the directory without a build";
 const SCALE: &str = "`skein scale count N --region REGION` adds and removes Machines, and `skein scale show` lists their regions";
 const BY_API: &str = "set it in the Machine's configuration, with the Machines API or in fly.toml";
 

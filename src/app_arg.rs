@@ -80,7 +80,7 @@ pub(crate) fn app_of_environment(of_file: Option<&str>) -> anyhow::Result<Option
     Ok(Some(app))
 }
 
-/// The configuration at a path, which can be that of its folder. An empty path is the current folder.
+/// The configuration at a path, which can be that of its directory. An empty path is the current directory.
 pub(crate) fn find_config(path: &Path) -> PathBuf {
     if !path.as_os_str().is_empty() && !path.is_dir() {
         return path.to_owned();
@@ -109,7 +109,7 @@ fn app_in_file(path: &Path) -> anyhow::Result<AppName> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            bail!("name an app with -a, or go to the folder of its fly.toml")
+            bail!("name an app with -a, or go to the directory of its fly.toml")
         }
         Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
     };

@@ -128,7 +128,7 @@ impl Contexts {
     }
 }
 
-/// Creates the folder for the user's secrets, if it is missing.
+/// Creates the directory for the user's secrets, if it is missing.
 pub(crate) fn create_folder(folder: Option<&Path>) -> anyhow::Result<&Path> {
     let folder = folder.context("HOME is not set; set SKEIN_HOME to a directory for contexts and keys")?;
     DirBuilder::new()

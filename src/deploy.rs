@@ -136,7 +136,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     };
     // Everything that can be checked in advance is checked before the deploy changes anything.
     let folder =
-        deploy.folder.clone().map_or_else(std::env::current_dir, Ok).context("find the current folder")?;
+        deploy.folder.clone().map_or_else(std::env::current_dir, Ok).context("find the current directory")?;
     let status = client.status().await?;
     deploy.rollout.check_support(&status)?;
     let Deploy { config, command, build_args, .. } = &deploy;

@@ -11,7 +11,7 @@ use super::out;
 /// The arguments of `skein completions`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell; its manual names the folder for completions
+    /// The shell; its manual names the directory for completions
     shell: Shell,
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn completions(args: &CompletionsArgs, mut command: Command) -> anyho
 /// The arguments of `skein man`.
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// A folder for one page per command, such as /usr/local/share/man/man1; the first page is printed when it is not given
+    /// A directory for one page per command, such as /usr/local/share/man/man1; the first page is printed when it is not given
     folder: Option<PathBuf>,
 }
 

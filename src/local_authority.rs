@@ -11,24 +11,24 @@ use skein_cluster::certificates::RootCa;
 use crate::ctx::Ctx;
 use crate::out;
 
-/// The folder of the authority, beside those of the testbeds. No testbed can have this name.
+/// The directory of the authority, beside those of the testbeds. No testbed can have this name.
 const FOLDER: &str = "_authority";
 
-/// The folders for local authorities in Debian, Fedora, Arch and openSUSE, and the commands that take them in.
+/// The directories for local authorities in Debian, Fedora, Arch and openSUSE, and the commands that take them in.
 const SYSTEM_STORES: [(&str, &[&str]); 4] = [
     ("/usr/local/share/ca-certificates", &["update-ca-certificates"]),
     ("/etc/pki/ca-trust/source/anchors", &["update-ca-trust", "extract"]),
     ("/etc/ca-certificates/trust-source/anchors", &["trust", "extract-compat"]),
     ("/usr/share/pki/trust/anchors", &["update-ca-certificates"]),
 ];
-/// The databases of Chromium and Chrome, below the home folder. Every version reads the first one if it exists.
+/// The databases of Chromium and Chrome, below the home directory. Every version reads the first one if it exists.
 const CHROMIUM_STORES: [&str; 3] =
     [".pki/nssdb", ".local/share/pki/nssdb", "snap/chromium/current/.pki/nssdb"];
-/// The folders with the profiles of Firefox.
+/// The directories with the profiles of Firefox.
 const FIREFOX_FOLDERS: [&str; 3] =
     [".mozilla/firefox", ".config/mozilla/firefox", "snap/firefox/common/.mozilla/firefox"];
 
-/// Returns the folder of the authority, which it creates the first time.
+/// Returns the directory of the authority, which it creates the first time.
 pub(crate) fn folder(state_root: &Path) -> anyhow::Result<PathBuf> {
     let folder = std::path::absolute(state_root.join(FOLDER))?;
     if !folder.exists() {
@@ -44,7 +44,7 @@ pub(crate) fn folder(state_root: &Path) -> anyhow::Result<PathBuf> {
     }
     RootCa::load(&folder).with_context(|| {
         format!(
-            "read {}; remove that folder for a new authority, and run `skein certs trust` again",
+            "read {}; remove that directory for a new authority, and run `skein certs trust` again",
             folder.display()
         )
     })?;
@@ -157,7 +157,7 @@ fn change_browsers(name: &str, pem: Option<&Path>, ctx: &Ctx) -> anyhow::Result<
 fn change_system(name: &str, pem: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some((folder, update)) = SYSTEM_STORES.iter().find(|(folder, _)| Path::new(folder).is_dir()) else {
         bail!(
-            "this system has no known folder for authorities; install ca-certificates, or pass --only browsers"
+            "this system has no known directory for authorities; install ca-certificates, or pass --only browsers"
         );
     };
     let as_root = |words: &[&OsStr]| {

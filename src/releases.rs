@@ -29,7 +29,7 @@ const MAX_CONFLICTS: u32 = 10;
 pub(crate) struct ReleasesArgs {
     #[command(flatten)]
     app: AppArg,
-    /// Also shows the image or the folder of each release
+    /// Also shows the image or the directory of each release
     #[arg(long)]
     image: bool,
     #[command(subcommand)]

@@ -96,7 +96,7 @@ fn write(file: &Path, page: &str, force: bool) -> anyhow::Result<()> {
     match written {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let folder = file.parent().unwrap_or(file);
-            bail!("there is no folder {} to write the snapshot to", folder.display())
+            bail!("there is no directory {} to write the snapshot to", folder.display())
         }
         other => other.with_context(|| format!("write the snapshot to {}", file.display())),
     }

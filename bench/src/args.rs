@@ -51,7 +51,7 @@ pub(crate) struct Args {
     /// The number of changes in the rows `propagation`, `growth` and `dns-stop`
     #[arg(long, default_value_t = 200)]
     pub(crate) changes: usize,
-    /// Records CPU profiles of Skein with perf into this folder, for flame graphs
+    /// Records CPU profiles of Skein with perf into this directory, for flame graphs
     #[arg(long, value_name = "FOLDER")]
     pub(crate) profile: Option<PathBuf>,
     /// Serves the benchmark's app at this address

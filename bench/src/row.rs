@@ -169,7 +169,7 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "image-start",
-        summary: "the start of a Machine from an image, beside one from a folder",
+        summary: "the start of a Machine from an image, beside one from a directory",
         measure: |args| one(images::start(args)),
     },
     Row {

@@ -16,7 +16,7 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 use skein_model::machine::Static;
 
-/// The folders in which the kernel decides by the reader's identity what a file contains.
+/// The directories in which the kernel decides by the reader's identity what a file contains.
 const KERNEL_FOLDERS: [&str; 3] = ["dev", "proc", "sys"];
 
 /// The static files of one run of a Machine.

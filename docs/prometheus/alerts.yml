@@ -127,7 +127,7 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.host }} is {{ $value | humanizePercentage }} full.
           description: >-
-            When only its reserve is free, deploys, snapshots and backups to a folder fail there. `skein volumes list`
+            When only its reserve is free, deploys, snapshots and backups to a directory fail there. `skein volumes list`
             and `skein images list` show what an app takes.
 
       - alert: SkeinVolumeBeyondSize

@@ -12,7 +12,7 @@ pub(crate) struct Source {
     /// The store, as for `skein backup setup --to` [default: that of this cluster's backups]
     #[arg(long, value_name = "STORE")]
     from: Option<String>,
-    /// The node that has the folder [default: the one that answers]
+    /// The node that has the directory [default: the one that answers]
     #[arg(long, requires = "from")]
     node: Option<NodeName>,
 }
@@ -25,7 +25,7 @@ pub(crate) fn store(location: &str, node: Option<NodeName>) -> anyhow::Result<Ba
     }
     let path = location.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3"));
     let (_, path) = path.with_context(|| {
-        format!("{location:?} is neither s3://BUCKET/PREFIX nor the absolute path of a folder")
+        format!("{location:?} is neither s3://BUCKET/PREFIX nor the absolute path of a directory")
     })?;
     let variable = |names: &[&str]| {
         let mut values =
@@ -60,7 +60,7 @@ pub(crate) fn describe(plan: &BackupPlanJson) -> String {
     let place = plan.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
     let mut text = format!("backups go to {location}{place}, {when}, for the key {key_id}; {keep} are kept");
     if plan.node.is_some() {
-        text += "\nthey are lost with that server: copy the folder elsewhere, or use `skein backup setup --to s3://BUCKET`";
+        text += "\nthey are lost with that server: copy the directory elsewhere, or use `skein backup setup --to s3://BUCKET`";
     }
     if !plan.volumes_beside_backups.is_empty() {
         let volumes = Vec::from_iter(plan.volumes_beside_backups.iter().map(ToString::to_string)).join(", ");

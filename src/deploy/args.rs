@@ -15,9 +15,9 @@ use crate::out;
 /// The arguments of `skein deploy`.
 #[derive(Debug, Args)]
 pub(crate) struct DeployArgs {
-    /// The app's folder, at which the other paths begin [default: the current one]
+    /// The app's directory, at which the other paths begin [default: the current one]
     folder: Option<PathBuf>,
-    /// The configuration, or its folder [default: fly.toml]
+    /// The configuration, or its directory [default: fly.toml]
     #[arg(short, long)]
     config: Option<PathBuf>,
     /// The app, instead of the one that FLY_APP or the configuration names; created if it does not exist
@@ -49,7 +49,7 @@ pub(crate) struct DeployArgs {
     build: bool,
     #[command(flatten)]
     build_args: BuildArgs,
-    /// Packs the folder, so that each Machine has its own copy
+    /// Packs the directory, so that each Machine has its own copy
     #[arg(long, conflicts_with_all = ["image", "external"])]
     copy: bool,
     /// Runs this image: a name in a registry, oci:FOLDER[:TAG], or an archive from `docker save`
@@ -140,7 +140,7 @@ pub(crate) struct Deploy {
     pub primary_region: Option<String>,
     /// Whether `FLY_APP` applies.
     pub reads_environment: bool,
-    /// The app's folder, if it is not the current one.
+    /// The app's directory, if it is not the current one.
     pub folder: Option<PathBuf>,
     /// Secrets that are set before the release command runs.
     pub secrets: std::collections::BTreeMap<String, String>,
@@ -200,11 +200,11 @@ impl TryFrom<DeployArgs> for Deploy {
             out::note(&format!("these options have no effect here: {}", unused.join(", ")));
         }
         let folder = folder.map(|folder| {
-            folder.canonicalize().with_context(|| format!("find the folder {}", folder.display()))
+            folder.canonicalize().with_context(|| format!("find the directory {}", folder.display()))
         });
         let folder = folder.transpose()?;
         if let Some(file) = folder.as_ref().filter(|folder| !folder.is_dir()) {
-            bail!("{} is no folder; name a configuration with -c, and a command after --", file.display());
+            bail!("{} is no directory; name a configuration with -c, and a command after --", file.display());
         }
         let config = find_config(&folder.clone().unwrap_or_default().join(config.unwrap_or_default()));
         let each = if ha { 2 } else { 1 };

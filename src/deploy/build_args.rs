@@ -20,7 +20,7 @@ pub(crate) struct BuildArgs {
     /// A secret for `RUN --mount=type=secret,id=NAME`; may be repeated
     #[arg(long = "build-secret", value_name = "NAME=VALUE", conflicts_with_all = ["copy", "external"])]
     secrets: Vec<String>,
-    /// The Dockerfile [default: that of [build], or Dockerfile in the folder]
+    /// The Dockerfile [default: that of [build], or Dockerfile in the directory]
     #[arg(long, value_name = "FILE")]
     pub(super) dockerfile: Option<PathBuf>,
     /// The patterns of files that stay out of the image [default: that of [build], or .dockerignore]

@@ -1,4 +1,4 @@
-//! Prepares what the Machines of a deploy run: commands in a folder, or an image, with `[[files]]` and `[[statics]]`.
+//! Prepares what the Machines of a deploy run: commands in a directory, or an image, with `[[files]]` and `[[statics]]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -31,14 +31,14 @@ pub(super) struct Contents {
     pub(super) configs: Configs,
     /// The configuration of the release command's Machine.
     pub(super) release: Option<MachineConfig>,
-    /// The folder of the commands.
+    /// The directory of the commands.
     folder: PathBuf,
-    /// Whether the user could have chosen an image instead of the folder on this host.
+    /// Whether the user could have chosen an image instead of the directory on this host.
     has_choice: bool,
 }
 
 impl Contents {
-    /// Reads the app's folder. `existing` are the app's Machines.
+    /// Reads the app's directory. `existing` are the app's Machines.
     ///
     /// # Errors
     /// When there is nothing to run, or the API would refuse a configuration.
@@ -85,7 +85,7 @@ impl Contents {
             true => guest_files::add_files(&mut configs, sources)?,
             false if sources.file.kept.contains_key("files") => {
                 out::note(
-                    "warning: [[files]] are written only into an image or a packed folder: use --build or --copy",
+                    "warning: [[files]] are written only into an image or a packed directory: use --build or --copy",
                 );
             }
             false => {}
@@ -130,8 +130,8 @@ impl Contents {
     /// The line that names the other ways to deploy, if one of them may suit the app better.
     pub(super) fn hint(&self, sources: Sources<'_>, machines: usize) -> Option<String> {
         let situation = match (sources.dockerfile(), machines) {
-            (Some(_), _) => "the app runs in its folder, without an image".to_owned(),
-            (None, 2..) => format!("{machines} Machines share the app's folder"),
+            (Some(_), _) => "the app runs in its directory, without an image".to_owned(),
+            (None, 2..) => format!("{machines} Machines share the app's directory"),
             (None, _) => return None,
         };
         self.has_choice.then(|| {
@@ -252,7 +252,7 @@ fn dockerfile_to_build(sources: Sources<'_>) -> anyhow::Result<PathBuf> {
             bail!("{}, which {} names, does not exist", path.display(), sources.dockerfile_setting())
         }
         (_, None) => {
-            bail!("{} has no Dockerfile to build; --copy sends the folder as it is", sources.folder.display())
+            bail!("{} has no Dockerfile to build; --copy sends the directory as it is", sources.folder.display())
         }
     }
 }

@@ -15,7 +15,7 @@ use self::expand::{Expander, Variables, assignments};
 
 /// The most stages of a Dockerfile. Each stage copies the state of the one from which it starts.
 const MAX_STAGES: usize = 200;
-/// How many copied files and folders a stage remembers.
+/// How many copied files and directories a stage remembers.
 const MAX_COPIES: usize = 200;
 
 /// `ENTRYPOINT` or `CMD`.
@@ -29,7 +29,7 @@ pub(super) enum Form {
     },
 }
 
-/// A file or folder of the project, and its place in the image.
+/// A file or directory of the project, and its place in the image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Copied {
     pub(super) in_image: PathBuf,
@@ -55,7 +55,7 @@ pub(super) struct Image {
 /// What the platform passes to a build.
 #[derive(Debug)]
 pub(super) struct BuildOptions<'a> {
-    /// The folder from which `COPY` takes files.
+    /// The directory from which `COPY` takes files.
     pub(super) context: &'a Path,
     /// The stage that makes the image; by default the last one.
     pub(super) target: Option<&'a str>,
@@ -281,7 +281,7 @@ fn strings(words: &[UnescapedString<'_>]) -> Vec<String> {
     words.iter().map(|word| word.value.to_string()).collect()
 }
 
-/// The path that `path` means in the folder `base`, without `.`, `..` and a final slash.
+/// The path that `path` means in the directory `base`, without `.`, `..` and a final slash.
 pub(super) fn resolve(base: &Path, path: &Path) -> PathBuf {
     let mut resolved = base.to_owned();
     for component in path.components() {

@@ -1,4 +1,4 @@
-//! The current folder and `PATH` of the user who deploys an app, for its processes.
+//! The current directory and `PATH` of the user who deploys an app, for its processes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ use crate::out;
 /// Metadata that gives a process the current directory and `PATH` of the user who deploys it. Empty without the
 /// operator's token, because only operators may set these.
 pub(crate) async fn local_environment(client: &Client) -> anyhow::Result<BTreeMap<String, String>> {
-    environment_in(client, &std::env::current_dir().context("find the current folder")?).await
+    environment_in(client, &std::env::current_dir().context("find the current directory")?).await
 }
 
 /// The same for a process that runs in `folder`.
@@ -44,7 +44,7 @@ fn metadata(folder: PathBuf, path: OsString) -> (BTreeMap<String, String>, Vec<S
     match folder.into_os_string().into_string() {
         Ok(folder) => drop(metadata.insert(FOLDER_KEY.to_owned(), folder)),
         Err(folder) => warnings.push(format!(
-            "warning: the app does not start in the current folder, because its path is not UTF-8: {}",
+            "warning: the app does not start in the current directory, because its path is not UTF-8: {}",
             folder.display()
         )),
     }
@@ -75,6 +75,6 @@ mod tests {
         assert!(warnings.len() == 1 && warnings[0].contains("PATH"), "{warnings:?}");
         let (path_only, warnings) = metadata(latin1().into(), "/bin".into());
         assert_eq!(path_only.into_keys().collect::<Vec<_>>(), [PATH_KEY]);
-        assert!(warnings.len() == 1 && warnings[0].contains("current folder"), "{warnings:?}");
+        assert!(warnings.len() == 1 && warnings[0].contains("current directory"), "{warnings:?}");
     }
 }

@@ -19,7 +19,7 @@ fn text(table: &Value, key: &str) -> Option<String> {
     table[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-/// `places` has the folders that are elsewhere without the image. A mapping that Skein can't serve is left out with a
+/// `places` has the directories that are elsewhere without the image. A mapping that Skein can't serve is left out with a
 /// warning, because the app may serve its files too.
 pub(super) fn add_statics(configs: &mut Configs, file: &AppConfig, places: &BTreeMap<String, String>) {
     let Some(mut probe) = configs.values().next().cloned() else { return };

@@ -6,24 +6,24 @@ use std::path::{Component, Path, PathBuf};
 
 use super::dockerfile::{Copied, Image, resolve};
 
-/// The folders at the top of most images. A value such as `/api`, which begins with none of them, is no file.
+/// The directories at the top of most images. A value such as `/api`, which begins with none of them, is no file.
 const SYSTEM_FOLDERS: [&str; 15] = [
     "bin", "etc", "go", "home", "lib", "lib64", "mnt", "nix", "opt", "root", "run", "sbin", "srv", "usr",
     "var",
 ];
 
 pub(super) struct ImagePaths {
-    /// The folder of the project.
+    /// The directory of the project.
     context: PathBuf,
     /// The working directory in the image.
     workdir: PathBuf,
-    /// The folder in which the app runs.
+    /// The directory in which the app runs.
     pub(super) folder: PathBuf,
     /// The latest first.
     copies: Vec<Copied>,
-    /// The folders of `PATH` in the image.
+    /// The directories of `PATH` in the image.
     search_path: Vec<PathBuf>,
-    /// The names of the folders at the top of the image.
+    /// The names of the directories at the top of the image.
     top_folders: BTreeSet<String>,
     /// The places of volumes, which are the same without an image.
     mounts: Vec<PathBuf>,
@@ -56,7 +56,7 @@ impl ImagePaths {
             top_folders,
             mounts,
         };
-        // Several folders can be copied into the working directory. The project's own is the most complete.
+        // Several directories can be copied into the working directory. The project's own is the most complete.
         let folders: Vec<_> = paths.copies_of(&image.workdir).filter(|local| local.is_dir()).collect();
         if let Some(first) = folders.first().filter(|_| !folders.contains(&paths.context)) {
             paths.folder.clone_from(first);
@@ -64,7 +64,7 @@ impl ImagePaths {
         paths
     }
 
-    /// Lets the app run in the project's folder instead of the folder that is copied to `WORKDIR`.
+    /// Lets the app run in the project's directory instead of the directory that is copied to `WORKDIR`.
     pub(super) fn run_in_project(&mut self) {
         self.folder.clone_from(&self.context);
     }
@@ -102,7 +102,7 @@ impl ImagePaths {
         if parts().all(|part| self.place(part) == Place::Same) {
             return Some(value.to_owned());
         }
-        // An app creates its files, such as a database, but no folder of libraries.
+        // An app creates its files, such as a database, but no directory of libraries.
         let is_new_file = |path: &Path| path.extension().is_some() && path.parent().is_some_and(Path::is_dir);
         let local = parts().filter_map(|part| match self.place(part) {
             Place::Same => Some(part.to_owned()),
@@ -138,7 +138,7 @@ impl ImagePaths {
             let path = piece.trim_end_matches(is_separator);
             let place = if path.starts_with('/') { self.place(path) } else { Place::Same };
             let local = match &place {
-                // A shell may change its folder before it uses the path.
+                // A shell may change its directory before it uses the path.
                 Place::Project(local) if path != word && local.to_str().is_some_and(is_plain) => {
                     local.display().to_string()
                 }

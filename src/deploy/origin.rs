@@ -5,9 +5,9 @@ use skein_model::machine::{MachineConfig, MachineJson};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The folder on the nodes' own disk.
+    /// The directory on the nodes' own disk.
     InPlace,
-    /// The folder, packed.
+    /// The directory, packed.
     Copy,
     /// The image of the Dockerfile.
     Build,

@@ -1,4 +1,4 @@
-//! What the files of an app's folder add to its `fly.toml`: commands, variables and the stop signal.
+//! What the files of an app's directory add to its `fly.toml`: commands, variables and the stop signal.
 
 #[cfg(test)]
 mod tests;
@@ -32,9 +32,9 @@ pub(super) struct Project {
     pub(super) env: BTreeMap<String, String>,
     /// The stop signal, unless the `fly.toml` has one.
     pub(super) stop_signal: Option<String>,
-    /// The folder in which the commands run.
+    /// The directory in which the commands run.
     pub(super) folder: PathBuf,
-    /// The folders of `[[statics]]` that have another place without the image.
+    /// The directories of `[[statics]]` that have another place without the image.
     pub(super) guest_paths: BTreeMap<String, String>,
     /// What the user should know about the choices.
     pub(super) notes: Vec<String>,
@@ -47,7 +47,7 @@ impl Project {
         Ok(Self { release_command, folder: folder.to_owned(), ..Self::default() })
     }
 
-    /// Reads the files of the folder.
+    /// Reads the files of the directory.
     ///
     /// # Errors
     /// When a process group has no command, or a file that is needed can't be read.
@@ -139,7 +139,7 @@ impl Project {
         )
     }
 
-    /// Changes the paths into the folder, for a copy that has another place.
+    /// Changes the paths into the directory, for a copy that has another place.
     pub(super) fn move_to(&mut self, place: &str) {
         let Self { commands, release_command, env, guest_paths, folder, .. } = self;
         let from = folder.display().to_string();
@@ -163,7 +163,7 @@ fn has_words(init: &Init) -> bool {
 }
 
 /// Finds the Dockerfile where the platform does: `[build] dockerfile` is relative to the `fly.toml`, and without that
-/// key the file is in the current folder.
+/// key the file is in the current directory.
 fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Result<Option<(String, Image)>> {
     let Sources { folder, .. } = sources;
     let options =
@@ -188,8 +188,8 @@ fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Res
     let real = |path: &Path| folder.join(path).canonicalize().ok();
     if real(&other).is_some_and(|other| Some(other) != real(Path::new("Dockerfile"))) {
         notes.push(format!(
-            "warning: {} is not used, because the platform looks in the current folder; name it with \
-             `dockerfile = \"Dockerfile\"` in [build], or deploy from its folder",
+            "warning: {} is not used, because the platform looks in the current directory; name it with \
+             `dockerfile = \"Dockerfile\"` in [build], or deploy from its directory",
             other.display()
         ));
     }
@@ -316,7 +316,7 @@ impl Dockerfile {
         self.local(&line)
     }
 
-    /// Adds the variables, the folder and the stop signal to the project, and says what is left out.
+    /// Adds the variables, the directory and the stop signal to the project, and says what is left out.
     fn finish(self, file: &AppConfig, project: &mut Project) {
         let Self { name, image, paths, missing } = self;
         let mut left_out = Vec::new();

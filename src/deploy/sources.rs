@@ -13,7 +13,7 @@ pub(super) const DOCKERFILES: [&str; 2] = ["Dockerfile", "dockerfile"];
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sources<'a> {
-    /// The folder of the app, which is the context of its build.
+    /// The directory of the app, which is the context of its build.
     pub(super) folder: &'a Path,
     /// The path of the `fly.toml`.
     pub(super) config: &'a Path,
@@ -42,7 +42,7 @@ impl<'a> Sources<'a> {
         self.config.parent().unwrap_or(Path::new("")).join(name)
     }
 
-    /// The file of a key of `[build]`. As with flyctl, it is below the folder of the `fly.toml` also after a slash.
+    /// The file of a key of `[build]`. As with flyctl, it is below the directory of the `fly.toml` also after a slash.
     fn file_of_setting(self, key: &str) -> Option<PathBuf> {
         let name = self.build_setting(key)?;
         let as_written = self.beside_config(name);
@@ -51,7 +51,7 @@ impl<'a> Sources<'a> {
         Some(if !self.folder.join(&below).exists() && as_written.is_file() { as_written } else { below })
     }
 
-    /// The Dockerfile that `[build]` or an option names, from the app's folder.
+    /// The Dockerfile that `[build]` or an option names, from the app's directory.
     pub(super) fn named_dockerfile(self) -> Option<PathBuf> {
         self.file_of_setting("dockerfile").or_else(|| self.build_args.dockerfile.clone())
     }

@@ -56,7 +56,7 @@ struct Builder {
 }
 
 impl Build {
-    /// Returns the path of an archive in the folder `output`. The builder shows its own progress on stderr.
+    /// Returns the path of an archive in the directory `output`. The builder shows its own progress on stderr.
     pub(super) async fn run(&self, output: &Path, architecture: &str) -> anyhow::Result<PathBuf> {
         let builder = Builder::find().await?;
         let program = builder.program.display();
@@ -175,7 +175,7 @@ impl Builder {
         }
         bail!(
             "building the Dockerfile needs Docker, Podman or Buildah: install one of them (such as `apt install buildah`), or \
-             send the folder without a build with `skein deploy --copy`{problems}"
+             send the directory without a build with `skein deploy --copy`{problems}"
         )
     }
 

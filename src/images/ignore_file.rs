@@ -22,7 +22,7 @@ pub(super) fn read_patterns(path: &Path) -> anyhow::Result<String> {
     text.with_context(|| format!("read {}", path.display()))
 }
 
-/// What stays out of a packed folder. `file` has the patterns of `context`, which can be a folder above it.
+/// What stays out of a packed directory. `file` has the patterns of `context`, which can be a directory above it.
 pub(crate) fn for_folder(folder: &Path, context: &Path, file: Option<&Path>) -> anyhow::Result<Ignore> {
     let read = |file: Option<&Path>| {
         anyhow::Ok(Ignore::parse(&file.map(read_patterns).transpose()?.unwrap_or_default()))

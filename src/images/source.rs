@@ -76,7 +76,7 @@ impl ReadyImage {
             let output = tempfile::Builder::new()
                 .prefix("skein-build-")
                 .tempdir()
-                .context("make a temporary folder")?;
+                .context("make a temporary directory")?;
             let archive = build.run(output.path(), &architecture).await?;
             let read =
                 move || LocalImage::read(&archive, None, &architecture).map(|image| (architecture, image));
@@ -157,7 +157,7 @@ fn local_place(name: &str, folder: &Path) -> Option<(PathBuf, Option<String>)> {
         let is_archive = ARCHIVE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) && !name.contains(':');
         return is_archive.then(|| (folder.join(name), None));
     };
-    // The name of a folder can contain a colon too.
+    // The name of a directory can contain a colon too.
     match rest.split_once(':').filter(|_| !folder.join(rest).exists()) {
         Some((path, tag)) => Some((folder.join(path), Some(tag.to_owned()).filter(|tag| !tag.is_empty()))),
         None => Some((folder.join(rest), None)),

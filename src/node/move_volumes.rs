@@ -112,7 +112,7 @@ impl Move<'_> {
             // The operator would vouch for a configuration that the organization may have changed.
             ensure!(
                 machine.user.is_none() && !machine.config.metadata.contains_key(FOLDER_KEY),
-                "Machine {} uses a folder or a user of its server; fork its volume with `skein volumes fork`, and deploy again",
+                "Machine {} uses a directory or a user of its server; fork its volume with `skein volumes fork`, and deploy again",
                 machine.id
             );
             if runs(machine) || machine.state == MachineState::Suspended {

@@ -115,7 +115,7 @@ pub(super) async fn uninstall(purge: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     entries(&data_dir)?.into_iter().try_for_each(remove)?;
-    // The folder can be the place of a disk of its own.
+    // The directory can be the place of a disk of its own.
     if let Err(error) = folder_tree::remove(&data_dir)
         && error.kind() != std::io::ErrorKind::ResourceBusy
     {

@@ -38,7 +38,7 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn serve() -> anyhow::Result<()> {
-    // The mask of the login would reach the node's folders, which Machines have to enter.
+    // The mask of the login would reach the node's directories, which Machines have to enter.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     let runtime = runtime::multi_thread()?;
     let mut listeners = JoinSet::new();

@@ -165,7 +165,7 @@ impl Server {
         let copied = program.filter(|program| self.installed.as_ref() != Some(&program.sha256));
         let script = match copied {
             None => format!("{PROGRAM} {HELPER_SUBCOMMAND}"),
-            // The copy is in the folder of its final name: other folders may forbid binaries.
+            // The copy is in the directory of its final name: other directories may forbid binaries.
             Some(Program { bytes, sha256, .. }) => format!(
                 "set -e; umask 022; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
                  head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; $f {HELPER_SUBCOMMAND}",

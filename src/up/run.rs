@@ -42,7 +42,7 @@ const KILL_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) struct RunArgs {
     #[command(flatten)]
     options: ClusterArgs,
-    /// Where the snapshot of a failed run goes [default: skein-run-….html in the current folder]
+    /// Where the snapshot of a failed run goes [default: skein-run-….html in the current directory]
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
     /// The command, such as npm test

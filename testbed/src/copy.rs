@@ -47,7 +47,7 @@ async fn start_once(starter: &Starter, original: &Node) -> Result<(), TestbedErr
     }
 }
 
-/// Copies the identity, the databases and the configuration. The folders of Machines and volumes are left out.
+/// Copies the identity, the databases and the configuration. The directories of Machines and volumes are left out.
 fn copy_files(original: &Node, copy: &Node) -> io::Result<()> {
     fs::create_dir(&copy.dir)?;
     for entry in fs::read_dir(&original.dir)? {

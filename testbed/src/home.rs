@@ -12,7 +12,7 @@ use nix::fcntl::{Flock, FlockArg};
 use skein_api_types::ClusterJson;
 use skein_model::NodeName;
 
-/// The subcommand of this binary that removes a folder from within the user namespace of a node.
+/// The subcommand of this binary that removes a directory from within the user namespace of a node.
 pub const REMOVE_SUBCOMMAND: &str = "remove-nodes";
 
 /// The name of a testbed, which is also the name of its directory: 1 to 40 lower-case letters, digits and

@@ -94,7 +94,7 @@ pub struct LaunchOptions {
     pub log: Option<String>,
     /// The local ports for ports 80 and 443 of the shared address at the first node. By default they follow from `name`.
     pub web_ports: [Option<u16>; 2],
-    /// The folder of the authority for the names of apps. Without it, the cluster has one of its own.
+    /// The directory of the authority for the names of apps. Without it, the cluster has one of its own.
     pub authority: Option<PathBuf>,
     /// To resume a kept testbed: the keys of `node.toml` that these options replace. `nodes` are its nodes.
     pub resume: Option<Vec<&'static str>>,

@@ -62,7 +62,7 @@ impl Browser {
         Self::start_with_home(None)
     }
 
-    /// As [`Self::start`], for a user with this home folder.
+    /// As [`Self::start`], for a user with this home directory.
     pub(crate) fn start_with_home(home: Option<&Path>) -> Result<Self, String> {
         crate::support::run_with_load();
         let chromium = program("chromium").ok_or("chromium is not installed")?;

@@ -12,7 +12,7 @@ use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment};
 use crate::support::process::{CommandResult, run};
 use crate::support::{env, skipped};
 
-/// A copy of the example with its packages, whose Machines share a folder of this test.
+/// A copy of the example with its packages, whose Machines share a directory of this test.
 struct Express {
     environment: TestEnvironment,
     folder: PathBuf,

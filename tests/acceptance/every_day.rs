@@ -32,7 +32,7 @@ force_https = true
 const OPTIONS: &str =
     "--regions iad --isolation netns --acme-resolver 127.0.0.1:9 -c fly.toml --secrets .env";
 
-/// Runs `skein` in the folder of the app, for a user whose home is that folder.
+/// Runs `skein` in the directory of the app, for a user whose home is that directory.
 fn skein(environment: &TestEnvironment, line: &str) -> String {
     for (name, text) in [("app.py", APP), ("fly.toml", FLY_TOML), (".env", "GREETING=welcome")] {
         fs::write(environment.path().join(name), text).unwrap();

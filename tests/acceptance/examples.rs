@@ -26,7 +26,7 @@ fn copy(name: &str, to: &Path) -> PathBuf {
     to
 }
 
-/// Deploys an example from its folder. `programs` comes first in `PATH`.
+/// Deploys an example from its directory. `programs` comes first in `PATH`.
 #[track_caller]
 fn deploy(cluster: &Cluster, folder: &Path, programs: Option<&Path>, args: &[&str]) {
     let mut skein = cluster.environment.command();

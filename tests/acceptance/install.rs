@@ -1,4 +1,4 @@
-//! Installs programs from registries into folders of the test.
+//! Installs programs from registries into directories of the test.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,8 +28,8 @@ pub(crate) fn node_project(from: &str, to: &Path) -> Result<(), String> {
     if result.status.success() { Ok(()) } else { Err(format!("npm ci: {}", result.stderr)) }
 }
 
-/// Copies the notebook of `examples/express` into the folder of a test and installs its packages. Its Machines share
-/// another folder of the test. Returns the folder of the app.
+/// Copies the notebook of `examples/express` into the directory of a test and installs its packages. Its Machines share
+/// another directory of the test. Returns the directory of the app.
 pub(crate) fn notebook(environment: &Path) -> Result<PathBuf, String> {
     let folder = environment.join("express");
     node_project("examples/express", &folder)?;
@@ -38,7 +38,7 @@ pub(crate) fn notebook(environment: &Path) -> Result<PathBuf, String> {
     allow_all_users(&data);
     let config = fs::read_to_string(folder.join("fly.toml")).unwrap();
     let own_config = config.replace("/tmp/skein-notebook", data.to_str().unwrap());
-    assert_ne!(own_config, config, "fly.toml names the folder that all Machines share");
+    assert_ne!(own_config, config, "fly.toml names the directory that all Machines share");
     fs::write(folder.join("fly.toml"), own_config).unwrap();
     Ok(folder)
 }
@@ -61,7 +61,7 @@ pub(crate) fn python_packages(packages: &[&str], to: &Path) -> Result<PathBuf, S
     Ok(to.join("bin/python"))
 }
 
-/// Copies a program of `tests/acceptance/python` to a folder where Machines can read it.
+/// Copies a program of `tests/acceptance/python` to a directory where Machines can read it.
 pub(crate) fn python_program(name: &str, to: &Path) -> PathBuf {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/acceptance/python").join(name);
     let copy = to.join(name);
@@ -70,7 +70,7 @@ pub(crate) fn python_program(name: &str, to: &Path) -> PathBuf {
     copy
 }
 
-/// Installs a package from PyPI in a new virtual environment and returns the folder of its module.
+/// Installs a package from PyPI in a new virtual environment and returns the directory of its module.
 pub(crate) fn python_package(package: &str, module: &str, to: &Path) -> Result<PathBuf, String> {
     python_packages(&[package], to)?;
     let versions = fs::read_dir(to.join("lib")).unwrap();

@@ -103,7 +103,7 @@ struct AcmeSetup {
     /// The management address of pebble-challtestsrv.
     names: SocketAddr,
     servers: Vec<ChildGuard>,
-    /// The folder with the servers' configurations.
+    /// The directory with the servers' configurations.
     _folder: tempfile::TempDir,
 }
 

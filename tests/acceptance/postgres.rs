@@ -16,7 +16,7 @@ pub(crate) fn server_program(name: &str) -> Option<PathBuf> {
     installed.chain(program(name)).find(|path| path.exists())
 }
 
-/// Returns a shell script that creates a database in a folder and serves it on the port from `PORT`.
+/// Returns a shell script that creates a database in a directory and serves it on the port from `PORT`.
 fn database_script(folder: &Path, initdb: &Path, postgres: &Path) -> String {
     format!(
         "cd {0} && {1} -D data.$$ -U app -A trust --locale=C -E UTF8 --no-sync >initdb.log 2>&1 && \
@@ -37,7 +37,7 @@ fn deploy_postgres(cluster: &Cluster, initdb: &Path, postgres: &Path) {
     let toml = "app = \"pg\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
                 [[services.ports]]\nport = 5432\nhandlers = [\"pg_tls\"]\n";
     fs::write(&config, toml).unwrap();
-    // PostgreSQL refuses to run as root, and Machines run as the owner of the deployed folder.
+    // PostgreSQL refuses to run as root, and Machines run as the owner of the deployed directory.
     if nix::unistd::geteuid().is_root() {
         std::os::unix::fs::chown(&folder, Some(65_534), Some(65_534)).unwrap();
     }

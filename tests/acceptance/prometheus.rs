@@ -11,7 +11,7 @@ use crate::support::{TIMEOUT, skipped};
 /// The files that use metrics.
 const METRIC_USERS: [&str; 2] = ["docs/grafana/skein.json", "docs/prometheus/alerts.yml"];
 
-/// The folders with the source of the binary's metrics.
+/// The directories with the source of the binary's metrics.
 const SOURCES: [&str; 6] = [
     "actors/api-server/src",
     "actors/node/src",
@@ -30,7 +30,7 @@ fn metrics_in(file: &Path) -> BTreeSet<String> {
     words.filter(is_metric).map(str::to_owned).collect()
 }
 
-/// Returns the text of all Rust files in a folder and its subfolders.
+/// Returns the text of all Rust files in a directory and its subfolders.
 fn source(folder: &Path) -> String {
     let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let texts = paths.filter_map(|path| match path.is_dir() {

@@ -14,7 +14,7 @@ use crate::support::process::{ChildGuard, CommandResult, program, run};
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 
 /// Deploys a server in lhr whose TLS terminates at the edge, on the shared address. Returns the address of
-/// each node's edge for it. `script` runs in the app's own folder.
+/// each node's edge for it. `script` runs in the app's own directory.
 fn deploy(cluster: &Cluster, app: &str, port: &str, options: &str, script: &str) -> [SocketAddr; 2] {
     let folder = cluster.environment.path().join(app);
     fs::create_dir_all(&folder).unwrap();

@@ -225,7 +225,7 @@ fn snapshot_that_cannot_be_written_names_the_reason() {
     cluster.skein(&["snapshot", &file, "--force"]).expect_success();
     let missing = cluster.environment.path().join("missing/page.html");
     let no_folder = cluster.skein(&["snapshot", missing.to_str().unwrap()]).refused();
-    assert!(no_folder.contains("no folder"), "{no_folder}");
+    assert!(no_folder.contains("no directory"), "{no_folder}");
 
     let mut wrong_token = cluster.environment.command();
     wrong_token

@@ -1,4 +1,4 @@
-//! Backups in a folder, their restore into another cluster or the same, and volumes that move between nodes.
+//! Backups in a directory, their restore into another cluster or the same, and volumes that move between nodes.
 
 use std::fs;
 use std::path::{Path, PathBuf};

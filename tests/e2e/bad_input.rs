@@ -196,7 +196,7 @@ fn join_token_is_refused_when_used_up_malformed_or_expired() {
     assert_eq!(cluster.get("hello", "iad-1", "/").status, 200);
 }
 
-/// Returns the command that starts a node with this name in a new folder, so that every attempt starts fresh.
+/// Returns the command that starts a node with this name in a new directory, so that every attempt starts fresh.
 fn command_to_join(cluster: &Cluster, name: &str, token: &str) -> std::process::Command {
     let folder = tempfile::tempdir_in(cluster.environment.path()).unwrap().keep();
     let mut command = cluster.environment.command();

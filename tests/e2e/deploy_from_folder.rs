@@ -1,4 +1,4 @@
-//! Tests of an app that is deployed from its folder: command, user, secrets, volumes, release command and
+//! Tests of an app that is deployed from its directory: command, user, secrets, volumes, release command and
 //! log.
 
 use std::fs;
@@ -12,7 +12,7 @@ use crate::support::node::Node;
 use crate::support::process::{CommandResult, pids_with_env, program, run};
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 
-/// A Python server that reports its user, folder and secret, and counts its starts in a file on its volume.
+/// A Python server that reports its user, directory and secret, and counts its starts in a file on its volume.
 const SERVER: &str = r#"
 import http.server, json, os
 data = "/data"
@@ -27,7 +27,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("0.0.0.0", 8080), Handler).serve_forever()
 "#;
 
-/// Creates a project with a `Procfile`. If the test runs as root, an ordinary user owns the folder.
+/// Creates a project with a `Procfile`. If the test runs as root, an ordinary user owns the directory.
 fn project(environment: &TestEnvironment, release: &str) -> PathBuf {
     let folder = environment.path().join("project");
     fs::create_dir(&folder).unwrap();
@@ -49,7 +49,7 @@ fn write_config(folder: &Path, release: &str) {
     fs::write(folder.join("fly.toml"), text).unwrap();
 }
 
-/// Runs `skein` in a folder.
+/// Runs `skein` in a directory.
 fn skein_in(cluster: &Cluster, folder: &Path, args: &[&str]) -> CommandResult {
     let mut skein = cluster.environment.command();
     run(skein.current_dir(folder).args(["--cluster", cluster.name()]).args(args), TIMEOUT * 3)

@@ -1,4 +1,4 @@
-//! Machines that run images and packed folders.
+//! Machines that run images and packed directories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually};
 
 const ONE_NODE: &[&str] = &["--regions", "iad", "--no-demo"];
 
-/// An app with a folder and images of its own.
+/// An app with a directory and images of its own.
 pub(crate) struct App {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) name: &'static str,
@@ -41,7 +41,7 @@ impl App {
         fs::write(self.folder.join(path), content).unwrap();
     }
 
-    /// `skein` in the app's folder.
+    /// `skein` in the app's directory.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = self.cluster.environment.command();
         command.current_dir(&self.folder).args(["--cluster", self.cluster.name()]).args(args);
@@ -74,7 +74,7 @@ impl App {
         self
     }
 
-    /// Runs a script in the app's folder, in which `skein` is the program for this cluster.
+    /// Runs a script in the app's directory, in which `skein` is the program for this cluster.
     #[track_caller]
     pub(crate) fn sh(&self, script: &str) -> CommandResult {
         let skein = self.command(&[]);
@@ -146,7 +146,7 @@ fn shapes() -> Vec<(&'static str, Vec<Layer>)> {
     ]
 }
 
-/// Prints all that matters about the files below the current folder.
+/// Prints all that matters about the files below the current directory.
 const LISTING: &str = "find . | sort | while read -r f; do stat -c '%N %F %a %u:%g' \"$f\"; \
                        if [ -f \"$f\" ]; then stat -c '%h %Y' \"$f\"; sha256sum \"$f\"; fi; done";
 
@@ -356,7 +356,7 @@ fn copies_of_a_folder_are_private_and_leave_out_what_is_ignored() {
     }
     assert!(!app.folder.join("pid").exists());
     let in_place = app.skein(&["deploy", "--", "python3", "-m", "http.server", "8080"]);
-    assert!(in_place.stderr.contains("2 Machines share the app's folder; --build"), "{in_place:#?}");
+    assert!(in_place.stderr.contains("2 Machines share the app's directory; --build"), "{in_place:#?}");
     assert!(app.page().contains("secret.key"));
 }
 

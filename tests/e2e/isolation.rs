@@ -136,7 +136,7 @@ fn machine_cannot_read_cluster_files_or_gain_privileges(user: User) {
     let look = format!("ls -A {0}; cat {0}/cluster.json {1}", state.display(), token.display());
     assert_eq!(inside(&look), "");
     assert_eq!(inside("grep NoNewPrivs /proc/self/status"), "NoNewPrivs:\t1\n");
-    // The socket of the app's API lies in the cluster's folder and must still be reachable.
+    // The socket of the app's API lies in the cluster's directory and must still be reachable.
     let machines = inside("curl -s -m 60 --unix-socket /.fly/api http://flaps/v1/apps/hello/machines");
     assert!(machines.contains(&machine), "{machines}");
 }

@@ -353,7 +353,7 @@ fn organization_gets_nothing_of_the_operators_release() {
         let latest = json_of(&app, "releases")[0].take();
         if latest["status"] == "rolled_back" { Ok(json_string(&latest["error"])) } else { Err(latest) }
     });
-    assert!(error.contains("the folder and the PATH"), "{error}");
+    assert!(error.contains("the directory and the PATH"), "{error}");
     assert_eq!(forged_config()["init"]["exec"][0], "sleep");
 }
 

@@ -83,7 +83,7 @@ fn wrong_scenario_or_option_is_refused_before_anything_starts() {
     refused(&["node-dyes"], "did you mean \"node-dies\"");
     refused(&["node-dies", "--sed", "1"], "--seed");
     refused(&["no/such.toml"], "no/such.toml");
-    refused(&["node-dies", "--report", "no/such/folder/a.html"], "no folder");
+    refused(&["node-dies", "--report", "no/such/folder/a.html"], "no directory");
     refused(&["node-dies", "--app", "shop"], "--cluster");
     refused(&["rolling-upgrade", "--upgrade-from", "no/such/skein"], "--upgrade-from no/such/skein");
     refused(&["rolling-upgrade", "--upgrade-from", "/"], "not an executable file");

@@ -6,7 +6,7 @@ use crate::images::App;
 use crate::support::images::Layer;
 use crate::support::{TIMEOUT, eventually};
 
-/// A running app, with a file `dump` of all byte values in its folder. The file is longer than any buffer on its way.
+/// A running app, with a file `dump` of all byte values in its directory. The file is longer than any buffer on its way.
 fn app_with_dump(name: &'static str, layer: Layer) -> App {
     let mut app = App::new(name);
     app.layout.add("1", json!({"Cmd": ["/bin/sleep", "600"]}), &[&layer.bytes()]);

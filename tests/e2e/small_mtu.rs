@@ -37,7 +37,7 @@ const APP: &str = "app = \"echo\"\n\
     [[services]]\nprotocol = \"tcp\"\ninternal_port = 7000\n[[services.ports]]\nport = 7000\n\
     [[services]]\nprotocol = \"udp\"\ninternal_port = 5000\n[[services.ports]]\nport = 5000\n";
 
-/// A node in the network namespace of its host, with its own folder.
+/// A node in the network namespace of its host, with its own directory.
 struct Server {
     _node: ChildGuard,
     environment: TestEnvironment,

@@ -218,7 +218,7 @@ impl Graph {
         Self { packages, uses, members: members.iter().map(|m| m.as_str().unwrap().to_owned()).collect() }
     }
 
-    /// Returns the folder of each crate of the workspace, by its name.
+    /// Returns the directory of each crate of the workspace, by its name.
     pub(crate) fn folders(&self) -> BTreeMap<String, PathBuf> {
         let manifest = |id: &String| PathBuf::from(self.packages[id]["manifest_path"].as_str().unwrap());
         self.members.iter().map(|id| (self.name(id), manifest(id).parent().unwrap().to_owned())).collect()
@@ -369,7 +369,7 @@ fn dependencies_come_from_crates_io_under_allowed_licences() {
             assert_eq!(package["license"], "Apache-2.0", "{id}");
             continue;
         }
-        let source = package["source"].as_str().unwrap_or("a folder");
+        let source = package["source"].as_str().unwrap_or("a directory");
         assert!(
             source.starts_with("registry+https://github.com/rust-lang/crates.io-index"),
             "{source}: {path}"

@@ -15,7 +15,7 @@ type Segments = Vec<String>;
 pub(crate) struct ModuleGraph(BTreeMap<String, Module>);
 
 struct Module {
-    /// The file, relative to the folder of the crate's source.
+    /// The file, relative to the directory of the crate's source.
     file: String,
     /// All paths that the file names.
     paths: Vec<Segments>,

@@ -161,7 +161,7 @@ END"
         );
     }
 
-    /// Runs a command of the user, in the folder of the app. Returns what it printed on both outputs.
+    /// Runs a command of the user, in the directory of the app. Returns what it printed on both outputs.
     #[track_caller]
     pub(crate) fn run(&self, command: &str) -> String {
         let output = self

@@ -1,4 +1,4 @@
-//! Starts a test cluster with `skein up`, under its own name and state folder, and stops it when the test ends.
+//! Starts a test cluster with `skein up`, under its own name and state directory, and stops it when the test ends.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// The path of the built binary.
 pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
 
-/// The environment in which one test runs `skein`: a temporary folder that contains `SKEIN_HOME`, and a unique cluster
+/// The environment in which one test runs `skein`: a temporary directory that contains `SKEIN_HOME`, and a unique cluster
 /// name. Dropping it stops the cluster.
 pub(crate) struct TestEnvironment {
     pub(crate) folder: tempfile::TempDir,
@@ -38,7 +38,7 @@ impl TestEnvironment {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         super::run_beside_others();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let folder = tempfile::Builder::new().prefix("skein-test-").tempdir().expect("a temporary folder");
+        let folder = tempfile::Builder::new().prefix("skein-test-").tempdir().expect("a temporary directory");
         allow_all_users(folder.path());
         Self {
             folder,
@@ -71,7 +71,7 @@ impl TestEnvironment {
         command
     }
 
-    /// Points `SKEIN_HOME` at the temporary folder, and removes the inherited environment variables that affect
+    /// Points `SKEIN_HOME` at the temporary directory, and removes the inherited environment variables that affect
     /// `skein`.
     fn set_environment(&self, command: &mut Command) {
         for name in

@@ -12,7 +12,7 @@ impl Disk {
     /// Mounts a file system of this size at `path`. Returns `None` if this process may not mount file
     /// systems.
     pub(crate) fn new(path: &Path, mebibytes: u32) -> Option<Self> {
-        fs::create_dir_all(path).expect("make a folder for the disk");
+        fs::create_dir_all(path).expect("make a directory for the disk");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m,mode=755"), "skein-test"]).arg(path);
         mount.status().is_ok_and(|done| done.success()).then(|| Self(path.to_owned()))

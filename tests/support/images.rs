@@ -88,7 +88,7 @@ impl Layer {
         self.entry(path, EntryType::Symlink, (0o777, 0), target.as_bytes())
     }
 
-    /// Adds files and folders of this host under their own paths, with the libraries that their programs need.
+    /// Adds files and directories of this host under their own paths, with the libraries that their programs need.
     pub(crate) fn installed(self, paths: &[impl AsRef<Path>]) -> Self {
         let script = format!(
             "find \"$@\" -xtype f -not -path '*/__pycache__/*'; \
@@ -114,7 +114,7 @@ impl Layer {
     }
 }
 
-/// A folder in the OCI image layout.
+/// A directory in the OCI image layout.
 pub(crate) struct Layout {
     pub(crate) path: PathBuf,
     images: Vec<Value>,
@@ -197,7 +197,7 @@ fn gzip(bytes: &[u8]) -> io::Result<Vec<u8>> {
     encoder.finish()
 }
 
-/// The configuration of an image that serves the folder `/www` on port 8080.
+/// The configuration of an image that serves the directory `/www` on port 8080.
 pub(crate) fn web_server() -> Value {
     json!({"Cmd": ["httpd", "-f", "-p", "8080", "-h", "/www"]})
 }

@@ -11,7 +11,7 @@ use super::cluster::{COMMAND_TIMEOUT, SKEIN, TestEnvironment};
 use super::process::{ChildGuard, CommandResult, alive, run};
 use super::{TIMEOUT, eventually};
 
-/// The first process of a host. Its arguments are the folder of its disk and the binary.
+/// The first process of a host. Its arguments are the directory of its disk and the binary.
 const INIT: &str = r#"
 cd "$0"; mkdir -p usr etc proc sys dev run opt/bin root home var/lib var/log; mkdir -p -m 1777 tmp var/tmp
 for name in bin sbin lib lib64; do ln -sfn usr/$name $name; done

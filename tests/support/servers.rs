@@ -1,4 +1,4 @@
-//! Clusters of nodes that are started as on servers, each in a folder named after its region.
+//! Clusters of nodes that are started as on servers, each in a directory named after its region.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use super::node::Node;
 use super::process::{CommandResult, run};
 use super::{TIMEOUT, eventually};
 
-/// Returns the folder of the node in `region`, and creates it if it is missing.
+/// Returns the directory of the node in `region`, and creates it if it is missing.
 pub(crate) fn folder_of(environment: &TestEnvironment, region: &str) -> PathBuf {
     let folder = environment.path().join(region);
-    fs::create_dir_all(&folder).expect("make the node's folder");
+    fs::create_dir_all(&folder).expect("make the node's directory");
     allow_all_users(&folder);
     folder
 }

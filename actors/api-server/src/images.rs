@@ -91,7 +91,7 @@ impl<'a> ImageRequest<'a> {
             return Ok(None);
         };
         let image = node.images.pin(self.app.id, image).await.map_err(for_machine)?;
-        // A deploy that runs the operator's folder in place names the image of its `fly.toml` too.
+        // A deploy that runs the operator's directory in place names the image of its `fly.toml` too.
         Ok(Some(image).filter(|image| image.is_folder || !config.metadata.contains_key(FOLDER_KEY)))
     }
 

@@ -89,7 +89,7 @@ fn retention(requested: Option<u32>, default: u32) -> Result<u32, ApiError> {
 fn check_file_system(fstype: Option<&str>) -> Result<(), ApiError> {
     match fstype {
         None | Some("" | "ext4" | FOLDER) => Ok(()),
-        Some(other) => Err(ApiError::not_supported(&format!("fstype {other:?} (volumes are folders)"))),
+        Some(other) => Err(ApiError::not_supported(&format!("fstype {other:?} (volumes are directories)"))),
     }
 }
 

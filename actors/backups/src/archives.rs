@@ -54,7 +54,7 @@ fn compress<T>(path: &Path, pack: impl FnOnce(&mut dyn Write) -> io::Result<T>) 
     Ok(packed)
 }
 
-/// Removes a file or a folder, and an unfinished copy for it.
+/// Removes a file or a directory, and an unfinished copy for it.
 async fn remove(path: PathBuf) -> io::Result<()> {
     spawn_blocking(move || {
         folder_tree::remove(&unfinished_name(&path)).and_then(|()| folder_tree::remove(&path))
@@ -72,7 +72,7 @@ impl Backups {
         part.map_err(|error| error.to_string())
     }
 
-    /// Fills the folder of a new volume of this node with files of another node.
+    /// Fills the directory of a new volume of this node with files of another node.
     pub async fn copy_from(
         &self,
         node: NodeNumber,

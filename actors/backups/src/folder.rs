@@ -1,4 +1,4 @@
-//! The files of repositories in a folder of a server. The node that has the folder also works on it for the others.
+//! The files of repositories in a directory of a server. The node that has the directory also works on it for the others.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -55,8 +55,8 @@ pub(crate) struct Found {
 pub(crate) struct FolderAnswer(pub(crate) Result<Found, BackupError>);
 
 skein_model::formats! {
-    FolderCall: "call on a folder of backups",
-    FolderAnswer: "answer about a folder of backups",
+    FolderCall: "call on a directory of backups",
+    FolderAnswer: "answer about a directory of backups",
 }
 
 /// Answers [`Query::BackupFolder`](skein_model::wire::Query::BackupFolder).

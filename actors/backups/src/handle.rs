@@ -34,9 +34,9 @@ const DEFAULT_KEEP: u32 = 14;
 /// What the backups of a node need of the node.
 pub struct BackupsConfig {
     pub node: NodeNumber,
-    /// The folder for archives on their way. It is emptied at the start.
+    /// The directory for archives on their way. It is emptied at the start.
     pub folder: PathBuf,
-    /// The folder for the keys of the repositories of this node's volumes.
+    /// The directory for the keys of the repositories of this node's volumes.
     pub keys_folder: PathBuf,
     pub data_key: DataKey,
     pub registry: RaftRegistry,
@@ -93,7 +93,7 @@ impl Backups {
         self.config.registry.state()
     }
 
-    /// Creates the folder for archives. Only the node can enter it, because volumes contain set-user-id programs.
+    /// Creates the directory for archives. Only the node can enter it, because volumes contain set-user-id programs.
     pub(crate) fn create_folder(&self) -> io::Result<()> {
         std::os::unix::fs::DirBuilderExt::mode(fs::DirBuilder::new().recursive(true), 0o700)
             .create(&self.config.folder)
@@ -123,7 +123,7 @@ impl Backups {
         Store::open(&store.map_or_else(|| self.destination().map(|(_, own)| own.store), Ok)?, patience)
     }
 
-    /// For other nodes, which reach a folder through this one.
+    /// For other nodes, which reach a directory through this one.
     pub(crate) fn vault(&self, store: &Store, key: PublicKey) -> Result<Vault, BackupError> {
         Vault::new(&store.settings, self.config.node, key)
     }
@@ -161,7 +161,7 @@ impl Backups {
         })
     }
 
-    /// Changes the plan. A new store is tried first; a folder is one of this node.
+    /// Changes the plan. A new store is tried first; a directory is one of this node.
     pub async fn set_plan(&self, change: SetBackupPlan) -> Result<(), BackupError> {
         let invalid = |text: &str| BackupError::Invalid(text.to_owned());
         let (before, known) = self.facts().backup_plan().map(|_| self.destination()).transpose()?.unzip();

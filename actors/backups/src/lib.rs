@@ -6,7 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `cipher` | the keys, the passwords of repositories, and the encryption of one object |
-//! | `store`, `s3`, `folder` | objects in a bucket or a folder |
+//! | `store`, `s3`, `folder` | objects in a bucket or a directory |
 //! | `catalog`, `opened` | which objects make a backup |
 //! | `repository`, `volumes` | the repository of a volume, and what its node does with it |
 //! | `requests`, `peers`, `jobs` | what nodes ask of each other |

@@ -1,5 +1,5 @@
 //! The [restic repository](https://restic.readthedocs.io/en/stable/100_references.html) of one volume. Each snapshot has
-//! one folder, which is named after the volume. All functions block.
+//! one directory, which is named after the volume. All functions block.
 
 mod backend;
 mod files;

@@ -27,7 +27,7 @@ pub enum Original {
     Snapshot(SnapshotId, BTreeSet<AppId>),
 }
 
-/// A file in the folder for archives of a node.
+/// A file in the directory for archives of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Archive {
     pub(crate) node: NodeNumber,
@@ -40,7 +40,7 @@ pub(crate) struct Archive {
 pub(crate) struct Vault {
     /// A [`BackupStore`] as JSON.
     pub(crate) store: String,
-    /// The node that has the store, if that is a folder.
+    /// The node that has the store, if that is a directory.
     pub(crate) keeper: NodeNumber,
     pub(crate) key: PublicKey,
 }

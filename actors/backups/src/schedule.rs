@@ -9,7 +9,7 @@ const FIRST_MS: u64 = 3_600_000;
 /// The longest wait after a failure, in milliseconds. An attempt can pause Machines, so it is not short.
 pub(crate) const RETRY_MS: u64 = 3_600_000;
 
-/// The node that makes backups: the one with the folder while it is a member, else the leader.
+/// The node that makes backups: the one with the directory while it is a member, else the leader.
 pub fn maker(facts: &Facts, leader: Option<NodeNumber>) -> Option<NodeNumber> {
     facts.backup_plan()?.node.filter(|node| facts.node(*node).is_some()).or(leader)
 }

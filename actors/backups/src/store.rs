@@ -1,4 +1,4 @@
-//! Objects in a folder or a bucket, plain or encrypted.
+//! Objects in a directory or a bucket, plain or encrypted.
 
 use std::error::Error;
 use std::fs::DirBuilder;
@@ -48,7 +48,7 @@ fn without_xml(error: &str) -> String {
 }
 
 impl Store {
-    /// Opens a store, and creates its folder if that is missing.
+    /// Opens a store, and creates its directory if that is missing.
     pub(crate) fn create(store: &BackupStore, patience: Patience) -> Result<Self, BackupError> {
         if store.is_folder() {
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&store.location);
@@ -72,7 +72,7 @@ impl Store {
             None => {
                 return Err(BackupError::unusable(
                     store,
-                    "write s3://BUCKET/PREFIX, or the absolute path of a folder on a server",
+                    "write s3://BUCKET/PREFIX, or the absolute path of a directory on a server",
                 ));
             }
         };
@@ -102,7 +102,7 @@ impl Store {
         }
     }
 
-    /// Works on a path in the store if that is a folder. A bucket needs no such work.
+    /// Works on a path in the store if that is a directory. A bucket needs no such work.
     pub(crate) async fn in_folder(
         &self,
         path: &str,

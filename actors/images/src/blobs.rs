@@ -40,7 +40,7 @@ pub(crate) fn check_space(file: &File) -> Result<(), ImageError> {
     if folder_tree::Disk::of(file)?.has_room(0) { Ok(()) } else { Err(ImageError::DiskFull) }
 }
 
-/// Creates a folder that only the node can enter. Images contain set-user-id programs.
+/// Creates a directory that only the node can enter. Images contain set-user-id programs.
 pub(crate) fn create_private(folder: PathBuf) -> io::Result<PathBuf> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     Ok(folder)

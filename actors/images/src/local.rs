@@ -1,4 +1,4 @@
-//! Images on the user's host: read from a layout or an archive, or made from a folder. All functions block.
+//! Images on the user's host: read from a layout or an archive, or made from a directory. All functions block.
 
 mod ignore;
 mod pack;
@@ -82,7 +82,7 @@ impl Place {
     }
 }
 
-/// A temporary folder for blobs.
+/// A temporary directory for blobs.
 #[derive(Debug)]
 struct Temporary(TempDir);
 

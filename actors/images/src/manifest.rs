@@ -15,7 +15,7 @@ pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 pub(crate) const MEDIA_TYPES: [&str; 4] = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_INDEX];
-/// The label of an image that is a packed folder.
+/// The label of an image that is a packed directory.
 pub(crate) const FOLDER_LABEL: &str = "dev.skein.folder";
 
 /// The architecture of this binary, by the name that images use.
@@ -212,7 +212,7 @@ impl ProcessConfig {
     /// Reads the configuration of an image.
     ///
     /// # Errors
-    /// When it is none, or the image is for another platform. A packed folder is for all.
+    /// When it is none, or the image is for another platform. A packed directory is for all.
     pub fn parse(bytes: &[u8], architecture: &str) -> Result<Self, ImageError> {
         #[derive(Deserialize)]
         struct Config {

@@ -25,7 +25,7 @@ use crate::users::ImageUser;
 /// An unpacked image. It stays on the disk until this is dropped, and then for as long as a Machine runs it.
 #[derive(Debug)]
 pub struct PreparedImage {
-    /// The folder that machine-init locks. The files are in its `root`, and in that of its [`BASE`](crate::BASE).
+    /// The directory that machine-init locks. The files are in its `root`, and in that of its [`BASE`](crate::BASE).
     pub tree: PathBuf,
     pub ownership: Ownership,
     pub process: ProcessConfig,
@@ -33,7 +33,7 @@ pub struct PreparedImage {
     _lock: File,
 }
 
-/// The folder for what one run of a Machine writes, with the folders `upper`, `work` and `merged` of an overlay.
+/// The directory for what one run of a Machine writes, with the directories `upper`, `work` and `merged` of an overlay.
 #[derive(Debug)]
 pub struct Scratch {
     pub folder: PathBuf,
@@ -137,7 +137,7 @@ impl Images {
         Ok(PreparedImage { tree, ownership, process, user, _lock: lock })
     }
 
-    /// Creates the folder for the next run of a Machine. Blocks.
+    /// Creates the directory for the next run of a Machine. Blocks.
     ///
     /// # Errors
     /// When the disk fails.
@@ -146,7 +146,7 @@ impl Images {
         for name in ["upper", "work", "merged"] {
             fs::create_dir(folder.join(name))?;
         }
-        // The top of an overlay has the attributes of its upper folder.
+        // The top of an overlay has the attributes of its upper directory.
         image.ownership.on_server(0, 0).apply(&File::open(folder.join("upper"))?, 0o755)?;
         Ok(Scratch { folder, _lock: lock })
     }

@@ -1,7 +1,7 @@
-//! The unpacked images of a node, and the folders to which running Machines write.
+//! The unpacked images of a node, and the directories to which running Machines write.
 //!
-//! Each is a folder that its users lock with `flock`: the node while it starts a Machine, and machine-init for as long
-//! as the Machine runs. The locks therefore hold across a restart of the node, and a folder without one can be removed.
+//! Each is a directory that its users lock with `flock`: the node while it starts a Machine, and machine-init for as long
+//! as the Machine runs. The locks therefore hold across a restart of the node, and a directory without one can be removed.
 
 pub(crate) mod sharing;
 
@@ -20,7 +20,7 @@ use crate::blobs::create_private;
 use crate::error::ImageError;
 use crate::ids::{self, IDS_PER_RANGE};
 
-/// The folder with the files of the image.
+/// The directory with the files of the image.
 pub(crate) const ROOT: &str = "root";
 /// A file with the id of the boot in which the tree was unpacked. It exists until the tree is on the disk, so that a
 /// Machine need not wait for that, and a tree that a power loss has damaged is not used.
@@ -115,7 +115,7 @@ impl Trees {
         Ok(lock)
     }
 
-    /// Creates and locks a folder that is removed once its locks are gone.
+    /// Creates and locks a directory that is removed once its locks are gone.
     pub(crate) fn create_run(&self, name: &str) -> io::Result<(PathBuf, File)> {
         let folder = tempfile::Builder::new().prefix(&format!("{name}-")).tempdir_in(&self.runs)?.keep();
         let lock = lock(&folder)?;
@@ -147,7 +147,7 @@ impl Trees {
         Ok(())
     }
 
-    /// The folders of the Machines that run.
+    /// The directories of the Machines that run.
     pub(crate) fn runs_in_use(&self) -> io::Result<Vec<(MachineId, PathBuf)>> {
         let mut runs = Vec::new();
         for entry in fs::read_dir(&self.runs)? {
@@ -162,11 +162,11 @@ impl Trees {
         Ok(runs)
     }
 
-    /// Removes the folders of runs that have ended, and discarded trees. That needs no free space.
+    /// Removes the directories of runs that have ended, and discarded trees. That needs no free space.
     pub(crate) fn sweep_runs(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.runs)? {
             let run = entry?.path();
-            // A new folder is locked a moment after it was made.
+            // A new directory is locked a moment after it was made.
             if age(&run)? > Duration::from_secs(1) && lock_if_unused(&run)?.is_some() {
                 folder_tree::remove(&run)?;
             }

@@ -1,8 +1,8 @@
-//! Applies the layers of an image to one folder, by the rules of the
+//! Applies the layers of an image to one directory, by the rules of the
 //! [image specification](https://github.com/opencontainers/image-spec/blob/main/layer.md).
 //!
-//! The node has more rights than the author of a layer. Every folder is therefore resolved inside the root, and every
-//! entry is made by its name in an open folder, without following a link.
+//! The node has more rights than the author of a layer. Every directory is therefore resolved inside the root, and every
+//! entry is made by its name in an open directory, without following a link.
 
 mod layer;
 mod source;
@@ -20,7 +20,7 @@ use crate::error::ImageError;
 use crate::progress::Progress;
 use crate::trees::Ownership;
 
-/// Unpacks layers, the lowest first, into an empty folder. Blocks.
+/// Unpacks layers, the lowest first, into an empty directory. Blocks.
 pub(crate) fn unpack(
     layers: &[PathBuf],
     folder: &Path,

@@ -10,7 +10,7 @@
 //! | `actor` | the actor of one Machine: carries out what its lifecycle decides |
 //! | `run` | one run: a process or an external server, with its checks |
 //! | `state` | the stored Machines, the table of all Machines, and the messages of their actors |
-//! | `volumes` | the folders of volumes |
+//! | `volumes` | the directories of volumes |
 //! | `processes` | the node's side of processes: starting `machine-init` processes, talking to them, commands, isolation |
 //! | `log` | the output of Machines |
 //! | `config` | the settings of callers, and their validation |

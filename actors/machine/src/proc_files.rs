@@ -33,7 +33,7 @@ pub(crate) struct Mount {
     pub(crate) source: String,
 }
 
-/// The mounts of the process with this folder in `/proc`; none if it has ended.
+/// The mounts of the process with this directory in `/proc`; none if it has ended.
 pub(crate) fn mounts(process: &Path) -> Vec<Mount> {
     let parse = |line: &str| {
         let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;

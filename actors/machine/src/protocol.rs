@@ -70,7 +70,7 @@ pub struct Launch {
     pub kill_signal: i32,
     /// The time between that signal and SIGTERM, in milliseconds.
     pub kill_timeout_ms: u64,
-    /// The folder of the control group that all processes except machine-init join.
+    /// The directory of the control group that all processes except machine-init join.
     pub cgroup: Option<PathBuf>,
     /// The user namespace of the processes. It takes the place of [`Process::run_as`].
     pub users: Option<UserMap>,
@@ -109,7 +109,7 @@ pub struct ImageMount {
     pub tree: PathBuf,
     /// As in [`skein_images::Scratch`].
     pub scratch: PathBuf,
-    /// Where a packed folder appears among the server's files; `None` for an image that is the whole file system.
+    /// Where a packed directory appears among the server's files; `None` for an image that is the whole file system.
     pub at: Option<PathBuf>,
     /// The ids that the node has for the image's root, and for the user of the first process.
     pub root: RunAs,
@@ -118,7 +118,7 @@ pub struct ImageMount {
     pub files: Vec<WrittenFile>,
 }
 
-/// The source of the overlay for the run with this folder. Unlike its environment, no program can change that.
+/// The source of the overlay for the run with this directory. Unlike its environment, no program can change that.
 pub(crate) fn mount_source(scratch: &Path) -> String {
     format!("image-{}", scratch.file_name().unwrap_or_default().display())
 }
@@ -150,11 +150,11 @@ pub struct NamespaceSettings {
     pub hostname: String,
     /// The address in the private network.
     pub address: Ipv6Addr,
-    /// A folder of this host with a socket to the API. The Machine sees the socket as `/.fly/api`.
+    /// A directory of this host with a socket to the API. The Machine sees the socket as `/.fly/api`.
     pub api: Option<PathBuf>,
-    /// Folders and files of this host that the Machine does not see.
+    /// Directories and files of this host that the Machine does not see.
     pub hidden: Vec<PathBuf>,
-    /// Folders of this host, and where the Machine sees them.
+    /// Directories of this host, and where the Machine sees them.
     pub mounts: Vec<(PathBuf, PathBuf)>,
     pub image: Option<ImageMount>,
 }
@@ -268,7 +268,7 @@ pub enum FromInit {
     /// The answer to [`ToInit::Adopt`] of a machine-init that has begun to stop the Machine by itself. The Machine can't
     /// be taken over, and the socket closes when no process is left.
     Stopping,
-    /// Brings a descriptor of the Machine's root folder.
+    /// Brings a descriptor of the Machine's root directory.
     Root,
 }
 
@@ -321,8 +321,8 @@ skein_model::formats! {
     FromInit: "message of machine-init",
 }
 
-/// Opens the folder of a socket, and returns it with a short path to the socket. This process can use the
-/// path while the folder is open. The kernel permits at most 107 bytes for the path of a socket (`unix(7)`).
+/// Opens the directory of a socket, and returns it with a short path to the socket. This process can use the
+/// path while the directory is open. The kernel permits at most 107 bytes for the path of a socket (`unix(7)`).
 pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(File, PathBuf)> {
     let (Some(folder), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());

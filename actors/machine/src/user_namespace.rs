@@ -21,7 +21,7 @@ use skein_images::ids::{ALL_IDS, IDS_PER_RANGE};
 use crate::protocol::RunAs;
 
 /// The user of the processes of organizations, and of a root node's Machines for which the operator has
-/// chosen neither a user nor a folder.
+/// chosen neither a user nor a directory.
 pub const NOBODY: RunAs = RunAs { uid: 65534, gid: 65534 };
 
 /// A shell script that gives users and groups to the namespace of the process whose id is the first argument. The other

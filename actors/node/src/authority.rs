@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The format level from which the registry can store the authority for private names.
 const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
 
-/// The command that creates the authority: the one that is `saved` in a folder, or one with a new key.
+/// The command that creates the authority: the one that is `saved` in a directory, or one with a new key.
 pub(super) fn app_authority_command(
     base_domain: &str,
     saved: Option<&Path>,

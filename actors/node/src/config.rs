@@ -118,7 +118,7 @@ pub struct NodeConfig {
     /// The same for port 443.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_https_port: Option<u16>,
-    /// A folder with the authority for the names of apps, which a new cluster takes instead of creating one.
+    /// A directory with the authority for the names of apps, which a new cluster takes instead of creating one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app_authority: Option<PathBuf>,
     /// The collectors that receive spans, as one string or a list: OTLP over gRPC, for example `http://127.0.0.1:4317`,
@@ -400,7 +400,7 @@ impl NodeConfig {
     /// Adds `file`, from which this configuration was read, and the files that it names to
     /// [`Self::hide_from_machines`]. The configuration contains the join token and the key of the ACME account.
     pub fn hiding_own_files(mut self, file: &Path) -> Self {
-        // A link may be in a folder that Machines do not have, and `/dev/stdin` is no file at all.
+        // A link may be in a directory that Machines do not have, and `/dev/stdin` is no file at all.
         let files = [file].into_iter().chain(self.acme.root.as_deref());
         let files = files.filter_map(|file| file.canonicalize().ok()).filter(|file| file.is_file());
         self.hide_from_machines.extend(files);

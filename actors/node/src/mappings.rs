@@ -176,7 +176,7 @@ mod tests {
         let path = data_dir.join("mappings.json");
         let [public, connect] = ["203.0.113.1:80", "127.0.0.1:40000"].map(|address| address.parse().unwrap());
         let mut mappings = BTreeMap::new();
-        assert!(save(&path, &mut mappings, public, connect).is_err(), "the folder is missing");
+        assert!(save(&path, &mut mappings, public, connect).is_err(), "the directory is missing");
         assert!(mappings.is_empty());
 
         std::fs::create_dir(&data_dir).unwrap();

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use skein_cluster::certificates::root_pem;
 use skein_model::facts::Facts;
 
-/// The folder of the socket and the certificates, as Machines see it.
+/// The directory of the socket and the certificates, as Machines see it.
 const FOLDER_IN_MACHINE: &str = "/.fly/node";
 /// The roots of the cluster's authorities.
 const OWN_ROOTS: &str = "ca.pem";
@@ -20,7 +20,7 @@ const ALL_ROOTS: &str = "ca-bundle.pem";
 /// Creates the certificate files.
 #[derive(Debug, Clone)]
 pub(super) struct TrustedRoots {
-    /// The folder of the files that Machines share by hard links.
+    /// The directory of the files that Machines share by hard links.
     folder: PathBuf,
     /// The certificates that this host trusts, as PEM; empty if it has no such file.
     system: Vec<u8>,
@@ -37,7 +37,7 @@ impl TrustedRoots {
         Self { folder, system: system.unwrap_or_default() }
     }
 
-    /// Puts the files into a Machine's folder, and returns the environment variables that name them.
+    /// Puts the files into a Machine's directory, and returns the environment variables that name them.
     pub(super) fn link(&self, facts: &Facts, machine: &Path) -> io::Result<BTreeMap<String, String>> {
         let authorities = [facts.app_authority(), facts.private_authority()];
         let own: String = authorities.into_iter().flatten().map(|authority| root_pem(authority)).collect();

@@ -89,7 +89,7 @@ pub enum RolloutError {
     #[error("the {0} was interrupted")]
     Interrupted(&'static str),
     #[error(
-        "Machine {0} uses a folder or a user of its server; fork its volume with `skein volumes fork`, and deploy again"
+        "Machine {0} uses a directory or a user of its server; fork its volume with `skein volumes fork`, and deploy again"
     )]
     Immovable(MachineId),
     #[error("Machine {0} was started during the move, so the copy may lack data")]

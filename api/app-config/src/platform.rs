@@ -44,7 +44,7 @@ pub(super) fn check(setting: Setting<'_>) -> Option<Finding> {
 
 /// The only note on a key that can have an effect.
 pub const SIZE_NOTE: &str =
-    "this size is enforced only for an image or a packed folder, on nodes with cgroups";
+    "this size is enforced only for an image or a packed directory, on nodes with cgroups";
 
 fn error_finding(error: impl std::fmt::Display) -> Finding {
     Finding::error(error.to_string())

@@ -13,9 +13,9 @@ pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupStore {
-    /// `s3://BUCKET/PREFIX`, or the absolute path of a folder on a server.
+    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory on a server.
     pub location: String,
-    /// The node that has the folder. By default, the node that gets the call.
+    /// The node that has the directory. By default, the node that gets the call.
     pub node: Option<NodeName>,
     /// The URL of a service other than Amazon's.
     pub endpoint: Option<String>,
@@ -53,7 +53,7 @@ pub struct SetBackupPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPlanJson {
     pub location: String,
-    /// The node that has the folder.
+    /// The node that has the directory.
     pub node: Option<NodeName>,
     /// 0 if backups are made only on request.
     pub every_seconds: u64,
@@ -62,7 +62,7 @@ pub struct BackupPlanJson {
     pub last_complete_at: Option<String>,
     /// What has gone wrong since the last complete backup.
     pub trouble: Option<String>,
-    /// The volumes on the node that has the folder.
+    /// The volumes on the node that has the directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes_beside_backups: Vec<NamedVolumeJson>,
     /// The volumes of removed nodes whose last copies are kept.

@@ -329,7 +329,7 @@ pub struct ReleaseJson {
     pub who: String,
     /// RFC 3339.
     pub created_at: String,
-    /// The image with its digest, or the folder.
+    /// The image with its digest, or the directory.
     pub source: String,
     #[serde(default)]
     pub counts: BTreeMap<ProcessGroup, BTreeMap<String, u32>>,

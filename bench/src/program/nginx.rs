@@ -41,7 +41,7 @@ fn start_with_tls(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
         "ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {0}; ssl_certificate_key {0};",
         file.display()
     );
-    // nginx reads the file while it starts, so its folder must outlive this function.
+    // nginx reads the file while it starts, so its directory must outlive this function.
     let started = start_chain("nginx, TLS", app, 1, &settings, HEADERS)?;
     Ok(match started {
         StartResult::Running(running) => StartResult::Running(running.with_folder(folder)),

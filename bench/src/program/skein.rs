@@ -128,7 +128,7 @@ fn start_machine(args: &Args, isolation: &str, listen: &str) -> anyhow::Result<S
     let flags = [&common[..], &["--isolation", isolation]].concat();
     let cluster = Cluster::up(&args.skein, Cores::Proxy, &flags)?;
     // Machines of a node that runs as root run as the user `nobody`, which may not have access to every
-    // folder.
+    // directory.
     let app = cluster.home().join("app");
     std::fs::copy(std::env::current_exe()?, &app).context("copy this binary")?;
     std::fs::set_permissions(cluster.home(), Permissions::from_mode(0o755))?;
@@ -274,7 +274,7 @@ impl Cluster {
         Ok((String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?))
     }
 
-    /// Returns a folder that is removed with the cluster.
+    /// Returns a directory that is removed with the cluster.
     pub(crate) fn home(&self) -> &Path {
         self.home.path()
     }

@@ -31,7 +31,7 @@ while True:
     if now - last > 0.02: print((now - last) * 1000, file=pauses)
     last = now";
 
-/// A node whose backups go to the folder `skein`, beside the repository `restic`.
+/// A node whose backups go to the directory `skein`, beside the repository `restic`.
 struct Bench {
     cluster: Cluster,
     volume: PathBuf,

@@ -123,7 +123,7 @@ pub(super) async fn start(args: &Args) -> anyhow::Result<Report> {
         (0..args.rounds).map(|_| Ok((bench.start_and_stop(&of_image)?, bench.start_and_stop(&of_folder)?)));
     let (image, folder) = rounds.collect::<anyhow::Result<_>>()?;
     let rounds =
-        [("skein", "skein machines start", image), ("from a folder", "skein machines start", folder)];
+        [("skein", "skein machines start", image), ("from a directory", "skein machines start", folder)];
     Ok(bench.report(
         "start a Machine from an image",
         "ms",

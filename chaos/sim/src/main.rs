@@ -57,7 +57,7 @@ enum Command {
     },
     /// Measures gossip for several cluster sizes and loss rates, and writes a table and a plot.
     Figures {
-        /// The output folder.
+        /// The output directory.
         #[arg(long)]
         out: std::path::PathBuf,
         /// The numbers of nodes.

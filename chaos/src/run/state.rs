@@ -1,5 +1,5 @@
 //! The state of a run. Each observation is applied by a synchronous function, which returns the entries of the
-//! time line that follow from it. The tasks that observe are in the other files of this folder.
+//! time line that follow from it. The tasks that observe are in the other files of this directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -132,7 +132,7 @@ impl AppSpec {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WritesPlace {
     Volume,
-    /// In a folder of this host, which all Machines can use.
+    /// In a directory of this host, which all Machines can use.
     Folder(String),
 }
 

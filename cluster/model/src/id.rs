@@ -166,13 +166,13 @@ text_id!(VolumeName, "volume name", "use 1 to 30 letters, digits and underscores
     .contains(&v.len())
     && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'));
 text_id!(
-    /// The id of a volume, for example `vol_01hmx5q9`. It is used as a folder name.
+    /// The id of a volume, for example `vol_01hmx5q9`. It is used as a directory name.
     VolumeId, "volume id", "it begins with vol_, and 8 to 40 lower-case letters and digits follow",
     |v| v.strip_prefix("vol_").is_some_and(is_folder_name)
 );
 
 text_id!(
-    /// The id of a volume snapshot, for example `vs_01macyhjtkm2ptxgx90qxmmjht3`. It is used as a folder
+    /// The id of a volume snapshot, for example `vs_01macyhjtkm2ptxgx90qxmmjht3`. It is used as a directory
     /// name, and ends with the number of the node that stores the snapshot.
     SnapshotId, "snapshot id", "it begins with vs_, and 27 or more lower-case letters and digits follow",
     |v| v.strip_prefix("vs_").is_some_and(|rest| {

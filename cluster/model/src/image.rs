@@ -88,7 +88,7 @@ pub struct Blob {
 pub struct PinnedImage {
     /// The digest of the manifest for the architecture of the Machine's node.
     pub digest: Digest,
-    /// Whether it is a packed folder, which runs over the server's own programs.
+    /// Whether it is a packed directory, which runs over the server's own programs.
     #[serde(default)]
     pub is_folder: bool,
     /// The image's `STOPSIGNAL`.

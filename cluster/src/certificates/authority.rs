@@ -66,7 +66,7 @@ impl std::fmt::Debug for RootCa {
 }
 
 impl RootCa {
-    /// The file with the certificate, as PEM, in the folder of a saved root.
+    /// The file with the certificate, as PEM, in the directory of a saved root.
     pub const CERTIFICATE_FILE: &str = "ca.pem";
 
     /// Generates a root (ECDSA P-256) for names below `domain`.
@@ -99,7 +99,7 @@ impl RootCa {
         Self::from_der(authority.certificate.clone().into(), data_key.open(CONTEXT, &authority.key)?)
     }
 
-    /// Reads the root that [`Self::save`] has written to a folder.
+    /// Reads the root that [`Self::save`] has written to a directory.
     ///
     /// # Errors
     /// [`RootError::Unusable`] if a file is missing or damaged.
@@ -109,7 +109,7 @@ impl RootCa {
         Self::from_der(certificate, std::fs::read(folder.join(KEY_FILE)).map_err(unusable)?)
     }
 
-    /// Writes the certificate and the key, which only the owner can read, to an empty folder.
+    /// Writes the certificate and the key, which only the owner can read, to an empty directory.
     pub fn save(&self, folder: &Path) -> std::io::Result<()> {
         let pem = certificate_pem(&self.certificate);
         let files = [

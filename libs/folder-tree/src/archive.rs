@@ -1,16 +1,16 @@
 //! Packs a tree into a stream of bytes, and unpacks it, with everything that a [copy](crate::copy()) keeps.
 //!
 //! The stream follows the walk through the tree, and has names but no paths. So a tree can have any depth, and no
-//! stream can name a place outside its folder. Numbers have eight bytes, most significant first, and a text has its
+//! stream can name a place outside its directory. Numbers have eight bytes, most significant first, and a text has its
 //! length before it. After [`MAGIC`], each record begins with its kind:
 //!
 //! | kind | followed by |
 //! |---|---|
 //! | [`FOLDER`] | name |
-//! | [`END`] | properties of the folder |
+//! | [`END`] | properties of the directory |
 //! | [`FILE`] | name, link number or 0, mode, content, properties |
 //! | [`LINK`] | name, link number, 1 for the file's last name |
-//! | [`SENT`] | name, link number or 0, name in the folder of [`pack_ahead`], properties |
+//! | [`SENT`] | name, link number or 0, name in the directory of [`pack_ahead`], properties |
 //!
 //! The content is the target of a symbolic link, the number of a device, or the length of a regular file and its
 //! ranges with data: length, offset and bytes, until a length of 0.
@@ -53,11 +53,11 @@ pub struct SentAhead {
     files: BTreeMap<FileId, Stamp>,
 }
 
-/// Writes the folder `from` to `to`, without the contents that were `sent` and have not changed since. Nothing may
-/// change the folder meanwhile.
+/// Writes the directory `from` to `to`, without the contents that were `sent` and have not changed since. Nothing may
+/// change the directory meanwhile.
 ///
 /// # Errors
-/// When a part of the folder can't be read, or `to` fails.
+/// When a part of the directory can't be read, or `to` fails.
 pub fn pack(from: &Path, to: &mut dyn Write, mut sent: Option<SentAhead>) -> io::Result<()> {
     if let Some(sent) = &mut sent {
         sent.scanner.begin()?;
@@ -77,7 +77,7 @@ pub fn pack(from: &Path, to: &mut dyn Write, mut sent: Option<SentAhead>) -> io:
     })
 }
 
-/// Writes the contents of the files of `from`, which may change meanwhile, as one flat folder. What can't be read now is
+/// Writes the contents of the files of `from`, which may change meanwhile, as one flat directory. What can't be read now is
 /// left to [`pack`].
 ///
 /// # Errors
@@ -195,11 +195,11 @@ fn copy_exactly(from: &mut dyn Read, to: &mut dyn Write, length: u64) -> io::Res
     if copied == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// Creates the folder `to` from the output of [`pack`]. It takes files from `ahead`, which is the unpacked output of
+/// Creates the directory `to` from the output of [`pack`]. It takes files from `ahead`, which is the unpacked output of
 /// [`pack_ahead`].
 ///
 /// # Errors
-/// When the stream is damaged or a file can't be written. The folder with the
+/// When the stream is damaged or a file can't be written. The directory with the
 /// [`unfinished_name`](crate::unfinished_name) of `to` is then left for the caller to remove.
 pub fn unpack(
     from: &mut dyn Read,

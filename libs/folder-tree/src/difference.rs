@@ -76,7 +76,7 @@ impl Difference {
                     mknodat(entry.handle, name, FileType::CharacterDevice, Mode::empty(), 0)?;
                 }
                 properties.apply_times(entry.handle)?;
-                // The time of a folder is that of its last entry's unpacking.
+                // The time of a directory is that of its last entry's unpacking.
                 let timeless = |properties| Properties { accessed: 0, modified: 0, ..properties };
                 if open_folders.is_empty() || timeless(properties) != timeless(Properties::read(twin)?) {
                     return Ok(());
@@ -95,14 +95,14 @@ fn names(folder: &File) -> io::Result<BTreeSet<std::ffi::OsString>> {
     fs::read_dir(proc_path(folder))?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
-/// Walks through `tree`, with what `base` has at the same place. The twin of a folder is a folder.
+/// Walks through `tree`, with what `base` has at the same place. The twin of a directory is a directory.
 fn walk_beside(
     tree: &Path,
     base: &Path,
     mut visit: impl FnMut(Step<'_>, Option<&File>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut cursor = Cursor::new(File::open(base)?);
-    // For each open folder of the tree, whether the base has it.
+    // For each open directory of the tree, whether the base has it.
     let mut has_twins = Vec::new();
     walk(tree, |step| {
         let find = |name: &OsStr| match has_twins.last() {

@@ -1,4 +1,4 @@
-//! The operations that work on a folder where it is.
+//! The operations that work on a directory where it is.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,17 +12,17 @@ use rustix::io::Errno;
 use crate::metadata;
 use crate::walk::{Step, at, walk};
 
-/// The disk space of a folder, in bytes. A file with several names counts once.
+/// The disk space of a directory, in bytes. A file with several names counts once.
 ///
 /// # Errors
-/// When the folder is missing, or a part of it can't be read.
+/// When the directory is missing, or a part of it can't be read.
 pub fn size(folder: &Path) -> io::Result<u64> {
     let mut size = 0;
     add_size(folder, &mut size)?;
     Ok(size)
 }
 
-/// Adds the [`size`] of a folder to `sum`. After an error, that has what was counted until then.
+/// Adds the [`size`] of a directory to `sum`. After an error, that has what was counted until then.
 pub fn add_size(folder: &Path, sum: &mut u64) -> io::Result<()> {
     let mut links = LinkCounts::default();
     walk(&resolve(folder)?, |step| {
@@ -37,7 +37,7 @@ pub fn add_size(folder: &Path, sum: &mut u64) -> io::Result<()> {
     })
 }
 
-/// Removes a folder with its content, including folders that their owner may not read or write. A folder that
+/// Removes a directory with its content, including directories that their owner may not read or write. A directory that
 /// does not exist is no error.
 ///
 /// # Errors
@@ -65,12 +65,12 @@ pub fn remove(folder: &Path) -> io::Result<()> {
     })
 }
 
-/// Gives a folder and its content to a user. The folder itself is last, so its owner shows whether the change
-/// is complete. A file that also has a name outside of the folder keeps its owner, because it may be anybody's.
+/// Gives a directory and its content to a user. The directory itself is last, so its owner shows whether the change
+/// is complete. A file that also has a name outside of the directory keeps its owner, because it may be anybody's.
 /// Linux clears the set-user-id bit of each file that is changed.
 ///
 /// # Errors
-/// When the folder is missing, or an owner can't be changed.
+/// When the directory is missing, or an owner can't be changed.
 pub fn change_owner(folder: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let mut links = LinkCounts::default();
     walk(&resolve(folder)?, |step| match step {
@@ -82,15 +82,15 @@ pub fn change_owner(folder: &Path, uid: u32, gid: u32) -> io::Result<()> {
     })
 }
 
-/// Writes the names in a folder to the disk. A new or renamed entry survives a power loss only after this.
+/// Writes the names in a directory to the disk. A new or renamed entry survives a power loss only after this.
 ///
 /// # Errors
-/// When the folder is missing, or the disk fails.
+/// When the directory is missing, or the disk fails.
 pub fn sync_names(folder: &Path) -> io::Result<()> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| at(folder, &error))
 }
 
-/// Follows the links in a trusted path. An operator may have moved a folder to another disk.
+/// Follows the links in a trusted path. An operator may have moved a directory to another disk.
 pub(crate) fn resolve(folder: &Path) -> io::Result<std::path::PathBuf> {
     folder.canonicalize().map_err(|error| at(folder, &error))
 }

@@ -1,10 +1,10 @@
-//! Copies, packs, measures and removes folders that another user can change at the same time.
+//! Copies, packs, measures and removes directories that another user can change at the same time.
 //!
-//! The caller's path has to be trusted, but nothing below it. Each entry is opened by its name in a folder that
+//! The caller's path has to be trusted, but nothing below it. Each entry is opened by its name in a directory that
 //! is open already, links are never followed, and all further work uses the descriptor. The depth of a tree is
 //! not limited by the stack, the length of paths or the number of descriptors.
 //!
-//! [`Root`] is for a folder that is the root of another file system, where links are followed and stay inside.
+//! [`Root`] is for a directory that is the root of another file system, where links are followed and stay inside.
 //!
 //! All functions block, and need `/proc`. An error names the entry at which it occurred.
 

@@ -1,4 +1,4 @@
-//! Resolves paths in a folder as a process would whose root it is. No link and no `..` leads outside.
+//! Resolves paths in a directory as a process would whose root it is. No link and no `..` leads outside.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -11,7 +11,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// The maximum number of links to missing folders that are followed for one path.
+/// The maximum number of links to missing directories that are followed for one path.
 const MAX_LINKS: usize = 8;
 /// How often a path is resolved again, which the kernel asks for after any rename or mount on the host.
 const MAX_TRIES: usize = 1_000;
@@ -34,7 +34,7 @@ impl Owner {
     }
 }
 
-/// An open folder. All methods fail with the kernel's error.
+/// An open directory. All methods fail with the kernel's error.
 #[derive(Debug)]
 pub struct Root(File);
 
@@ -56,7 +56,7 @@ impl Root {
         Ok(opened.unwrap_or(Err(Errno::AGAIN))?.into())
     }
 
-    /// Opens a folder. The folders that are missing are created for `owner`, also the targets of links.
+    /// Opens a directory. The directories that are missing are created for `owner`, also the targets of links.
     pub fn create_folder(&self, path: &Path, owner: Owner) -> io::Result<File> {
         self.create_through_links(path, owner, &mut 0)
     }

@@ -55,7 +55,7 @@ impl Stamp {
 /// An entry of a tree, without the content of a regular file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Item {
-    /// 0 for the tree's own folder.
+    /// 0 for the tree's own directory.
     pub depth: usize,
     pub name: OsString,
     pub id: FileId,
@@ -121,7 +121,7 @@ impl Scanner {
         })
     }
 
-    /// Visits each folder before its entries, and those in the order of their names. The descriptor is for
+    /// Visits each directory before its entries, and those in the order of their names. The descriptor is for
     /// [`open_content`](crate::open_content).
     pub fn scan(&mut self, mut visit: impl FnMut(Item, &File) -> io::Result<()>) -> io::Result<()> {
         self.begin()?;

@@ -19,13 +19,13 @@ use crate::scan::{FileId, Item};
 use crate::walk::{Cursor, at, open_handle};
 use crate::{remove, sync_names};
 
-/// The entries of the folder with the temporary name: the tree, and the files that have yet to get a name in it.
+/// The entries of the directory with the temporary name: the tree, and the files that have yet to get a name in it.
 const TREE: &str = "tree";
 const CONTENTS: &str = "contents";
 /// The mode of a file until it gets its own.
 pub(crate) const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
 
-/// The name of a folder while it is copied or removed. Such a folder can be removed after a crash.
+/// The name of a directory while it is copied or removed. Such a directory can be removed after a crash.
 pub fn unfinished_name(folder: &Path) -> PathBuf {
     folder.with_extension("part")
 }
@@ -34,10 +34,10 @@ pub fn unfinished_name(folder: &Path) -> PathBuf {
 #[derive(Debug)]
 #[must_use = "the copy has its name only after `finish`"]
 pub struct UnfinishedCopy {
-    /// The folder with the temporary name. `syncfs` reports the failures of all writes since it was opened.
+    /// The directory with the temporary name. `syncfs` reports the failures of all writes since it was opened.
     staging: File,
     to: PathBuf,
-    /// Those of the copied folder itself.
+    /// Those of the copied directory itself.
     properties: Properties,
 }
 
@@ -45,7 +45,7 @@ impl UnfinishedCopy {
     /// Writes the copy to the disk, and gives it its name. It survives a power loss once this has returned.
     ///
     /// # Errors
-    /// When the disk fails or is full. The caller should [`remove`] the folders of both names then.
+    /// When the disk fails or is full. The caller should [`remove`] the directories of both names then.
     pub fn finish(self) -> io::Result<()> {
         let path = unfinished_name(&self.to);
         remove(&path.join(CONTENTS))?;
@@ -54,7 +54,7 @@ impl UnfinishedCopy {
             syncfs(&self.staging)?;
             let tree = File::open(path.join(TREE))?;
             fs::rename(path.join(TREE), &self.to)?;
-            // After the rename, for which a user other than root needs the right to write to the folder.
+            // After the rename, for which a user other than root needs the right to write to the directory.
             self.properties.apply(&tree)?;
             tree.sync_all()?;
             fs::remove_dir(&path)
@@ -64,7 +64,7 @@ impl UnfinishedCopy {
     }
 }
 
-/// The folder with the [`unfinished_name`]. No other user can enter it. The caller removes it unless it is finished.
+/// The directory with the [`unfinished_name`]. No other user can enter it. The caller removes it unless it is finished.
 #[derive(Debug)]
 pub struct Staging {
     folder: File,
@@ -77,7 +77,7 @@ pub(crate) fn damaged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the archive is damaged, or of a later release")
 }
 
-/// Refuses a name that could lead out of its folder.
+/// Refuses a name that could lead out of its directory.
 pub(crate) fn check_name(name: &OsStr) -> io::Result<()> {
     if name.as_encoded_bytes().contains(&b'/') || name == "." || name == ".." {
         Err(damaged())
@@ -130,7 +130,7 @@ impl Staging {
         self.cursor.descend(open_handle(self.cursor.folder(), name)?)
     }
 
-    /// Gives a content a name in the current folder.
+    /// Gives a content a name in the current directory.
     pub(crate) fn add_name(&self, content: &str, name: &OsStr, is_last: bool) -> io::Result<()> {
         if is_last {
             // The original may have as many names as the file system allows.

@@ -13,7 +13,7 @@ use skein_testing::skipped;
 use super::*;
 use crate::walk::{Step, walk};
 
-/// A temporary folder with a `volume`, a folder `outside` with a file `secret`, and a place for a `copy`.
+/// A temporary directory with a `volume`, a directory `outside` with a file `secret`, and a place for a `copy`.
 struct Folders {
     volume: PathBuf,
     outside: PathBuf,
@@ -142,7 +142,7 @@ fn finished_copy_is_on_the_disk() {
         dirty_pages(&new).is_some_and(|pages| pages > 0)
     });
     if !reports_pages {
-        return skipped("copy on the disk", "the temporary folder does not report unwritten pages");
+        return skipped("copy on the disk", "the temporary directory does not report unwritten pages");
     }
     fs::write(volume.join("db"), vec![1; 1 << 20]).unwrap();
     copy_all(&volume, &copy).unwrap();
@@ -218,7 +218,7 @@ fn set_user_id_bit_is_kept_only_with_the_owner() {
 #[test]
 fn owner_is_changed_inside_the_folder_only() {
     if !is_root() {
-        return skipped("owner of a folder's files", "not root");
+        return skipped("owner of a directory's files", "not root");
     }
     let Folders { volume, outside, _dir, .. } = folders();
     fs::create_dir(volume.join("sub")).unwrap();
@@ -236,7 +236,7 @@ fn owner_is_changed_inside_the_folder_only() {
 
 #[test]
 fn folder_that_becomes_a_link_during_the_copy_is_not_followed() {
-    // The copy asks before each step whether it is cancelled. Each round swaps the folder at another step.
+    // The copy asks before each step whether it is cancelled. Each round swaps the directory at another step.
     for swap_at in 0..5 {
         let Folders { volume, outside, copy: to, _dir } = folders();
         fs::create_dir(volume.join("sub")).unwrap();

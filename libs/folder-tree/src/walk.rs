@@ -9,10 +9,10 @@ use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags, openat};
 
-/// The number of folders that an error names. Deeper ones are left out.
+/// The number of directories that an error names. Deeper ones are left out.
 const MAX_NAMED_DEPTH: usize = 16;
 
-/// An entry of a folder. `handle` and `metadata` belong to the same file, even if its name is reused.
+/// An entry of a directory. `handle` and `metadata` belong to the same file, even if its name is reused.
 pub(crate) struct Entry<'a> {
     pub(crate) parent: &'a File,
     pub(crate) name: &'a OsStr,
@@ -29,11 +29,11 @@ impl Entry<'_> {
 }
 
 pub(crate) enum Step<'a> {
-    /// A folder, before its content is listed.
+    /// A directory, before its content is listed.
     Enter(Entry<'a>),
-    /// Anything but a folder.
+    /// Anything but a directory.
     File(Entry<'a>),
-    /// A folder, after its content.
+    /// A directory, after its content.
     Leave(Entry<'a>),
 }
 
@@ -41,7 +41,7 @@ pub(crate) enum Step<'a> {
 #[derive(Debug)]
 pub(crate) struct Cursor {
     folder: File,
-    /// The device and inode of each folder above.
+    /// The device and inode of each directory above.
     ancestors: Vec<(u64, u64)>,
 }
 
@@ -60,18 +60,18 @@ impl Cursor {
         Ok(())
     }
 
-    /// Goes back to the folder above, and returns the folder that was left.
+    /// Goes back to the directory above, and returns the directory that was left.
     pub(crate) fn ascend(&mut self) -> io::Result<File> {
         let parent = open_handle(&self.folder, OsStr::new(".."))?;
-        // The parent of a folder that was moved can be outside of the tree.
+        // The parent of a directory that was moved can be outside of the tree.
         if self.ancestors.pop() != Some(identity(&parent)?) {
-            return Err(io::Error::other("the folder was moved while it was read"));
+            return Err(io::Error::other("the directory was moved while it was read"));
         }
         Ok(std::mem::replace(&mut self.folder, parent))
     }
 }
 
-/// Opens an entry of a folder with `O_PATH`. For a symbolic link, that is the link itself.
+/// Opens an entry of a directory with `O_PATH`. For a symbolic link, that is the link itself.
 pub(crate) fn open_handle(folder: &File, name: &OsStr) -> io::Result<File> {
     Ok(openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
 }
@@ -84,7 +84,7 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
     file.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
-/// Opens the folder that contains a trusted path, and returns it with the last name of the path.
+/// Opens the directory that contains a trusted path, and returns it with the last name of the path.
 pub(crate) fn open_parent(path: &Path) -> io::Result<(File, &OsStr)> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path does not end with a name"));
@@ -113,7 +113,7 @@ pub(crate) fn walk(root: &Path, mut visit: impl FnMut(Step<'_>) -> io::Result<()
 
 struct Walk {
     cursor: Cursor,
-    /// The folders from the root to the cursor.
+    /// The directories from the root to the cursor.
     folders: Vec<OpenFolder>,
 }
 
@@ -154,7 +154,7 @@ impl Walk {
         Ok(())
     }
 
-    /// The path of the current folder, or of an entry in it, for an error.
+    /// The path of the current directory, or of an entry in it, for an error.
     fn path(&self, root: &Path, name: Option<OsString>) -> PathBuf {
         let mut path = root.to_owned();
         path.extend(self.folders.iter().skip(1).take(MAX_NAMED_DEPTH).map(|folder| &folder.name));

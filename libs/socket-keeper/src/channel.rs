@@ -49,7 +49,7 @@ pub(crate) struct List {
 #[derive(Debug)]
 pub(crate) struct Channel(Socket);
 
-/// The path of a socket has at most 107 bytes, so it leads through a descriptor of its folder.
+/// The path of a socket has at most 107 bytes, so it leads through a descriptor of its directory.
 fn socket_at(folder: &Path, attach: fn(&Socket, &SockAddr) -> io::Result<()>) -> io::Result<Socket> {
     let folder = File::open(folder)?;
     let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
@@ -70,7 +70,7 @@ pub(crate) fn listen(folder: &Path) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Whether the node of this folder has a keeper.
+/// Whether the node of this directory has a keeper.
 pub fn is_running(folder: &Path) -> bool {
     Channel::connect(folder).is_ok()
 }

@@ -231,7 +231,7 @@ impl RunContext<'_> {
         })
     }
 
-    /// The folder with the `fly.toml` of each app that the scenario describes.
+    /// The directory with the `fly.toml` of each app that the scenario describes.
     fn config_folder(&self, cluster: &ClusterJson) -> PathBuf {
         self.home.join(&cluster.name).join("nodes")
     }
@@ -283,7 +283,7 @@ impl RunContext<'_> {
     }
 }
 
-/// The place in which the sample app keeps the ids of writes. A folder is removed when this is dropped.
+/// The place in which the sample app keeps the ids of writes. A directory is removed when this is dropped.
 struct WritesFolder {
     place: WritesPlace,
 }
@@ -295,7 +295,7 @@ impl WritesFolder {
             return Ok(None);
         }
         // A `portable` Machine has no file system of its own, so it can't use a volume if another user has started
-        // the cluster. It gets a folder instead.
+        // the cluster. It gets a directory instead.
         if cluster.isolation != "portable" {
             return Ok(Some(Self { place: WritesPlace::Volume }));
         }

@@ -10,10 +10,10 @@ pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
     for path in paths {
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         if !folder.is_dir() {
-            bail!("--report {}: there is no folder {}", path.display(), folder.display());
+            bail!("--report {}: there is no directory {}", path.display(), folder.display());
         }
         if path.is_dir() {
-            bail!("--report {}: this is a folder; name a file in it", path.display());
+            bail!("--report {}: this is a directory; name a file in it", path.display());
         }
     }
     Ok(())

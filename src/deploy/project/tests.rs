@@ -1,4 +1,4 @@
-//! Projects in temporary folders.
+//! Projects in temporary directories.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,7 +8,7 @@ use fly_toml::Format;
 use super::*;
 
 /// Reads a project. The first file is its configuration, and files that begin with `#!` are executable. In the result,
-/// `@` stands for the folder.
+/// `@` stands for the directory.
 fn try_read(files: &[(&str, &str)], command: &[&str]) -> Result<Project, String> {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {

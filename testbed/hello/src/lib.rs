@@ -63,7 +63,7 @@ pub fn main() -> ExitCode {
         reason = "an app's configuration is its environment; read once, here"
     )]
     let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    // Machines without a file system of their own share the folder.
+    // Machines without a file system of their own share the directory.
     let machine = env("FLY_MACHINE_ID");
     let file =
         |folder: String| Path::new(&folder).join(format!("writes-{}", machine.as_deref().unwrap_or("0")));

@@ -1,4 +1,4 @@
-//! The routes for backups. A call about a folder is answered by the node that has it.
+//! The routes for backups. A call about a directory is answered by the node that has it.
 
 use axum::extract::{Path, State};
 use axum::http::request::Parts;

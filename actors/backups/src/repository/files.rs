@@ -41,7 +41,7 @@ impl Folder {
 }
 
 impl Files {
-    /// The names and sizes of the files below a folder.
+    /// The names and sizes of the files below a directory.
     pub(super) async fn list(&self, path: &str) -> Result<Vec<(String, u64)>, BackupError> {
         match self {
             Self::Folder(folder) => Ok(folder.call(path, Action::List).await?.files),

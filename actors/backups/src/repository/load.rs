@@ -38,7 +38,7 @@ impl Repository {
         self.read(&self.layout(snapshot, volume)?.uses, |_, _| Ok(()))
     }
 
-    /// Creates the folder `to`, which is on the disk when this returns.
+    /// Creates the directory `to`, which is on the disk when this returns.
     pub(crate) fn restore(
         &self,
         snapshot: Id,

@@ -1,4 +1,4 @@
-//! Converts between the entries of a folder and the nodes of restic's trees.
+//! Converts between the entries of a directory and the nodes of restic's trees.
 
 use std::path::Path;
 

@@ -17,7 +17,7 @@ use crate::error::BackupError;
 
 /// Each entry that waits can hold a descriptor.
 const WAITING_ENTRIES: usize = 64;
-/// The crate keeps the path of each open folder, so its memory grows with the square of this.
+/// The crate keeps the path of each open directory, so its memory grows with the square of this.
 const MAX_PATH_BYTES: usize = 16 << 10;
 /// Holes and further names of a file are read like data, and cost an app nothing.
 const MAX_APPARENT_BYTES: u64 = 256 << 30;

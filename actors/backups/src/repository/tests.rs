@@ -129,7 +129,7 @@ fn every_kind_of_entry_comes_back_as_it_was() {
     }
     fs::write(at(b"empty"), "").unwrap();
     fs::create_dir(at(b"hollow")).unwrap();
-    fs::write(at(b"like the tree of an empty folder"), "{\"nodes\":[]}\n").unwrap();
+    fs::write(at(b"like the tree of an empty directory"), "{\"nodes\":[]}\n").unwrap();
     fs::hard_link(at(b"Z"), at(b"a/second")).unwrap();
     symlink(OsStr::from_bytes(b"/nowhere/\xff"), at(b"link")).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, at(b"pipe"), 0o640.into()).unwrap();

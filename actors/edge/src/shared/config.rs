@@ -34,7 +34,7 @@ pub struct EdgeConfig {
     pub replay_budget: usize,
     /// The maximum number of bytes of one request's body that are kept in a file, if memory does not take them: 0.
     pub replay_spool: u64,
-    /// The folder of these files. The system's temporary folder by default.
+    /// The directory of these files. The system's temporary directory by default.
     pub spool_dir: PathBuf,
     /// The bounds of the replay cache: 65,536 entries and 64 MiB.
     pub replay_cache: replay_cache::Bounds,

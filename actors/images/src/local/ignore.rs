@@ -9,11 +9,11 @@ struct Pattern {
     segments: Vec<Vec<char>>,
 }
 
-/// The files of a folder that are left out.
+/// The files of a directory that are left out.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ignore {
     patterns: Vec<Pattern>,
-    /// The path of the folder below the one whose patterns these are.
+    /// The path of the directory below the one whose patterns these are.
     base: PathBuf,
 }
 
@@ -23,13 +23,13 @@ impl Ignore {
         Self { patterns: lines.filter_map(Pattern::parse).collect(), base: PathBuf::new() }
     }
 
-    /// For a packed folder, which leaves out `.git` unless a line includes it.
+    /// For a packed directory, which leaves out `.git` unless a line includes it.
     pub fn without_git(mut self) -> Self {
         self.patterns.splice(..0, Pattern::parse(".git"));
         self
     }
 
-    /// The same patterns for a folder below, followed by that folder's `own`.
+    /// The same patterns for a directory below, followed by that directory's `own`.
     pub fn below(mut self, folder: &Path, own: Self) -> Self {
         let escaped = |name: &Vec<char>| name.iter().flat_map(|c| ['\\', *c]).collect::<Vec<char>>();
         for mut pattern in own.patterns {
@@ -39,14 +39,14 @@ impl Ignore {
         Self { base: folder.to_owned(), ..self }
     }
 
-    /// The last pattern decides that matches the path or a folder above it.
+    /// The last pattern decides that matches the path or a directory above it.
     pub fn excludes(&self, path: &Path) -> bool {
         let names = names(&self.base.join(path));
         let last = self.patterns.iter().rfind(|pattern| pattern.reach(&names).matches);
         last.is_some_and(|pattern| !pattern.is_exception)
     }
 
-    /// Whether an exception can include something in a folder that is left out.
+    /// Whether an exception can include something in a directory that is left out.
     pub(super) fn may_include_below(&self, folder: &Path) -> bool {
         let names = names(&self.base.join(folder));
         self.patterns.iter().any(|pattern| pattern.is_exception && pattern.reach(&names).may_match_below)
@@ -92,7 +92,7 @@ impl Pattern {
         for name in names {
             let mut next: Vec<usize> = Vec::new();
             for start in active.into_iter().filter(|start| *start < end) {
-                // `**` also stands for no folder at all.
+                // `**` also stands for no directory at all.
                 for index in (start..end).take_while(|index| *index == start || is_any(index - 1)) {
                     if is_any(index) {
                         next.extend([index, index + 1]);

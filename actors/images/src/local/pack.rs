@@ -1,4 +1,4 @@
-//! Packs a folder as an image. The folders of dependencies are layers of their own, because they seldom change.
+//! Packs a directory as an image. The directories of dependencies are layers of their own, because they seldom change.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -22,7 +22,7 @@ impl LocalImage {
     /// `on_file` gets the path of each of the app's own files, without those of its dependencies.
     ///
     /// # Errors
-    /// When a file can't be read, or the folder exceeds a limit. That is found before anything is packed.
+    /// When a file can't be read, or the directory exceeds a limit. That is found before anything is packed.
     pub fn pack(folder: &Path, ignore: &Ignore, mut on_file: impl FnMut(&Path)) -> Result<Self, LocalError> {
         let mut groups: BTreeMap<Option<&str>, Vec<(PathBuf, Metadata)>> = BTreeMap::new();
         for (path, metadata) in list(folder, ignore, MAX_FOLDER_BYTES)? {
@@ -55,7 +55,7 @@ impl LocalImage {
 /// Writes the context of a build as an archive, and returns the path that the Dockerfile has in it.
 ///
 /// # Errors
-/// When a file can't be read, or the folder exceeds a limit.
+/// When a file can't be read, or the directory exceeds a limit.
 pub fn write_context(
     folder: &Path,
     ignore: &Ignore,
@@ -80,7 +80,7 @@ pub fn write_context(
     Ok(name)
 }
 
-/// The files, folders and links, sorted by their relative paths.
+/// The files, directories and links, sorted by their relative paths.
 fn list(top: &Path, ignore: &Ignore, max_bytes: u64) -> Result<Vec<(PathBuf, Metadata)>, LocalError> {
     let mut entries = Vec::new();
     let mut folders = vec![PathBuf::new()];
@@ -142,7 +142,7 @@ fn append(
     header.set_uid(0);
     header.set_gid(0);
     header.set_size(0);
-    // The time of a folder changes with each file that is left out.
+    // The time of a directory changes with each file that is left out.
     header.set_mtime(if metadata.is_dir() { 0 } else { metadata.mtime().max(0).unsigned_abs() });
     if metadata.is_symlink() {
         header.set_entry_type(EntryType::Symlink);

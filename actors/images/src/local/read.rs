@@ -15,7 +15,7 @@ use crate::manifest::{self, Descriptor, Manifest, ProcessConfig};
 const NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 const MAX_NESTED_INDEXES: usize = 4;
 
-/// A folder, or the files of an archive by their names.
+/// A directory, or the files of an archive by their names.
 struct Files {
     path: PathBuf,
     archive: Option<BTreeMap<PathBuf, Place>>,
@@ -110,7 +110,7 @@ struct SavedImage {
 }
 
 impl LocalImage {
-    /// Reads the image for an architecture from a folder or an archive. `tag` selects one of several images.
+    /// Reads the image for an architecture from a directory or an archive. `tag` selects one of several images.
     ///
     /// # Errors
     /// When there is no such image, or it is for another architecture.

@@ -48,13 +48,13 @@ fn invalid(reason: String) -> Failure {
 pub(super) struct Layer<'a> {
     root: &'a Root,
     ownership: Ownership,
-    /// The depths of the folders that this layer has or passes, by inode. Whiteouts hide only what lower layers made.
+    /// The depths of the directories that this layer has or passes, by inode. Whiteouts hide only what lower layers made.
     own_folders: BTreeMap<u64, usize>,
-    /// The other entries of this layer: the inode of the folder, and a hash of the name.
+    /// The other entries of this layer: the inode of the directory, and a hash of the name.
     own_files: BTreeSet<(u64, u64)>,
-    /// The folders in which nothing of lower layers is left.
+    /// The directories in which nothing of lower layers is left.
     cleared: BTreeSet<u64>,
-    /// The folder of the last entry, which is usually that of the next one.
+    /// The directory of the last entry, which is usually that of the next one.
     last_folder: Option<(PathBuf, Rc<File>)>,
     buffer: Vec<u8>,
 }
@@ -207,7 +207,7 @@ impl<'a> Layer<'a> {
     fn set_attributes(&self, file: &File, entry: &mut Entry<'_, '_>) -> Result<(), Failure> {
         let mut mode = entry.header().mode()?;
         if let Ownership::Single(_) = self.ownership {
-            // A node without other users has no capability to write to a read-only folder, or to remove it.
+            // A node without other users has no capability to write to a read-only directory, or to remove it.
             mode = (mode & 0o1777) | if file.metadata()?.is_dir() { 0o700 } else { 0o400 };
         }
         self.owner(entry).apply(file, mode)?;
@@ -233,7 +233,7 @@ impl<'a> Layer<'a> {
         Ok(at::futimens(file, &times)?)
     }
 
-    /// Opens or creates the folder of an entry.
+    /// Opens or creates the directory of an entry.
     fn folder(&mut self, path: &Path) -> Result<Rc<File>, Failure> {
         if let Some((_, folder)) =
             self.last_folder.as_ref().filter(|(last, _)| last.as_os_str() == path.as_os_str())
@@ -246,7 +246,7 @@ impl<'a> Layer<'a> {
         Ok(folder)
     }
 
-    /// Records a folder and those above it as this layer's own.
+    /// Records a directory and those above it as this layer's own.
     fn mark(&mut self, folder: &File) -> Result<(), Failure> {
         let mut below = Vec::new();
         let mut current = folder.try_clone()?;
@@ -280,7 +280,7 @@ impl<'a> Layer<'a> {
         }
     }
 
-    /// Removes what lower layers have made in a folder.
+    /// Removes what lower layers have made in a directory.
     fn clear(&mut self, folder: &File) -> io::Result<()> {
         if self.cleared.insert(folder.metadata()?.ino()) {
             for entry in fs::read_dir(proc_path(folder))? {
@@ -301,7 +301,7 @@ fn inside_root(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 fn too_deep() -> Failure {
-    invalid(format!("has more than {MAX_DEPTH} folders within each other"))
+    invalid(format!("has more than {MAX_DEPTH} directories within each other"))
 }
 
 fn quoted(path: &Path) -> String {

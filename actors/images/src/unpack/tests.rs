@@ -7,7 +7,7 @@ use tar::{EntryType, Header};
 
 use super::*;
 
-/// An archive of entries such as `a/` for a folder, `a=text`, `a->link` and `a=>hard link`.
+/// An archive of entries such as `a/` for a directory, `a=text`, `a->link` and `a=>hard link`.
 fn archive(entries: &[&str]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for entry in entries {
@@ -145,7 +145,7 @@ fn bad_layers_are_refused_with_the_reason() {
         (b"no archive".repeat(99), "is damaged"),
         (zeros(EntryType::Regular, 300 << 20), "more than 200 times its size"),
         (zeros(EntryType::GNULongName, 2 << 20), "1 MiB of names"),
-        (archive(&deep.iter().map(String::as_str).collect::<Vec<_>>()), "200 folders"),
+        (archive(&deep.iter().map(String::as_str).collect::<Vec<_>>()), "200 directories"),
     ] {
         let error = unpacked(&[layer]).unwrap_err().to_string();
         assert!(error.starts_with("layer 1 of the image ") && error.contains(words), "{words}: {error}");

@@ -22,7 +22,7 @@ pub(crate) enum ImageUsers {
     Range,
     /// The node has no range, so the image has only its own `USER`, which is this one on the server.
     Single(Option<RunAs>),
-    /// A copy of the operator's folder on this host. It runs as the folder itself would, at the same path.
+    /// A copy of the operator's directory on this host. It runs as the directory itself would, at the same path.
     AsFolder(Option<RunAs>),
 }
 

@@ -18,7 +18,7 @@ use crate::user_namespace::{self, NOBODY};
 
 /// The permission of every user to write.
 const WRITABLE_BY_ALL: u32 = 0o002;
-/// In a folder with this bit, users can rename and remove only their own entries.
+/// In a directory with this bit, users can rename and remove only their own entries.
 const STICKY: u32 = 0o1000;
 /// The maximum number of nested symbolic links that are followed.
 const MAX_LINKS: usize = 8;
@@ -58,11 +58,11 @@ pub(crate) enum Influence {
     )]
     Secret(String),
     #[error(
-        "the organization's programs may have written to the volume {0}; check its files, give its folder to \
+        "the organization's programs may have written to the volume {0}; check its files, give its directory to \
          another user with `chown -R`, and deploy again"
     )]
     Volume(String),
-    #[error("the organization's programs can write to {}; use a folder that they can't change", .0.display())]
+    #[error("the organization's programs can write to {}; use a directory that they can't change", .0.display())]
     Folder(PathBuf),
     #[error("the release that created the Machine did not record who chose its command; deploy it again")]
     UnknownAuthor,
@@ -85,7 +85,7 @@ impl Inputs<'_> {
         if !secrets.has_tenant || privileged.is_changed {
             return None;
         }
-        // First, because the owner of this folder determines the user.
+        // First, because the owner of this directory determines the user.
         if let Some(folder) = privileged.folder.as_ref().filter(|folder| access(folder, 0) != Access::None) {
             return Some(Influence::Folder(folder.clone()));
         }
@@ -116,7 +116,7 @@ impl Inputs<'_> {
             .map(Influence::Volume)
     }
 
-    /// The working directory or a folder of the `PATH`, from which the process loads programs.
+    /// The working directory or a directory of the `PATH`, from which the process loads programs.
     fn writable_folder(&self) -> Option<Influence> {
         let path = self.privileged.path.iter().flat_map(|path| path.split(':')).map(Path::new);
         let mut folders =
@@ -127,13 +127,13 @@ impl Inputs<'_> {
     }
 }
 
-/// What [`NOBODY`] can do to a folder.
+/// What [`NOBODY`] can do to a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     None,
-    /// The folder is missing, and that user can create it.
+    /// The directory is missing, and that user can create it.
     Create,
-    /// That user can add files to the folder, or replace it.
+    /// That user can add files to the directory, or replace it.
     Write,
 }
 
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn folder_that_nobody_can_write_replace_or_create_is_found() {
         if !nix::unistd::geteuid().is_root() {
-            return skein_testing::skipped("owners of folders", "not root");
+            return skein_testing::skipped("owners of directories", "not root");
         }
         let top = tempfile::tempdir().unwrap();
         let at = |path: &str| top.path().join(path);

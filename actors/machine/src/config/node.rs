@@ -123,7 +123,7 @@ impl MachinesConfig {
     pub(crate) fn runnable_images(&self) -> Result<&Images, MachineError> {
         self.images.as_ref().filter(|_| self.isolation == Isolation::Netns).ok_or_else(|| {
             MachineError::Invalid(format!(
-                "{} runs no images and no packed folders, because its isolation is `portable`: an image needs a file \
+                "{} runs no images and no packed directories, because its isolation is `portable`: an image needs a file \
                  system of its own, and `skein doctor` says what `netns` needs. Without an image, give the command to run \
                  after -- (init.exec in the API)",
                 self.node_name
@@ -137,7 +137,7 @@ impl MachinesConfig {
 pub struct InitProgram {
     /// The binary, which is opened once: [`OWN_PROGRAM`] except in tests.
     pub path: PathBuf,
-    /// Folders and files of this host that Machines with namespaces do not see.
+    /// Directories and files of this host that Machines with namespaces do not see.
     pub hidden: Vec<PathBuf>,
 }
 
@@ -148,11 +148,11 @@ impl InitProgram {
     }
 }
 
-/// A folder with a socket to the API, whose name is `api`, and other files for the Machine.
+/// A directory with a socket to the API, whose name is `api`, and other files for the Machine.
 #[derive(Clone)]
 pub struct ApiSocketFolder {
     pub folder: PathBuf,
-    /// Environment variables that name files in the folder. The Machine's configuration can replace them.
+    /// Environment variables that name files in the directory. The Machine's configuration can replace them.
     pub variables: BTreeMap<String, String>,
     /// Keeps the socket open until it is dropped.
     pub keeps_open: Arc<dyn std::any::Any + Send + Sync>,

@@ -169,7 +169,7 @@ pub fn tcp_ports(config: &MachineConfig) -> Vec<u16> {
 pub struct EnvironmentSources<'a> {
     /// `PATH`, `LANG` and `TZ` of the node.
     pub inherited: &'a BTreeMap<String, String>,
-    /// `PATH` and `HOME` for the folder that the operator chose.
+    /// `PATH` and `HOME` for the directory that the operator chose.
     pub chosen: &'a BTreeMap<String, String>,
     /// The secrets of the app, which replace variables of the same name in the configuration.
     pub secrets: BTreeMap<String, String>,

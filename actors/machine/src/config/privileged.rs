@@ -1,4 +1,4 @@
-//! Settings of a Machine that only the cluster's operator may choose: the user and the folder of its
+//! Settings of a Machine that only the cluster's operator may choose: the user and the directory of its
 //! processes, and the address of a server that represents it.
 //!
 //! They are kept beside the configuration, because all of the configuration belongs to the Machine's
@@ -36,7 +36,7 @@ pub struct Privileged {
     /// `host:port` of a server that runs already; the Machine then has no process.
     pub external: Option<String>,
     /// The working directory of processes. Without `user`, a node that runs as root starts processes as the
-    /// owner of this folder.
+    /// owner of this directory.
     pub folder: Option<PathBuf>,
     /// The `PATH` of processes.
     pub path: Option<String>,
@@ -96,7 +96,7 @@ impl Privileged {
             return Err(MachineError::Denied("the address of a server that represents a Machine"));
         }
         if differs(&named.folder, &self.folder) || differs(&named.path, &self.path) {
-            return Err(MachineError::Denied("the folder and the PATH of a Machine's process"));
+            return Err(MachineError::Denied("the directory and the PATH of a Machine's process"));
         }
         Ok(Self {
             is_changed: true,
@@ -105,20 +105,20 @@ impl Privileged {
         })
     }
 
-    /// The working directory of processes: the operator's folder if this host has it, otherwise `usual`.
+    /// The working directory of processes: the operator's directory if this host has it, otherwise `usual`.
     pub fn working_dir<'a>(&'a self, usual: &'a Path) -> &'a Path {
         let chosen = self.folder.as_deref().filter(|folder| folder.is_dir());
         Some(chosen.unwrap_or(usual)).filter(|folder| folder.is_absolute()).unwrap_or(Path::new("/"))
     }
 
-    /// The `PATH` that the operator chose, and the home directory of the process's user: the folder's owner, or
+    /// The `PATH` that the operator chose, and the home directory of the process's user: the directory's owner, or
     /// the node's user if the node does not run as root. There is no home directory if `user` or `is_changed`
-    /// determines the user. Empty if this host does not have the folder.
+    /// determines the user. Empty if this host does not have the directory.
     pub fn environment(&self) -> BTreeMap<String, String> {
         let Some(owner) = self.folder.as_deref().and_then(owner) else { return BTreeMap::new() };
         let home = || {
             let own_uid = nix::unistd::geteuid();
-            // Only root can start processes as the folder's owner.
+            // Only root can start processes as the directory's owner.
             let uid = if own_uid.is_root() { owner.uid.into() } else { own_uid };
             let user = nix::unistd::User::from_uid(uid).ok().flatten()?;
             user.dir.into_os_string().into_string().ok()
@@ -174,7 +174,7 @@ pub(crate) fn nobody() -> Result<RunAs, MachineError> {
     )))
 }
 
-/// The owner of a folder; `None` when there is no such folder on this host.
+/// The owner of a directory; `None` when there is no such directory on this host.
 fn owner(folder: &Path) -> Option<RunAs> {
     let found = std::fs::metadata(folder).ok().filter(std::fs::Metadata::is_dir)?;
     Some(RunAs { uid: found.uid(), gid: found.gid() })
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(
             missing_folder.working_dir(Path::new("/usual")),
             Path::new("/usual"),
-            "a folder of another host"
+            "a directory of another host"
         );
         assert!(missing_folder.environment().is_empty());
         if !nix::unistd::geteuid().is_root() {
@@ -296,7 +296,7 @@ mod tests {
     fn home_is_that_of_the_nodes_user_in_a_folder_of_another_user() {
         let own_uid = nix::unistd::geteuid();
         if own_uid.is_root() {
-            // Processes then run as the owner of the folder.
+            // Processes then run as the owner of the directory.
             return;
         }
         let chosen = Privileged { folder: Some("/".into()), ..Privileged::default() };

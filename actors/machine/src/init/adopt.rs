@@ -14,7 +14,7 @@ use crate::protocol::{self, Launch, ToInit};
 /// A listening socket, whose path the node has stored.
 pub(super) struct AdoptionSocket {
     listener: UnixListener,
-    /// The open folder of the socket, because its path does not exist in the Machine's file system.
+    /// The open directory of the socket, because its path does not exist in the Machine's file system.
     folder: File,
     name: OsString,
 }

@@ -221,7 +221,7 @@ fn before_exec(process: &Process, init: Pid, keeps_groups: bool, is_in_image: bo
     }
     // A node in a user namespace of its own has capabilities, which machine-init inherits. The Machine's
     // processes must not have them. This clears the ambient ones, too. The kernel clears the effective ones
-    // only when root changes its user, and they would apply to the paths of the folder and the program.
+    // only when root changes its user, and they would apply to the paths of the directory and the program.
     let sets = capabilities(None)?;
     let none = CapabilitySet::empty();
     let effective = if unistd::geteuid().is_root() { sets.effective } else { none };

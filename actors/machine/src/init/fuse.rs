@@ -12,14 +12,14 @@ use nix::sys::stat::Mode;
 
 use crate::proc_files::mounts;
 
-/// The server's folder of all connections.
+/// The server's directory of all connections.
 pub(super) struct FuseControl(Option<File>);
 
 /// The files that abort connections. Each stays with its connection, whose number is reused as soon as it ends.
 pub(super) struct FuseConnections(Vec<File>);
 
 impl FuseControl {
-    /// Must be called before the Machine's file system hides the folder.
+    /// Must be called before the Machine's file system hides the directory.
     pub(super) fn open() -> Self {
         Self(File::open("/sys/fs/fuse/connections").ok())
     }
@@ -36,7 +36,7 @@ impl FuseControl {
         if numbers.is_empty() {
             return FuseConnections(Vec::new());
         }
-        // Fails if the node does not run as root, which then depends on the server's own mount of the folder.
+        // Fails if the node does not run as root, which then depends on the server's own mount of the directory.
         let own = mount_control().ok();
         let Some(folder) = own.as_ref().or(self.0.as_ref()) else { return FuseConnections(Vec::new()) };
         // Fails for a connection that has ended meanwhile.
@@ -55,7 +55,7 @@ impl FuseConnections {
     }
 }
 
-/// Only root can do this. It helps where the server has not mounted the folder.
+/// Only root can do this. It helps where the server has not mounted the directory.
 fn mount_control() -> std::io::Result<File> {
     fs::create_dir("/fuse")?;
     mount(Some("fusectl"), "/fuse", Some("fusectl"), MsFlags::empty(), None::<&str>)?;

@@ -72,7 +72,7 @@ fn start() -> io::Result<ExitCode> {
         Some(Err(error)) => return finish(stream, &FromInit::NamespacesFailed(error)),
         None | Some(Ok(None)) => {}
     }
-    // Before the Machine's file system hides the folder of the node, and before the process exists: a node
+    // Before the Machine's file system hides the directory of the node, and before the process exists: a node
     // that knows about the process must be able to take it over.
     let adopt = launch.as_deref().map_or(Ok(None), AdoptionSocket::bind);
     let refused = |text| FromInit::Refused { errno: None, text };

@@ -107,7 +107,7 @@ pub(super) fn copy_error(error: io::Error) -> MachineError {
 }
 
 impl Machines {
-    /// Copies the files of a snapshot to the folder of a new volume. They are on the disk when this returns.
+    /// Copies the files of a snapshot to the directory of a new volume. They are on the disk when this returns.
     ///
     /// # Errors
     /// [`MachineError`], also if the files of the snapshot are missing.
@@ -127,7 +127,7 @@ impl Machines {
         self.fill_new_volume(to, app, restore).await
     }
 
-    /// The folder of a snapshot, which stays until the guard is dropped.
+    /// The directory of a snapshot, which stays until the guard is dropped.
     ///
     /// # Errors
     /// [`MachineError`], also if the files of the snapshot are missing.
@@ -139,7 +139,7 @@ impl Machines {
         let lock = self.shared.snapshot_locks.lock(id.to_string()).await;
         if !tokio::fs::try_exists(&folder).await.map_err(copy_error)? {
             return Err(MachineError::Precondition(format!(
-                "the files of snapshot {id} are missing: its node has no folder {}; put a copy there, or use \
+                "the files of snapshot {id} are missing: its node has no directory {}; put a copy there, or use \
                  another snapshot",
                 folder.display()
             )));
@@ -147,7 +147,7 @@ impl Machines {
         Ok((folder, lock))
     }
 
-    /// Copies the files of a volume of this node to the folder of a new volume. They are on the disk when this
+    /// Copies the files of a volume of this node to the directory of a new volume. They are on the disk when this
     /// returns.
     ///
     /// # Errors
@@ -166,7 +166,7 @@ impl Machines {
         .await
     }
 
-    /// Lets `fill` create the folder of a new volume, with the ids that the users of `app` have on this node.
+    /// Lets `fill` create the directory of a new volume, with the ids that the users of `app` have on this node.
     pub async fn fill_new_volume<E: From<MachineError>, F: Future<Output = Result<(), E>>>(
         &self,
         id: &VolumeId,
@@ -252,7 +252,7 @@ impl Machines {
         Ok(copies)
     }
 
-    /// Removes the folders that interrupted copies and removals have left.
+    /// Removes the directories that interrupted copies and removals have left.
     ///
     /// # Errors
     /// [`MachineError::Unavailable`] names one that could not be removed. The others are removed.

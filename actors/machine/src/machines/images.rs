@@ -42,7 +42,7 @@ impl Machines {
             self.check_runs_images()?;
         } else if config.files().is_ok_and(|files| !files.is_empty()) {
             return Err(MachineError::Invalid(
-                "files are written only into an image or a packed folder".into(),
+                "files are written only into an image or a packed directory".into(),
             ));
         }
         self.shared.config.sizes.check(config)

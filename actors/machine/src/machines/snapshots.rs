@@ -1,6 +1,6 @@
 //! Snapshots of volumes: copies of a volume's files, on the node of the volume.
 //!
-//! The store has a row for each snapshot, and the folder `snapshots` has the files.
+//! The store has a row for each snapshot, and the directory `snapshots` has the files.
 //!
 //! A clock that is ahead must not make a snapshot expire. The node therefore also counts for how long it has run
 //! since each snapshot was made, in small steps of the monotonic clock.
@@ -33,7 +33,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSnapshot {
-    /// Its id, which names its folder.
+    /// Its id, which names its directory.
     pub id: SnapshotId,
     pub app: AppId,
     /// The volume. It may be destroyed.

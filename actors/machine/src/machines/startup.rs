@@ -60,7 +60,7 @@ impl Machines {
             tracing::warn!(count, "processes of the node's previous run were killed");
         }
         if let Err(error) = volumes::record_folders(&machines.shared, &rows).await {
-            tracing::warn!(%error, "the folders of volumes were not recorded; the next start does that");
+            tracing::warn!(%error, "the directories of volumes were not recorded; the next start does that");
         }
         let mut running = Vec::new();
         for (key, row) in rows {

@@ -79,7 +79,7 @@ async fn remove_files(shared: &MachineHost, id: &VolumeId) -> Result<(), Machine
     })
 }
 
-/// Checks that a Machine of `app` may have the volumes of `config`, and creates the folders of those that were
+/// Checks that a Machine of `app` may have the volumes of `config`, and creates the directories of those that were
 /// never used. Until the guards are dropped, no other Machine gets them and they can't be destroyed.
 pub(super) async fn reserve(
     shared: &MachineHost,
@@ -144,7 +144,7 @@ pub(super) fn machine_with_volume(
 }
 
 /// Adds the records that the store lacks because an older release wrote it, or because it was replaced. Older
-/// releases create the folder of a volume only when a process starts with it.
+/// releases create the directory of a volume only when a process starts with it.
 pub(super) async fn record_folders(shared: &MachineHost, rows: &[(String, Row)]) -> Result<(), MachineError> {
     let store = &shared.config.store;
     let listing = files::list(&shared.volumes).await.map_err(|error| {

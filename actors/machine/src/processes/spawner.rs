@@ -25,7 +25,7 @@ use crate::config::InitProgram;
 #[derive(Debug, Clone)]
 pub(crate) struct Spawner {
     jobs: mpsc::Sender<Job>,
-    /// Folders and files that Machines in namespaces of their own do not see.
+    /// Directories and files that Machines in namespaces of their own do not see.
     pub(crate) hidden: Arc<[PathBuf]>,
 }
 

@@ -22,7 +22,7 @@ use crate::protocol::{ImageMount, Launch, Program, RunAs, UserMap};
 use crate::state::host::MachineHost;
 use crate::volumes::folders;
 
-/// Where a packed folder is, unless it is a copy of a folder on this host.
+/// Where a packed directory is, unless it is a copy of a directory on this host.
 pub const APP_FOLDER: &str = "/app";
 
 /// The image of a configuration.
@@ -46,7 +46,7 @@ pub(super) struct Variables {
     pub(super) telemetry: Option<TelemetryVariables>,
 }
 
-/// Keeps the folders of a run until machine-init has them.
+/// Keeps the directories of a run until machine-init has them.
 pub(super) struct MountedImage {
     _image: PreparedImage,
     _scratch: Scratch,
@@ -63,14 +63,14 @@ impl ImageSource {
     ) -> Result<Self, MachineError> {
         let images = host.config.runnable_images()?.clone();
         let users = ImageUsers::of(&pinned, &privileged)?;
-        // A packed folder sees the server's files.
+        // A packed directory sees the server's files.
         let is_trusted = !pinned.is_folder && (host.config.trusted_apps.0)(app);
         Ok(Self { images, app, pinned, config, privileged, is_trusted, users })
     }
 
     /// Fetches and unpacks the image, and checks that it has the user and a command.
     pub(crate) async fn prepare(&self) -> Result<PreparedImage, MachineError> {
-        // A packed folder has no users of its own.
+        // A packed directory has no users of its own.
         let user = self.privileged.user.clone().filter(|_| !self.pinned.is_folder);
         let prepared = self
             .images

@@ -34,11 +34,11 @@ pub(crate) struct MachineHost {
     pub(crate) config: MachinesConfig,
     pub(crate) spawner: Spawner,
     pub(crate) table: Arc<MachineTable>,
-    /// The folder with the sockets by which a restarted node takes its Machines over.
+    /// The directory with the sockets by which a restarted node takes its Machines over.
     pub(crate) adopt_dir: PathBuf,
-    /// The folders of volumes, by their ids.
+    /// The directories of volumes, by their ids.
     pub(crate) volumes: PathBuf,
-    /// The folders of volumes' snapshots, by their ids.
+    /// The directories of volumes' snapshots, by their ids.
     pub(crate) snapshots: PathBuf,
     /// A volume is locked while a Machine gets it, and while it is copied or destroyed.
     pub(crate) volume_locks: Locks<String>,

@@ -107,7 +107,7 @@ impl Row {
     fn of_first_release(first: RowV1) -> Result<Self, CodecError> {
         let config = MachineConfig::from_json(first.config.as_bytes())
             .map_err(|error| CodecError::Malformed(error.to_string()))?;
-        // That release had no folder and no `PATH`: such metadata was the organization's own.
+        // That release had no directory and no `PATH`: such metadata was the organization's own.
         let Privileged { user, external, .. } = Privileged::named_in(&config);
         let privileged = Privileged { user, external, has_unknown_author: true, ..Privileged::default() };
         Ok(Self { privileged, first })

@@ -1,4 +1,4 @@
-//! Copies and removes the folders of volumes and snapshots, on threads that may block.
+//! Copies and removes the directories of volumes and snapshots, on threads that may block.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -26,24 +26,24 @@ pub(crate) async fn cancellable<T: Send + 'static>(
     blocking(move || work(&|| cancel.is_cancelled())).await
 }
 
-/// Makes way for a copy: creates the folder above, and removes what an earlier attempt has left.
+/// Makes way for a copy: creates the directory above, and removes what an earlier attempt has left.
 pub(crate) async fn prepare(to: &Path) -> io::Result<()> {
     tokio::fs::create_dir_all(to.parent().unwrap_or(to)).await?;
     remove(to).await
 }
 
-/// Creates an empty folder, which is on the disk when this returns. One that exists is left as it is.
+/// Creates an empty directory, which is on the disk when this returns. One that exists is left as it is.
 pub(crate) async fn create(folder: &Path) -> io::Result<()> {
     let folder = folder.to_owned();
     blocking(move || {
         fs::create_dir_all(&folder)?;
-        // The folder of all volumes may be new as well.
+        // The directory of all volumes may be new as well.
         folder.ancestors().take(3).try_for_each(folder_tree::sync_names)
     })
     .await
 }
 
-/// The disk space of a folder, in bytes.
+/// The disk space of a directory, in bytes.
 pub(crate) async fn size(folder: &Path) -> io::Result<u64> {
     let folder = folder.to_owned();
     blocking(move || folder_tree::size(&folder)).await
@@ -57,18 +57,18 @@ pub(crate) struct Measurement {
     pub(crate) took: Duration,
 }
 
-/// Measures a folder that may change meanwhile. Blocks.
+/// Measures a directory that may change meanwhile. Blocks.
 pub(crate) fn measure(folder: &Path) -> Measurement {
     let at = clock::now();
     let mut bytes = 0;
     if let Err(error) = folder_tree::add_size(folder, &mut bytes) {
-        tracing::debug!(%error, "only a part of a folder was measured");
+        tracing::debug!(%error, "only a part of a directory was measured");
     }
     Measurement { bytes, at, took: clock::now() - at }
 }
 
-/// Removes a folder, and an unfinished copy for it. The folder loses its name first, so that a failure leaves
-/// no partial folder under that name.
+/// Removes a directory, and an unfinished copy for it. The directory loses its name first, so that a failure leaves
+/// no partial directory under that name.
 pub(crate) async fn remove(folder: &Path) -> io::Result<()> {
     let folder = folder.to_owned();
     blocking(move || {
@@ -86,22 +86,22 @@ pub(crate) async fn remove(folder: &Path) -> io::Result<()> {
     .await
 }
 
-/// Removes the unfinished copy for a folder, but not the folder.
+/// Removes the unfinished copy for a directory, but not the directory.
 pub(crate) async fn remove_unfinished(folder: &Path) -> io::Result<()> {
     let unfinished = unfinished_name(folder);
     blocking(move || folder_tree::remove(&unfinished)).await
 }
 
-/// The entries of the folder of all volumes or of all snapshots.
+/// The entries of the directory of all volumes or of all snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
-    /// The ids that have a folder.
+    /// The ids that have a directory.
     pub(crate) finished: Vec<String>,
     /// The ids that have an unfinished copy.
     pub(crate) unfinished: Vec<String>,
 }
 
-/// Lists the folder of all volumes or of all snapshots, which need not exist.
+/// Lists the directory of all volumes or of all snapshots, which need not exist.
 pub(crate) async fn list(parent: &Path) -> io::Result<Listing> {
     let parent = parent.to_owned();
     blocking(move || {

@@ -1,4 +1,4 @@
-//! Prepares the folders of volumes for the processes of a Machine.
+//! Prepares the directories of volumes for the processes of a Machine.
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -11,8 +11,8 @@ use skein_model::machine::MachineConfig;
 use super::records;
 use crate::protocol::RunAs;
 
-/// The folders of a Machine's volumes, each with the path at which the Machine sees it. `volumes` is the folder of all
-/// volumes. The folders were created when the Machine got the volumes.
+/// The directories of a Machine's volumes, each with the path at which the Machine sees it. `volumes` is the directory of all
+/// volumes. The directories were created when the Machine got the volumes.
 ///
 /// # Errors
 /// A message for the Machine's events.
@@ -26,7 +26,7 @@ pub(crate) fn list(volumes: &Path, config: &MachineConfig) -> Result<Vec<(PathBu
     Ok(mounts)
 }
 
-/// Gives the folders of volumes to the user of a Machine; `None` is the node's. `range` are the ids of its image.
+/// Gives the directories of volumes to the user of a Machine; `None` is the node's. `range` are the ids of its image.
 ///
 /// # Errors
 /// A message for the Machine's events.
@@ -38,13 +38,13 @@ pub(crate) fn give_to(
     for (folder, _) in mounts {
         change_owner(folder, user, &range).map_err(|error| {
             let volume = folder.file_name().unwrap_or_default().display();
-            format!("the folder {} of volume {volume} can't be used: {error}", folder.display())
+            format!("the directory {} of volume {volume} can't be used: {error}", folder.display())
         })?;
     }
     Ok(())
 }
 
-/// Changes the owner of a folder and of its content, unless the folder belongs to the user already.
+/// Changes the owner of a directory and of its content, unless the directory belongs to the user already.
 fn change_owner(folder: &Path, user: Option<RunAs>, range: &Range<u32>) -> io::Result<()> {
     let owner = fs::metadata(folder)?;
     let own = RunAs { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() };
@@ -57,7 +57,7 @@ fn change_owner(folder: &Path, user: Option<RunAs>, range: &Range<u32>) -> io::R
     }
 }
 
-/// Checks that a Machine without a file system of its own can enter the folders of its volumes, which are
+/// Checks that a Machine without a file system of its own can enter the directories of its volumes, which are
 /// below the node's.
 ///
 /// # Errors
@@ -86,7 +86,7 @@ pub(crate) fn check_reachable(mounts: &[(PathBuf, PathBuf)], user: Option<RunAs>
     Ok(())
 }
 
-/// Environment variables with the folders of volumes, for Machines without mounts: `SKEIN_MOUNT_DATA` for
+/// Environment variables with the directories of volumes, for Machines without mounts: `SKEIN_MOUNT_DATA` for
 /// `/data`.
 pub(crate) fn variables(mounts: &[(PathBuf, PathBuf)]) -> impl Iterator<Item = (String, String)> {
     mounts.iter().map(|(folder, mount_path)| {

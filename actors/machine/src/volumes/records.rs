@@ -1,4 +1,4 @@
-//! Records which volumes have a folder on this node. The folder of a new volume is created at its first use,
+//! Records which volumes have a directory on this node. The directory of a new volume is created at its first use,
 //! and only the record tells a volume that was never used from one whose files are lost.
 
 use std::path::Path;
@@ -14,21 +14,21 @@ pub(crate) const TABLE: &str = "volume_folders";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FolderRecord {
-    /// The folder was created, and has to exist.
+    /// The directory was created, and has to exist.
     Expected,
-    /// The folder is a copy for a new volume that may not be in the registry.
+    /// The directory is a copy for a new volume that may not be in the registry.
     Unregistered,
 }
 
 skein_model::formats! {
-    FolderRecord: "folder of a volume",
+    FolderRecord: "directory of a volume",
 }
 
 pub(crate) fn store_error(error: StoreError) -> MachineError {
     MachineError::Unavailable(format!("the node's store can't be used: {error}"))
 }
 
-/// Checks that the folder of a volume that has been used exists.
+/// Checks that the directory of a volume that has been used exists.
 ///
 /// # Errors
 /// A message with the remedy.
@@ -36,27 +36,27 @@ pub(crate) fn check_exists(folder: &Path, volume: &str) -> Result<(), String> {
     match folder.try_exists() {
         Ok(true) => Ok(()),
         Ok(false) => Err(format!(
-            "the files of volume {volume} are missing: its node has no folder {}; put a copy there, or an empty \
-             folder to go on without the files",
+            "the files of volume {volume} are missing: its node has no directory {}; put a copy there, or an empty \
+             directory to go on without the files",
             folder.display()
         )),
         Err(error) => {
-            Err(format!("the folder {} of volume {volume} can't be used: {error}", folder.display()))
+            Err(format!("the directory {} of volume {volume} can't be used: {error}", folder.display()))
         }
     }
 }
 
-/// Creates the folder of a volume at its first use. The caller holds the volume's lock.
+/// Creates the directory of a volume at its first use. The caller holds the volume's lock.
 ///
 /// # Errors
-/// [`MachineError::Precondition`] if the volume has been used and its folder is missing.
+/// [`MachineError::Precondition`] if the volume has been used and its directory is missing.
 pub(crate) async fn create_or_check(store: &Store, folder: &Path, volume: &str) -> Result<(), MachineError> {
     let record = store.get::<FolderRecord>(TABLE, volume).await.map_err(store_error)?;
     if record.is_some() {
         check_exists(folder, volume).map_err(MachineError::Precondition)?;
     } else {
         files::create(folder).await.map_err(|error| {
-            MachineError::Unavailable(format!("the folder of volume {volume} can't be created: {error}"))
+            MachineError::Unavailable(format!("the directory of volume {volume} can't be created: {error}"))
         })?;
     }
     if record == Some(FolderRecord::Expected) {

@@ -174,7 +174,7 @@ async fn programs_of_a_machine_cannot_gain_privileges() {
     }
 }
 
-/// Creates the folders of volumes, and returns a configuration that mounts them at `paths`.
+/// Creates the directories of volumes, and returns a configuration that mounts them at `paths`.
 fn mounting(node: &Node, paths: &[&Path]) -> Value {
     let mount = |(number, path)| {
         let volume = format!("vol_{number}");
@@ -192,7 +192,7 @@ async fn launch_error(node: &Node, config: Value) -> String {
     error
 }
 
-/// A folder in `parent` that every user may read.
+/// A directory in `parent` that every user may read.
 fn public_folder(parent: &str) -> TempDir {
     let folder = tempfile::tempdir_in(parent).unwrap();
     make_readable_by_all_users(folder.path());

@@ -221,7 +221,7 @@ async fn snapshot_that_cannot_be_removed_does_not_keep_the_others() {
     assert!(!folders[1].exists() && !folders[2].exists());
 }
 
-/// A folder that not even root can remove, until this is dropped.
+/// A directory that not even root can remove, until this is dropped.
 struct Immutable(PathBuf);
 
 impl Immutable {

@@ -163,7 +163,7 @@ impl Services {
             mirrors: config.registry_mirrors.clone(),
             check_address: outside_address::check,
         })
-        .context("create the folders of images")?;
+        .context("create the directories of images")?;
         let machines = Machines::start(
             MachinesConfig {
                 secrets: AppSecrets(Arc::new(app_secrets)),

@@ -246,7 +246,7 @@ impl<H: Host> Rollout<'_, H> {
                 && target.groups.values().any(|group| group.config.metadata.contains_key(FOLDER_KEY))
         };
         if failed.has_new_version && current.is_some_and(is_in_place) {
-            outcome += "\nof a folder that runs in place only the configuration can be restored; with --copy its files are too";
+            outcome += "\nof a directory that runs in place only the configuration can be restored; with --copy its files are too";
         }
         self.end(&run, status, Some(format!("{error}\n{outcome}"))).await
     }

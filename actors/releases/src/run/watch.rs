@@ -138,7 +138,7 @@ impl<F: Fleet> Run<F> {
         Ok(if is_silent && self.fleet.is_portable().await? {
             "; does the app listen on $PORT?"
         } else if machine.cordoned && is_in_place {
-            "\nit ran beside the old version in the same folder; if the app can't do that, deploy with --copy or --strategy immediate"
+            "\nit ran beside the old version in the same directory; if the app can't do that, deploy with --copy or --strategy immediate"
         } else {
             ""
         })

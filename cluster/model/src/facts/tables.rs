@@ -1,4 +1,4 @@
-//! The tables that hold the facts. The other files of this folder add the methods for their subjects.
+//! The tables that hold the facts. The other files of this directory add the methods for their subjects.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

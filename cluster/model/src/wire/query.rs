@@ -94,7 +94,7 @@ pub enum Query {
     Keys,
     /// The node's wall clock. The answer has the microseconds since 1970 in eight bytes, most significant first.
     Clock,
-    /// From format level 4 on, a call on a folder of backups, in the encoding of `skein-backups`.
+    /// From format level 4 on, a call on a directory of backups, in the encoding of `skein-backups`.
     BackupFolder(#[serde(with = "codec::byte_string")] Vec<u8>),
     /// From format level 4 on. The answer has the [`VolumeSizes`](crate::disk::VolumeSizes) of the app on the node.
     VolumeSizes(AppId),

@@ -1,4 +1,4 @@
-//! Folders and files of this host that a Machine must not see, such as the node's keys. If the node does
+//! Directories and files of this host that a Machine must not see, such as the node's keys. If the node does
 //! not run as root, its Machines have the same user, so file permissions do not protect these files.
 
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,7 +14,7 @@ use super::mounts::{bind, open_path};
 /// An empty file without permissions, which takes the place of hidden files.
 const EMPTY_FILE: &str = "/.fly/nothing";
 
-/// Mounts an empty folder or file over each path, after following links. A path that does not exist in the
+/// Mounts an empty directory or file over each path, after following links. A path that does not exist in the
 /// Machine is skipped.
 pub(super) fn hide(paths: &[PathBuf], points: &mut MountPoints) -> io::Result<()> {
     let mut found = Vec::new();
@@ -25,7 +25,7 @@ pub(super) fn hide(paths: &[PathBuf], points: &mut MountPoints) -> io::Result<()
             Err(error) => return Err(error),
         }
     }
-    // A folder is sorted before its contents, which are hidden with it.
+    // A directory is sorted before its contents, which are hidden with it.
     found.sort_unstable();
     found.dedup_by(|inner, outer| inner.starts_with(outer));
     found.iter().try_for_each(|path| mount_over(path, points))
@@ -33,7 +33,7 @@ pub(super) fn hide(paths: &[PathBuf], points: &mut MountPoints) -> io::Result<()
 
 fn mount_over(path: &Path, points: &mut MountPoints) -> io::Result<()> {
     if path.is_dir() {
-        // The folder has no permissions, so a process with this working directory starts in `/` instead.
+        // The directory has no permissions, so a process with this working directory starts in `/` instead.
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         return Ok(mount(Some("hidden"), path, Some("tmpfs"), flags, Some("mode=0000,size=4k"))?);
     }
@@ -45,7 +45,7 @@ fn mount_over(path: &Path, points: &mut MountPoints) -> io::Result<()> {
 /// Replaces the name of a file by one in the Machine's own file system. A mount over this host's file would
 /// end when an editor puts a new version in its place.
 ///
-/// A folder to which the Machine's user can add files stays this host's, because new files would be lost.
+/// A directory to which the Machine's user can add files stays this host's, because new files would be lost.
 fn separate_from_host(file: &Path, points: &mut MountPoints) -> io::Result<()> {
     let folder = open_path(file.parent().unwrap_or(file))?;
     let metadata = folder.metadata()?;

@@ -24,7 +24,7 @@ use super::volumes::Volumes;
 use super::{SetUpError, StepContext as _, own_folders};
 use crate::protocol::{ImageMount, Launch, NamespaceStep, RunAs, mount_source};
 
-/// The folders at the top that machine-init fills, in place of those of the image.
+/// The directories at the top that machine-init fills, in place of those of the image.
 const OWN_FOLDERS: [&str; 5] = ["/dev", "/proc", "/sys", FLY, HOST];
 /// The devices of every container, by the OCI runtime specification.
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
@@ -32,7 +32,7 @@ const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 const TRUSTED_DEVICES: [(&str, u64); 2] = [("fuse", 229), ("net/tun", 200)];
 const MISC_MAJOR: u64 = 10;
 /// The options that are tried in turn. With `volatile` the end of a Machine does not wait for the disk. The first two are
-/// for root, and let programs rename the folders of the image; the others are for a user namespace.
+/// for root, and let programs rename the directories of the image; the others are for a user namespace.
 const OVERLAY_OPTIONS: [&str; 4] =
     ["redirect_dir=on,volatile", "redirect_dir=on", "userxattr,volatile", "userxattr"];
 
@@ -110,7 +110,7 @@ pub(super) fn make_root(
     Ok(root::mount_api(api).at(NamespaceStep::Files)?)
 }
 
-/// Writes the files of the configuration. `folder_of` opens the folder of each.
+/// Writes the files of the configuration. `folder_of` opens the directory of each.
 pub(super) fn write_files(
     image: &ImageMount,
     mut folder_of: impl FnMut(&Path) -> Result<File, MountError>,

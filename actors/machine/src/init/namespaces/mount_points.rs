@@ -1,7 +1,7 @@
-//! Finds and creates the folders at which something is mounted in a Machine.
+//! Finds and creates the directories at which something is mounted in a Machine.
 //!
 //! An organization chooses these paths, and machine-init has the rights of root. It therefore opens one
-//! component of a path after the other, follows no link that a Machine can have made, and creates no folder
+//! component of a path after the other, follows no link that a Machine can have made, and creates no directory
 //! on this host.
 
 use std::ffi::{OsStr, OsString};
@@ -20,13 +20,13 @@ use super::mounts::{attach, bind_entry, create_dir, open_entry, open_path};
 use crate::protocol::RunAs;
 use crate::user_namespace::NOBODY;
 
-/// The folders in which nothing can be mounted, because machine-init or the node uses their files.
+/// The directories in which nothing can be mounted, because machine-init or the node uses their files.
 const RESERVED: [&str; 3] = [".fly", "proc", "sys"];
-/// Where a copy of a folder is filled before it is moved to its place.
+/// Where a copy of a directory is filled before it is moved to its place.
 const STAGE: &str = "/.fly/stage";
 /// The maximum number of symbolic links in a path, as in the kernel (`path_resolution(7)`).
 const MAX_LINKS: usize = 40;
-/// The permissions to read, to write and to enter a folder.
+/// The permissions to read, to write and to enter a directory.
 const READ: u32 = 0o4;
 const WRITE: u32 = 0o2;
 const ENTER: u32 = 0o1;
@@ -34,9 +34,9 @@ const ENTER: u32 = 0o1;
 /// Why a path can't be a mount point.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MountError {
-    #[error("it leads to a folder that Skein or the kernel uses")]
+    #[error("it leads to a directory that Skein or the kernel uses")]
     Reserved,
-    #[error("{0:?} is a symbolic link in a folder that Machines can write to")]
+    #[error("{0:?} is a symbolic link in a directory that Machines can write to")]
     UntrustedLink(OsString),
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -48,7 +48,7 @@ impl From<nix::Error> for MountError {
     }
 }
 
-/// Whose files a folder shows.
+/// Whose files a directory shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Place {
     /// A file system in memory that ends with the Machine.
@@ -57,12 +57,12 @@ enum Place {
     Host,
 }
 
-/// A folder on the way to a mount point.
+/// A directory on the way to a mount point.
 struct Step {
     folder: File,
     name: OsString,
     place: Place,
-    /// Whether a Machine can write to this folder, or to one above it.
+    /// Whether a Machine can write to this directory, or to one above it.
     is_shared: bool,
 }
 
@@ -91,7 +91,7 @@ impl MountPoints {
         Ok(())
     }
 
-    /// Opens the folder at `path`, and creates the folders that are missing.
+    /// Opens the directory at `path`, and creates the directories that are missing.
     pub(super) fn create(&mut self, path: &Path) -> Result<File, MountError> {
         match self.walk(path)? {
             // machine-init opens `/dev/null` for each process that it starts.
@@ -100,7 +100,7 @@ impl MountPoints {
         }
     }
 
-    /// Opens the folder of a file, so that the file can be written without changing one of this host.
+    /// Opens the directory of a file, so that the file can be written without changing one of this host.
     pub(super) fn writable_folder(&mut self, file: &Path) -> Result<File, MountError> {
         let (Some(parent), Some(name)) = (file.parent(), file.file_name()) else {
             return Err(MountError::Reserved);
@@ -119,7 +119,7 @@ impl MountPoints {
         }
     }
 
-    /// The last step of a path, and the number of folders above it.
+    /// The last step of a path, and the number of directories above it.
     fn walk(&mut self, path: &Path) -> Result<(Step, usize), MountError> {
         let root = open_path(Path::new("/"))?;
         let mut current = Step { folder: root, name: "/".into(), place: Place::Own, is_shared: false };
@@ -166,10 +166,10 @@ impl MountPoints {
         Step { folder, name, place, is_shared: parent.is_shared || is_writable }
     }
 
-    /// Opens an entry of a folder, or creates it as a folder. A folder of this host is replaced by a copy
+    /// Opens an entry of a directory, or creates it as a directory. A directory of this host is replaced by a copy
     /// for that.
     fn open_or_create(&mut self, step: &mut Step, name: &OsStr) -> io::Result<File> {
-        // What is in a folder that is closed to the Machine's user must make no difference.
+        // What is in a directory that is closed to the Machine's user must make no difference.
         let is_closed = step.place == Place::Host && self.access(&step.folder.metadata()?) & ENTER == 0;
         if !is_closed {
             match open_entry(&step.folder, name) {
@@ -187,12 +187,12 @@ impl MountPoints {
         open_entry(&step.folder, name)
     }
 
-    /// Whether a folder is in one of the Machine's own file systems.
+    /// Whether a directory is in one of the Machine's own file systems.
     pub(super) fn is_own(&self, folder: &Metadata) -> bool {
         self.own.contains(&folder.dev())
     }
 
-    /// Whether the Machine's user can list and enter a folder, but can't add files to it.
+    /// Whether the Machine's user can list and enter a directory, but can't add files to it.
     pub(super) fn is_read_only(&self, folder: &Metadata) -> bool {
         self.access(folder) == READ | ENTER
     }
@@ -201,7 +201,7 @@ impl MountPoints {
         self.user.filter(|user| user.uid != 0).map_or(READ | WRITE | ENTER, |user| permissions(user, folder))
     }
 
-    /// Mounts a folder in memory over `folder`, and opens it. It shows the same entries, and gives the Machine's
+    /// Mounts a directory in memory over `folder`, and opens it. It shows the same entries, and gives the Machine's
     /// user no further permission to read them. It is empty if that user may not enter the original.
     pub(super) fn replace_by_copy(&mut self, folder: &File) -> io::Result<File> {
         let stage = Path::new(STAGE);

@@ -1,4 +1,4 @@
-//! Mounts files and folders of this host in the Machine's file system.
+//! Mounts files and directories of this host in the Machine's file system.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::{self, File};
@@ -43,17 +43,17 @@ pub(super) fn bind_entry(entry: &fs::DirEntry, to: &Path) -> io::Result<()> {
     attach_at(&tree, to)
 }
 
-/// Opens a file or folder as a location only. The path must be one that no Machine can change.
+/// Opens a file or directory as a location only. The path must be one that no Machine can change.
 pub(super) fn open_path(path: &Path) -> io::Result<File> {
     Ok(open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?.into())
 }
 
-/// Opens an entry of a folder as a location only. A symbolic link is opened itself.
+/// Opens an entry of a directory as a location only. A symbolic link is opened itself.
 pub(super) fn open_entry(folder: impl AsFd, name: &OsStr) -> io::Result<File> {
     Ok(openat(folder, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?.into())
 }
 
-/// Makes a bind mount of a file or folder, with all mounts below it. It is not attached anywhere yet.
+/// Makes a bind mount of a file or directory, with all mounts below it. It is not attached anywhere yet.
 pub(super) fn clone_tree(source: &File) -> io::Result<OwnedFd> {
     open_tree(source.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
 }
@@ -67,7 +67,7 @@ fn open_tree(folder: RawFd, path: &CStr, flags: libc::c_int) -> io::Result<Owned
     }
 }
 
-/// Moves a mount over an open file or folder.
+/// Moves a mount over an open file or directory.
 pub(super) fn attach(tree: impl AsFd, target: &File) -> io::Result<()> {
     let tree = tree.as_fd().as_raw_fd();
     let target = target.as_raw_fd();
@@ -88,7 +88,7 @@ fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
-/// Bind-mounts a file or folder, with all mounts below it, at an existing path.
+/// Bind-mounts a file or directory, with all mounts below it, at an existing path.
 pub(super) fn bind(from: &Path, to: &Path) -> io::Result<()> {
     Ok(mount(Some(from), to, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?)
 }
@@ -112,7 +112,7 @@ pub(super) fn remount(at: &Path, access: MsFlags) -> io::Result<()> {
     Ok(mount(NONE, at, NONE, flags, NONE)?)
 }
 
-/// Creates a folder that every user may read.
+/// Creates a directory that every user may read.
 pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().mode(0o755).create(path)
 }

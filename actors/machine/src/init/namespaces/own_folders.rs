@@ -1,6 +1,6 @@
-//! The folders that each Machine has for itself: `/dev`, `/run`, `/sys` and `/tmp`.
+//! The directories that each Machine has for itself: `/dev`, `/run`, `/sys` and `/tmp`.
 //!
-//! Through this host's folders of these names, a Machine could reach the host's services (sockets in
+//! Through this host's directories of these names, a Machine could reach the host's services (sockets in
 //! `/run`) and other Machines (shared memory, terminals, temporary files), whatever network it is in. File
 //! permissions would not prevent that, because Machines of different tenants have the same user.
 
@@ -14,19 +14,19 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use super::mounts::{HOST, NONE, bind, bind_entry, create_dir, read_only, remount};
 
-/// The paths of the folders that each Machine has for itself.
+/// The paths of the directories that each Machine has for itself.
 const PATHS: [&str; 4] = ["/dev", "/run", "/sys", "/tmp"];
 /// Entries of `/dev` that are created for each Machine, instead of binding this host's.
 const IN_DEV: [&str; 4] = ["mqueue", "ptmx", "pts", "shm"];
 /// Read and write permission for every user.
 const OPEN_TO_ALL: u32 = 0o006;
 
-/// Whether `path` is one of these folders.
+/// Whether `path` is one of these directories.
 pub(super) fn contains(path: &Path) -> bool {
     PATHS.iter().any(|own| Path::new(own) == path)
 }
 
-/// Creates the folders. This host's file system must still be mounted at [`HOST`], because the kernel
+/// Creates the directories. This host's file system must still be mounted at [`HOST`], because the kernel
 /// refuses a new `/sys` otherwise.
 pub(super) fn make() -> io::Result<()> {
     PATHS.iter().try_for_each(|path| create_dir(Path::new(path)))?;
@@ -52,7 +52,7 @@ fn make_dev(host: &Path) -> io::Result<()> {
         }
         if kind.is_dir() {
             create_dir(&to)?;
-            // A folder that cannot be read stays empty: not every user could open its devices.
+            // A directory that cannot be read stays empty: not every user could open its devices.
             for inner in fs::read_dir(entry.path()).into_iter().flatten().flatten() {
                 bind_device(&inner, &to.join(inner.file_name()))?;
             }
@@ -130,7 +130,7 @@ pub(super) fn bind_cgroups(host: &Path) -> io::Result<()> {
 
 /// Mounts `/tmp`, whose new files stay in the Machine. The files that this host has there when the
 /// Machine starts are bind-mounted, because users start apps from `/tmp`. The sockets of desktops are left
-/// out: they are in folders such as `.X11-unix`.
+/// out: they are in directories such as `.X11-unix`.
 fn make_tmp(host: &Path) -> io::Result<()> {
     mount_tmpfs("/tmp")?;
     for entry in fs::read_dir(host).into_iter().flatten().flatten() {

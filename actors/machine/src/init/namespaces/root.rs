@@ -1,6 +1,6 @@
 //! A Machine's file system.
 //!
-//! Its top is a small file system in memory, with this host's folders bound below it. The folders through
+//! Its top is a small file system in memory, with this host's directories bound below it. The directories through
 //! which programs reach services of the host, or programs of other Machines, are the Machine's own.
 //! Nothing is left on the host, because all mounts end with the namespace.
 
@@ -19,7 +19,7 @@ use super::mounts::{
 };
 use super::own_folders;
 
-/// The platform's own folder in a Machine.
+/// The platform's own directory in a Machine.
 pub(super) const FLY: &str = "/.fly";
 
 /// Where machine-init has the Machine's files after [`leave_machine`].
@@ -32,7 +32,7 @@ pub(super) fn make_private() -> io::Result<()> {
 
 /// Makes the top and everything below it, except `/proc`.
 pub(super) fn make() -> io::Result<()> {
-    // A folder that exists on every host. `pivot_root` moves the new mount to `/`, so this folder is
+    // A directory that exists on every host. `pivot_root` moves the new mount to `/`, so this directory is
     // accessible again afterwards.
     let top = "/proc";
     mount(
@@ -58,15 +58,15 @@ pub(super) fn make() -> io::Result<()> {
     create_dir(Path::new(FLY))
 }
 
-/// The working directory of the Machine's process, if it is below a folder that each Machine has for itself.
-/// Users start apps from any folder, including those below `/run` or `/dev`.
+/// The working directory of the Machine's process, if it is below a directory that each Machine has for itself.
+/// Users start apps from any directory, including those below `/run` or `/dev`.
 pub(super) struct WorkingDir<'a> {
     tree: OwnedFd,
     path: &'a Path,
 }
 
 impl<'a> WorkingDir<'a> {
-    /// Opens the folder on this host. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
+    /// Opens the directory on this host. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
     /// which another user may have made.
     pub(super) fn open(path: &'a Path) -> io::Result<Option<Self>> {
         if !path.ancestors().any(own_folders::contains) {
@@ -80,7 +80,7 @@ impl<'a> WorkingDir<'a> {
         }
     }
 
-    /// Mounts the folder unless the Machine has it already.
+    /// Mounts the directory unless the Machine has it already.
     pub(super) fn mount(self, points: &mut MountPoints) -> io::Result<()> {
         if self.path.exists() {
             return Ok(());
@@ -88,7 +88,7 @@ impl<'a> WorkingDir<'a> {
         match points.create(self.path) {
             Ok(target) => attach(&self.tree, &target),
             Err(MountError::Io(error)) => Err(error),
-            // The process starts in `/`, as it does if it may not enter its folder.
+            // The process starts in `/`, as it does if it may not enter its directory.
             Err(MountError::Reserved | MountError::UntrustedLink(_)) => Ok(()),
         }
     }
@@ -135,10 +135,10 @@ pub(super) fn leave_host() -> io::Result<()> {
     fs::remove_dir(HOST)
 }
 
-/// Mounts the folder with the socket of the node's API.
+/// Mounts the directory with the socket of the node's API.
 pub(super) fn mount_api(api: Option<OwnedFd>) -> io::Result<()> {
     if let Some(api) = api {
-        // The folder, not the socket: a node that takes the Machine over creates a new socket in it.
+        // The directory, not the socket: a node that takes the Machine over creates a new socket in it.
         let at = Path::new(FLY).join("node");
         create_dir(&at)?;
         attach_at(api, &at)?;

@@ -1,6 +1,6 @@
 //! Mounts the volumes of a Machine.
 //!
-//! The folders are opened before the Machine's file system exists. Among this host's files they are mounted when
+//! The directories are opened before the Machine's file system exists. Among this host's files they are mounted when
 //! everything else is in place. No path that machine-init uses can therefore lead through the files of a volume.
 
 use std::os::fd::OwnedFd;
@@ -17,11 +17,11 @@ pub(crate) struct VolumeError {
     cause: MountError,
 }
 
-/// The open folders of volumes, with their paths in the Machine.
+/// The open directories of volumes, with their paths in the Machine.
 pub(super) struct Volumes(Vec<(OwnedFd, PathBuf)>);
 
 impl Volumes {
-    /// Opens the folders, which are in the node's data directory.
+    /// Opens the directories, which are in the node's data directory.
     pub(super) fn open(mounts: &[(PathBuf, PathBuf)]) -> Result<Self, VolumeError> {
         let open = |folder: &Path, path: &Path| match open_path(folder).and_then(|folder| clone_tree(&folder))
         {

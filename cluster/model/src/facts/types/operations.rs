@@ -34,12 +34,12 @@ pub struct TokenLimits {
 /// Where backups go, and when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPlan {
-    /// The URL or folder of the store, for display.
+    /// The URL or directory of the store, for display.
     pub location: String,
     /// The store with its credentials, and the public key of backups, encrypted with the data key.
     #[serde(with = "crate::codec::byte_string")]
     pub sealed: Vec<u8>,
-    /// The node that has the folder. The leader writes to other stores.
+    /// The node that has the directory. The leader writes to other stores.
     pub node: Option<NodeNumber>,
     /// `None` if backups are made only on request.
     pub interval_ms: Option<u64>,
