@@ -105,7 +105,7 @@ sim-planted *names:
 chaos-planted *names:
     chaos/mutations/check "$@"
 
-# Builds an earlier commit, by default the first release, and upgrades a cluster from it under load.
+# Builds an earlier commit, by default the first version, and upgrades a cluster from it under load.
 upgrade commit="15833ae":
     #!/usr/bin/env bash
     set -euo pipefail

@@ -234,7 +234,7 @@ pub(crate) fn rows(pairs: Vec<EgressJson>) -> impl Iterator<Item = IpJson> {
 
 /// Warns about regions whose egress addresses are missing, unused or may soon be too few for the app's Machines.
 pub(crate) async fn warn(client: &Client, app: &AppName, strategy: Option<&str>) -> anyhow::Result<()> {
-    // Nodes of the first release do not know the route.
+    // Nodes of the first version do not know the route.
     let pairs = client.egress_ips(app).optional().await?.unwrap_or_default();
     if pairs.is_empty() {
         return Ok(());

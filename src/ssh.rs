@@ -116,7 +116,7 @@ pub(crate) async fn console(
             place.check_earlier_release()?;
             if !has_terminal {
                 out::note(&format!(
-                    "warning: Machine {machine} runs under an earlier release, so all bytes pass a terminal, which changes \
+                    "warning: Machine {machine} runs under an earlier version, so all bytes pass a terminal, which changes \
                      some; upgrade its node before you copy data this way"
                 ));
             }

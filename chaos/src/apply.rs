@@ -93,7 +93,7 @@ async fn send<T: PartialEq>(
     let result = set(client, &value).await;
     *applied = match result {
         Ok(()) => Some(value),
-        // The node has changed nothing. A node of an earlier release answers so if it does not know a fault.
+        // The node has changed nothing. A node of an earlier version answers so if it does not know a fault.
         Err(CallError::Refused { status: 400..500, .. }) => previous,
         Err(_) => None,
     };

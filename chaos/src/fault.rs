@@ -350,7 +350,7 @@ pub struct ActiveJson {
     /// The affected Machines, for a fault of Machines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub machines: Vec<MachineId>,
-    /// The span of its injection; `None` from a testbed of an earlier release.
+    /// The span of its injection; `None` from a testbed of an earlier version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub span: Option<SpanRef>,
 }

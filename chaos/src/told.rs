@@ -30,7 +30,7 @@ impl Told {
         }
         for (name, told, result) in calls.join_all().await {
             match result {
-                // A node of an earlier release has no such route.
+                // A node of an earlier version has no such route.
                 Ok(()) | Err(CallError::Refused { status: 404 | 405, .. }) => drop(self.0.insert(name, told)),
                 Err(error) => tracing::warn!(node = %name, %error, "a node was not told about the faults"),
             }

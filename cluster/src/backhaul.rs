@@ -264,7 +264,7 @@ impl Backhaul {
         }
     }
 
-    /// Sets whether streams of new connections may have windows of more than 1 MiB. Nodes of earlier releases would fill
+    /// Sets whether streams of new connections may have windows of more than 1 MiB. Nodes of earlier versions would fill
     /// them with paused streams.
     pub fn allow_wide_windows(&self, allows: bool) {
         let quic = self.0.quic.load_full();

@@ -86,7 +86,7 @@ impl NamespaceSockets {
     /// or [`DescriptorShortage`] if this process has too few descriptors left.
     pub async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let socket = StdStream::from(self.take().await?);
-        // Machines started by the first release provide IPv4 sockets instead of dual-stack sockets.
+        // Machines started by the first version provide IPv4 sockets instead of dual-stack sockets.
         let is_dual_stack = socket2::SockRef::from(&socket).domain()? == socket2::Domain::IPV6;
         let address = match address {
             SocketAddr::V4(v4) if is_dual_stack => (v4.ip().to_ipv6_mapped(), v4.port()).into(),

@@ -60,7 +60,7 @@ pub(crate) struct RunArgs {
     /// Deploys this app in the place of the sample app, one Machine per node
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Starts the nodes with this earlier release of Skein; a node that is restarted runs the current one
+    /// Starts the nodes with this earlier version of Skein; a node that is restarted runs the current one
     #[arg(long, value_name = "PROGRAM")]
     upgrade_from: Option<PathBuf>,
     /// Also sends the traces and logs of the run to this collector, such as http://127.0.0.1:4317; may be repeated

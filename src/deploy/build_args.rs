@@ -80,7 +80,7 @@ impl BuildArgs {
 
 /// The fewest architectures with which the Machines that exist keep running, and each of the `regions` can have one. That
 /// of this host is preferred, because a build for another one needs an emulator. `usual` is for nodes of earlier
-/// releases, which do not tell theirs.
+/// versions, which do not tell theirs.
 pub(super) fn architectures(
     nodes: &[NodeJson],
     existing: &[MachineJson],

@@ -156,7 +156,7 @@ pub(super) fn check_addresses(
         "v4" => Some(AddressKind::V4),
         "v6" => Some(AddressKind::V6),
         "shared_v4" => Some(AddressKind::SharedV4),
-        // An address kind that this release does not know is not checked.
+        // An address kind that this version does not know is not checked.
         _ => None,
     };
     let kinds: Vec<AddressKind> = kinds.filter_map(kind).collect();

@@ -47,7 +47,7 @@ impl<'a> Sources<'a> {
         let name = self.build_setting(key)?;
         let as_written = self.beside_config(name);
         let below = self.beside_config(name.trim_start_matches('/'));
-        // Earlier releases took such a path for one of this host.
+        // Earlier versions took such a path for one of this host.
         Some(if !self.folder.join(&below).exists() && as_written.is_file() { as_written } else { below })
     }
 

@@ -9,7 +9,7 @@ use skein_model::AppName;
 
 use crate::out;
 
-/// Nodes of earlier releases do not have the route.
+/// Nodes of earlier versions do not have the route.
 pub(super) async fn of(client: &Client, app: &AppName) -> anyhow::Result<Vec<ReachJson>> {
     Ok(client.reach(app).optional().await?.unwrap_or_default())
 }

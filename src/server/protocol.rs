@@ -1,6 +1,6 @@
 //! What the command line and its helper on a server say to each other, as lines of JSON.
 //!
-//! During an upgrade the helper is of a later release, so requests and answers may only gain optional members.
+//! During an upgrade the helper is of a later version, so requests and answers may only gain optional members.
 
 use std::net::{IpAddr, SocketAddr};
 

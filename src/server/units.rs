@@ -10,7 +10,7 @@ use super::protocol::{MACHINES_UNIT, UNIT};
 
 const UNIT_TEXT: &str = include_str!("../../docs/skein.service");
 const MACHINES_UNIT_TEXT: &str = include_str!("../../docs/skein-machines.service");
-/// The settings that the node's unit had in earlier releases, and has no longer.
+/// The settings that the node's unit had in earlier versions, and has no longer.
 const FORMER_SETTINGS: [&str; 2] = ["Restart=on-failure", "TimeoutStopSec=45"];
 /// Gets the settings that the operator has written into the node's unit itself. Other drop-ins come after it.
 const EDITS: &str = "/etc/systemd/system/skein.service.d/00-edits.conf";
@@ -76,7 +76,7 @@ impl Units {
         if ends_machines && systemctl(&["is-active", "skein-machines"]).is_ok() {
             systemctl(&["stop", "skein-machines"])?;
         }
-        // After several failures, the unit of an earlier release refuses further starts.
+        // After several failures, the unit of an earlier version refuses further starts.
         if systemctl(&["is-failed", "skein"]).is_ok() {
             systemctl(&["reset-failed", "skein"])?;
         }
@@ -87,7 +87,7 @@ impl Units {
     }
 }
 
-/// The settings of a unit that no release has, as a drop-in.
+/// The settings of a unit that no version has, as a drop-in.
 fn edits(unit: &str) -> String {
     let unit = unit.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace("\\\n", " ");
     let is_ours = |line| UNIT_TEXT.lines().chain(FORMER_SETTINGS).any(|ours| ours == line);

@@ -43,12 +43,12 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Refuses what a Machine of an earlier release would ignore.
+    /// Refuses what a Machine of an earlier version would ignore.
     pub(super) fn check_earlier_release(&self) -> anyhow::Result<()> {
         let id = self.machine;
         ensure!(
             self.user.is_none(),
-            "an earlier release has started Machine {id}, and knows no --user; upgrade its node, and run `skein machines restart {id}`"
+            "an earlier version has started Machine {id}, and knows no --user; upgrade its node, and run `skein machines restart {id}`"
         );
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Sessions in a Machine that an earlier release has started, or whose node runs one. They pass no arbitrary bytes.
+//! Sessions in a Machine that an earlier version has started, or whose node runs one. They pass no arbitrary bytes.
 
 mod files;
 
@@ -42,7 +42,7 @@ pub(super) async fn exec(
         !result.stdout_truncated
             && !result.stderr_truncated
             && !result.stdout.contains(char::REPLACEMENT_CHARACTER),
-        "the output is damaged, because the Machine's node runs an earlier release that passes only short text; upgrade it"
+        "the output is damaged, because the Machine's node runs an earlier version that passes only short text; upgrade it"
     );
     Ok(result.exit_code)
 }

@@ -13,7 +13,7 @@ const LOST: &str = "the connection to the Machine was lost";
 pub(super) struct Session(ByteStream);
 
 impl Session {
-    /// `None` if an earlier release has started the Machine, or runs on its node. Nothing has run then.
+    /// `None` if an earlier version has started the Machine, or runs on its node. Nothing has run then.
     pub(super) async fn open(
         client: &Client,
         machine: MachineId,

@@ -252,7 +252,7 @@ impl RegionFronts {
             let ready = self.testbed.client(api, CALL_TIMEOUT).ready();
             let node = (view.spec.name.clone(), view.incarnation);
             calls.spawn(async move {
-                // An earlier release without this route refuses the call with another status.
+                // An earlier version without this route refuses the call with another status.
                 let is_starting = matches!(
                     ready.await,
                     Err(CallError::Refused { status: 503, .. } | CallError::Unreachable { .. })

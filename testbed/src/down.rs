@@ -86,7 +86,7 @@ pub async fn stop(dir: &ClusterDir) -> Result<bool, TestbedError> {
             Some(client) => client.with_timeout(CALL_TIMEOUT).stop_testbed().await.is_ok(),
             None => false,
         };
-        // The daemon of an earlier release would delete the files at any other signal. Its nodes end in order without it.
+        // The daemon of an earlier version would delete the files at any other signal. Its nodes end in order without it.
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT * u32::from(is_stopping);
         while let Some(holder) = dir.holder() {
             if let Some(pid) = pid.filter(|_| holder == pid && Instant::now() >= deadline) {

@@ -1,6 +1,6 @@
 //! A testbed whose files outlast its processes, because `skein stop` has marked it.
 //!
-//! The mark lists the nodes in their order. All else is read from their `node.toml`, which every release has written.
+//! The mark lists the nodes in their order. All else is read from their `node.toml`, which every version has written.
 
 use std::io;
 use std::path::PathBuf;

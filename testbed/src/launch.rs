@@ -66,7 +66,7 @@ pub struct LaunchOptions {
     pub nodes: Vec<NodeSpec>,
     /// The binary, which must support `node run --config FILE`.
     pub exe: PathBuf,
-    /// The binary of an earlier release that each node runs until its first restart, to try an upgrade.
+    /// The binary of an earlier version that each node runs until its first restart, to try an upgrade.
     pub upgrade_from: Option<PathBuf>,
     /// A function that can modify the command of each node before it runs.
     pub prepare: fn(&mut Command),

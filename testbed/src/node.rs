@@ -92,7 +92,7 @@ pub(crate) struct NodeToml {
 }
 
 impl NodeToml {
-    /// The keys that the first release reads. It refuses all others.
+    /// The keys that the first version reads. It refuses all others.
     const FIRST_RELEASE_KEYS: &[&str] = &[
         "name",
         "region",
@@ -113,7 +113,7 @@ impl NodeToml {
         "edge",
     ];
 
-    /// Returns the configuration without the keys that the first release refuses. Every release reads it.
+    /// Returns the configuration without the keys that the first version refuses. Every version reads it.
     pub(crate) fn for_first_release(&self) -> Result<toml::Table, toml::ser::Error> {
         let mut table = toml::Table::try_from(self)?;
         table.retain(|key, _| Self::FIRST_RELEASE_KEYS.contains(&key));

@@ -111,7 +111,7 @@ impl Starter {
         self.wait_for_addresses(node, started).await
     }
 
-    /// As [`Self::start`], but never with the binary of an earlier release.
+    /// As [`Self::start`], but never with the binary of an earlier version.
     pub(crate) async fn start_current_program(&self, node: &Node) -> Result<RunningNodeJson, TestbedError> {
         let started = blocking(|| self.spawn(node, &self.exe, config_path(node)))?;
         self.wait_for_addresses(node, started).await

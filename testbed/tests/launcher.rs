@@ -98,7 +98,7 @@ async fn node_runs_the_earlier_release_until_its_first_restart() {
     let dir = tempfile::tempdir().unwrap();
     let earlier_dir = tempfile::tempdir().unwrap();
     let program = fake::program(dir.path(), "fake_node");
-    // The earlier release refuses a key that it does not know, and counts its starts.
+    // The earlier version refuses a key that it does not know, and counts its starts.
     let starts = earlier_dir.path().join("starts");
     let script = format!(
         "grep egress_addresses \"$4\" && exit 1; echo >>'{}'; exec '{}' \"$@\"",

@@ -1,7 +1,7 @@
-//! Tests that this version reads the data that earlier releases stored.
+//! Tests that this version reads the data that earlier versions stored.
 //!
 //! Each archive in `tests/released` holds a node's data directory (`data`), a token and a read-only token of
-//! one organization (`acme.token`, `acme-ro.token`), and the answers of that release's API (`facts.json`).
+//! one organization (`acme.token`, `acme-ro.token`), and the answers of that version's API (`facts.json`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -77,7 +77,7 @@ fn remove_volatile(value: &mut Value) {
     }
 }
 
-/// Returns the differences between the answers of an earlier release and those of this version. New members
+/// Returns the differences between the answers of an earlier version and those of this version. New members
 /// are not a difference, and neither are unset members that this version omits.
 fn differences(path: &str, stored: &Value, current: &Value) -> Vec<String> {
     match (stored, current) {

@@ -1,4 +1,4 @@
-//! Tests that binaries and nodes tell which release they are.
+//! Tests that binaries and nodes tell which version they are.
 
 use crate::support::cluster::Cluster;
 

@@ -13,7 +13,7 @@ use crate::support::streams_app::{self, CURL};
 use crate::support::{env, run_alone, scale};
 use crate::world::{Server, World, init_command};
 
-/// The next release is the same binary with one more byte.
+/// The next version is the same binary with one more byte.
 const UPGRADE: &str = "echo >> /root/next; skein server upgrade --program /root/next";
 const DATABASE: &str = "app = 'db'\nmounts = { source = 'data', destination = '/data' }
 [[services]]\nprotocol = 'tcp'\ninternal_port = 5432\nports = [{ port = 5432 }]";

@@ -174,7 +174,7 @@ impl<'a> ImageRequest<'a> {
             }
             Err(error) => error,
         };
-        // A node of an earlier release does not tell in which step its pull has failed.
+        // A node of an earlier version does not tell in which step its pull has failed.
         let may_be_unresolved = self.state.facts().level() < ROLLOUTS_LEVEL
             && matches!(error, ImageError::Unavailable(_) | ImageError::Denied(_));
         match known {

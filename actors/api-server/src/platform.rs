@@ -37,7 +37,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// The list of regions. The members exist in lower case, as the platform documents them, and capitalized, as the first
-/// release of Skein sent them.
+/// version of Skein sent them.
 #[derive(Debug, Serialize)]
 struct RegionList {
     regions: Vec<Region>,

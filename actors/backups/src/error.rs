@@ -71,6 +71,6 @@ impl From<ProposeError> for BackupError {
 
 impl From<skein_model::codec::CodecError> for BackupError {
     fn from(error: skein_model::codec::CodecError) -> Self {
-        Self::Invalid(format!("{error}; if a later release has written it, upgrade this cluster first"))
+        Self::Invalid(format!("{error}; if a later version has written it, upgrade this cluster first"))
     }
 }

@@ -20,7 +20,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_KNOWN: usize = 20_000;
 
 impl Images {
-    /// Nodes of earlier releases do not tell theirs, and are left out.
+    /// Nodes of earlier versions do not tell theirs, and are left out.
     fn architectures_of_nodes(&self) -> BTreeMap<NodeNumber, String> {
         let snapshot = self.0.config.reader.load();
         let level = snapshot.registry.level();

@@ -106,7 +106,7 @@ impl Images {
     pub async fn answer(&self, peer: NodeNumber, query: &str) -> Result<Bytes, String> {
         // The message of the error could quote credentials.
         match serde_json::from_slice(query.as_bytes())
-            .map_err(|_| "this release does not know the query".to_owned())?
+            .map_err(|_| "this version does not know the query".to_owned())?
         {
             ImageQuery::Copy { app, org, image, blobs } => {
                 encode(&self.take_copy(peer, org, (app, image), &blobs).await)

@@ -313,7 +313,7 @@ mod bytes_vec {
     }
 }
 
-// A machine-init of an earlier release may read these messages, when an updated node takes its Machine over.
+// A machine-init of an earlier version may read these messages, when an updated node takes its Machine over.
 // `Launch` and `Probe` can still get new fields, because a node sends them only to a machine-init that it has
 // started itself.
 skein_model::formats! {

@@ -4,8 +4,8 @@
 //! answers with [`GREETING`], and connects the frames with the pipes of a process. That is the command itself, or
 //! this binary as a helper if the session needs a terminal, another user or a file.
 //!
-//! An earlier release takes the words for a command that does not exist, so its answer lacks the greeting. Any other
-//! command gets the stream of those releases: the output of a terminal, [`END_MARKER`], and the exit code.
+//! An earlier version takes the words for a command that does not exist, so its answer lacks the greeting. Any other
+//! command gets the stream of those versions: the output of a terminal, [`END_MARKER`], and the exit code.
 
 mod files;
 mod frame;

@@ -34,7 +34,7 @@ pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, Root
     Ok(Command::CreatePrivateAuthority { authority })
 }
 
-/// Creates the authorities that the cluster lacks because an older release founded it. Runs until cancelled.
+/// Creates the authorities that the cluster lacks because an older version founded it. Runs until cancelled.
 pub(super) async fn run(
     registry: RaftRegistry,
     own: NodeNumber,

@@ -35,7 +35,7 @@ impl Chores {
             Chore::Restart(id) => self.machines.drain_and_restart(id, None).await,
             Chore::Stop(id) => self.machines.drain_and_stop(id, None).await,
             // The files are kept while a Machine has them. The Machines of a destroyed app end a moment after its
-            // volumes, and a node of an older release destroys a volume without asking this node.
+            // volumes, and a node of an older version destroys a volume without asking this node.
             Chore::RemoveFiles(id) => {
                 self.machines.remove_volume(self.machines.lock_unused_volume(&id).await?).await?;
                 tracing::info!(volume = %id, "the files of a destroyed volume are removed");

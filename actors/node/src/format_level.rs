@@ -1,4 +1,4 @@
-//! Raises the cluster's format level once every node runs a release that can read the next level.
+//! Raises the cluster's format level once every node runs a version that can read the next level.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub(super) async fn run(
     cancel.cancelled().await;
 }
 
-/// The newest level that every node of the registry can read. A node that does not answer, or whose release does not
+/// The newest level that every node of the registry can read. A node that does not answer, or whose version does not
 /// know the request, counts as level 1.
 async fn common_level(state: &Facts, own: NodeNumber, backhaul: &Backhaul) -> u32 {
     let mut level = NEWEST_LEVEL;

@@ -81,7 +81,7 @@ impl Mappings {
         saved.extend(chosen);
         let names = config.testbed.clone().map(|testbed| (testbed, node.clone()));
         let mappings = Self { edge, path, udp_path, names, tcp: Mutex::default(), udp: Mutex::default() };
-        // Earlier releases also saved public sockets, which must only be open while an app has the port.
+        // Earlier versions also saved public sockets, which must only be open while an app has the port.
         for (public, connect) in saved_udp.into_iter().filter(|(public, connect)| public != connect) {
             let bound = match mappings.edge.map_udp(public, Some(connect)).await {
                 Ok(bound) => bound,

@@ -70,7 +70,7 @@ impl NodeHandle {
             Ok(Err(error)) if error.is_unknown_frame() => {
                 let name = self.registry.state().node_label(stream.peer);
                 let error = format!(
-                    "{name} runs an older release, which opens terminals only for clients of its own API; upgrade it"
+                    "{name} runs an older version, which opens terminals only for clients of its own API; upgrade it"
                 );
                 return Err(TerminalRefusal { status: 501, error });
             }

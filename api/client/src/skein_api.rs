@@ -347,7 +347,7 @@ impl Client {
     }
 
     /// Connects to a port on an app's private network. Also returns whether the stream is framed, which nodes of
-    /// earlier releases can't do.
+    /// earlier versions can't do.
     pub async fn connect(
         &self,
         app: &AppName,

@@ -188,7 +188,7 @@ pub struct StatusJson {
     /// The certificates that have expired or expire within two weeks, of the apps that the caller can see.
     #[serde(default)]
     pub expiring: Vec<certificates::ExpiringJson>,
-    /// The architecture of the node's images, such as `amd64`. `None` until every node has a release that stores images.
+    /// The architecture of the node's images, such as `amd64`. `None` until every node has a version that stores images.
     #[serde(default)]
     pub image_architecture: Option<String>,
     /// Whether every node has a binary that stores releases.
@@ -396,7 +396,7 @@ impl Default for CreateJoinToken {
 pub struct JoinTokenJson {
     /// The token, for `skein node run --join`.
     pub token: String,
-    /// The id by which the token is listed and revoked. Earlier releases send none.
+    /// The id by which the token is listed and revoked. Earlier versions send none.
     #[serde(default)]
     pub id: String,
 }

@@ -233,7 +233,7 @@ impl Cluster {
         };
         up.args(["up", "--detach", "--json"]).args(flags);
         if cores == Cores::Proxy && !flags.contains(&TRACE_SAMPLE) {
-            // Earlier releases do not read the variable.
+            // Earlier versions do not read the variable.
             up.args([TRACE_SAMPLE, "0"]).env("OTEL_SDK_DISABLED", "true");
         }
         cluster.command = process::command_line(&up);

@@ -16,7 +16,7 @@ const MAX_LINES: usize = 24;
 /// As many traces as a testbed keeps.
 const MAX_SEARCHED: usize = 10_000;
 
-/// `began_us` is the beginning of the load. A testbed of an earlier release has no routes for this, and the verdicts
+/// `began_us` is the beginning of the load. A testbed of an earlier version has no routes for this, and the verdicts
 /// hold without traces.
 pub(super) async fn complete(client: &Client, record: &mut RunRecord, began_us: u64) {
     if record.verdicts.outcome() == Outcome::Failed {

@@ -1,7 +1,7 @@
 //! Keys and values of the gossip state: what each node tells all others about itself and its Machines.
 //!
 //! A key or version that this build does not know is skipped and counted, and is not an error. Readers
-//! support a new field one release before writers use it.
+//! support a new field one version before writers use it.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -263,7 +263,7 @@ pub fn to_client(
         headers.insert(FLY_REQUEST_ID, request_id);
     }
     let Some(options) = options else { return };
-    // The API refuses invalid names and values. Machines of early releases can still have them.
+    // The API refuses invalid names and values. Machines of early versions can still have them.
     for (name, change) in &options.headers {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else { continue };
         if is_hop_by_hop(name.as_str()) || name == CONTENT_LENGTH {

@@ -54,7 +54,7 @@ pub enum StreamError {
 }
 
 impl StreamError {
-    /// Whether the peer reset the stream because it could not read a frame. Peers of older releases do
+    /// Whether the peer reset the stream because it could not read a frame. Peers of older versions do
     /// this with frames that they do not know.
     pub fn is_unknown_frame(&self) -> bool {
         *self == Self::Reset(INVALID_FRAME.into_inner())

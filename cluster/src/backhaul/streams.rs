@@ -21,7 +21,7 @@ pub(super) struct Streams {
     /// Beyond this number, streams are left to the queries between nodes.
     max_requests: usize,
     pub(super) unread: Unread,
-    /// `None` if the peer is of an earlier release.
+    /// `None` if the peer is of an earlier version.
     pub(super) credits: Option<Arc<Credits>>,
     pub(super) rate: Arc<SendRate>,
     pub(super) small_share: Share,

@@ -11,7 +11,7 @@ use super::share::Priority;
 use super::{Backhaul, FrameStream, OpenError, raw_stream};
 
 impl Backhaul {
-    /// Opens a stream for a terminal in a Machine of node `to`. A node of an older release resets the
+    /// Opens a stream for a terminal in a Machine of node `to`. A node of an older version resets the
     /// stream, see [`StreamError::is_unknown_frame`](super::StreamError::is_unknown_frame).
     ///
     /// # Errors

@@ -172,7 +172,7 @@ impl SendWindow {
         self.written += length as u64;
     }
 
-    /// Waits until bytes may be written, or a write would fail, and returns their number. A peer of an earlier release
+    /// Waits until bytes may be written, or a write would fail, and returns their number. A peer of an earlier version
     /// has no `credits`.
     pub(super) fn poll_room(
         &mut self,

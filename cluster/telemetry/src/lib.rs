@@ -51,7 +51,7 @@ pub use records::{Span, SpanKind};
 /// How long the shutdown of a node waits for the last spans, and again for the last log lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The paths by which filters of earlier releases name modules, and the crates that hold these modules.
+/// The paths by which filters of earlier versions name modules, and the crates that hold these modules.
 const RELEASED_PATHS: [(&str, &str); 3] = [
     ("skein::node", "skein_node"),
     ("skein::api", "skein_api_server"),

@@ -74,7 +74,7 @@ pub struct Staging {
 }
 
 pub(crate) fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the archive is damaged, or of a later release")
+    io::Error::new(io::ErrorKind::InvalidData, "the archive is damaged, or of a later version")
 }
 
 /// Refuses a name that could lead out of its directory.

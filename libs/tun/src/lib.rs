@@ -27,7 +27,7 @@ pub fn make_interface(device: &OwnedFd, interface: &str, has_header: bool) -> io
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Whether packets have a header for offloads. The interfaces of Machines that an earlier release has started have none.
+/// Whether packets have a header for offloads. The interfaces of Machines that an earlier version has started have none.
 pub fn has_header(device: &OwnedFd) -> bool {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],

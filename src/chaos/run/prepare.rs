@@ -62,7 +62,7 @@ pub(super) fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
     let metadata = program.metadata().with_context(context)?;
     if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
         bail!(
-            "{}: this is not an executable file; name the binary `skein` of an earlier release",
+            "{}: this is not an executable file; name the binary `skein` of an earlier version",
             context()
         );
     }

@@ -105,7 +105,7 @@ fn check(
 ) -> Result<MachineConfig, ApiError> {
     let config = body.config.as_mut().ok_or_else(|| ApiError::bad_request("config is needed"))?;
     config.pin_image(None);
-    // The Machine's own node checks this too, but that node may run an older release without the check.
+    // The Machine's own node checks this too, but that node may run an older version without the check.
     if state.facts().level() < IMAGES_LEVEL || !config.names_image() {
         Privileged::default().updated_by(caller.author(), config, body.user.clone())?;
     }

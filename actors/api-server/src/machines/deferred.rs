@@ -45,7 +45,7 @@ impl Deferrable {
     /// Stores the operation in the registry for the Machine's node.
     ///
     /// # Errors
-    /// [`ApiError`], also while some node of the cluster runs a release that does not support deferred operations.
+    /// [`ApiError`], also while some node of the cluster runs a version that does not support deferred operations.
     pub(super) async fn defer(
         self,
         state: &ApiState,

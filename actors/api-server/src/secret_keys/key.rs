@@ -240,7 +240,7 @@ mod tests {
         let [old, new] =
             [2, 3].map(|level| Key::from_stored(kind, &stored_form(kind, &value, level)).unwrap());
         let [by_old, by_new] = [&old, &new].map(|key| key.cipher().unwrap().seal(b"data", b"text").unwrap());
-        assert_eq!(stored_form(kind, &value, 2), value, "nodes of the earlier release read it");
+        assert_eq!(stored_form(kind, &value, 2), value, "nodes of the earlier version read it");
         assert_eq!(DataKey::from_bytes(value).open(b"data", &by_old).unwrap(), b"text");
         assert_eq!(xaes::open(&value, b"data", &by_new).unwrap(), b"text");
         for sealed in [by_old, by_new] {

@@ -64,7 +64,7 @@ pub(crate) enum Influence {
     Volume(String),
     #[error("the organization's programs can write to {}; use a directory that they can't change", .0.display())]
     Folder(PathBuf),
-    #[error("the release that created the Machine did not record who chose its command; deploy it again")]
+    #[error("the version that created the Machine did not record who chose its command; deploy it again")]
     UnknownAuthor,
 }
 
@@ -95,7 +95,7 @@ impl Inputs<'_> {
         if let Some(name) = secrets.changed_by_tenant.first() {
             return Some(Influence::Secret(name.clone()));
         }
-        // A node with only one user has run all Machines of that release with it, and separates no tenants.
+        // A node with only one user has run all Machines of that version with it, and separates no tenants.
         if privileged.has_unknown_author && user_namespace::can_run_as_nobody() {
             return Some(Influence::UnknownAuthor);
         }

@@ -52,7 +52,7 @@ impl SizeSettings {
         *self == Self::default()
     }
 
-    /// Earlier releases have accepted any size, so that of a Machine without an image counts only where the operator
+    /// Earlier versions have accepted any size, so that of a Machine without an image counts only where the operator
     /// has set a default.
     pub(crate) fn limits(&self, config: &MachineConfig) -> Limits {
         let has_image = config.pinned_image().is_some();

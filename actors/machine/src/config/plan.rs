@@ -62,7 +62,7 @@ impl Plan {
             }
             None => {
                 return Err(MachineError::Invalid(format!(
-                    "image {image:?} can't be run until every node has a release that stores images; give the command to \
+                    "image {image:?} can't be run until every node has a version that stores images; give the command to \
                      run after -- (init.exec in the API), or use the image skein/hello"
                 )));
             }

@@ -43,7 +43,7 @@ pub struct Privileged {
     /// Whether the organization has created the Machine, updated it since the operator's choice, or influenced
     /// one of its processes in another way. Processes then run as [`NOBODY`].
     pub is_changed: bool,
-    /// Whether the configuration is from the first release, in which organizations could choose these settings,
+    /// Whether the configuration is from the first version, in which organizations could choose these settings,
     /// too.
     pub has_unknown_author: bool,
 }

@@ -54,7 +54,7 @@ skein_model::formats! {
 impl VolumeSnapshot {
     /// Whether the retention has passed both by the wall clock and by the age that the node has counted.
     fn is_expired(&self, now_ms: u64, counted_age: Duration) -> bool {
-        // Older releases accepted a retention of 0.
+        // Older versions accepted a retention of 0.
         let retention_ms = u64::from(self.retention_days.max(1)) * DAY_MS;
         // A snapshot from the future was made with a wrong clock, so only the count is of use.
         let is_old = now_ms.checked_sub(self.created_ms).is_none_or(|age_ms| age_ms >= retention_ms);

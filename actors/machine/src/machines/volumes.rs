@@ -143,8 +143,8 @@ pub(super) fn machine_with_volume(
     found.map(|(id, _)| *id).or_else(|| shared.mounted.machine(volume).filter(|id| Some(*id) != except))
 }
 
-/// Adds the records that the store lacks because an older release wrote it, or because it was replaced. Older
-/// releases create the directory of a volume only when a process starts with it.
+/// Adds the records that the store lacks because an older version wrote it, or because it was replaced. Older
+/// versions create the directory of a volume only when a process starts with it.
 pub(super) async fn record_folders(shared: &MachineHost, rows: &[(String, Row)]) -> Result<(), MachineError> {
     let store = &shared.config.store;
     let listing = files::list(&shared.volumes).await.map_err(|error| {

@@ -113,7 +113,7 @@ impl NetworkAccess {
         Err(io::Error::other("the Machine keeps some of them open"))
     }
 
-    /// Gives the Machine the address at which the proxy reaches it by IPv6. A machine-init of an earlier release has
+    /// Gives the Machine the address at which the proxy reaches it by IPv6. A machine-init of an earlier version has
     /// not done that.
     async fn add_missing_address(&self, init: i32) -> io::Result<()> {
         let addresses = tokio::fs::read_to_string(format!("/proc/{init}/net/if_inet6")).await?;

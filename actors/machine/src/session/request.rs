@@ -38,7 +38,7 @@ impl Request {
         }
     }
 
-    /// The command, if it runs without the helper. The machine-init of any release can start that.
+    /// The command, if it runs without the helper. The machine-init of any version can start that.
     pub fn plain_command(&self) -> Option<(&String, &[String])> {
         match (&self.action, &self.user) {
             (Action::Run { command, has_terminal: false }, None) => command.split_first(),

@@ -31,7 +31,7 @@ impl Adoptable {
     }
 }
 
-/// A row. Its fields are those of the first release, and `privileged`. Members without a binary form are
+/// A row. Its fields are those of the first version, and `privileged`. Members without a binary form are
 /// JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Row {
@@ -39,7 +39,7 @@ pub(crate) struct Row {
     pub(crate) privileged: Privileged,
 }
 
-/// A row of the first release.
+/// A row of the first version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RowV1 {
     pub(crate) id: MachineId,
@@ -103,11 +103,11 @@ impl Encoded for Row {
 }
 
 impl Row {
-    /// Reads the privileged settings from the configuration, where the first release stored them.
+    /// Reads the privileged settings from the configuration, where the first version stored them.
     fn of_first_release(first: RowV1) -> Result<Self, CodecError> {
         let config = MachineConfig::from_json(first.config.as_bytes())
             .map_err(|error| CodecError::Malformed(error.to_string()))?;
-        // That release had no directory and no `PATH`: such metadata was the organization's own.
+        // That version had no directory and no `PATH`: such metadata was the organization's own.
         let Privileged { user, external, .. } = Privileged::named_in(&config);
         let privileged = Privileged { user, external, has_unknown_author: true, ..Privileged::default() };
         Ok(Self { privileged, first })

@@ -1,4 +1,4 @@
-//! Tests that the registry's leader creates the two certificate authorities that clusters of older releases lack:
+//! Tests that the registry's leader creates the two certificate authorities that clusters of older versions lack:
 //! - the app authority signs the TLS certificates for the public names of apps;
 //! - the private authority signs those for their names on the private network (`<app>.flycast`).
 
@@ -32,7 +32,7 @@ impl RaftTransport for NoPeers {
     }
 }
 
-/// The commands that create a cluster of one node, as an older release did.
+/// The commands that create a cluster of one node, as an older version did.
 fn bootstrap_commands() -> Vec<Command> {
     let settings = Settings {
         cluster: Ulid(1),
@@ -100,7 +100,7 @@ async fn missing_app_authority_is_created_and_never_replaced() {
     registry.shutdown().await;
 }
 
-/// The format level is the version of the registry's data format that all nodes can read. Releases that know only
+/// The format level is the version of the registry's data format that all nodes can read. Versions that know only
 /// level 1 cannot read the private authority.
 #[tokio::test]
 async fn private_authority_is_not_created_until_format_level_2() {

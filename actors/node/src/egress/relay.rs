@@ -171,7 +171,7 @@ async fn carry_udp(
             return Ok(());
         }
     };
-    // No release uses the port of this answer.
+    // No version uses the port of this answer.
     let source = SocketAddr::new(pair.source_for(to.ip()), 0);
     stream.send.send(Frame::Answer(Ok(codec::encode(&source).into()))).await.map_err(io::Error::other)?;
     relayed::carry(stream, outer, Framing::Payloads).await

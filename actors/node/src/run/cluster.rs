@@ -86,7 +86,7 @@ impl Cluster {
         )
         .await
         .context("open the registry")?;
-        // A start of an older release, which wrote no marker file, may have been interrupted as well.
+        // A start of an older version, which wrote no marker file, may have been interrupted as well.
         let is_restored = registry.outdated() == Some(Outdated::Restored);
         let is_founder = config.bootstrap && !is_restored && (fresh || registry.state().settings().is_none());
         let address = config.advertised(backhaul.local_addr());

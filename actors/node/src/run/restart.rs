@@ -48,7 +48,7 @@ impl Handover {
             && let Err(error) =
                 node.announce_drain(OLDER_NODES_TIMEOUT).await.and(node.drain(OLDER_NODES_TIMEOUT).await)
         {
-            tracing::warn!(%error, "requests of nodes of an earlier release may be cut by the restart");
+            tracing::warn!(%error, "requests of nodes of an earlier version may be cut by the restart");
         }
     }
 }

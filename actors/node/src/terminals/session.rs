@@ -46,7 +46,7 @@ async fn run(
         let mut greeting = [0; GREETING.len()];
         process.stdout.read_exact(&mut greeting).await?;
         if greeting != GREETING {
-            // An earlier release has started the Machine. The client learns that from these bytes.
+            // An earlier version has started the Machine. The client learns that from these bytes.
             return to_client.write_all(&greeting).await;
         }
     }

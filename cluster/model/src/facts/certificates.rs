@@ -38,7 +38,7 @@ impl Facts {
     }
 
     /// Whether a name is the base domain or a name below it. This compares with the stored text of the base domain,
-    /// because nodes of all releases have to decide alike.
+    /// because nodes of all versions have to decide alike.
     pub(super) fn is_below_base(&self, name: &str) -> bool {
         let prefix =
             self.settings.as_ref().and_then(|settings| name.strip_suffix(settings.base_domain.as_str()));

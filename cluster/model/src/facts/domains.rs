@@ -170,7 +170,7 @@ impl Facts {
         now_ms: u64,
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
-        // At format level 1, the rule of the first release applies, because some nodes may know no other.
+        // At format level 1, the rule of the first version applies, because some nodes may know no other.
         let holds = |current: &Lease| match self.level() {
             1 => current.until_ms > now_ms,
             _ => current.holds_at(now_ms),

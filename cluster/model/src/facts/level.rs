@@ -5,7 +5,7 @@
 //! level. The level rises when all nodes run a binary that can read the next one. It never falls.
 //!
 //! Changed rules follow the same principle. When a rule of [`Facts::apply`] changes, the old rule still
-//! applies below the level that introduced the new one. Otherwise nodes of two releases would derive
+//! applies below the level that introduced the new one. Otherwise nodes of two versions would derive
 //! different facts from the same log.
 
 use std::collections::BTreeSet;
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(Facts::from_facts(state.facts()).level(), 3, "the level is a fact");
     }
 
-    /// Nodes of the first release can only read this encoding.
+    /// Nodes of the first version can only read this encoding.
     #[test]
     fn encoding_of_first_level_commands_does_not_change() {
         let command = Command::RemoveNode { number: crate::NodeNumber(1) };

@@ -32,7 +32,7 @@ use crate::service::PublicPort;
 pub struct Facts {
     /// The settings as they are stored.
     pub(super) settings: Option<Arc<Settings>>,
-    /// The settings with the base domain in lower case and without a final dot. Early releases stored it as it
+    /// The settings with the base domain in lower case and without a final dot. Early versions stored it as it
     /// stands in `node.toml`.
     pub(super) normalized_settings: Option<Arc<Settings>>,
     /// The format level; 0 until it is raised for the first time.

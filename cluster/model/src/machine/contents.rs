@@ -1,6 +1,6 @@
 //! Members of a configuration: its image, `files`, `statics`, `standbys` and `schedule`.
 //!
-//! They stay JSON in [`MachineConfig::rest`], because earlier releases have stored any value under these names.
+//! They stay JSON in [`MachineConfig::rest`], because earlier versions have stored any value under these names.
 
 use std::time::Duration;
 

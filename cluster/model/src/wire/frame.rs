@@ -45,7 +45,7 @@ pub enum Frame {
     /// The answer to a [`Query`](super::Query): the encoded answer, or an error text.
     Answer(Result<Bytes, String>),
     /// The Machine responded with `100 Continue`. Sent only if the request head has `Expect: 100-continue`:
-    /// releases without this frame do not forward that header.
+    /// versions without this frame do not forward that header.
     Continue,
 }
 

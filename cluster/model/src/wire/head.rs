@@ -48,7 +48,7 @@ const TYPICAL_HEADER_LENGTH: usize = 24;
 macro_rules! header_names {
     ($($byte:literal $name:literal,)*) => {
         /// The byte that encodes a header name, or 0 if there is none. Older builds cannot decode a new byte,
-        /// so a byte may be encoded only one release after it can be decoded.
+        /// so a byte may be encoded only one version after it can be decoded.
         fn name_to_byte(name: &str) -> u8 {
             match name {
                 $($name => $byte,)*

@@ -63,7 +63,7 @@ pub enum Query {
     /// The address at which the asking node listens, according to the registry. The answer is a
     /// [`SocketAddr`](std::net::SocketAddr), or empty if the registry does not know the node.
     ListenAddress,
-    /// The newest format level that the node's binary reads, as a `u32`. Binaries of the first release do
+    /// The newest format level that the node's binary reads, as a `u32`. Binaries of the first version do
     /// not know this query and answer with an error.
     Level,
     /// The static egress addresses of the node's server. The answer is an [`EgressOffer`].

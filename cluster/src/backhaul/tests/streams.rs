@@ -123,7 +123,7 @@ async fn incomplete_and_dropped_streams_are_reported_as_errors() {
     assert_eq!(incoming.recv.next().await, Err(StreamError::Closed));
 }
 
-/// Nodes of older releases reset a stream in this way if they do not know its purpose.
+/// Nodes of older versions reset a stream in this way if they do not know its purpose.
 #[tokio::test]
 async fn stream_is_reset_with_a_distinct_code_when_its_first_frame_is_not_valid() {
     let (_cluster, [a, _b]) = Cluster::start_nodes();

@@ -137,7 +137,7 @@ impl Comparison {
         }
     }
 
-    /// Takes an accepted append as a confirmation while the leader may run a release that gives no reports.
+    /// Takes an accepted append as a confirmation while the leader may run a version that gives no reports.
     pub(super) fn on_append(&self, committed: Option<LogId<Id>>) {
         let applied = self.applied();
         if applied.state.level() < REPORT_LEVEL && committed.is_some() && applied.last() >= committed {

@@ -23,7 +23,7 @@ pub(super) enum Request {
         hops: u8,
         patience_ms: u32,
     },
-    /// Asks for a [`Report`]. Releases before format level 3 answer this and the next with an error.
+    /// Asks for a [`Report`]. Versions before format level 3 answer this and the next with an error.
     Report,
     /// The only voter has lost entries, and asks for a snapshot of the receiver's whole log, sent with this vote.
     Lend(Vote<Id>),

@@ -151,7 +151,7 @@ impl RaftRegistry {
     /// [`ProposeError`]. This node may then be behind.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         // No host name ends in `.invalid` (RFC 6761), so no challenge is removed. Nodes of all
-        // releases can read this command.
+        // versions can read this command.
         let host = "catch-up.invalid".parse().expect("invariant: a host name");
         let (_, index) = self.propose(Command::EndChallenge { host }).await?;
         if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }

@@ -23,7 +23,7 @@ pub(super) struct Report {
     pub(super) applied: Option<LogId<Id>>,
     /// The digest of the facts after `applied`.
     pub(super) digest: Digest,
-    /// Digests are compared only between nodes of one release, because another release may encode a fact differently.
+    /// Digests are compared only between nodes of one version, because another version may encode a fact differently.
     pub(super) release: String,
     /// The node has applied every change that was acknowledged earlier than this long ago.
     pub(super) current_ago: Option<Duration>,

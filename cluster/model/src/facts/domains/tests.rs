@@ -123,7 +123,7 @@ fn lease_that_ends_too_far_ahead_does_not_block_other_nodes() {
     };
     let mut state = state();
     apply(&mut state, year_ms, take(1, year_ms + 30_000)).unwrap();
-    // At format level 1, the rule of the first release applies: the lease blocks other nodes until it ends.
+    // At format level 1, the rule of the first version applies: the lease blocks other nodes until it ends.
     assert_eq!(apply(&mut state, 1_000, take(2, 31_000)), Err(Refusal::LeaseHeld(NodeNumber(1))));
     apply(&mut state, 1_001, Command::RaiseLevel { level: 2 }).unwrap();
     apply(&mut state, 1_002, take(2, 31_002)).unwrap();
