@@ -35,7 +35,7 @@ enum ChaosCommand {
         \x20 freeze NODE                       its view of the cluster is not updated\n\
         \x20 age NODE 3650d                    the certificates of nodes appear so much older to it\n\
         \x20 clone NODE                        starts a copy of it, which has to be refused\n\
-        \x20 restore NODE                      restarts it with a copy of its registry that is some seconds old\n\
+        \x20 restore NODE                      restarts it with a copy of its cluster store that is some seconds old\n\
         \x20 crash-actor NODE ACTOR            kills an actor that `skein node actors` lists; its first words are enough\n\
         \x20 skew NODE +5s                     its wall clock is ahead; with -5s it is behind\n\
         \x20 disk NODE full                    its databases cannot be written\n\
@@ -55,7 +55,7 @@ enum ChaosCommand {
         \x20 duplicate PLACE PLACE 10%         packets arrive twice\n\
         \x20 reorder PLACE PLACE 10%           packets overtake others\n\
         \x20 rate PLACE PLACE 1mbit            the link carries at most so much\n\n\
-        NODE is the name of a node, or `leader` for the one that leads the registry.\n\
+        NODE is the name of a node, or `leader` for the one that leads the cluster store.\n\
         PLACE is a node, a region or `everyone`.")]
     Inject(InjectArgs),
     /// Lists scenarios and active faults

@@ -75,7 +75,7 @@ pub(crate) enum NodeCommand {
         /// The node
         name: NodeName,
     },
-    /// Makes this server's stopped node the registry's only voter, after too many others were lost for good, or gives up lost data
+    /// Makes this server's stopped node the cluster store's only voter, after too many others were lost for good, or gives up lost data
     Recover(RecoverArgs),
     /// Prints a configuration of BIRD 2 that announces the cluster's addresses while this server's node is ready
     BirdConfig(BirdConfigArgs),
@@ -100,7 +100,7 @@ pub(crate) struct RunArgs {
     /// The node's name [default: the region and a number]
     #[arg(long)]
     name: Option<NodeName>,
-    /// The directory for the node's identity, registry and Machines
+    /// The directory for the node's identity, cluster store and Machines
     #[arg(long, default_value = "skein-data")]
     data_dir: PathBuf,
     /// The address that the node's API listens on

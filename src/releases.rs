@@ -198,7 +198,7 @@ pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> 
     Ok(release)
 }
 
-/// Repeats a call whose node has died, until another node takes it. That may need a new leader of the registry.
+/// Repeats a call whose node has died, until another node takes it. That may need a new leader of the cluster store.
 async fn retry_unanswered<T: Send + 'static>(call: impl Fn() -> Call<T>) -> Result<T, CallError> {
     let mut deadline = None;
     loop {

@@ -18,8 +18,8 @@ pub enum ChaosError {
     /// The cluster has no Machine, app or host name to which the fault applies.
     #[error("{0}")]
     NoTarget(String),
-    /// The nodes do not agree on a leader of the registry.
-    #[error("the registry has no leader now; try again in a few seconds, or name a node")]
+    /// The nodes do not agree on a leader of the cluster store.
+    #[error("the cluster store has no leader now; try again in a few seconds, or name a node")]
     NoLeader,
     #[error("no node runs; start one with `skein node restart NODE`")]
     NoNode,

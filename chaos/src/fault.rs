@@ -11,7 +11,7 @@ use skein_model::fault::LinkRule;
 
 use crate::place::Place;
 
-/// The name that stands for the node that leads the registry when a fault is injected.
+/// The name that stands for the node that leads the cluster store when a fault is injected.
 pub const LEADER: &str = "leader";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub enum Fault {
     Pause { node: String },
     /// A node is drained, terminated and started again. This fault needs no healing.
     Restart { node: String },
-    /// A node is restarted with a copy of its registry that lacks the changes of the last seconds. This fault needs no
+    /// A node is restarted with a copy of its cluster store that lacks the changes of the last seconds. This fault needs no
     /// healing.
     Restore { node: String },
     /// A second process is started from a copy of a node's data directory, and has to be refused. This fault needs no

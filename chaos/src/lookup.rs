@@ -1,4 +1,4 @@
-//! Asks the nodes of a testbed what a fault applies to: the registry's leader, Machines and host names. Also
+//! Asks the nodes of a testbed what a fault applies to: the cluster store's leader, Machines and host names. Also
 //! crashes Machines and actors.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The domain of `APP.flycast` names, by which Machines reach an app privately.
 const FLYCAST: &str = "flycast";
 
-/// Returns the registry's leader, as most running nodes see it.
+/// Returns the cluster store's leader, as most running nodes see it.
 pub(crate) async fn leader(testbed: &Testbed) -> Result<String, ChaosError> {
     let nodes = testbed.nodes();
     let running = |name: &NodeName| nodes.iter().any(|node| node.spec.name == *name && node.api().is_some());

@@ -14,7 +14,7 @@ pub(crate) struct NodeMetrics {
     pub(crate) machines: BTreeMap<MachineId, MachineTraffic>,
     /// The node's wall clock, in seconds since 1970.
     pub(crate) clock_s: f64,
-    /// The writes of the registry to the node's disk.
+    /// The writes of the cluster store to the node's disk.
     pub(crate) disk: DurationTotal,
     /// The queries that the node's DNS server has sent on to upstream servers.
     pub(crate) dns: DurationTotal,

@@ -217,7 +217,7 @@ impl Backhaul {
         let _guard = shared.peers_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut table = OrdMap::clone(&shared.peers.load_full());
         for (number, peer) in table.clone() {
-            // A peer that connected before the registry listed it stays.
+            // A peer that connected before the cluster store listed it stays.
             if peer.is_registered() && !peers.contains_key(&number) {
                 table.remove(&number);
                 peer.remove();
@@ -285,7 +285,7 @@ impl Backhaul {
         }
     }
 
-    /// Closes the connections of peers that the registry does not list. After the authority was replaced, they have to
+    /// Closes the connections of peers that the cluster store does not list. After the authority was replaced, they have to
     /// show a certificate of the new one.
     pub fn close_unregistered(&self) {
         for peer in self.0.peers.load_full().values().filter(|peer| !peer.is_registered()) {

@@ -3,7 +3,7 @@
 //! they return.
 //!
 //! It has two rounds. First each live node reports its version; then each node waits until its
-//! snapshot includes all reported versions. A node that dies meanwhile is left out. A node that
+//! cluster view includes all reported versions. A node that dies meanwhile is left out. A node that
 //! does not answer is asked again until the deadline and is then named in the error.
 
 use std::fmt;
@@ -47,9 +47,9 @@ pub trait BarrierPeers: Send + Sync {
 /// The state that a node has not seen yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct NotSeen {
-    /// The nodes whose latest state is missing in the snapshot.
+    /// The nodes whose latest state is missing in the cluster view.
     pub nodes: Vec<NodeLabel>,
-    /// If the registry is behind: the last entry that the node has applied, and the entry that it
+    /// If the cluster store is behind: the last entry that the node has applied, and the entry that it
     /// needs.
     pub registry: Option<(u64, u64)>,
 }
@@ -62,7 +62,7 @@ impl fmt::Display for NotSeen {
         }
         if let Some((applied, required)) = self.registry {
             let conjunction = if self.nodes.is_empty() { "" } else { " nor" };
-            write!(f, "{conjunction} registry entry {required} (it is at {applied})")?;
+            write!(f, "{conjunction} cluster store entry {required} (it is at {applied})")?;
         }
         Ok(())
     }
@@ -92,7 +92,7 @@ impl fmt::Display for BarrierError {
     }
 }
 
-/// Checks whether a snapshot includes all of `required`. Removed nodes are skipped.
+/// Checks whether a cluster view includes all of `required`. Removed nodes are skipped.
 ///
 /// # Errors
 /// [`NotSeen`] with the missing state.
@@ -112,11 +112,11 @@ pub fn check_seen(snapshot: &Snapshot, required: &[NodeVersions]) -> Result<(), 
     if nodes.is_empty() && registry.is_none() { Ok(()) } else { Err(NotSeen { nodes, registry }) }
 }
 
-/// Waits until this node's snapshot includes all of `required`. This is the answer to
+/// Waits until this node's cluster view includes all of `required`. This is the answer to
 /// `Query::Barrier`.
 ///
 /// # Errors
-/// [`NotSeen`] with the state that is missing at the deadline or when no more snapshots are
+/// [`NotSeen`] with the state that is missing at the deadline or when no more cluster views are
 /// published.
 pub async fn wait_until_seen(
     reader: &SnapshotReader,
@@ -129,7 +129,7 @@ pub async fn wait_until_seen(
         match time::timeout_at(deadline, snapshots.changed()).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(missing),
-            // The newest snapshot decides, even if it arrived together with the deadline.
+            // The newest cluster view decides, even if it arrived together with the deadline.
             Err(_) => return check_seen(&reader.load(), required),
         }
     }
@@ -178,7 +178,7 @@ pub async fn run(
     if behind.is_empty() { Ok(required) } else { Err(BarrierError { behind }) }
 }
 
-/// A node that has died after its answer may never gossip the version that it reported. Its entries of the registry
+/// A node that has died after its answer may never gossip the version that it reported. Its entries of the cluster store
 /// are still required.
 fn without_dead_nodes(snapshot: &Snapshot, own: NodeNumber, required: &[NodeVersions]) -> Vec<NodeVersions> {
     let applied = required.iter().map(|versions| versions.applied).max().unwrap_or_default();

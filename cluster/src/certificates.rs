@@ -3,7 +3,7 @@
 //! below the base domain and one for names below `.flycast`.
 //!
 //! The cluster's own authorities issue a certificate for one exact name at first use. These certificates are
-//! kept only in memory, so a restarted edge issues them again. The roots are in the registry, so all edges
+//! kept only in memory, so a restarted edge issues them again. The roots are in the cluster store, so all edges
 //! use the same roots and can sign without a connection to other nodes.
 
 mod acme;
@@ -61,7 +61,7 @@ impl std::fmt::Debug for LocalCertificates {
 }
 
 impl LocalCertificates {
-    /// Creates an empty cache. `data_key` decrypts the authority's key in the registry.
+    /// Creates an empty cache. `data_key` decrypts the authority's key in the cluster store.
     pub fn new(data_key: DataKey) -> Self {
         Self {
             data_key,

@@ -1,8 +1,8 @@
-//! Fetches the configurations of Machines for the snapshot. Gossip carries only the hash of a
+//! Fetches the configurations of Machines for the cluster view. Gossip carries only the hash of a
 //! configuration; the JSON comes from an owner: a node, possibly this one, that has a Machine with this
 //! configuration.
 //!
-//! Every configuration that is missing in the snapshot is requested until the snapshot has it: one
+//! Every configuration that is missing in the cluster view is requested until the cluster view has it: one
 //! request per hash and at most [`MAX_IN_FLIGHT`] requests at a time, with exponential backoff unless a
 //! live owner has not been tried yet. An answer is used only if its hash matches.
 
@@ -40,7 +40,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(128);
 /// The pause after the first failure. It doubles with each further failure.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause. It is also the time that a received configuration may take to reach the
-/// snapshot.
+/// cluster view.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// Fetches configurations from their owners. A node asks the other nodes over its backhaul, with
@@ -184,7 +184,7 @@ struct MissingConfig {
 /// The receivers of fetched configurations.
 #[derive(Debug, Clone)]
 pub struct Outputs {
-    /// The task that makes the next snapshot.
+    /// The task that makes the next cluster view.
     pub snapshot: mpsc::Sender<(ConfigHash, Arc<MachineConfig>)>,
     /// The cache on disk, which stores the JSON. If the queue is full, the configuration is not
     /// stored and is fetched again after a restart.
@@ -321,7 +321,7 @@ fn check_answer(
 }
 
 /// Returns the pause after this number of consecutive failures, with up to a tenth taken off at
-/// random. After a success the pause is the longest, so that the snapshot can include the
+/// random. After a success the pause is the longest, so that the cluster view can include the
 /// configuration.
 fn pause(failures: u32, rng: &mut impl Random) -> Duration {
     let doubled = match failures {

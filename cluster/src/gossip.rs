@@ -2,7 +2,7 @@
 //!
 //! chitchat stores and reconciles the state. This module carries chitchat's messages over any
 //! [`GossipTransport`], writes this node's keys, and turns the state into [`Members`], from which
-//! [`crate::publish`] makes the snapshot. chitchat's types and its lock do not leave this module.
+//! [`crate::publish`] makes the cluster view. chitchat's types and its lock do not leave this module.
 //!
 //! Invariants: an entry that cannot be decoded is counted and affects no other entry. A node that
 //! chitchat has forgotten stays in [`Members`], marked as not alive. A value longer than
@@ -64,7 +64,7 @@ pub trait Membership: Send + Sync + 'static {
     /// [`ValueTooLong`] for the first record that is too long; nothing is changed then.
     fn set_machines(&self, records: &OrdMap<MachineId, MachineRecord>) -> Result<(), ValueTooLong>;
 
-    /// Sets the nodes that exist, usually all nodes in the registry. Gossip keeps contacting those
+    /// Sets the nodes that exist, usually all nodes in the cluster store. Gossip keeps contacting those
     /// that are not alive, so that the cluster reconnects after a partition of any length.
     fn set_seeds(&self, seeds: BTreeSet<NodeNumber>);
 
@@ -194,7 +194,7 @@ impl Gossip {
         self.restart_state.lock().await.version_requests.close();
     }
 
-    /// Publishes the reason why this node cannot follow the registry or update its snapshot, or `None` when it can.
+    /// Publishes the reason why this node cannot follow the cluster store or update its cluster view, or `None` when it can.
     ///
     /// # Errors
     /// [`ValueTooLong`] if the text is too long; nothing is changed then.

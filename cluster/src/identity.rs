@@ -1,5 +1,5 @@
 //! The identity of a node: its key and certificate, the certificate of the cluster's certificate authority ("the
-//! authority"), and the data key, which all nodes share to encrypt the secrets in the registry.
+//! authority"), and the data key, which all nodes share to encrypt the secrets in the cluster store.
 //!
 //! A certificate proves a node's number: the authority signed the name `n<number>.skein` together
 //! with the node's public key. The private key never leaves the node.
@@ -152,7 +152,7 @@ impl Identity {
 
     /// Creates a cluster: generates the authority, the data key and the identity of node 1, and
     /// stores them in `data_dir`. The identity file also holds the authority's encrypted key, because the
-    /// registry does not hold that key yet.
+    /// cluster store does not hold that key yet.
     ///
     /// # Errors
     /// [`IdentityError`] if a key cannot be generated or a file cannot be written.
@@ -234,7 +234,7 @@ impl Identity {
         &self.stored.name
     }
 
-    /// Returns the SHA-256 of the node's public key (`SubjectPublicKeyInfo`, DER). The registry stores this hash as
+    /// Returns the SHA-256 of the node's public key (`SubjectPublicKeyInfo`, DER). The cluster store stores this hash as
     /// `facts::Node::key`.
     pub fn key_hash(&self) -> [u8; 32] {
         self.key.hash()
@@ -262,13 +262,13 @@ impl Identity {
         sha256(&self.authority_certificate())
     }
 
-    /// Returns the key that encrypts the secrets in the registry.
+    /// Returns the key that encrypts the secrets in the cluster store.
     pub fn data_key(&self) -> &DataKey {
         &self.stored.data_key
     }
 
     /// Returns the authority's private key, encrypted with the data key. Only the node that created the cluster has
-    /// this copy, which it writes to the registry as `facts::Settings::authority_key`.
+    /// this copy, which it writes to the cluster store as `facts::Settings::authority_key`.
     pub fn sealed_authority_key(&self) -> Option<&[u8]> {
         self.stored.sealed_authority_key.as_deref()
     }

@@ -33,7 +33,7 @@ use skein_entropy::Entropy;
 const REQUEST_LIMIT: usize = 16 << 10;
 /// The maximum size of a reply, in bytes. The reply lists all nodes.
 const REPLY_LIMIT: usize = 256 << 10;
-/// The timeout for one member's answer. The member needs a write to the registry.
+/// The timeout for one member's answer. The member needs a write to the cluster store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The member's timeout for receiving the request, and again for delivering the answer.
@@ -41,7 +41,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a member is asked that does not answer the handshake. It may be busy, or behind a lossy link.
 const SILENT_ROUNDS: u32 = 3;
 /// The interval at which a joining node sends keep-alive packets, so that the connection does not time out
-/// while the registry decides.
+/// while the cluster store decides.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// The properties of a new node.
@@ -149,7 +149,7 @@ struct Retries {
 
 impl Default for Retries {
     fn default() -> Self {
-        // A registry that lost its leader elects another within about two seconds.
+        // A cluster store that lost its leader elects another within about two seconds.
         Self {
             first: Duration::from_millis(250),
             longest: Duration::from_secs(4),

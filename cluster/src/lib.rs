@@ -1,7 +1,7 @@
-//! The cluster layer of a node: identity, connections to other nodes, gossip, and the published snapshot.
+//! The cluster layer of a node: identity, connections to other nodes, gossip, and the published cluster view.
 //!
 //! The decisions are in `skein-model`. This crate does the I/O, keeps the state, and publishes it as
-//! an immutable snapshot that readers load without a lock.
+//! an immutable cluster view that readers load without a lock.
 
 pub mod admission;
 pub mod backhaul;

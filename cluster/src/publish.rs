@@ -1,10 +1,10 @@
-//! Makes and publishes snapshots: a single task folds changes from gossip, the registry and fetched
-//! configurations into the last snapshot.
+//! Makes and publishes cluster views: a single task folds changes from gossip, the cluster store and fetched
+//! configurations into the last cluster view.
 //!
 //! Changes within [`FOLD_INTERVAL`] are folded together; the first change after a quiet period is folded at
 //! once. If a fold panics, its changes are folded one by one, and those that panic are logged,
-//! counted and left out. An unexpected value thus never stops the node, and the last good snapshot
-//! always stays available. If a fold does not end, requests use the last snapshot, and [`PublishStatus::is_stale`]
+//! counted and left out. An unexpected value thus never stops the node, and the last good cluster view
+//! always stays available. If a fold does not end, requests use the last cluster view, and [`PublishStatus::is_stale`]
 //! reports it.
 
 use std::any::Any;
@@ -30,7 +30,7 @@ use skein_clock as clock;
 /// The minimum time between two folds.
 pub const FOLD_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The snapshot counts as stale once a fold has lasted this long.
+/// The cluster view counts as stale once a fold has lasted this long.
 pub const STALE_AFTER: Duration = Duration::from_secs(2);
 
 /// How often a fold with an injected freeze checks whether the fault has ended.
@@ -44,12 +44,12 @@ const MAX_ARRIVED: usize = 256;
 /// not delivered the Machines yet.
 const SPARE_CONFIGS: usize = 1_024;
 
-/// The inputs of the snapshots.
+/// The inputs of the cluster views.
 #[derive(Debug)]
 pub struct Inputs {
     /// The members that gossip knows.
     pub members: watch::Receiver<Members>,
-    /// The registry's facts and the index of the last applied entry.
+    /// The cluster store's facts and the index of the last applied entry.
     pub registry: watch::Receiver<(u64, Arc<Facts>)>,
     /// Configurations from the last run, from the cache on disk.
     pub cached_configs: Configs,
@@ -57,7 +57,7 @@ pub struct Inputs {
     pub configs: mpsc::Receiver<(ConfigHash, Arc<MachineConfig>)>,
 }
 
-/// The state of the task that publishes snapshots, and its counters since the start of the node.
+/// The state of the task that publishes cluster views, and its counters since the start of the node.
 #[derive(Debug, Default)]
 pub struct PublishStatus {
     folds: AtomicU64,
@@ -84,7 +84,7 @@ impl PublishStatus {
         self.is_frozen.store(is_frozen, Ordering::Relaxed);
     }
 
-    /// The number of published snapshots.
+    /// The number of published cluster views.
     pub fn folds(&self) -> u64 {
         self.folds.load(Ordering::Relaxed)
     }
@@ -98,7 +98,7 @@ impl PublishStatus {
 
 type Fold = fn(&Snapshot, Changes) -> Snapshot;
 
-/// Publishes the current state before it returns. The returned future publishes a snapshot for each
+/// Publishes the current state before it returns. The returned future publishes a cluster view for each
 /// batch of changes until it is cancelled.
 ///
 /// A server that starts to listen after this call already knows the apps of the last run, so a
@@ -112,7 +112,7 @@ pub fn run(
     SnapshotBuilder::new(status).run(inputs, publisher, cancel)
 }
 
-/// Makes the next snapshot from the last one and new changes. It has no timers and tasks; [`run`]
+/// Makes the next cluster view from the last one and new changes. It has no timers and tasks; [`run`]
 /// adds them.
 pub struct SnapshotBuilder {
     last: Snapshot,
@@ -132,14 +132,14 @@ impl std::fmt::Debug for SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// Starts with an empty snapshot.
+    /// Starts with an empty cluster view.
     pub fn new(status: Arc<PublishStatus>) -> Self {
         let last = Snapshot::default();
         let folded = Members::new();
         Self { last, folded, fold, spare: SPARE_CONFIGS, status }
     }
 
-    /// Returns the last snapshot.
+    /// Returns the last cluster view.
     pub fn snapshot(&self) -> &Snapshot {
         &self.last
     }
@@ -216,7 +216,7 @@ impl SnapshotBuilder {
     }
 
     /// Folds the changes at `now_ms` (milliseconds on this node's monotonic clock) and returns
-    /// whether there were any. [`SnapshotBuilder::snapshot`] then returns the new snapshot, unless all
+    /// whether there were any. [`SnapshotBuilder::snapshot`] then returns the new cluster view, unless all
     /// changes were left out.
     pub fn step(
         &mut self,
@@ -237,14 +237,14 @@ impl SnapshotBuilder {
         }
         let before = self.last.version;
         if let Err(reason) = self.try_fold(changes.clone()) {
-            tracing::warn!(reason, "updating the snapshot failed; its changes are applied one by one");
+            tracing::warn!(reason, "updating the cluster view failed; its changes are applied one by one");
             for (description, change) in one_by_one(changes) {
                 if let Err(reason) = self.try_fold(change) {
                     self.status.left_out.fetch_add(1, Ordering::Relaxed);
                     tracing::error!(
                         what = description,
                         reason,
-                        "a change could not be applied to the snapshot and was left out"
+                        "a change could not be applied to the cluster view and was left out"
                     );
                 }
             }
@@ -256,7 +256,7 @@ impl SnapshotBuilder {
         true
     }
 
-    /// Replaces the last snapshot, or leaves it unchanged if the fold panics.
+    /// Replaces the last cluster view, or leaves it unchanged if the fold panics.
     fn try_fold(&mut self, changes: Changes) -> Result<(), String> {
         // A fold builds a new value, so a panic leaves no half-changed state behind.
         let next = catch_unwind(AssertUnwindSafe(|| (self.fold)(&self.last, changes)));
@@ -270,7 +270,7 @@ fn one_by_one(changes: Changes) -> Vec<(String, Changes)> {
     let Changes { registry, nodes, configs, now_ms } = changes;
     let registry = registry.map(|(applied, state)| {
         let change = Changes { registry: Some((applied, state)), now_ms, ..Changes::default() };
-        (format!("registry entry {applied}"), change)
+        (format!("cluster store entry {applied}"), change)
     });
     let nodes = nodes.into_iter().map(|facts| {
         let description =

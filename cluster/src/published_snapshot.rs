@@ -1,4 +1,4 @@
-//! The published snapshot of the cluster's state. One publisher replaces it, and any number of
+//! The published cluster view of the cluster's state. One publisher replaces it, and any number of
 //! readers load it without a lock.
 
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use arc_swap::ArcSwap;
 use skein_model::snapshot::Snapshot;
 use tokio::sync::watch;
 
-/// Loads the current snapshot.
+/// Loads the current cluster view.
 #[derive(Debug, Clone)]
 pub struct SnapshotReader {
     current: Arc<ArcSwap<Snapshot>>,
     version: watch::Receiver<u64>,
 }
 
-/// Publishes snapshots. Each node has one publisher.
+/// Publishes cluster views. Each node has one publisher.
 #[derive(Debug)]
 pub struct SnapshotPublisher {
     current: Arc<ArcSwap<Snapshot>>,
@@ -39,13 +39,13 @@ impl SnapshotPublisher {
 }
 
 impl SnapshotReader {
-    /// Returns the current snapshot. Load it once per decision, so that the decision sees a consistent
+    /// Returns the current cluster view. Load it once per decision, so that the decision sees a consistent
     /// state.
     pub fn load(&self) -> Arc<Snapshot> {
         self.current.load_full()
     }
 
-    /// Watches the snapshot's version. Use it to wait for changes, not for each request.
+    /// Watches the cluster view's version. Use it to wait for changes, not for each request.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.version.clone()
     }

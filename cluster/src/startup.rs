@@ -32,13 +32,13 @@ pub trait StartupPeers: BarrierPeers {
 /// The state that was missing at the deadline.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Incomplete {
-    /// The registry does not list this node yet, because the node has just joined.
-    #[error("the registry has not arrived")]
+    /// The cluster store does not list this node yet, because the node has just joined.
+    #[error("the cluster store has not arrived")]
     Registry,
     /// Some node neither answered nor became suspect.
     #[error("some nodes have not reported their versions")]
     Nodes,
-    /// Gossip or the registry is behind.
+    /// Gossip or the cluster store is behind.
     #[error("this node {0}")]
     NotSeen(NotSeen),
     /// Some configurations were not received from their owners.
@@ -46,7 +46,7 @@ pub enum Incomplete {
     Configurations(usize),
 }
 
-/// Waits until the snapshot of node `own` includes the Machines of every live node, with their
+/// Waits until the cluster view of node `own` includes the Machines of every live node, with their
 /// configurations, as of some time after the call. Nodes that do not answer are left out, so a node
 /// without live peers hardly waits.
 ///
@@ -131,13 +131,13 @@ async fn versions(
     queries.join_all().await.into_iter().flatten().collect()
 }
 
-/// Returns the configurations that Machines of these nodes use and that the snapshot lacks.
+/// Returns the configurations that Machines of these nodes use and that the cluster view lacks.
 fn missing(snapshot: &Snapshot, nodes: &BTreeSet<NodeNumber>) -> BTreeSet<ConfigHash> {
     let missing = snapshot.missing_configs().into_iter();
     missing.filter(|(_, node)| nodes.contains(node)).map(|(hash, _)| hash).collect()
 }
 
-/// Returns the first result of `find` for the current or a later snapshot; `None` at the deadline.
+/// Returns the first result of `find` for the current or a later cluster view; `None` at the deadline.
 async fn until<T>(
     reader: &SnapshotReader,
     deadline: Instant,

@@ -1,4 +1,4 @@
-//! Supervision of long-running tasks: gossip, the registry's membership, and the connection to each
+//! Supervision of long-running tasks: gossip, the cluster store's membership, and the connection to each
 //! peer.
 //!
 //! Such a task is a [`RestartableTask`]: it runs until it is cancelled, has finished, or fails with

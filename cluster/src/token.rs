@@ -2,7 +2,7 @@
 //!
 //! The text is `skein1.` followed by the encoded token in hexadecimal. The token lists members to
 //! contact, pins the authority's certificate by its SHA-256, and contains a secret whose hash is in
-//! the registry.
+//! the cluster store.
 
 use std::net::SocketAddr;
 

@@ -207,7 +207,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.host }} can't trust its registry and refuses the tokens of organizations.
+          summary: Node {{ $labels.host }} can't trust its cluster store and refuses the tokens of organizations.
           description: >-
             It is cut off, behind, restored, or differs from the leader. `skein node list` names the reason, and its
             log the next step.

@@ -16,13 +16,13 @@ pub(crate) struct RecoverArgs {
     /// The node's data directory
     #[arg(long, default_value = "skein-data")]
     data_dir: PathBuf,
-    /// Gives up the node's Machines instead, whose store was lost or damaged; the registry stays as it is
+    /// Gives up the node's Machines instead, whose store was lost or damaged; the cluster store stays as it is
     #[arg(long, group = "instead")]
     machines: bool,
-    /// Goes on with a restored copy of the registry instead, and gives up the later changes that no other node has
+    /// Goes on with a restored copy of the cluster store instead, and gives up the later changes that no other node has
     #[arg(long, group = "instead")]
     accept_copy: bool,
-    /// Gives up the node's registry instead, which differs from the leader's; the node then gets the leader's
+    /// Gives up the node's cluster store instead, which differs from the leader's; the node then gets the leader's
     #[arg(long, group = "instead")]
     discard_registry: bool,
     /// Only asks for a new operator's token instead, which the node writes to operator.token at its next start
@@ -68,7 +68,7 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         let registry = offline::DivergedRegistry::open(&data_dir).await?;
         if args.confirmed.confirm_irreversible(&registry.to_string())? {
             registry.discard().await?;
-            out::note("start the node now; it is ready once the leader has sent the registry");
+            out::note("start the node now; it is ready once the leader has sent the cluster store");
         }
         return Ok(());
     }
@@ -79,7 +79,7 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
     let name = survivor.name().clone();
     let token = survivor.recover().await?;
     out::note(&format!(
-        "start {name} now; it leads the registry alone until there are three nodes again. The operator's token is in {}",
+        "start {name} now; it leads the cluster store alone until there are three nodes again. The operator's token is in {}",
         token.display()
     ));
     Ok(())

@@ -42,7 +42,7 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
         "this cluster runs on one host only; name one on servers with --context"
     );
     check_health(&nodes)?;
-    // With the leader last, the registry needs one election.
+    // With the leader last, the cluster store needs one election.
     nodes.sort_by_key(|node| node.registry == "leader");
     let known = ctx.chosen_context()?.map(|(_, context)| context.servers).unwrap_or_default();
     let destination_of = |node: &NodeJson| {
@@ -92,7 +92,7 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
     if ctx.json && !args.dry_run { out::json(&serde_json::json!({ "upgraded": upgraded })) } else { Ok(()) }
 }
 
-/// A node that restarts beside one that is away can cost the registry its majority.
+/// A node that restarts beside one that is away can cost the cluster store its quorum.
 fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
     for NodeJson { name, alive, trouble, .. } in nodes {
         ensure!(alive, "{name} is dead; start it, or run `skein node remove {name}`");

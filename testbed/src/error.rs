@@ -65,9 +65,9 @@ pub enum TestbedError {
         /// The names of all nodes.
         known: String,
     },
-    /// An older copy of the registry was to be restored in a cluster of one node.
+    /// An older copy of the cluster store was to be restored in a cluster of one node.
     #[error(
-        "{node} is the only node and would refuse to start with an older registry; use a cluster of two or more"
+        "{node} is the only node and would refuse to start with an older cluster store; use a cluster of two or more"
     )]
     OnlyRegistry { node: NodeName },
     /// The operation needs a running node.

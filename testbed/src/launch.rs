@@ -26,7 +26,7 @@ use crate::starter::{Progress, StartedProcess, Starter, config_path, write_toml}
 use crate::testbed::{Parts, Testbed};
 use crate::{egress, kept};
 
-/// The number of nodes that become voters of the registry. They start before the other nodes.
+/// The number of nodes that become voters of the cluster store. They start before the other nodes.
 const VOTERS: usize = 3;
 /// The number of nodes that start at the same time on a host with few cores.
 const MIN_CONCURRENT_STARTS: usize = 12;
@@ -47,7 +47,7 @@ const DRAIN_MS: u64 = 10_000;
 /// The time between two checks for idle Machines. It is short, so that users of a testbed can watch
 /// autostop.
 const AUTOSTOP_INTERVAL_MS: u64 = 10_000;
-/// The time after which another node replaces an unreachable voter of the registry.
+/// The time after which another node replaces an unreachable voter of the cluster store.
 const REPLACE_VOTER_AFTER_MS: u64 = 30_000;
 
 /// The simulated latency between regions.
@@ -215,7 +215,7 @@ async fn resume(
         write_toml(&config_path(node), merged)?;
     }
     let token = operator_token(dir, &nodes[0]).await?;
-    // The registry needs most of its voters, so no node waits for another.
+    // The cluster store needs most of its voters, so no node waits for another.
     let started: Vec<StartedProcess> =
         nodes.iter().map(|node| starter.begin(node)).collect::<Result<_, _>>()?;
     let mut results = BTreeMap::new();
@@ -234,7 +234,7 @@ async fn resume(
     Ok((token, client))
 }
 
-/// The registry's leader serves all other nodes. With the same share of a busy host as each of a hundred nodes, it
+/// The cluster store's leader serves all other nodes. With the same share of a busy host as each of a hundred nodes, it
 /// would fall behind, and their retries would keep the host busy.
 fn nodes_with_low_priority(nodes: &[NodeSpec]) -> BTreeSet<NodeName> {
     if nodes.len() <= LARGE_CLUSTER {
@@ -260,7 +260,7 @@ async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {
 /// Starts nodes concurrently. This uses no tasks, so that dropping the future stops all starts at once.
 async fn start_all(starter: &Starter, nodes: &[Arc<Node>]) -> Result<(), TestbedError> {
     let (voters, others) = nodes.split_at(nodes.len().min(VOTERS - 1));
-    // Nodes that join together share the registry's writes and gossip's rounds. With many more at once, their dials time out.
+    // Nodes that join together share the cluster store's writes and gossip's rounds. With many more at once, their dials time out.
     let window = (std::thread::available_parallelism().map_or(1, usize::from) * 2).max(MIN_CONCURRENT_STARTS);
     for nodes in [voters, others] {
         let mut starting = VecDeque::new();

@@ -143,7 +143,7 @@ impl Starter {
         if self.low_priority.contains(&node.spec.name)
             && let Err(error) = process.lower_priority()
         {
-            tracing::warn!(%error, node = %node.spec.name, "the node keeps the priority of the registry's voters");
+            tracing::warn!(%error, node = %node.spec.name, "the node keeps the priority of the cluster store's voters");
         }
         let process_state = process.process_state();
         node.with(|state| {

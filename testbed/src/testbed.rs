@@ -27,7 +27,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that nodes have to see each other, in addition to one second for each node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time between the copy of a registry and its restoration.
+/// The time between the copy of a cluster store and its restoration.
 const COPY_AGE: Duration = Duration::from_secs(2);
 /// The time that [`Testbed::restart`] can take: it drains and ends the node, starts it, and waits until the
 /// others see it.
@@ -256,11 +256,11 @@ impl Testbed {
         self.start_again(node).await
     }
 
-    /// Copies the registry of a running node, lets the cluster confirm further changes, and restarts the node with the
+    /// Copies the cluster store of a running node, lets the cluster confirm further changes, and restarts the node with the
     /// copy.
     ///
     /// # Errors
-    /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the registry takes
+    /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the cluster store takes
     /// no change.
     pub async fn restore_registry(&self, name: &str) -> Result<(), TestbedError> {
         let node = self.node(name)?;
@@ -408,7 +408,7 @@ impl Testbed {
                         None => break,
                         Some(missing) => missing,
                     },
-                    // Another node cannot follow the registry, for example because its disk is full. Its API returns
+                    // Another node cannot follow the cluster store, for example because its disk is full. Its API returns
                     // 503, but its gossip still reports the restarted node.
                     Err(CallError::Refused { status: 503, .. })
                         if restarted.is_some_and(|restarted| *restarted != node.spec.name) =>

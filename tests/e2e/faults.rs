@@ -321,7 +321,7 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     let before = leader().unwrap();
     let killed = cluster.skein_json(&["chaos", "inject", "kill", "leader", "--json"]);
     assert_eq!(killed["text"], format!("kill {before}"));
-    eventually("another node leads the registry", TIMEOUT, || match leader() {
+    eventually("another node leads the cluster store", TIMEOUT, || match leader() {
         Ok(name) if name != before => Ok(()),
         other => Err(other),
     });

@@ -227,7 +227,7 @@ fn replay_grants_survive_a_node_restart() {
     cluster.kill("iad-1");
     cluster.skein(&["node", "restart", "iad-1"]).expect_success();
     let list = ["orgs", "replay-sources", "list", "--json"];
-    let listed = eventually("the registry answers again", TIMEOUT, || {
+    let listed = eventually("the cluster store answers again", TIMEOUT, || {
         let result = cluster.skein(&list);
         if result.status.success() { Ok(result.stdout) } else { Err(result.stderr) }
     });

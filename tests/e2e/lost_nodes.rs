@@ -1,5 +1,5 @@
 //! Tests of nodes that are down for a while or lost for good: how they are removed, how a cluster recovers
-//! from the loss of its registry, and what becomes of the Machines on them.
+//! from the loss of its cluster store, and what becomes of the Machines on them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -121,7 +121,7 @@ fn drained_leader_can_be_removed() {
         let leader = nodes.as_array().unwrap().iter().find(|node| node["registry"] == "leader");
         leader.map(|node| json_string(&node["name"])).ok_or(nodes.to_string())
     };
-    let old_leader = eventually("the registry has a leader", TIMEOUT, leader);
+    let old_leader = eventually("the cluster store has a leader", TIMEOUT, leader);
     let remaining_node = if old_leader == "iad-1" { "lhr-1" } else { "iad-1" };
 
     cluster.skein(&["node", "drain", &old_leader]).expect_success();

@@ -445,7 +445,7 @@ fn server_that_was_away_gets_the_release_and_the_secrets_although_all_others_hav
     std::thread::scope(|scope| {
         servers[..2].iter().for_each(|server| drop(scope.spawn(|| server.start_node())))
     });
-    eventually("the registry works", TIMEOUT, || {
+    eventually("the cluster store works", TIMEOUT, || {
         Some(laptop.sh("skein apps create probe"))
             .filter(|result| !result.status.success())
             .map_or(Ok(()), Err)

@@ -1,4 +1,4 @@
-//! Tests of what an operator sees and can do when a node's registry is an older copy, or has never arrived.
+//! Tests of what an operator sees and can do when a node's cluster store is an older copy, or has never arrived.
 
 use std::fs;
 
@@ -60,7 +60,7 @@ fn only_node_starts_with_an_older_registry_once_the_operator_accepts_the_loss() 
 
 #[test]
 fn node_whose_registry_differs_from_the_leaders_says_so_until_it_is_discarded() {
-    // Given: a leader that went on with an older registry while the node with the later changes was away.
+    // Given: a leader that went on with an older cluster store while the node with the later changes was away.
     let environment = TestEnvironment::new();
     let file = folder_of(&environment, "iad").join("data/registry.redb");
     let start_second = |first: &Node| {
@@ -86,13 +86,13 @@ fn node_whose_registry_differs_from_the_leaders_says_so_until_it_is_discarded() 
 
     let second = start_second(&first);
 
-    until_ready_says(&second, 503, "its registry differs from that of iad-1");
+    until_ready_says(&second, 503, "its cluster store differs from that of iad-1");
     assert!(
         Request::get(second.api, "/metrics").expect_success().text().contains("\nskein_registry_diverged 1")
     );
     eventually("the leader lists the trouble", TIMEOUT, || {
         let list = skein_at(&environment, &first, &["node", "list"]).expect_success();
-        if list.contains("its registry differs") { Ok(()) } else { Err(list) }
+        if list.contains("its cluster store differs") { Ok(()) } else { Err(list) }
     });
     assert_eq!(apps(&second), ["old"], "the node keeps what only it has");
 
@@ -116,7 +116,7 @@ fn node_is_not_ready_before_it_has_had_the_registry() {
 
     let second = Node::start_in(&environment, &folder, "lhr", "");
 
-    until_ready_says(&second, 503, "it has not received the registry yet");
+    until_ready_says(&second, 503, "it has not received the cluster store yet");
     let _first = first_node(&environment, "");
     until_ready_says(&second, 200, "true");
 }

@@ -71,7 +71,7 @@ fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
     let refused = get(edge(&cluster, "iad-1"), "nobody.localhost", &config).unwrap_err().to_string();
     assert!(refused.contains("UnrecognisedName"), "{refused}");
 
-    // The node that created the cluster and leads its registry is stopped. The other edge needs no other node
+    // The node that created the cluster and leads its cluster store is stopped. The other edge needs no other node
     // for a handshake.
     let far = edge(&cluster, "lhr-1");
     cluster.kill("iad-1");

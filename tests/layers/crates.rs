@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
-/// of actors are one layer, because they communicate through messages and snapshots.
+/// of actors are one layer, because they communicate through messages and cluster views.
 const LAYERS: &[&[&str]] = &[
     &["fly-toml", "skein-dashboard", "skein-otlp", "skein-splice", "socket-keeper"],
     &["skein-http", "skein-model"],

@@ -1,4 +1,4 @@
-//! The disk of the first server fills up. That server leads the registry, and the laptop asks it first.
+//! The disk of the first server fills up. That server leads the cluster store, and the laptop asks it first.
 
 use crate::support::streams_app;
 use crate::world::World;

@@ -1,4 +1,4 @@
-//! Replaces a certificate repeatedly while clients connect, and kills the node that leads the registry. No
+//! Replaces a certificate repeatedly while clients connect, and kills the node that leads the cluster store. No
 //! handshake may fail, and every edge must present the newest certificate.
 
 use std::collections::BTreeSet;
@@ -130,7 +130,7 @@ fn no_handshake_fails_while_certificates_change_and_the_leader_dies() {
     let status = cluster.skein_json(&["status", "--json"]);
     let leader = status["nodes"].as_array().unwrap().iter().find(|node| node["registry"] == "leader");
     let leader = json_string(&leader.unwrap()["name"]);
-    assert_eq!(leader, cluster.node_names()[0], "the node that created the cluster leads the registry");
+    assert_eq!(leader, cluster.node_names()[0], "the node that created the cluster leads the cluster store");
     let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != leader).collect();
     let edge = |node: &String| {
         let list = cluster.skein_json(&["endpoint", "hello", "--port", "443", "--node", node, "--json"]);

@@ -1,6 +1,6 @@
 //! Decides whether a call is admitted, and ends it when it would no longer be.
 //!
-//! A node checks tokens against its own copy of the registry. While it can't trust that copy, a token that it knows may
+//! A node checks tokens against its own copy of the cluster store. While it can't trust that copy, a token that it knows may
 //! have been revoked. It then admits only what keeps apps running and what the operator needs to deal with the node.
 
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use super::ApiState;
 use super::auth::{Caller, has_token};
 use super::error::ApiError;
 
-/// How long a call waits for a node that has just started to compare its registry with the others.
+/// How long a call waits for a node that has just started to compare its cluster store with the others.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// The interval at which a call in progress is checked again.
@@ -54,7 +54,7 @@ pub(super) struct Rule {
     pub(super) access: Access,
     /// Whether the route changes nothing although its method is not GET, so that read-only tokens can call it.
     pub(super) reads: bool,
-    /// Whether the operator can call the route also on a node that can't trust its registry.
+    /// Whether the operator can call the route also on a node that can't trust its cluster store.
     pub(super) repairs: bool,
     /// Whether the route is needed to mend a full disk.
     pub(super) frees_space: bool,
@@ -163,7 +163,7 @@ impl Call {
             // Another node has checked the token of a call that it forwards.
             Doubt::Disk(_) => (is_operator || self.from_peer) && (self.is_safe || self.rule.frees_space),
             // A program in a Machine has no token that could be revoked. Another node has checked the operator's token
-            // against a registry that it trusts.
+            // against a cluster store that it trusts.
             Doubt::Outdated(_) => {
                 caller.machine_app.is_some()
                     || (is_operator && (self.is_safe || self.rule.reads || self.from_peer))

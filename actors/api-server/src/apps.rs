@@ -91,9 +91,9 @@ async fn create(
     let Outcome::App(app) =
         state.propose(Command::CreateApp { id, name, org, network: network.clone() }).await?
     else {
-        return Err(ApiError::internal("the registry did not create the app and gave no reason"));
+        return Err(ApiError::internal("the cluster store did not create the app and gave no reason"));
     };
-    // This node's copy of the registry may not have a new network yet.
+    // This node's copy of the cluster store may not have a new network yet.
     let shown = AppJson {
         network: network.to_string(),
         ..app_json(&state.facts(), &state.node().reader.load(), &app)

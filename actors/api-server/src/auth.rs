@@ -88,7 +88,7 @@ impl Caller {
         }
     }
 
-    /// Authenticates a caller with an API token against the given registry state.
+    /// Authenticates a caller with an API token against the given cluster store state.
     pub(crate) fn from_api_token(state: &Facts, headers: &HeaderMap) -> Result<Self, ApiError> {
         let text = bearer(headers).ok_or_else(ApiError::unauthenticated)?;
         let presented = TokenText::parse(text).ok_or_else(ApiError::unauthenticated)?;

@@ -49,7 +49,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// Adds `<app>.<base domain>` if one of these ports needs a certificate, so that the caller can wait for it. The
-/// registry's leader does the same for all apps, a moment later.
+/// cluster store's leader does the same for all apps, a moment later.
 pub(crate) async fn add_own_name(state: &ApiState, app: &App, ports: &BTreeSet<ServicePorts>) {
     if !state.node().config.acme.app_certificates || !ports.iter().any(|range| range.has_tls()) {
         return;

@@ -1,4 +1,4 @@
-//! Errors of the API. They have one JSON form. This module maps refusals of the registry and errors of Machines to HTTP
+//! Errors of the API. They have one JSON form. This module maps refusals of the cluster store and errors of Machines to HTTP
 //! statuses.
 
 use axum::http::{HeaderValue, StatusCode, header};
@@ -230,7 +230,7 @@ mod tests {
         let (status, body) = status_and_body(ProposeError::NoMajority { reached: 1, voters: 3 }.into()).await;
         assert_eq!(status, 503);
         assert!(
-            body["error"].as_str().unwrap().contains("only 1 of the registry's 3 voters are reached"),
+            body["error"].as_str().unwrap().contains("only 1 of the cluster store's 3 voters are reached"),
             "{body}"
         );
     }

@@ -26,10 +26,10 @@ use super::{ApiState, silence};
 const FORWARDED: HeaderName = HeaderName::from_static("skein-forwarded");
 /// Marks a forwarded call for which the receiver chooses the node that carries it out.
 const DECIDES: HeaderName = HeaderName::from_static("skein-decides");
-/// The last registry entry that the sender had applied. The receiver must have applied it before it handles the call.
+/// The last cluster store entry that the sender had applied. The receiver must have applied it before it handles the call.
 const APPLIED: HeaderName = HeaderName::from_static("skein-applied");
 pub(crate) const LEASE_NONCE: HeaderName = HeaderName::from_static("fly-machine-lease-nonce");
-/// The longest wait for this node's registry to reach the sender's entry.
+/// The longest wait for this node's cluster store to reach the sender's entry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a read on another node.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +71,7 @@ pub(crate) async fn ignore_headers_of_clients(mut request: Request) -> Request {
     request
 }
 
-/// Middleware that waits until this node has applied the registry entries that the sender had applied. After
+/// Middleware that waits until this node has applied the cluster store entries that the sender had applied. After
 /// [`CATCH_UP_TIMEOUT`], the call is handled anyway.
 pub(crate) async fn catch_up(State(state): State<ApiState>, request: Request, next: Next) -> Response {
     let sender_applied =

@@ -184,7 +184,7 @@ async fn allocate(
             check_ports_for_flycast_address(configs(&state, app.id).iter().map(|config| &**config))?;
             let command = Command::AllocateFlycast { app: app.id, network, region };
             let Outcome::Flycast(address) = state.propose(command).await? else {
-                return Err(ApiError::internal("the registry allocated no address and gave no reason"));
+                return Err(ApiError::internal("the cluster store allocated no address and gave no reason"));
             };
             return Ok(ok(&flycast_json(&facts, &address)));
         }
@@ -221,7 +221,7 @@ async fn allocate_public(state: &ApiState, app: &App, kind: AddressKind) -> Resu
         error
     })?;
     let Outcome::Address(address) = outcome else {
-        return Err(ApiError::internal("the registry allocated no address and gave no reason"));
+        return Err(ApiError::internal("the cluster store allocated no address and gave no reason"));
     };
     let ips = if kind == AddressKind::SharedV4 { facts.shared_addresses() } else { vec![address.ip] };
     Ok(Allocation { kind, ips, is_claim: false, created_ms: address.created_ms })

@@ -1,6 +1,6 @@
 //! Limits how many calls of one organization run at the same time.
 //!
-//! The registry stores changes in the order of their arrival. Without a limit, a script that makes hundreds of calls at
+//! The cluster store stores changes in the order of their arrival. Without a limit, a script that makes hundreds of calls at
 //! once would delay the changes of all other users until its own are stored.
 
 use std::collections::BTreeMap;

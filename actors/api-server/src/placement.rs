@@ -1,4 +1,4 @@
-//! Chooses the node for a new Machine, as a pure function of one snapshot.
+//! Chooses the node for a new Machine, as a pure function of one cluster view.
 
 use std::collections::BTreeSet;
 

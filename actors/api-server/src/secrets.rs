@@ -160,7 +160,7 @@ pub(super) fn seal_all(
     Ok(SecretsChange { set, unset, by_operator: caller.is_operator() && facts.level() >= TENANCY_LEVEL })
 }
 
-/// Changes several secrets atomically. Returns those that were set, and the registry's version after the change.
+/// Changes several secrets atomically. Returns those that were set, and the cluster store's version after the change.
 async fn change(
     state: &ApiState,
     caller: Caller,

@@ -10,13 +10,13 @@ use skein_model::{NodeName, NodeNumber};
 use super::error::ApiError;
 use super::{ApiState, forward};
 
-/// The other nodes of the registry, by what gossip says of them.
+/// The other nodes of the cluster store, by what gossip says of them.
 #[derive(Debug, Default)]
 pub(super) struct OtherNodes {
     pub(super) alive: Vec<NodeNumber>,
-    /// The snapshot has the Machines that these nodes had when they were last heard.
+    /// The cluster view has the Machines that these nodes had when they were last heard.
     pub(super) dead: Vec<NodeNumber>,
-    /// The snapshot has nothing of these nodes. They may be alive.
+    /// The cluster view has nothing of these nodes. They may be alive.
     pub(super) unheard: Vec<NodeNumber>,
 }
 
@@ -25,7 +25,7 @@ impl OtherNodes {
         let mut nodes = Self::default();
         let snapshot = state.node().reader.load();
         let facts = state.facts();
-        // Gossip may be ahead of the registry.
+        // Gossip may be ahead of the cluster store.
         let mut numbers: Vec<_> =
             facts.nodes().map(|node| node.number).chain(snapshot.nodes.keys().copied()).collect();
         numbers.sort_unstable();

@@ -14,7 +14,7 @@ use crate::lease::Leases;
 use crate::name_locks::NameLocks;
 use crate::org_queue::OrgQueues;
 
-/// How long a call waits until its change has reached this node's own snapshot. After that the response is sent anyway.
+/// How long a call waits until its change has reached this node's own cluster view. After that the response is sent anyway.
 pub(crate) const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
 
 /// The node, and what the API keeps between calls. Clones share it.
@@ -48,7 +48,7 @@ impl ApiState {
         &self.node
     }
 
-    /// The newest registry state that this node has applied.
+    /// The newest cluster store state that this node has applied.
     pub(crate) fn facts(&self) -> Arc<Facts> {
         self.node().registry.state()
     }
@@ -57,14 +57,14 @@ impl ApiState {
         with(&mut self.leases.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Waits until this node has applied the registry entry with this index. Returns `false` after `timeout`.
+    /// Waits until this node has applied the cluster store entry with this index. Returns `false` after `timeout`.
     pub(crate) async fn wait_until_applied(&self, index: u64, timeout: Duration) -> bool {
         let mut facts = self.node().registry.watch();
         let applied = facts.wait_for(|(applied, _)| *applied >= index);
         matches!(tokio::time::timeout(timeout, applied).await, Ok(Ok(_)))
     }
 
-    /// Proposes a change to the registry.
+    /// Proposes a change to the cluster store.
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
         let (outcome, _) = self.node().registry.propose(command).await?;
         Ok(outcome)

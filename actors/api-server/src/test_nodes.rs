@@ -1,4 +1,4 @@
-//! Snapshots of small clusters, for tests.
+//! Cluster views of small clusters, for tests.
 
 use std::sync::Arc;
 

@@ -156,7 +156,7 @@ pub(crate) async fn create_on(
     .await?
 }
 
-/// Adds a volume whose files were copied to the registry. If that has no clear result, the cleanup of volumes
+/// Adds a volume whose files were copied to the cluster store. If that has no clear result, the cleanup of volumes
 /// decides about the files later.
 async fn register_copy(state: &ApiState, volume: Volume, copy: VolumeCopy) -> Result<Response, ApiError> {
     let response = put_volume(state, volume).await;
@@ -290,14 +290,14 @@ async fn destroy(
     }
     let unused = state.node().machines.lock_unused_volume(&volume.id).await?;
     let task_state = state.clone();
-    // A client that disconnects must not release the lock while the registry decides.
+    // A client that disconnects must not release the lock while the cluster store decides.
     run_to_completion(&state, async move {
         let node = task_state.node();
         node.machines.make_room_to_destroy(&unused).await?;
         if node.registry.trouble().is_some()
             && timeout(CATCH_UP_TIMEOUT, node.registry.until_caught_up()).await.is_err()
         {
-            tracing::warn!("this node does not follow the registry, although room was made on its disk");
+            tracing::warn!("this node does not follow the cluster store, although room was made on its disk");
         }
         put_volume(&task_state, Volume { is_destroyed: true, ..Volume::clone(&volume) }).await
     })

@@ -20,7 +20,7 @@ use crate::requests::{Original, Outcome, Request};
 use crate::s3::Patience;
 use crate::store::{Store, folder_of, one_piece};
 
-/// The longest reason for a failure that the registry keeps, in characters.
+/// The longest reason for a failure that the cluster store keeps, in characters.
 const MAX_REASON: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ struct Draft<'a> {
 }
 
 impl Backups {
-    /// Makes a backup, removes old ones, and records the result in the registry.
+    /// Makes a backup, removes old ones, and records the result in the cluster store.
     pub async fn create(&self) -> Result<BackupJson, BackupError> {
         self.create_on(Occasion::Request).await.map(|summary| summary.backup)
     }

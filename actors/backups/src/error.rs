@@ -26,7 +26,7 @@ pub enum BackupError {
         "the store {location} can't be used: {reason}; check it, or choose another with `skein backup setup`"
     )]
     Store { location: String, reason: String },
-    /// A node, its disk or the registry has failed.
+    /// A node, its disk or the cluster store has failed.
     #[error("{0}")]
     Unavailable(String),
 }

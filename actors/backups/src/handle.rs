@@ -1,4 +1,4 @@
-//! The handle of a node's backups, and the plan that the registry has for them.
+//! The handle of a node's backups, and the plan that the cluster store has for them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

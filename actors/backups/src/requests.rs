@@ -65,7 +65,7 @@ pub(crate) enum Request {
     /// Packs the node's [`NodeMachines`].
     PackMachines,
     Discard(Archive),
-    /// Adds a volume of a backup to the node and to the registry.
+    /// Adds a volume of a backup to the node and to the cluster store.
     AddVolume(Volume, Archive),
     AddMachine(ExportedMachine),
     /// Begins work that can outlast a query, under a number. This and the following ones are from format level 4.
@@ -83,7 +83,7 @@ pub(crate) enum Request {
         backup: String,
         parent: Option<StoredCopy>,
     },
-    /// Adds a volume to the node and to the registry. Only the node of the original needs no password.
+    /// Adds a volume to the node and to the cluster store. Only the node of the original needs no password.
     Load {
         vault: Vault,
         copy: StoredCopy,

@@ -56,7 +56,7 @@ impl Backups {
                     && !is_repeated
                     && maker(&facts, registry.status().leader) == Some(self.config.node)
                 {
-                    // The result also goes to the log and to the registry.
+                    // The result also goes to the log and to the cluster store.
                     let made = progress::during("make a backup", self.create_on(Occasion::Schedule)).await;
                     progress::record(&made);
                     round_ms = made.ok().filter(Summary::is_retry).map(|summary| summary.round_ms);

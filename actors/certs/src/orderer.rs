@@ -2,7 +2,7 @@
 //! certificates.
 //!
 //! [`skein_model::domain::due::due`] decides which work is due and when. The lease is taken when work is due
-//! and released when none is left, so an idle cluster writes nothing to the registry. Each node asks the
+//! and released when none is left, so an idle cluster writes nothing to the cluster store. Each node asks the
 //! authority for the suggested renewal times itself, without the lease.
 
 use std::collections::BTreeSet;
@@ -39,11 +39,11 @@ use crate::{AcmeConfig, Resolver};
 const LEASE_MS: u64 = 30_000;
 /// The maximum number of host names that are processed concurrently.
 const MAX_CONCURRENT: usize = 8;
-/// The minimum and the maximum wait for due work. A change of the registry ends the wait earlier.
+/// The minimum and the maximum wait for due work. A change of the cluster store ends the wait earlier.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3600));
-/// Changes of the registry within this time are handled together.
+/// Changes of the cluster store within this time are handled together.
 const DEBOUNCE: Duration = Duration::from_millis(20);
-/// The time to wait until this node's copy of the registry contains a change that the node has made.
+/// The time to wait until this node's copy of the cluster store contains a change that the node has made.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many failures, an order is not repeated immediately.
 const MAX_TRIES: usize = 5;
@@ -80,7 +80,7 @@ struct PendingHost {
 }
 
 impl Orderer {
-    /// Returns the orderer of this node. The credentials of the ACME account are stored in the registry,
+    /// Returns the orderer of this node. The credentials of the ACME account are stored in the cluster store,
     /// encrypted with `data_key`.
     pub fn new(
         config: AcmeConfig,
@@ -127,7 +127,7 @@ impl Orderer {
                     lease_end_ms = progress::step("take the lease", self.take_lease(&facts, now_ms)).await;
                 }
                 // Renew this node's lease after half of it. A lease of another node can expire without a change of
-                // the registry.
+                // the cluster store.
                 let lease_check_ms =
                     if lease_end_ms > now_ms { lease_end_ms - LEASE_MS / 2 } else { now_ms + LEASE_MS / 2 };
                 wake_ms = wake_ms.min(lease_check_ms);
@@ -209,7 +209,7 @@ impl Orderer {
         }
     }
 
-    /// Writes to the registry and waits until this node's copy contains the change, because the next
+    /// Writes to the cluster store and waits until this node's copy contains the change, because the next
     /// decision depends on that copy.
     async fn propose(&self, command: Command) -> Result<(), ProposeError> {
         let (_, index) = self.registry.propose(command).await?;
@@ -227,13 +227,13 @@ impl Orderer {
         if let Err(error) = &result {
             // A host name is checked again later, and the missing result is then written. An ACME account
             // that is not stored is used until this node stops, and then replaced.
-            tracing::warn!(%error, "the registry did not store the result of a host name's check or order");
+            tracing::warn!(%error, "the cluster store did not store the result of a host name's check or order");
             progress::failed(error);
         }
         result.is_ok()
     }
 
-    /// Does the work that is due for one host name, and stores the result in the registry.
+    /// Does the work that is due for one host name, and stores the result in the cluster store.
     async fn process_host(self: &Arc<Self>, due: &DueHost, facts: &Facts) {
         let host = &due.host;
         let Some(hostname) = facts.hostname(host.as_str()) else { return };

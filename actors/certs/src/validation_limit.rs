@@ -12,9 +12,9 @@ const MAX_FAILURES: usize = 5;
 const WINDOW_MS: u64 = 3_600_000;
 
 /// The times of failed validations by host name, in ascending order and in milliseconds since the Unix
-/// epoch. They are not stored, and the registry's [`Issuance`](skein_model::facts::Issuance) cannot replace
+/// epoch. They are not stored, and the cluster store's [`Issuance`](skein_model::facts::Issuance) cannot replace
 /// them: it also counts failures without a validation, and one attempt can fail several validations. After a
-/// restart or a failover the list is empty, and only the waiting time from the registry applies.
+/// restart or a failover the list is empty, and only the waiting time from the cluster store applies.
 #[derive(Debug, Default)]
 pub(crate) struct ValidationLimit(BTreeMap<HostName, Vec<u64>>);
 

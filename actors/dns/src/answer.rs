@@ -1,4 +1,4 @@
-//! Decides the answers of the DNS server from a question, the network of the client and a snapshot.
+//! Decides the answers of the DNS server from a question, the network of the client and a cluster view.
 //!
 //! [`answer_private`] answers Machines and WireGuard peers, which only see names of their own network.
 //! [`answer_public`] answers questions for the cluster's base domain, of these and of public clients. Both work on

@@ -102,7 +102,7 @@ pub(crate) enum QueryStep {
 }
 
 impl Dns {
-    /// Returns a server that answers from the snapshots of `reader`.
+    /// Returns a server that answers from the cluster views of `reader`.
     pub fn new(
         config: DnsConfig,
         reader: SnapshotReader,

@@ -1,7 +1,7 @@
-//! The zone handlers through which hickory's `Catalog` reaches the snapshot and the upstream servers.
+//! The zone handlers through which hickory's `Catalog` reaches the cluster view and the upstream servers.
 //!
 //! Each client sees other names, and hickory passes a handler only the source address. So each request has a catalog of
-//! its own. The snapshot decides which zone has a name, so the handlers form one chain at the root.
+//! its own. The cluster view decides which zone has a name, so the handlers form one chain at the root.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 

@@ -1,6 +1,6 @@
 //! Images: stored in the cluster, pulled from other registries, and unpacked for Machines.
 //!
-//! The registry says which images exist and which nodes hold them (`skein_model::facts::Image`). Each node keeps blobs
+//! The cluster store says which images exist and which nodes hold them (`skein_model::facts::Image`). Each node keeps blobs
 //! and unpacked trees in its data directory, behind the handle [`Images`]. [`local`] is the command line's side: it
 //! reads and makes images on the user's host.
 

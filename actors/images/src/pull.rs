@@ -25,7 +25,7 @@ use crate::queries::{ImageQuery, TRANSFER_TIMEOUT, encode};
 use crate::remote::{Credentials, Remote};
 
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time in which this node's registry gets an image that another node has added.
+/// The time in which this node's cluster store gets an image that another node has added.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a registry has to resolve a tag, before the image of its last pull is used.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -77,7 +77,7 @@ impl Images {
                     let applied =
                         timeout(CATCH_UP_TIMEOUT, states.wait_for(|(applied, _)| *applied >= index));
                     let behind =
-                        |_| ImageError::Unavailable("this node's registry is behind; try again".into());
+                        |_| ImageError::Unavailable("this node's cluster store is behind; try again".into());
                     return applied.await.map(|_| digest).map_err(behind);
                 }
             }

@@ -20,7 +20,7 @@ pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) enum ImageQuery<P = ()> {
     /// Fetch the blobs of a new image from the asking node.
     Copy { app: AppId, org: OrgId, image: Digest, blobs: Vec<Blob> },
-    /// The answer is the digest, and the index of an entry of the registry after which the image is a fact.
+    /// The answer is the digest, and the index of an entry of the cluster store after which the image is a fact.
     Pull(P),
     /// The answer is an optional `PullProgress`.
     Progress(AppId),

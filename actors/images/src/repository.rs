@@ -92,7 +92,7 @@ impl Images {
         Ok(self.publish(app, bytes, tag, None).await?.0)
     }
 
-    /// Returns the digest, and the index of the image's entry in the registry.
+    /// Returns the digest, and the index of the image's entry in the cluster store.
     pub(crate) async fn publish(
         &self,
         app: AppId,

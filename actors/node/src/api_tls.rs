@@ -61,7 +61,7 @@ impl Certificates {
         {
             return Ok(public);
         }
-        let settings = facts.settings().context("the node has no registry yet")?;
+        let settings = facts.settings().context("the node has no cluster store yet")?;
         let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
         let is_current = |own: &&Arc<CertifiedKey>| {
             *own.cert[1] == *settings.authority

@@ -1,5 +1,5 @@
 //! The cluster's certificate authorities for clients: one for names below the base domain, one for private names. The
-//! founding node creates them; in a cluster without them, the registry's leader does.
+//! founding node creates them; in a cluster without them, the cluster store's leader does.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 /// The pause before the leader retries, and before a node checks again whether it is the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The format level from which the registry can store the authority for private names.
+/// The format level from which the cluster store can store the authority for private names.
 const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
 
 /// The command that creates the authority: the one that is `saved` in a directory, or one with a new key.
@@ -46,7 +46,7 @@ pub(super) async fn run(
         loop {
             let (_, state) = states.borrow_and_update().clone();
             let is_missing = state.app_authority().is_none() || state.private_authority().is_none();
-            progress::pending(is_missing.then_some("create the authorities, on the registry's leader"));
+            progress::pending(is_missing.then_some("create the authorities, on the cluster store's leader"));
             if !is_missing {
                 return progress::succeeded();
             }
@@ -64,7 +64,7 @@ pub(super) async fn run(
                     create_authority(&registry, create_private_command(&data_key)).await;
                 }
             }
-            // The leader is not part of the registry's state, so `changed` does not report a new leader. The timeout
+            // The leader is not part of the cluster store's state, so `changed` does not report a new leader. The timeout
             // repeats the check.
             let changed = tokio::time::timeout(CHECK_INTERVAL, states.changed()).await;
             if matches!(changed, Ok(Err(_))) {

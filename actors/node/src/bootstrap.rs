@@ -20,7 +20,7 @@ use super::{authority, files};
 /// The file with the operator's token, on the node that founded the cluster.
 pub const OPERATOR_TOKEN: &str = "operator.token";
 
-/// The IPv4 pool in the settings of a new cluster, used where the registry has no pools: the first network of
+/// The IPv4 pool in the settings of a new cluster, used where the cluster store has no pools: the first network of
 /// TEST-NET-3 (RFC 5737).
 const V4_POOL: [u8; 3] = [203, 0, 113];
 /// The IPv6 pool, likewise: a network of the documentation prefix (RFC 3849).
@@ -36,7 +36,7 @@ pub(super) struct FoundIdentity {
 
 /// A marker file that exists from before the node's identity is stored until all its stores are created.
 const MARKER_FILE: &str = "unfinished";
-/// The registry's store, which can't be recreated.
+/// The cluster store's store, which can't be recreated.
 pub(super) const REGISTRY: &str = "registry.redb";
 /// The store of the node's Machines, which can't be recreated.
 pub(super) const MACHINES: &str = "machines.redb";
@@ -91,7 +91,7 @@ pub(super) async fn obtain_identity(
     Ok(FoundIdentity { identity, fresh: true })
 }
 
-/// Writes the first entries of the cluster's registry, or resumes that after a crash. Each step is carried out once.
+/// Writes the first entries of the cluster store, or resumes that after a crash. Each step is carried out once.
 pub(super) async fn write_first_entries(
     registry: &RaftRegistry,
     identity: &Identity,
@@ -104,7 +104,7 @@ pub(super) async fn write_first_entries(
         let mut rng = Entropy::default();
         let now_ms = clock::unix_ms();
         let (operator, token) = crate::operator_token::generate();
-        // The file is written before the registry knows the token: without its operator token a cluster could not be
+        // The file is written before the cluster store knows the token: without its operator token a cluster could not be
         // used.
         files::write_bytes(&config.data_dir.join(OPERATOR_TOKEN), operator.to_string().as_bytes())?;
         let settings = Settings {

@@ -1,4 +1,4 @@
-//! Brings this node's registry up to date with the leader, for decisions that must not rest on stale state.
+//! Brings this node's cluster store up to date with the leader, for decisions that must not rest on stale state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,27 +12,27 @@ use tokio::time::{Instant, timeout_at};
 /// The timeout for the leader's answer and the missing log entries together.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The reason why this node's registry may be stale. All of these are temporary: the caller can retry.
+/// The reason why this node's cluster store may be stale. All of these are temporary: the caller can retry.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum CatchUpError {
     /// An election is under way, or this node has not heard of its result.
-    #[error("the registry has no leader now")]
+    #[error("the cluster store has no leader now")]
     NoLeader,
-    /// This node cannot reach a majority, so the leader that it knows may have been replaced.
+    /// This node cannot reach a quorum, so the leader that it knows may have been replaced.
     #[error(transparent)]
     NoMajority(ProposeError),
-    #[error("the registry's leader, {leader}, did not report its latest entry: {reason}")]
+    #[error("the cluster store's leader, {leader}, did not report its latest entry: {reason}")]
     NoAnswer {
         leader: NodeLabel,
         /// The error of the connection.
         reason: String,
     },
     /// The entries did not arrive in time.
-    #[error("this node's registry is behind its leader's")]
+    #[error("this node's cluster store is behind its leader's")]
     Behind,
 }
 
-/// Waits until the registry has caught up with the leader. Clones share their requests to the leader.
+/// Waits until the cluster store has caught up with the leader. Clones share their requests to the leader.
 #[derive(Clone)]
 pub(super) struct CatchUp {
     own: NodeNumber,

@@ -99,11 +99,11 @@ impl Chores {
         Ok(())
     }
 
-    /// Keeps the copies for new volumes that have reached the registry, and removes the others.
+    /// Keeps the copies for new volumes that have reached the cluster store, and removes the others.
     async fn decide_abandoned_copies(&self) -> Result<(), MachineError> {
         let copies = self.machines.abandoned_copies().await?;
         if !copies.is_empty() {
-            // The registry may have accepted a volume although its answer did not arrive.
+            // The cluster store may have accepted a volume although its answer did not arrive.
             self.registry.catch_up().await.map_err(|error| MachineError::Unavailable(error.to_string()))?;
         }
         let mut result = Ok(());

@@ -169,7 +169,7 @@ pub struct NodeConfig {
     /// The maximum number of Machines of an app in a region that autostop stops at a time. Default 1.
     #[serde(default = "autostop_batch")]
     pub autostop_batch: NonZeroU32,
-    /// How long a voter of the registry may be unreachable before another node replaces it as a voter, in milliseconds.
+    /// How long a voter of the cluster store may be unreachable before another node replaces it as a voter, in milliseconds.
     /// Default 300,000; a testbed sets 30,000. The leader's value applies.
     #[serde(default = "replace_voter_after_ms")]
     pub replace_voter_after_ms: NonZeroU32,
@@ -177,7 +177,7 @@ pub struct NodeConfig {
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub allow_faults: bool,
     /// The log filter, in the syntax of `RUST_LOG`. Default `info`, but only warnings of chitchat and nothing of
-    /// openraft: the registry itself logs unreachable peers.
+    /// openraft: the cluster store itself logs unreachable peers.
     #[serde(default = "log")]
     pub log: String,
     /// How log lines are written: `text` (default) or `json`.

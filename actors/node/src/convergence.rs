@@ -28,7 +28,7 @@ pub struct Convergence {
 }
 
 impl Convergence {
-    /// The versions of gossip and the registry that this node has reached.
+    /// The versions of gossip and the cluster store that this node has reached.
     ///
     /// # Errors
     /// When gossip has ended.

@@ -73,11 +73,11 @@ impl DiskWatch {
             let room = *changes.borrow_and_update();
             if room == Room::Little && self.should_step_aside() {
                 tracing::warn!(
-                    "the disk is nearly full, so the other node takes over the registry's only vote"
+                    "the disk is nearly full, so the other node takes over the cluster store's only vote"
                 );
                 progress::record(&self.registry.step_aside().await);
             } else if room == Room::None && self.reader.load().nodes.len() > 1 {
-                // The registry notices a full disk, and elects another leader, at its next write. That should not be a user's.
+                // The cluster store notices a full disk, and elects another leader, at its next write. That should not be a user's.
                 progress::record(&self.registry.catch_up().await);
             }
         }

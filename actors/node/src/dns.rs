@@ -95,7 +95,7 @@ pub(super) fn server(
     Ok(Dns::new(config, reader, peers))
 }
 
-/// The default network of the organization `personal`, once the registry has it.
+/// The default network of the organization `personal`, once the cluster store has it.
 async fn default_network(registry: RaftRegistry) -> Option<NetworkId> {
     let mut states = registry.watch();
     let found = states.wait_for(|(_, state)| find_default_network(state).is_some()).await.ok()?.clone();

@@ -1,4 +1,4 @@
-//! Static egress addresses: a Machine to which the registry has given a pair of them connects to other hosts from
+//! Static egress addresses: a Machine to which the cluster store has given a pair of them connects to other hosts from
 //! these addresses only.
 //!
 //! The node whose server has the pair opens the connections, also those of Machines on other nodes of its region, which
@@ -220,7 +220,7 @@ impl EgressAddresses for Egress {
             let caught_up = applied.wait_for(|(applied, _)| *applied >= index);
             match tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await {
                 Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) | Err(_) => Err("this node does not follow the registry; try again".to_owned()),
+                Ok(Err(_)) | Err(_) => Err("this node does not follow the cluster store; try again".to_owned()),
             }
         })
     }

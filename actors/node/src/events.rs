@@ -141,7 +141,7 @@ impl Events {
     /// Writes the new events to the disk. Blocks.
     pub(crate) fn save(&self) -> std::io::Result<()> {
         let facts = self.facts();
-        // A node that has just joined, or whose registry was lost, does not know the apps yet.
+        // A node that has just joined, or whose cluster store was lost, does not know the apps yet.
         if facts.settings().is_some() {
             self.kept().journal.retain_apps(|app| facts.app(app).is_some());
         }

@@ -1,4 +1,4 @@
-//! Logs certificates that expire soon, once a day for each. The registry's leader reports the certificates of host
+//! Logs certificates that expire soon, once a day for each. The cluster store's leader reports the certificates of host
 //! names; every node reports its own certificate and the cluster's certificate authority.
 
 use std::collections::BTreeMap;

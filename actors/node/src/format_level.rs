@@ -49,7 +49,7 @@ pub(super) async fn run(
                     }
                 }
             }
-            // A new leader does not change the registry's state, so `changed` does not report it. The timeout repeats
+            // A new leader does not change the cluster store's state, so `changed` does not report it. The timeout repeats
             // the check.
             if matches!(tokio::time::timeout(CHECK_INTERVAL, states.changed()).await, Ok(Err(_))) {
                 return;
@@ -63,7 +63,7 @@ pub(super) async fn run(
     cancel.cancelled().await;
 }
 
-/// The newest level that every node of the registry can read. A node that does not answer, or whose version does not
+/// The newest level that every node of the cluster store can read. A node that does not answer, or whose version does not
 /// know the request, counts as level 1.
 async fn common_level(state: &Facts, own: NodeNumber, backhaul: &Backhaul) -> u32 {
     let mut level = NEWEST_LEVEL;

@@ -51,9 +51,9 @@ pub struct NodeHandle {
     pub region: RegionCode,
     /// The node's identity. Join tokens contain the hash of its authority.
     pub identity: Arc<Identity>,
-    /// Snapshots of the cluster as this node sees it.
+    /// Cluster views as this node sees it.
     pub reader: SnapshotReader,
-    /// The replicated registry of organizations, apps and nodes.
+    /// The replicated cluster store of organizations, apps and nodes.
     pub registry: RaftRegistry,
     pub machines: Machines,
     pub images: Images,
@@ -66,7 +66,7 @@ pub struct NodeHandle {
     pub peers: Arc<Peers>,
     /// How long work has waited for the threads that handle requests.
     pub thread_delays: Arc<Durations>,
-    /// Whether the snapshots are up to date, and counters of their updates.
+    /// Whether the cluster views are up to date, and counters of their updates.
     pub publish_status: Arc<PublishStatus>,
     pub edge: Edge,
     /// Which edges get clients.
@@ -166,7 +166,7 @@ impl NodeHandle {
         }
     }
 
-    /// As [`Convergence::barrier`], without the registry, so that a node which is behind the registry can be drained.
+    /// As [`Convergence::barrier`], without the cluster store, so that a node which is behind the cluster store can be drained.
     ///
     /// # Errors
     /// As [`Convergence::barrier`].
@@ -218,7 +218,7 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Returns once this node was removed from the cluster: its own registry says so, or the other members refuse its
+    /// Returns once this node was removed from the cluster: its own cluster store says so, or the other members refuse its
     /// connections.
     pub async fn until_removed(&self) {
         let mut states = self.registry.watch();

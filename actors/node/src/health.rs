@@ -1,7 +1,7 @@
-//! Informs the other nodes through gossip while this node can't follow the registry or trust its copy of it,
-//! or while its snapshot is stale.
+//! Informs the other nodes through gossip while this node can't follow the cluster store or trust its copy of it,
+//! or while its cluster view is stale.
 //!
-//! A node with a stale snapshot keeps serving, because all nodes may be stuck on the same change. It only asks its
+//! A node with a stale cluster view keeps serving, because all nodes may be stuck on the same change. It only asks its
 //! clients to connect again, so that they can reach another node.
 
 use std::convert::Infallible;
@@ -18,12 +18,12 @@ use skein_storage::registry::{Outdated, RaftRegistry};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The interval between two checks of a fold that is running, and of a copy of the registry that is outdated.
+/// The interval between two checks of a fold that is running, and of a copy of the cluster store that is outdated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 struct Problems {
-    /// Why the node can't follow the registry.
+    /// Why the node can't follow the cluster store.
     registry: Option<String>,
     outdated: Option<Outdated>,
     is_stale: bool,
@@ -62,10 +62,10 @@ pub(super) async fn run(node: HealthSources, cancel: CancellationToken) {
 async fn follow_registry(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
         let trouble = registry.until_trouble().await;
-        tracing::warn!(%trouble, "this node can't follow the registry; until it can, it refuses tokens, unless it is the only node");
+        tracing::warn!(%trouble, "this node can't follow the cluster store; until it can, it refuses tokens, unless it is the only node");
         problems.send_modify(|problems| problems.registry = Some(trouble.to_string()));
         registry.until_caught_up().await;
-        tracing::info!("this node follows the registry again");
+        tracing::info!("this node follows the cluster store again");
         problems.send_modify(|problems| problems.registry = None);
     }
 }
@@ -78,9 +78,9 @@ async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Probl
             match &outdated {
                 Some(outdated) => tracing::error!(
                     reason = registry.explain(outdated),
-                    "this node can't trust its registry; until it can, it refuses the tokens of organizations"
+                    "this node can't trust its cluster store; until it can, it refuses the tokens of organizations"
                 ),
-                None => tracing::info!("this node's registry is up to date again"),
+                None => tracing::info!("this node's cluster store is up to date again"),
             }
             problems.send_modify(|problems| problems.outdated = outdated);
         }

@@ -56,7 +56,7 @@ impl Inbound for NodeInbound {
                     Ok(codec::encode(&versions).into())
                 }
                 Query::Barrier(mut versions) => {
-                    // A node with a full disk can't follow the registry, and must not hold up the commands for others.
+                    // A node with a full disk can't follow the cluster store, and must not hold up the commands for others.
                     if this.node.registry.trouble() == Some(Trouble::DiskFull) {
                         versions.iter_mut().for_each(|versions| versions.applied = 0);
                     }

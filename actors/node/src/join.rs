@@ -13,11 +13,11 @@ use skein_storage::registry::{ProposeError, RaftRegistry};
 
 use super::catch_up::CatchUp;
 
-/// Admits nodes that present a valid join token: the registry spends a use of the token and numbers the node, the
+/// Admits nodes that present a valid join token: the cluster store spends a use of the token and numbers the node, the
 /// authority signs the node's certificate.
 #[derive(Clone)]
 pub(super) struct Admission {
-    /// The registry, which checks tokens and assigns node numbers.
+    /// The cluster store, which checks tokens and assigns node numbers.
     pub(super) registry: RaftRegistry,
     /// Catches up with the leader before an unknown token is refused.
     pub(super) catch_up: CatchUp,
@@ -70,7 +70,7 @@ impl Admission {
             .map_err(|error| JoinRefusal::NotNow(error.to_string()))?;
         let (number, name) = match self.registry.propose(command).await.map_err(join_refusal)? {
             (Outcome::Node(number, name), _) => (number, name),
-            (other, _) => return Err(final_refusal(format!("the registry answered {other:?} to a join"))),
+            (other, _) => return Err(final_refusal(format!("the cluster store answered {other:?} to a join"))),
         };
         let certificate = authority.sign(&request.csr, number).map_err(final_refusal)?;
         let state = self.registry.state();
@@ -85,7 +85,7 @@ impl Admission {
         })
     }
 
-    /// Checks the command against this node's copy of the registry. Any client that reaches the backhaul port can send
+    /// Checks the command against this node's copy of the cluster store. Any client that reaches the backhaul port can send
     /// a join request, so a refusal must not write a log entry.
     async fn check(&self, command: &Command) -> Result<(), JoinRefusal> {
         let preview = || self.registry.state().preview(command, clock::unix_ms());
@@ -103,7 +103,7 @@ fn final_refusal(reason: impl ToString) -> JoinRefusal {
     JoinRefusal::Final(reason.to_string())
 }
 
-/// Only a refusal by the registry's rules is final. Other failures are temporary: the new node can retry here or at
+/// Only a refusal by the cluster store's rules is final. Other failures are temporary: the new node can retry here or at
 /// another member.
 fn join_refusal(error: ProposeError) -> JoinRefusal {
     match error {

@@ -1,8 +1,8 @@
 //! Replaces the cluster's data key and authorities, and keeps this node's certificate current.
 //!
-//! A replacement has three steps. Every node stores the new data key. Then the registry gets the new authorities, at
+//! A replacement has three steps. Every node stores the new data key. Then the cluster store gets the new authorities, at
 //! which each node certifies itself and begins to encrypt with that key. Last, all secrets are encrypted again. Keys
-//! travel only between nodes whose own keys the registry lists, because a thief of a server can certify further nodes.
+//! travel only between nodes whose own keys the cluster store lists, because a thief of a server can certify further nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(crate) async fn answer(
     offered: Option<ClusterKeys>,
 ) -> Result<Bytes, String> {
     if node.registry.state().node(peer).is_none() {
-        return Err(format!("the registry of {} has no node {peer}", node.name));
+        return Err(format!("the cluster store of {} has no node {peer}", node.name));
     }
     match offered {
         Some(offered) => {
@@ -74,10 +74,10 @@ async fn keys_of(node: &KeyKeeper, other: NodeNumber) -> anyhow::Result<ClusterK
     }
 }
 
-/// Gives every node a new data key, and the registry new authorities. Returns the certificate of the one for nodes.
+/// Gives every node a new data key, and the cluster store new authorities. Returns the certificate of the one for nodes.
 ///
 /// # Errors
-/// When a node does not store the key, or the registry refuses. The cluster keeps its keys then.
+/// When a node does not store the key, or the cluster store refuses. The cluster keeps its keys then.
 pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
     let facts = node.registry.state();
     let settings = facts.settings().context("the cluster is not initialized")?;
@@ -106,7 +106,7 @@ pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
 /// Waits until every node uses the new authority, and then encrypts all secrets with its data key.
 ///
 /// # Errors
-/// When a node or the registry does not answer. The leader completes the work later.
+/// When a node or the cluster store does not answer. The leader completes the work later.
 pub async fn complete(node: &KeyKeeper, authority: &[u8]) -> anyhow::Result<()> {
     let deadline = Instant::now() + ASK_TIMEOUT;
     for other in node.registry.state().nodes() {
@@ -135,7 +135,7 @@ async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Follows the registry's authority, and renews the node's certificate in time, until cancelled.
+/// Follows the cluster store's authority, and renews the node's certificate in time, until cancelled.
 pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
     let following = async {
         let mut states = node.registry.watch();
@@ -171,7 +171,7 @@ pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
 async fn follow(node: &KeyKeeper) -> anyhow::Result<()> {
     let facts = node.registry.state();
     let identity = &node.identity;
-    // After a start, the registry can be older than the identity.
+    // After a start, the cluster store can be older than the identity.
     let Some(settings) = facts.settings().filter(|settings| !identity.has_replaced(&settings.authority))
     else {
         return Ok(());

@@ -22,7 +22,7 @@ pub struct LinkRules {
     regions: Arc<Regions>,
     region: RegionCode,
     latency: Latency,
-    // Locked only for changes by the API and the registry; the packet path reads `table`.
+    // Locked only for changes by the API and the cluster store; the packet path reads `table`.
     inner: Mutex<Inner>,
 }
 

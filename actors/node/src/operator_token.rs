@@ -21,7 +21,7 @@ const REQUEST: &str = "operator.token.wanted";
 pub const OPERATOR_TOKEN_NAME: &str = "operator";
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A new operator's token, and its entry for the registry.
+/// A new operator's token, and its entry for the cluster store.
 pub(crate) fn generate() -> (TokenText, Token) {
     let created_ms = clock::unix_ms();
     let text = TokenText::generate(TokenId::generate(created_ms, &mut Entropy::default()));
@@ -46,7 +46,7 @@ pub(crate) fn report_if_lost(data_dir: &Path, own: NodeNumber) {
     }
 }
 
-/// Creates a token if one was requested, as soon as the registry has a majority. Returns when cancelled.
+/// Creates a token if one was requested, as soon as the cluster store has a quorum. Returns when cancelled.
 pub(crate) async fn run(registry: RaftRegistry, data_dir: PathBuf, cancel: CancellationToken) {
     let creating = async {
         // Every attempt has the same token, because a proposal without an answer can have been accepted.

@@ -148,7 +148,7 @@ impl OutsideConnector {
         if self.has_public_ports {
             // Just after a start the port is not open yet. The flow fails then, and the next datagram tries again.
             let edge = &self.servers.get().ok_or(io::ErrorKind::NetworkUnreachable)?.edge;
-            // Behind NAT, only the registry knows that the address is this server's.
+            // Behind NAT, only the cluster store knows that the address is this server's.
             if facts.addresses_of_node(self.own).contains(&to.ip()) && !edge.receives_at(to) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }

@@ -1,4 +1,4 @@
-//! Keeps the registry's address of this node up to date, and detects a second process with the same identity, as a
+//! Keeps the cluster store's address of this node up to date, and detects a second process with the same identity, as a
 //! copied data directory causes. Of two such processes, one ends.
 
 use std::future::pending;
@@ -13,13 +13,13 @@ use skein_progress as progress;
 use skein_storage::registry::{RaftRegistry, Registry as _};
 use tokio_util::sync::CancellationToken;
 
-/// The pause before a failed update of the registry is retried.
+/// The pause before a failed update of the cluster store is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which another node is asked for the address that its registry has for this node.
+/// The interval at which another node is asked for the address that its cluster store has for this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Fails if another process with this node's identity answers at the address that the registry has for this node.
+/// Fails if another process with this node's identity answers at the address that the cluster store has for this node.
 ///
 /// # Errors
 /// When there is such a process.
@@ -39,7 +39,7 @@ pub(super) async fn check_no_duplicate(
     }
 }
 
-/// Keeps this node's address in the registry up to date. Returns when another process has taken over the identity, with
+/// Keeps this node's address in the cluster store up to date. Returns when another process has taken over the identity, with
 /// the address of that process.
 ///
 /// This detects copies that could not reach each other when the later one started. A process whose registered address
@@ -53,12 +53,12 @@ pub(super) async fn run(
     tokio::select! {
         other_address = update_registry(&registry, &backhaul, number, own) => other_address,
         other_address = poll_other_nodes(&registry, &backhaul, number, own) => other_address,
-        // The two processes displace each other's connections, so the other one may never get its address into the registry.
+        // The two processes displace each other's connections, so the other one may never get its address into the cluster store.
         address = backhaul.until_replaced() => address,
     }
 }
 
-/// Keeps in the registry where clients reach this node, until cancelled. A node that they can't reach has no entry.
+/// Keeps in the cluster store where clients reach this node, until cancelled. A node that they can't reach has no entry.
 pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance, cancel: CancellationToken) {
     let is_due = |facts: &Facts| {
         let is_empty = entrance.addresses.is_empty()
@@ -75,7 +75,7 @@ pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance,
         while states.wait_for(|(_, facts)| is_due(facts)).await.is_ok() {
             let storing = registry.propose(Command::SetEntrance { entrance: entrance.clone() });
             if let Err(error) = progress::attempt("store the addresses", storing).await {
-                tracing::warn!(%error, "this node's addresses for clients were not stored in the registry");
+                tracing::warn!(%error, "this node's addresses for clients were not stored in the cluster store");
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -84,7 +84,7 @@ pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance,
     cancel.run_until_cancelled(publishing).await;
 }
 
-/// Asks the other nodes in turn, because a copy with this node's identity may keep registry updates from arriving here.
+/// Asks the other nodes in turn, because a copy with this node's identity may keep cluster store updates from arriving here.
 async fn poll_other_nodes(
     registry: &RaftRegistry,
     backhaul: &Backhaul,
@@ -128,7 +128,7 @@ async fn update_registry(
                 return other_address;
             }
             if let Err(error) = registry.propose(Command::MoveNode { number, backhaul: own }).await {
-                tracing::warn!(%error, "this node's address was not stored in the registry");
+                tracing::warn!(%error, "this node's address was not stored in the cluster store");
             }
         }
         is_checked = false;

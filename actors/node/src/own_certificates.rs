@@ -34,7 +34,7 @@ fn missing_names(snapshot: &Snapshot, facts: &Facts) -> Vec<Command> {
     missing_wildcard(facts).into_iter().chain(own_names).collect()
 }
 
-/// Adds the names whenever this node is the registry's leader, until cancelled.
+/// Adds the names whenever this node is the cluster store's leader, until cancelled.
 pub(super) async fn run(
     registry: RaftRegistry,
     own: NodeNumber,

@@ -1,7 +1,7 @@
 //! The network policies of this node's Machines: keeps their packet filters up to date, and renders the metric of denied
 //! packets.
 //!
-//! The filters are built from what the Machines' actors report and from the registry. A snapshot of the cluster would
+//! The filters are built from what the Machines' actors report and from the cluster store. A cluster view would
 //! show a Machine only after its process has started.
 
 use std::collections::{BTreeMap, HashMap};
@@ -49,12 +49,12 @@ impl FilteringRouter {
         !self.lock().members.is_empty()
     }
 
-    /// Applies the policies that the registry has now.
+    /// Applies the policies that the cluster store has now.
     pub(super) fn refresh(&self) {
         self.apply(&mut self.lock());
     }
 
-    /// Applies each change of the registry, until cancelled.
+    /// Applies each change of the cluster store, until cancelled.
     pub(super) async fn follow_registry(self: Arc<Self>, cancel: CancellationToken) {
         let mut states = self.registry.watch();
         loop {
@@ -68,7 +68,7 @@ impl FilteringRouter {
     }
 
     fn apply(&self, applied: &mut Applied) {
-        // The registry is read under the lock, so that older filters never replace newer ones.
+        // The cluster store is read under the lock, so that older filters never replace newer ones.
         let filters = filters(&applied.members, &self.registry.state());
         if filters != applied.filters {
             self.router.set_filters(filters.clone());
@@ -115,7 +115,7 @@ impl Router for FilteringRouter {
 fn filters(members: &BTreeMap<MachineId, NetworkMember>, registry: &Facts) -> Filters {
     let mut by_policies: HashMap<Vec<PolicyId>, Option<Arc<PacketFilter>>> = HashMap::new();
     let mut filter_of = |id: MachineId, member: &NetworkMember| {
-        // The app was destroyed, or this node's registry is behind. Its policies are unknown, so nothing is allowed.
+        // The app was destroyed, or this node's cluster store is behind. Its policies are unknown, so nothing is allowed.
         if registry.app(member.app).is_none() {
             return PacketFilter::new([&closed_policy(member.app)]).map(Arc::new);
         }

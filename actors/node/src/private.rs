@@ -25,10 +25,10 @@ use super::outside_network::OutsideConnector;
 use super::policies::FilteringRouter;
 use super::supervised_task;
 
-/// How long the packets of Machines wait for the registry after a start. Then the policies on this node's disk apply,
+/// How long the packets of Machines wait for the cluster store after a start. Then the policies on this node's disk apply,
 /// so that apps do not depend on the other nodes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before the registry is asked again.
+/// The pause before the cluster store is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The private network, as the rest of the node uses it.
@@ -94,7 +94,7 @@ impl PrivateNetwork {
             let opening = open(router.clone(), Arc::clone(&filtering), registry.clone(), edge.clone());
             let filtering = Arc::clone(&filtering);
             async move {
-                cancel.run_until_cancelled(progress::step("catch up with the registry", opening)).await;
+                cancel.run_until_cancelled(progress::step("catch up with the cluster store", opening)).await;
                 filtering.follow_registry(cancel).await;
             }
         })
@@ -108,12 +108,12 @@ impl PrivateNetwork {
     }
 }
 
-/// Opens the router once it knows what the packets of Machines may reach. After a start, the registry can lack policies:
+/// Opens the router once it knows what the packets of Machines may reach. After a start, the cluster store can lack policies:
 /// those that were made while the node was away, and those that it applied just before a crash.
 async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, registry: RaftRegistry, edge: Edge) {
     let catching_up = async {
         while let Err(error) = registry.catch_up().await {
-            tracing::debug!(%error, "the packets of Machines wait for the registry");
+            tracing::debug!(%error, "the packets of Machines wait for the cluster store");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         // Programs connect again at once, and must find the names and addresses of other apps.
@@ -121,7 +121,7 @@ async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, registry: R
     };
     if filtering.has_members() && tokio::time::timeout(CATCH_UP_TIMEOUT, catching_up).await.is_err() {
         tracing::warn!(
-            "the registry has not caught up; Machines have the network policies that this node has stored"
+            "the cluster store has not caught up; Machines have the network policies that this node has stored"
         );
     }
     filtering.refresh();
@@ -129,7 +129,7 @@ async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, registry: R
 }
 
 /// Keeps the router up to date with the tunnel endpoints of other nodes, which gossip publishes, and with the WireGuard
-/// peers in the registry, whichever gateway they use.
+/// peers in the cluster store, whichever gateway they use.
 async fn update_peers(
     router: PacketRouter,
     own: NodeNumber,

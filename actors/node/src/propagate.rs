@@ -1,4 +1,4 @@
-//! Tasks that pass changes of the registry, of Machines and of this node's record on to other parts of the node.
+//! Tasks that pass changes of the cluster store, of Machines and of this node's record on to other parts of the node.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::links::LinkRules;
 /// The format level from which every node keeps to the credits of streams.
 const CREDITS_LEVEL: u32 = 3;
 
-/// Passes the registry's nodes, and the keys of removed nodes, to the backhaul, the link rules and gossip.
+/// Passes the cluster store's nodes, and the keys of removed nodes, to the backhaul, the link rules and gossip.
 pub(super) fn apply_nodes(
     state: &Facts,
     own: NodeNumber,
@@ -40,11 +40,11 @@ pub(super) fn apply_nodes(
         })
         .collect();
     // The certificate of a removed node is still valid. It is fenced before it leaves the list of peers, or else the
-    // backhaul could take it for a new node that this registry does not know yet.
+    // backhaul could take it for a new node that this cluster store does not know yet.
     backhaul.set_fenced(state.fenced().iter().copied().collect());
     // A node that has just joined has no facts yet.
     backhaul.allow_wide_windows(state.settings().is_none() || state.level() >= CREDITS_LEVEL);
-    // A node that has just joined reads the registry from its beginning, when the cluster was small.
+    // A node that has just joined reads the cluster store from its beginning, when the cluster was small.
     let is_large = state.is_large_cluster() || (state.node(own).is_none() && own.0 as usize > LARGE_CLUSTER);
     backhaul.connect_on_demand(is_large);
     gossip.set_large(is_large);
@@ -53,7 +53,7 @@ pub(super) fn apply_nodes(
     gossip.set_seeds(others().map(|node| node.number).collect());
 }
 
-/// Follows the registry's nodes, and their deaths, until cancelled.
+/// Follows the cluster store's nodes, and their deaths, until cancelled.
 pub(super) async fn nodes(
     registry: RaftRegistry,
     own: NodeNumber,

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::{AppPorts, NodeConfig};
 use super::server_ports::{KeptPorts, SharedAddress};
 
-/// The longest pause before a port that could not be opened is retried. A new snapshot ends the pause early.
+/// The longest pause before a port that could not be opened is retried. A new cluster view ends the pause early.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long clients wait at most while the node learns of the other nodes' Machines.

@@ -1,5 +1,5 @@
-//! Recovery of a stopped node: the operator can make it the registry's only voter after a majority was lost for good,
-//! give up Machines whose store is lost, or decide about a registry that is restored or has diverged.
+//! Recovery of a stopped node: the operator can make it the cluster store's only voter after a quorum was lost for good,
+//! give up Machines whose store is lost, or decide about a cluster store that is restored or has diverged.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -81,13 +81,13 @@ pub fn request_operator_token(data_dir: &Path) -> anyhow::Result<PathBuf> {
     operator_token::request(data_dir)
 }
 
-/// Opens the registry of a node that does not run, and returns it with the node's name.
+/// Opens the cluster store of a node that does not run, and returns it with the node's name.
 async fn open_registry(data_dir: &Path) -> anyhow::Result<(NodeName, Recovery)> {
     let identity = identity(data_dir)?;
     Ok((identity.name().clone(), Recovery::open(&data_dir.join(REGISTRY), identity.number()).await?))
 }
 
-/// The registry of a stopped node that is an older copy. Its `Display` output explains the consequences of accepting it.
+/// The cluster store of a stopped node that is an older copy. Its `Display` output explains the consequences of accepting it.
 #[derive(Debug)]
 pub struct RestoredCopy {
     name: NodeName,
@@ -100,7 +100,7 @@ impl fmt::Display for RestoredCopy {
         let Self { name, missing, .. } = self;
         write!(
             f,
-            "The registry of {name} lacks the last {missing} entries that the node has confirmed. Unless a node that runs \
+            "The cluster store of {name} lacks the last {missing} entries that the node has confirmed. Unless a node that runs \
              has them, they are lost for good: later apps disappear and their Machines are destroyed, and tokens that \
              were revoked later are valid again."
         )
@@ -111,12 +111,12 @@ impl RestoredCopy {
     /// Opens the files of a node that does not run.
     ///
     /// # Errors
-    /// When there is no node, the node runs, or its registry lacks nothing.
+    /// When there is no node, the node runs, or its cluster store lacks nothing.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let (name, registry) = open_registry(data_dir).await?;
         let missing = registry.missing_entries();
         let missing =
-            missing.with_context(|| format!("the registry of {name} is no older copy; start the node"))?;
+            missing.with_context(|| format!("the cluster store of {name} is no older copy; start the node"))?;
         Ok(Self { name, missing, registry })
     }
 
@@ -126,7 +126,7 @@ impl RestoredCopy {
     }
 }
 
-/// The registry of a stopped node that is to be replaced by the leader's. Its `Display` output explains the consequences.
+/// The cluster store of a stopped node that is to be replaced by the leader's. Its `Display` output explains the consequences.
 #[derive(Debug)]
 pub struct DivergedRegistry {
     name: NodeName,
@@ -137,7 +137,7 @@ impl fmt::Display for DivergedRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "The registry of {} is emptied, and the node gets that of the leader. Changes that only this node has are lost \
+            "The cluster store of {} is emptied, and the node gets that of the leader. Changes that only this node has are lost \
              for good, and its Machines of apps that the leader does not know are destroyed.",
             self.name
         )
@@ -153,18 +153,18 @@ impl DivergedRegistry {
         let (name, registry) = open_registry(data_dir).await?;
         ensure!(
             !registry.other_voters().is_empty(),
-            "{name} is the registry's only voter, so no leader could send it the registry"
+            "{name} is the cluster store's only voter, so no leader could send it the cluster store"
         );
         Ok(Self { name, registry })
     }
 
-    /// Empties the registry.
+    /// Empties the cluster store.
     pub async fn discard(self) -> anyhow::Result<()> {
         Ok(self.registry.discard().await?)
     }
 }
 
-/// A stopped node that can become the registry's only voter. Its `Display` output explains the consequences.
+/// A stopped node that can become the cluster store's only voter. Its `Display` output explains the consequences.
 #[derive(Debug)]
 pub struct Survivor {
     data_dir: PathBuf,
@@ -180,7 +180,7 @@ impl fmt::Display for Survivor {
         let lost: Vec<String> = registry.other_voters().into_iter().map(name_of).collect();
         write!(
             f,
-            "{name} becomes the registry's only voter. These nodes are removed for good with their Machines and volumes, even if \
+            "{name} becomes the cluster store's only voter. These nodes are removed for good with their Machines and volumes, even if \
              they still run: {}. What they agreed on and {name} has not received is lost. {name} knows all up to entry \
              {index} of term {term}: if several nodes are left, recover the one with the highest term, and of these the \
              one with the highest entry.",
@@ -193,10 +193,10 @@ impl Survivor {
     /// Opens the files of a node that does not run.
     ///
     /// # Errors
-    /// When there is no node, the node runs, or it is the registry's only voter already.
+    /// When there is no node, the node runs, or it is the cluster store's only voter already.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let (name, registry) = open_registry(data_dir).await?;
-        ensure!(!registry.other_voters().is_empty(), "{name} is the registry's only voter already; start it");
+        ensure!(!registry.other_voters().is_empty(), "{name} is the cluster store's only voter already; start it");
         Ok(Self { data_dir: data_dir.to_owned(), name, registry })
     }
 

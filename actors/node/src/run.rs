@@ -3,9 +3,9 @@
 //! | phase | file |
 //! |---|---|
 //! | checks the settings and the data directory, binds the sockets | `prepare.rs`, `sockets.rs` |
-//! | connects the node to its cluster: backhaul, registry, gossip | `cluster.rs` |
+//! | connects the node to its cluster: backhaul, cluster store, gossip | `cluster.rs` |
 //! | starts the private network, the Machines and the edge | `services.rs` |
-//! | publishes the snapshots of the cluster, and makes the handle for the API | `assemble.rs` |
+//! | publishes the cluster views, and makes the handle for the API | `assemble.rs` |
 //! | serves nodes and clients | `serve.rs`, `background_tasks.rs` |
 //! | waits for a cause to shut down, and stops the components | `shutdown.rs`, `restart.rs` |
 

@@ -113,7 +113,7 @@ const UNLIMITED_RESTARTS: RestartLimit = RestartLimit {
     max_wait: Duration::from_secs(5),
 };
 
-/// Runs the tasks of gossip, the registry's membership and the links to peers as actors under the root supervisor.
+/// Runs the tasks of gossip, the cluster store's membership and the links to peers as actors under the root supervisor.
 #[derive(Debug, Clone)]
 pub(super) struct NodeTaskSupervisor {
     root: ActorRef<SupervisorMessage>,

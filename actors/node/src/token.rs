@@ -1,4 +1,4 @@
-//! API tokens. A token has the form `skt_<id>_<64 hex digits>`. The registry stores only the SHA-256 hash of the 32
+//! API tokens. A token has the form `skt_<id>_<64 hex digits>`. The cluster store stores only the SHA-256 hash of the 32
 //! secret bytes.
 
 use std::fmt;
@@ -29,7 +29,7 @@ impl TokenText {
         Some(Self { id: id.parse().ok()?, secret: secret.try_into().ok()? })
     }
 
-    /// The hash of the secret, which the registry stores.
+    /// The hash of the secret, which the cluster store stores.
     pub fn hash(&self) -> [u8; 32] {
         let mut hash = [0; 32];
         hash.copy_from_slice(digest::digest(&digest::SHA256, &self.secret).as_ref());

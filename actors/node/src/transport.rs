@@ -1,4 +1,4 @@
-//! The backhaul as the transport of gossip, the registry, barriers and the configurations of Machines.
+//! The backhaul as the transport of gossip, the cluster store, barriers and the configurations of Machines.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use skein_model::{ConfigHash, NodeNumber, codec};
 use skein_storage::registry::RaftTransport;
 use tokio::time::Instant;
 
-/// The backhaul, as gossip, the registry and barriers use it.
+/// The backhaul, as gossip, the cluster store and barriers use it.
 #[derive(Clone)]
 pub(super) struct BackhaulTransport(pub(super) Backhaul);
 
@@ -114,7 +114,7 @@ impl BarrierPeers for BackhaulTransport {
     }
 }
 
-/// The peers of a barrier that requires no entry of the registry.
+/// The peers of a barrier that requires no entry of the cluster store.
 pub(super) struct GossipOnly(pub(super) BackhaulTransport);
 
 impl BarrierPeers for GossipOnly {

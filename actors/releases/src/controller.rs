@@ -1,4 +1,4 @@
-//! Brings this node's Machines and volumes in line with the registry: deferred work, missed releases and secrets,
+//! Brings this node's Machines and volumes in line with the cluster store: deferred work, missed releases and secrets,
 //! Machines of destroyed apps, destroyed volumes, standbys and schedules.
 
 mod act;
@@ -19,7 +19,7 @@ use self::decide::{Decision, Situation, decide};
 use crate::error::RolloutError;
 use crate::fleet::{Chore, Host};
 
-/// How often Machines are looked at. A change of the registry is seen at once.
+/// How often Machines are looked at. A change of the cluster store is seen at once.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure. It grows by as much with each further one.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ struct Controller<H> {
     sweep_at: Instant,
 }
 
-/// Runs until it is dropped, or the registry ends.
+/// Runs until it is dropped, or the cluster store ends.
 pub async fn run(host: impl Host) {
     let began = Instant::now();
     let mut states = host.facts();
@@ -97,7 +97,7 @@ pub async fn run(host: impl Host) {
 
 async fn catch_up(host: &impl Host) {
     while let Err(error) = host.catch_up().await {
-        tracing::debug!(%error, "the controller waits for the registry");
+        tracing::debug!(%error, "the controller waits for the cluster store");
         sleep(RETRY_PAUSE).await;
     }
 }
@@ -151,7 +151,7 @@ impl<H: Host> Controller<H> {
         if has_caught_up && self.work.values().all(|work| work.failures == 0) {
             progress::succeeded();
         }
-        let waiting = (!has_caught_up).then_some("catch up with the registry");
+        let waiting = (!has_caught_up).then_some("catch up with the cluster store");
         progress::pending(self.work.values().map(|work| work.description.as_str()).chain(waiting));
     }
 }

@@ -1,4 +1,4 @@
-//! Carries out the releases that the registry assigns to this node, and takes over those of dead nodes.
+//! Carries out the releases that the cluster store assigns to this node, and takes over those of dead nodes.
 
 mod journal;
 mod moves;
@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep};
 use crate::fleet::Host;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a driver must have been away before the registry's leader takes its place.
+/// How long a driver must have been away before the cluster store's leader takes its place.
 const HANDOVER_TIME: Duration = Duration::from_secs(2);
 
-/// Runs until it is dropped, or the registry ends.
+/// Runs until it is dropped, or the cluster store ends.
 pub async fn run(host: impl Host) {
     let mut states = host.facts();
     let mut tasks = JoinSet::new();

@@ -94,14 +94,14 @@ pub trait Fleet: Clone + Send + Sync + 'static {
     fn random(&self) -> u64;
 }
 
-/// What a node knows beside the registry's facts.
+/// What a node knows beside the cluster store's facts.
 #[derive(Debug, Clone, Default)]
 pub struct Outlook {
     pub now_ms: u64,
     pub snapshot: Arc<Snapshot>,
     pub is_leader: bool,
     pub trusts_registry: bool,
-    /// Whether it has just heard of the registry's leader. A node that is cut off takes all others for dead.
+    /// Whether it has just heard of the cluster store's leader. A node that is cut off takes all others for dead.
     pub is_connected: bool,
 }
 
@@ -125,7 +125,7 @@ pub trait Host: Clone + Send + Sync + 'static {
     type MachineChange: Send + Sync;
 
     fn number(&self) -> NodeNumber;
-    /// Each with the index of its entry in the registry.
+    /// Each with the index of its entry in the cluster store.
     fn facts(&self) -> watch::Receiver<(u64, Arc<Facts>)>;
     fn outlook(&self) -> Outlook;
     fn is_alive(&self, node: NodeNumber) -> bool;
@@ -136,7 +136,7 @@ pub trait Host: Clone + Send + Sync + 'static {
     /// Nodes obey it only while `release` is the app's latest, and no other node drives that.
     fn fleet(&self, app: AppId, release: u32) -> Self::Fleet;
     fn propose(&self, command: Command) -> impl Reply<()>;
-    /// Waits until this node has all facts that the registry has now.
+    /// Waits until this node has all facts that the cluster store has now.
     fn catch_up(&self) -> impl Reply<()>;
     fn copy_volume(
         &self,

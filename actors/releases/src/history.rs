@@ -1,4 +1,4 @@
-//! The releases of an app that the registry keeps, and what follows from them.
+//! The releases of an app that the cluster store keeps, and what follows from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The commands that write releases into the registry.
+//! The commands that write releases into the cluster store.
 
 use std::collections::{BTreeMap, BTreeSet};
 

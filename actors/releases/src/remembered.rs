@@ -1,4 +1,4 @@
-//! What the registry knows of Machines whose nodes are away.
+//! What the cluster store knows of Machines whose nodes are away.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! An app in a registry, whose releases take effect at once.
+//! An app in a cluster store, whose releases take effect at once.
 
 use std::collections::BTreeMap;
 

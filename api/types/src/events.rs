@@ -103,9 +103,9 @@ pub struct NodeRow {
     pub draining: bool,
     /// Whether the node does not answer most of the others.
     pub silent: bool,
-    /// Whether the node leads the registry.
+    /// Whether the node leads the cluster store.
     pub leader: bool,
-    /// Why the node cannot follow the registry or update its snapshot; `null` when there is no problem.
+    /// Why the node cannot follow the cluster store or update its cluster view; `null` when there is no problem.
     pub trouble: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<skein_model::disk::DiskReport>,

@@ -121,7 +121,7 @@ pub struct DigJson {
     pub reasons: Vec<String>,
 }
 
-/// The [`NodeJson::trouble`] of a node whose snapshot is no longer updated.
+/// The [`NodeJson::trouble`] of a node whose cluster view is no longer updated.
 pub const STALE_VIEW: &str = "its view of the cluster is not updated";
 
 /// A node, from the point of view of the node that answers the request.
@@ -135,9 +135,9 @@ pub struct NodeJson {
     pub draining: bool,
     /// Whether the node is suspect: it does not respond to the answering node.
     pub suspect: bool,
-    /// The node's role in the registry: `leader`, `voter` or `learner`.
+    /// The node's role in the cluster store: `leader`, `voter` or `learner`.
     pub registry: String,
-    /// Why the node cannot follow the registry or trust its copy of it, and refuses API tokens; or [`STALE_VIEW`]. Absent when there is no
+    /// Why the node cannot follow the cluster store or trust its copy of it, and refuses API tokens; or [`STALE_VIEW`]. Absent when there is no
     /// problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
@@ -159,7 +159,7 @@ pub struct NodeJson {
 }
 
 impl NodeJson {
-    /// Whether the node reports that its snapshot is no longer updated.
+    /// Whether the node reports that its cluster view is no longer updated.
     pub fn is_stale(&self) -> bool {
         self.trouble.as_deref() == Some(STALE_VIEW)
     }
@@ -178,7 +178,7 @@ pub struct StatusJson {
     pub isolation: String,
     pub version: String,
     pub snapshot: u64,
-    /// The index of the last registry entry that the node applied.
+    /// The index of the last cluster store entry that the node applied.
     pub applied: u64,
     pub leader: Option<NodeNumber>,
     pub voters: Vec<NodeNumber>,
@@ -205,7 +205,7 @@ pub struct StatusJson {
     pub backup_trouble: Option<String>,
 }
 
-/// A Machine, as the snapshot of the answering node has it.
+/// A Machine, as the cluster view of the answering node has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenMachineJson {
     pub id: MachineId,

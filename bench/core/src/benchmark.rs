@@ -40,7 +40,7 @@ pub(crate) enum Benchmark {
     Headers,
     /// Encodes and decodes a request's frames
     Frames,
-    /// Folds one Machine's change into a snapshot of 10,000
+    /// Folds one Machine's change into a cluster view of 10,000
     Fold,
 }
 

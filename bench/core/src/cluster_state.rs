@@ -108,7 +108,7 @@ fn registry() -> Facts {
     let mut state = Facts::default();
     for (request, command) in (1..).zip(commands) {
         let proposal = Proposal { request: Ulid(request), now_ms: 0, command };
-        state.apply(&proposal).0.expect("invariant: an empty registry accepts these commands");
+        state.apply(&proposal).0.expect("invariant: an empty cluster store accepts these commands");
     }
     state
 }

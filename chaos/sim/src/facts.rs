@@ -1,4 +1,4 @@
-//! The initial registry state of a simulated cluster, and the commands that extend it.
+//! The initial cluster store state of a simulated cluster, and the commands that extend it.
 
 use skein_model::facts::{Command, Settings};
 use skein_model::{AppId, NodeNumber, RegionCode};

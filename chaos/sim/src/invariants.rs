@@ -45,15 +45,15 @@ pub fn ages_are_consistent(
     })
 }
 
-/// After all faults are healed, a majority of the voters follows a leader within `limit`. Both times are in
+/// After all faults are healed, a quorum of the voters follows a leader within `limit`. Both times are in
 /// microseconds.
 pub fn leader_elected_in_time(since_healing: Micros, limit: Micros) -> Verdict {
     ensure(since_healing <= limit, "a leader within seconds of healing", || {
-        format!("no majority follows a leader {} ms after healing", since_healing / MS)
+        format!("no quorum follows a leader {} ms after healing", since_healing / MS)
     })
 }
 
-/// While there are no faults, the registry keeps its leader. A node that was partitioned does not cause an
+/// While there are no faults, the cluster store keeps its leader. A node that was partitioned does not cause an
 /// election when it returns.
 pub fn leader_stays(before: (NodeNumber, u64), after: Option<(NodeNumber, u64)>) -> Verdict {
     ensure(after == Some(before), "a healed cluster keeps its leader", || {
@@ -61,7 +61,7 @@ pub fn leader_stays(before: (NodeNumber, u64), after: Option<(NodeNumber, u64)>)
     })
 }
 
-/// The snapshot that is folded incrementally equals a snapshot that is folded from all facts at once.
+/// The cluster view that is folded incrementally equals a cluster view that is folded from all facts at once.
 pub fn folds_are_equal(viewer: NodeNumber, incremental: &View, from_scratch: &View) -> Verdict {
     ensure(incremental == from_scratch, "the incremental fold equals the fold from nothing", || {
         format!("at node {viewer}: {}", difference(incremental, from_scratch))

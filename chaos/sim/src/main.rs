@@ -69,7 +69,7 @@ enum Command {
     },
     /// Compares the models of chitchat and openraft with the real implementations.
     Fit {
-        /// Measures only gossip, or only the registry.
+        /// Measures only gossip, or only the cluster store.
         #[arg(long)]
         only: Option<Model>,
         /// The numbers of nodes.
@@ -84,7 +84,7 @@ enum Command {
         /// The number of node failures to measure in each case.
         #[arg(long, default_value_t = 8)]
         deaths: u32,
-        /// The number of registry writes to measure for each number of nodes. A write takes up to one second
+        /// The number of cluster store writes to measure for each number of nodes. A write takes up to one second
         /// of real time.
         #[arg(long, default_value_t = 40)]
         writes: u32,

@@ -179,18 +179,18 @@ pub(crate) struct ConfigFetch {
     pub(crate) retry_at: Micros,
 }
 
-/// The result of a write through a node's registry.
+/// The result of a write through a node's cluster store.
 pub(crate) type Answer = Result<(Outcome, u64), ProposeError>;
 
-/// A running node's handles to gossip and to the registry. As in a real node, each task has its own
+/// A running node's handles to gossip and to the cluster store. As in a real node, each task has its own
 /// receiver.
 pub(crate) struct NodeHandles {
     pub(crate) membership: Arc<dyn Membership>,
     registry: Arc<dyn Registry>,
-    /// Receives the members that are folded into the snapshot.
+    /// Receives the members that are folded into the cluster view.
     members: watch::Receiver<Members>,
     facts: watch::Receiver<(u64, Arc<Facts>)>,
-    /// Receives the registry's state, from which gossip takes its seeds.
+    /// Receives the cluster store's state, from which gossip takes its seeds.
     pub(crate) nodes: watch::Receiver<(u64, Arc<Facts>)>,
     writes: Vec<(Ulid, BoxFuture<'static, Answer>)>,
 }
@@ -213,14 +213,14 @@ impl NodeHandles {
         Self { membership, registry, members, facts, nodes, writes: Vec::new() }
     }
 
-    /// Whether there are changes to fold into the snapshot.
+    /// Whether there are changes to fold into the cluster view.
     pub(crate) fn has_changes(&self) -> bool {
         // `has_changed` fails only when the sender is gone, and both senders outlive the node.
         self.members.has_changed().is_ok_and(|changed| changed)
             || self.facts.has_changed().is_ok_and(|changed| changed)
     }
 
-    /// Submits a write to the registry.
+    /// Submits a write to the cluster store.
     pub(crate) fn submit(&mut self, proposal: Proposal) {
         let request = proposal.request;
         let registry = Arc::clone(&self.registry);
@@ -263,11 +263,11 @@ pub(crate) struct Node {
     pub(crate) machines: BTreeMap<MachineId, Machine>,
     /// Its Machines, as the worker publishes them.
     pub(crate) local: OrdMap<MachineId, Arc<LocalMachine>>,
-    /// Its handles to gossip and the registry, or `None` while the node is dead.
+    /// Its handles to gossip and the cluster store, or `None` while the node is dead.
     pub(crate) handles: Option<NodeHandles>,
     /// Its current view of the cluster.
     pub(crate) snapshot: Arc<Snapshot>,
-    /// The same snapshot, shared with the requests of its edge.
+    /// The same cluster view, shared with the requests of its edge.
     pub(crate) reader: Rc<RefCell<Arc<Snapshot>>>,
     snapshot_builder: SnapshotBuilder,
     folded: Members,
@@ -435,7 +435,7 @@ impl Node {
         }
     }
 
-    /// Folds new facts into the snapshot. Returns whether the snapshot changed.
+    /// Folds new facts into the cluster view. Returns whether the cluster view changed.
     pub(crate) fn fold(&mut self, now: Micros, configs: Vec<(ConfigHash, Arc<MachineConfig>)>) -> bool {
         let now_ms = now / MS + 1;
         let Some(handles) = &mut self.handles else { return false };
@@ -450,7 +450,7 @@ impl Node {
         folded
     }
 
-    /// Returns the snapshot that results from folding all facts at once.
+    /// Returns the cluster view that results from folding all facts at once.
     pub(crate) fn folded_from_scratch(&self) -> Snapshot {
         let changes = Changes {
             now_ms: 0,
@@ -462,7 +462,7 @@ impl Node {
     }
 }
 
-/// Returns the part of a snapshot that is compared between nodes. The load class changes with every
+/// Returns the part of a cluster view that is compared between nodes. The load class changes with every
 /// request, so it is included only if `includes_load` is set.
 pub(crate) fn view(snapshot: &Snapshot, includes_load: bool) -> View {
     let mut view = View::default();

@@ -20,7 +20,7 @@ use skein_routing::queue::Bounds;
 use crate::schedule::{MS, Micros, SECOND};
 
 /// The longest time that a node's knowledge lags while there are no faults. It covers the spread of a change
-/// by gossip (about 0.5 s at 25 nodes), a fold, and the replication of a registry entry.
+/// by gossip (about 0.5 s at 25 nodes), a fold, and the replication of a cluster store entry.
 pub const LAG: Micros = SECOND;
 /// The longest time that a node may lack another node's facts after the link between them is repaired.
 const FACTS_DELAY: Micros = 4 * SECOND;
@@ -72,8 +72,8 @@ struct TrackedMachine {
 /// An attempt may fail only because of the state of its own Machine, that Machine's node, or the links to
 /// that node while the attempt ran ([`Reference::confirm_attempt_failure`]). A request may fail only if its
 /// attempts failed and, by what its edge knew, no other Machine could take it
-/// ([`Reference::confirm_request_failure`]). An edge decides by the snapshot from the time at which the
-/// request arrived. That snapshot lags by up to [`LAG`], or for as long as the edge and the Machine's node
+/// ([`Reference::confirm_request_failure`]). An edge decides by the cluster view from the time at which the
+/// request arrived. That cluster view lags by up to [`LAG`], or for as long as the edge and the Machine's node
 /// cannot hear each other.
 #[derive(Debug, Default)]
 pub struct Reference {
@@ -245,7 +245,7 @@ impl Reference {
         since(away.chain(faulty).collect(), at, settle)
     }
 
-    /// Returns the earliest time from which a node's registry state at time `at` can date.
+    /// Returns the earliest time from which a node's cluster store state at time `at` can date.
     fn registry_since(&self, at: Micros) -> Micros {
         since(self.broken.spans(|broken| broken).collect(), at, FACTS_DELAY)
     }

@@ -81,7 +81,7 @@ pub enum Next {
 /// The reason why a request stops waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WakeReason {
-    /// The first request of a queue polls at intervals, and when the snapshot changes.
+    /// The first request of a queue polls at intervals, and when the cluster view changes.
     Poll,
     /// The request was woken by a free slot, or by the request ahead of it in the queue.
     Woken,
@@ -131,7 +131,7 @@ pub struct Failed {
 pub struct Progress {
     /// The number of times that it began to wait.
     pub waits: u32,
-    /// The time at which it loaded the snapshot that it currently uses.
+    /// The time at which it loaded the cluster view that it currently uses.
     pub loaded: Micros,
     /// The number of attempts so far.
     pub attempts: u32,
@@ -180,7 +180,7 @@ pub struct Edge {
     pub peers: Arc<Peers>,
     pub regions: Arc<Regions>,
     pub draining: Arc<AtomicBool>,
-    /// Its current snapshot.
+    /// Its current cluster view.
     pub reader: Rc<RefCell<Arc<Snapshot>>>,
     /// Requests that wait.
     pub queue: Rc<Queue>,
@@ -304,7 +304,7 @@ pub struct RoutedRequest {
 }
 
 impl RoutedRequest {
-    /// Starts a request with the edge's current snapshot.
+    /// Starts a request with the edge's current cluster view.
     pub fn begin(client: ClientRequest, edge: Edge, rng: Seed, target: Option<AppId>) -> Self {
         let progress = Progress { target, ..Progress::default() };
         let recorder =

@@ -7,8 +7,8 @@
 //! A trace is a list of inputs with their times. The seed generates the full trace. To shrink a failing run, the
 //! simulator repeats it with a subset of the full trace, in which each input keeps its original index.
 //!
-//! The registry is the state that the cluster replicates with Raft. A fold is the step in which a node merges changes
-//! from gossip and the registry into its snapshot of the cluster.
+//! The cluster store is the state that the cluster replicates with Raft. A fold is the step in which a node merges changes
+//! from gossip and the cluster store into its cluster view.
 //!
 //! The edge of a request is the node that the client connects to. Its worker is the node that runs the Machine.
 
@@ -50,13 +50,13 @@ use crate::reference::Reference;
 use crate::registry::{self, RegistryReplicas};
 use crate::schedule::{Micros, SECOND, Schedule};
 
-/// The number of Raft voters in the registry.
+/// The number of Raft voters in the cluster store.
 const VOTERS: usize = 3;
 /// The longest time that a request waits for a Machine to admit it.
 const ADMISSION_TIMEOUT: Micros = 20 * SECOND;
 /// After all faults are healed, the gossip views of all nodes must be equal within this time.
 const CONVERGENCE_LIMIT: Micros = 3 * SECOND;
-/// After all faults are healed, a majority of the voters must follow a leader within this time. The registry views of
+/// After all faults are healed, a quorum of the voters must follow a leader within this time. The cluster store views of
 /// all nodes must then converge within [`CONVERGENCE_LIMIT`].
 const ELECTION_LIMIT: Micros = 5 * SECOND;
 
@@ -64,7 +64,7 @@ const ELECTION_LIMIT: Micros = 5 * SECOND;
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     pub nodes: u8,
-    /// After every n-th fold, the node's incrementally updated snapshot is compared with one built from scratch.
+    /// After every n-th fold, the node's incrementally updated cluster view is compared with one built from scratch.
     pub compare_every: u64,
     /// The regions of the first nodes, in order. Nodes beyond the end of this list are spread over all known regions.
     pub regions: &'static [&'static str],
@@ -135,11 +135,11 @@ pub struct Counts {
 ///   must raise the new generation above the one that its peers remember.
 pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 
-/// The registry leader that a majority of the voters follows after all faults are healed.
+/// The cluster store leader that a quorum of the voters follows after all faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FollowedLeader {
     node_and_term: (NodeNumber, u64),
-    /// The time since which a majority of the voters has followed the leader.
+    /// The time since which a quorum of the voters has followed the leader.
     since: Micros,
     /// Set once every voter follows the leader. After that, the leader must not change.
     by_all: bool,
@@ -168,7 +168,7 @@ pub struct World {
     gossip_confirmed_at: BTreeMap<(NodeNumber, NodeNumber), Micros>,
     /// Inputs name a Machine by a small number, its alias. This maps each alias to the Machine's node and id.
     machines_by_alias: BTreeMap<u8, (NodeNumber, MachineId)>,
-    /// The Machine configurations that each node has received but not yet merged into its snapshot.
+    /// The Machine configurations that each node has received but not yet merged into its cluster view.
     unfolded_machine_configs: BTreeMap<NodeNumber, Vec<(ConfigHash, Arc<MachineConfig>)>>,
     /// Each start of any node gets the next incarnation number. This is the last number given out.
     last_incarnation: u64,
@@ -180,7 +180,7 @@ pub struct World {
     last_request_id: u64,
     /// The time at which all faults were healed.
     healed_at: Option<Micros>,
-    /// The registry leader that a majority of the voters follows. Tracked only after all faults are healed.
+    /// The cluster store leader that a quorum of the voters follows. Tracked only after all faults are healed.
     followed_leader: Option<FollowedLeader>,
     counts: Counts,
     incidents: IncidentCounts,

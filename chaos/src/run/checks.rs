@@ -1,4 +1,4 @@
-//! The checks after the load: whether an app has lost or repeated a write, whether the registry has lost one,
+//! The checks after the load: whether an app has lost or repeated a write, whether the cluster store has lost one,
 //! and whether a node has leaked.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +78,7 @@ pub(super) async fn check_writes(
     sum.filter(|_| all_are_listed)
 }
 
-/// Checks that the registry has all writes that the API acknowledged to `writer`.
+/// Checks that the cluster store has all writes that the API acknowledged to `writer`.
 ///
 /// # Errors
 /// [`CallError`] if the API does not answer.

@@ -22,7 +22,7 @@ pub struct RunOptions {
     pub time_text: fn(u64) -> String,
     /// When the run begins, in milliseconds since 1970.
     pub began_ms: u64,
-    /// The name of an app that the run makes, to write to the registry. The caller destroys it.
+    /// The name of an app that the run makes, to write to the cluster store. The caller destroys it.
     pub scratch_app: AppName,
 }
 

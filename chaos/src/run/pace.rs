@@ -9,7 +9,7 @@ use skein_model::facts::LARGE_CLUSTER;
 
 /// The shortest time between two observations of a small cluster.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(250);
-/// The same for writes to the registry.
+/// The same for writes to the cluster store.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node of a small cluster may take to answer. One that takes longer counts as silent in that observation.
 const TIMEOUT: Duration = Duration::from_millis(600);

@@ -1,4 +1,4 @@
-//! Writes to the cluster's registry during the whole run, and checks afterwards that nothing was lost.
+//! Writes to the cluster store during the whole run, and checks afterwards that nothing was lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The maximum number of writes. An app has 256 secrets at most.
 const MAX_WRITES: u32 = 200;
-/// The timeout of a write. While the registry has no leader, a write waits for the next one.
+/// The timeout of a write. While the cluster store has no leader, a write waits for the next one.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes an app that exists only for the writes.

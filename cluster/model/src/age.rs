@@ -1,8 +1,8 @@
 //! The age of a node's data: the time since the node last confirmed it.
 //!
 //! Each heartbeat or change from a node confirms everything that the node published before. A record that
-//! never changes is therefore as fresh as the node's last heartbeat. Snapshots share the cell that holds this
-//! time, so a heartbeat does not need a new snapshot.
+//! never changes is therefore as fresh as the node's last heartbeat. Cluster views share the cell that holds this
+//! time, so a heartbeat does not need a new cluster view.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -82,7 +82,7 @@ keys! {
     ROUTE_PASSED_OVER = "skein.route.passed_over";
     /// The region or Machine that is started for a waiting request.
     AUTOSTART = "skein.autostart";
-    /// The version of the snapshot that the decision was based on.
+    /// The version of the cluster view that the decision was based on.
     SNAPSHOT_VERSION = "skein.snapshot.version";
     /// The code of the proxy's error response, or of the reason why a Machine's node refused the request.
     ERROR_CODE = "skein.error.code";

@@ -62,12 +62,12 @@ pub struct EdgeTracker {
 }
 
 impl EdgeTracker {
-    /// How long the last result holds at least, unless gossip, the registry or the own report changes.
+    /// How long the last result holds at least, unless gossip, the cluster store or the own report changes.
     pub fn steady_for(&self) -> Duration {
         self.steady_for
     }
 
-    /// Judges the edges as of now. It reads gossip and the registry themselves, so a stale snapshot does not affect it.
+    /// Judges the edges as of now. It reads gossip and the cluster store themselves, so a stale cluster view does not affect it.
     pub fn observe(
         &mut self,
         (own, own_report): (NodeNumber, EdgeReport),

@@ -35,7 +35,7 @@ impl Unready {
             Self::Starting => ("starting", "it is starting"),
             Self::Draining => ("draining", "it drains"),
             Self::Stale => ("stale", "its view of the cluster is not updated"),
-            Self::Registry => ("registry", "its registry is missing, restored or differs"),
+            Self::Registry => ("registry", "its cluster store is missing, restored or differs"),
             Self::Overloaded => ("overloaded", "it is overloaded"),
             Self::Flapping => ("flapping", "it has failed repeatedly, and has to stay ready for a while"),
             Self::Dead => ("dead", "it does not answer"),

@@ -1,4 +1,4 @@
-//! The registry: the replicated data about organizations, apps and nodes (facts), and the commands that
+//! The cluster store: the replicated data about organizations, apps and nodes (facts), and the commands that
 //! change it.
 //!
 //! [`Facts`] is the state machine that Raft replicates. [`Facts::apply`] is deterministic and has an outcome

@@ -308,12 +308,12 @@ macro_rules! number_id {
     };
 }
 number_id!(
-    /// A node's number. The registry assigns numbers from 1 and never reuses them. The number is part of the
+    /// A node's number. The cluster store assigns numbers from 1 and never reuses them. The number is part of the
     /// addresses in the private network (6PN), and the node's id in Raft.
     NodeNumber, "node number", u32
 );
 number_id!(
-    /// A network's id. The registry assigns ids from 1 and never reuses them.
+    /// A network's id. The cluster store assigns ids from 1 and never reuses them.
     NetworkId, "network id", u32
 );
 

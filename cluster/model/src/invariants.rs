@@ -114,7 +114,7 @@ pub fn nothing_leaks(
 /// or cordoned, and data that changes with these.
 pub type Claim = String;
 
-/// The part of a node's snapshot that is compared between nodes: the liveness of each node, the claims
+/// The part of a node's cluster view that is compared between nodes: the liveness of each node, the claims
 /// about its Machines, and the Machines of each app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View<App: Ord = AppId> {

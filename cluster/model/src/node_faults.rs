@@ -33,7 +33,7 @@ pub struct NodeFaults {
     /// The share of the time during which these threads are busy with other work, from 0 to below 1.
     #[serde(skip_serializing_if = "is_default")]
     pub overloaded: f64,
-    /// Whether the update of the node's snapshot is blocked.
+    /// Whether the update of the node's cluster view is blocked.
     #[serde(skip_serializing_if = "is_default")]
     pub frozen: bool,
     /// The node checks the certificates of all nodes as if this many more days had passed.

@@ -37,7 +37,7 @@ pub const API_PORT: u16 = 4280;
 /// The ports of OTLP over gRPC and over HTTP. A node with a collector serves both protocols at each.
 pub const OTLP_PORTS: [u16; 2] = [4317, 4318];
 
-/// The node number in Flycast addresses. No node has it, since the registry assigns numbers from 1. Each node
+/// The node number in Flycast addresses. No node has it, since the cluster store assigns numbers from 1. Each node
 /// serves these addresses for its own Machines and peers.
 const FLYCAST: NodeNumber = NodeNumber(0);
 

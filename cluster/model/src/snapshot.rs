@@ -1,13 +1,13 @@
-//! The snapshot: the cluster state that a node knows, as one immutable value, and the function that folds
-//! changes into the next snapshot.
+//! The cluster view: the cluster state that a node knows, as one immutable value, and the function that folds
+//! changes into the next cluster view.
 //!
-//! A request keeps one snapshot for each attempt, and loads the newest before the next decision. [`fold`]
+//! A request keeps one cluster view for each attempt, and loads the newest before the next decision. [`fold`]
 //! copies only changed parts: the maps are persistent, and only apps with a changed Machine or fact are
 //! rebuilt. Folding changes one after another gives the same result as folding all at once.
 //!
-//! A dead node and its Machines stay in the snapshot. Only removal from the registry removes them, even if
-//! gossip still reports the node. A node that the registry does not list yet is included, since gossip may be
-//! ahead of the registry.
+//! A dead node and its Machines stay in the cluster view. Only removal from the cluster store removes them, even if
+//! gossip still reports the node. A node that the cluster store does not list yet is included, since gossip may be
+//! ahead of the cluster store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub struct NodeFacts {
     /// When the node was last heard, on this node's clock. All versions of these facts share the value.
     pub confirmed: Arc<Confirmed>,
     pub machines: OrdMap<MachineId, Arc<MachineRecord>>,
-    /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
+    /// The node's own report of why it cannot follow the cluster store or update its cluster view; normally `None`.
     pub trouble: Option<String>,
     pub disk: Option<DiskReport>,
     /// The state of its edge; `None` until it has reported one.
@@ -51,7 +51,7 @@ pub struct NodeFacts {
 pub struct Changes {
     /// Time of the fold, in milliseconds on this node's monotonic clock.
     pub now_ms: u64,
-    /// The registry, with the index of its last applied entry.
+    /// The cluster store, with the index of its last applied entry.
     pub registry: Option<(u64, Arc<Facts>)>,
     /// Complete nodes. A node with an older (generation, version) than the known state is ignored.
     pub nodes: Vec<NodeFacts>,
@@ -74,7 +74,7 @@ pub struct NodeView {
     /// Start of the drain, in milliseconds on this node's monotonic clock. A planned restart begins with a
     /// drain.
     pub draining_ms: Option<u64>,
-    /// The node's own report of why it cannot follow the registry or update its snapshot; normally `None`.
+    /// The node's own report of why it cannot follow the cluster store or update its cluster view; normally `None`.
     pub trouble: Option<String>,
     pub disk: Option<DiskReport>,
 }
@@ -119,7 +119,7 @@ impl MachineView {
 /// worker decides for itself.
 #[derive(Debug, Clone)]
 pub struct AppView {
-    /// The app's facts from the registry.
+    /// The app's facts from the cluster store.
     pub app: Arc<App>,
     pub machines: OrdMap<(MachineId, NodeNumber), Arc<MachineView>>,
 }
@@ -143,9 +143,9 @@ pub struct Snapshot {
     /// Number of folds so far.
     pub version: u64,
     pub registry: Arc<Facts>,
-    /// Index of the last registry entry that the facts include.
+    /// Index of the last cluster store entry that the facts include.
     pub applied: u64,
-    /// All nodes in gossip, except nodes that were removed from the registry.
+    /// All nodes in gossip, except nodes that were removed from the cluster store.
     pub nodes: OrdMap<NodeNumber, Arc<NodeView>>,
     pub apps: OrdMap<AppId, Arc<AppView>>,
     /// Configurations by hash.
@@ -173,7 +173,7 @@ impl Snapshot {
     }
 }
 
-/// Returns the snapshot after `changes`.
+/// Returns the cluster view after `changes`.
 pub fn fold(prev: &Snapshot, changes: Changes) -> Snapshot {
     let mut next = prev.clone();
     next.version += 1;

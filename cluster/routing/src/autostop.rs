@@ -1,7 +1,7 @@
 //! Autostop and autostart: decides which Machines stop, which are started, which node decides, and when a
 //! request waits for a start.
 //!
-//! The functions here only decide, from one snapshot of the cluster. Timers, requests to other nodes and the
+//! The functions here only decide, from one cluster view. Timers, requests to other nodes and the
 //! Machines themselves are elsewhere. An edge decides for each request whether it needs another Machine
 //! ([`wake`]), and reports its demand to the node that decides for the app in a region ([`decider`]). That
 //! node starts as many Machines as the load needs ([`start`]) and periodically stops the excess ([`stop`]). A

@@ -91,7 +91,7 @@ impl<S: EdgeResources> Routing<S> {
         routing
     }
 
-    /// Decides the next step. `inputs` must hold the newest snapshot.
+    /// Decides the next step. `inputs` must hold the newest cluster view.
     pub fn next(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Step {
         loop {
             let error = match self.ended.take() {

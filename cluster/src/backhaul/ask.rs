@@ -24,7 +24,7 @@ const MAX_RELAY_TIME: Duration = Duration::from_secs(120);
 
 /// The error when a relaying node cannot reach the target.
 const TARGET_UNREACHABLE: &str = "the relaying node can't reach it";
-/// Nodes before 0.4.0 give this answer for messages of the registry too.
+/// Nodes before 0.4.0 give this answer for messages of the cluster store too.
 const NOT_RELAYED: &str = "this type of query can't be relayed";
 /// The leader keeps sending heartbeats to a dead node, and must not ask the whole cluster to relay each of them.
 const MAX_REGISTRY_RELAYS: usize = 3;
@@ -245,7 +245,7 @@ pub(super) async fn relay_query(shared: Arc<BackhaulParts>, mut stream: FrameStr
     reply(stream, priority, answer).await;
 }
 
-/// Whether the node is in the registry or is connected with a valid certificate.
+/// Whether the node is in the cluster store or is connected with a valid certificate.
 fn is_member(shared: &BackhaulParts, node: NodeNumber) -> bool {
     shared.peers.load().get(&node).is_some_and(|peer| peer.is_registered() || peer.is_connected())
 }

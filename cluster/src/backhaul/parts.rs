@@ -53,7 +53,7 @@ pub(super) struct BackhaulParts {
     pub(super) proximity: Arc<Peers>,
     /// The connections with each peer.
     pub(super) peers: ArcSwap<OrdMap<NodeNumber, Arc<Peer>>>,
-    /// The addresses of all members in the registry. Peers listen on them and dial from them.
+    /// The addresses of all members in the cluster store. Peers listen on them and dial from them.
     pub(super) addresses: ArcSwap<HashSet<SocketAddr>>,
     /// Held while the set of peers changes.
     pub(super) peers_lock: Mutex<()>,
@@ -102,7 +102,7 @@ impl BackhaulParts {
         self.tasks.spawn_on(task, &self.runtime);
     }
 
-    /// Returns the peer with this number. It is created if the registry does not list it yet.
+    /// Returns the peer with this number. It is created if the cluster store does not list it yet.
     pub(super) fn get_or_add_peer(&self, number: NodeNumber) -> Arc<Peer> {
         let _guard = self.peers_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let table = self.peers.load_full();

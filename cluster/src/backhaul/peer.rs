@@ -38,7 +38,7 @@ const MAX_DIAL_GAP: Duration = Duration::from_secs(1);
 pub(super) struct Peer {
     pub(super) number: NodeNumber,
     pub(super) status: Arc<PeerStatus>,
-    /// `None` until the registry lists the peer; until then it is known only from its certificate.
+    /// `None` until the cluster store lists the peer; until then it is known only from its certificate.
     record: ArcSwapOption<PeerRecord>,
     /// The connection that new streams and datagrams use.
     current: ArcSwapOption<Conn>,
@@ -117,17 +117,17 @@ impl Peer {
         NodeLabel::new(self.number, self.record.load().as_ref().map(|record| &record.name))
     }
 
-    /// The peer's region according to the registry.
+    /// The peer's region according to the cluster store.
     pub(super) fn region(&self) -> Option<RegionCode> {
         self.record.load().as_ref().map(|record| record.region)
     }
 
-    /// The SHA-256 of the peer's public key according to the registry.
+    /// The SHA-256 of the peer's public key according to the cluster store.
     pub(super) fn registered_key_hash(&self) -> Option<[u8; 32]> {
         self.record.load().as_ref().map(|record| record.key_hash)
     }
 
-    /// Stores the record from the registry and closes connections with another key. Returns whether
+    /// Stores the record from the cluster store and closes connections with another key. Returns whether
     /// this is the first record of the peer.
     pub(super) fn register(&self, record: PeerRecord) -> bool {
         let key_hash = record.key_hash;

@@ -17,7 +17,7 @@ use skein_clock as clock;
 /// The assumed round trip to a node whose region is not known.
 const UNKNOWN_RTT: Duration = Duration::from_millis(100);
 
-/// How long a relayed query proves that its other end is reached. Each node queries the registry's leader more often.
+/// How long a relayed query proves that its other end is reached. Each node queries the cluster store's leader more often.
 const DETOUR_PROOF_MS: u64 = 5_000;
 
 /// How long requests wait for a peer that restarts. It has up to 3 s to end, and 5 s to start.

@@ -136,7 +136,7 @@ fn verify_member(shared: &BackhaulParts, connection: &Connection) -> Result<Peer
     let registered_hash =
         shared.peers.load().get(&peer_identity.number).and_then(|peer| peer.registered_key_hash());
     if registered_hash.is_some_and(|hash| hash != peer_identity.key_hash) {
-        return refused(format!("node {} has another key in the registry", peer_identity.number));
+        return refused(format!("node {} has another key in the cluster store", peer_identity.number));
     }
     Ok(peer_identity)
 }

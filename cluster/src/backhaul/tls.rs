@@ -47,13 +47,13 @@ impl TimeProvider for NodeTime {
     }
 }
 
-/// The hashes of the keys of the nodes that the registry has or had.
+/// The hashes of the keys of the nodes that the cluster store has or had.
 pub(super) type KnownNodes = Arc<ArcSwap<BTreeSet<[u8; 32]>>>;
 
 /// Presents the node's current certificate, and verifies those of peers.
 ///
 /// A peer's certificate must be valid and signed by the authority that it presents. That has to be the cluster's
-/// current authority, unless the registry knows the peer's key: nodes do not switch to a new authority at the same
+/// current authority, unless the cluster store knows the peer's key: nodes do not switch to a new authority at the same
 /// moment.
 #[derive(Debug)]
 struct Trust {

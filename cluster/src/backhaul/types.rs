@@ -67,7 +67,7 @@ pub trait JoinPolicy: Send + Sync + 'static {
     fn level(&self) -> u32;
 }
 
-/// A member of the cluster, as listed in the registry.
+/// A member of the cluster, as listed in the cluster store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRecord {
     pub name: NodeName,

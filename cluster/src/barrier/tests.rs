@@ -40,7 +40,7 @@ fn in_five_seconds() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-/// The other nodes, each with its snapshot. A node that is missing here cannot be reached.
+/// The other nodes, each with its cluster view. A node that is missing here cannot be reached.
 #[derive(Default)]
 struct Peers {
     nodes: BTreeMap<NodeNumber, (NodeVersions, SnapshotReader)>,
@@ -73,7 +73,7 @@ impl BarrierPeers for Peers {
 
 #[test]
 fn removed_node_is_skipped() {
-    // The numbers up to 3 were assigned, but the registry has no node, so node 3 was removed.
+    // The numbers up to 3 were assigned, but the cluster store has no node, so node 3 was removed.
     let counters = skein_model::facts::Counters { node: 3, ..Default::default() };
     let removed = Facts::from_facts([skein_model::facts::Fact::Counters(counters)]);
     let changes = Changes { registry: Some((4, Arc::new(removed))), ..Changes::default() };
@@ -101,11 +101,11 @@ fn missing_node_states_and_registry_entries_are_reported() {
     );
     assert_eq!(
         missing.to_string(),
-        "has not seen node 1's latest state, node 2's latest state, node 3's latest state nor registry entry 9 (it is at 4)"
+        "has not seen node 1's latest state, node 2's latest state, node 3's latest state nor cluster store entry 9 (it is at 4)"
     );
     assert_eq!(
         check_seen(&snapshot, &[versions_of(1, 1, 5)]).unwrap_err().to_string(),
-        "has not seen registry entry 5 (it is at 4)"
+        "has not seen cluster store entry 5 (it is at 4)"
     );
 }
 
@@ -237,7 +237,7 @@ impl TestNode {
     }
 }
 
-/// This test uses real gossip and real snapshots.
+/// This test uses real gossip and real cluster views.
 #[tokio::test(start_paused = true)]
 async fn all_nodes_have_a_change_after_the_barrier() {
     let net = Net::new();

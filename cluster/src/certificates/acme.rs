@@ -46,7 +46,7 @@ impl CertificateRequest {
         Ok(Self { csr: request.der().to_vec(), key })
     }
 
-    /// Makes the certificate for the registry from the chain (PEM) that the authority issued. The
+    /// Makes the certificate for the cluster store from the chain (PEM) that the authority issued. The
     /// chain passes the same checks as a certificate from a user.
     ///
     /// # Errors

@@ -34,10 +34,10 @@ pub(crate) const CONTEXT: &str = "skein client authority key";
 /// causes it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
-    /// The root's key in the registry cannot be decrypted with this node's data key.
+    /// The root's key in the cluster store cannot be decrypted with this node's data key.
     #[error("the app authority's key cannot be decrypted with this node's data key")]
     Sealed(#[from] OpenError),
-    /// The root's key or certificate in the registry cannot be used.
+    /// The root's key or certificate in the cluster store cannot be used.
     #[error("the app authority cannot be used: {0}")]
     Unusable(String),
     /// A key, certificate or certificate request cannot be made.
@@ -91,7 +91,7 @@ impl RootCa {
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Reads the authority from the registry, and decrypts its key.
+    /// Reads the authority from the cluster store, and decrypts its key.
     ///
     /// # Errors
     /// [`RootError`] if the key cannot be decrypted or does not belong to the certificate.
@@ -136,7 +136,7 @@ impl RootCa {
         Ok(Self { certificate, issuer })
     }
 
-    /// Returns the certificate and the encrypted key, as the registry stores them.
+    /// Returns the certificate and the encrypted key, as the cluster store stores them.
     pub fn seal(&self, data_key: &DataKey) -> AppAuthority {
         AppAuthority {
             certificate: self.certificate.to_vec(),

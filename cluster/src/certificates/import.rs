@@ -1,5 +1,5 @@
 //! Checks certificates that users provide or that an ACME authority has issued, and prepares them for the
-//! registry.
+//! cluster store.
 
 use std::collections::BTreeSet;
 
@@ -84,7 +84,7 @@ pub struct CertificateDetails {
 }
 
 /// Checks a chain and its private key (both PEM) for `host` at the time `now_ms`. Returns the
-/// certificate for the registry, with its key encrypted.
+/// certificate for the cluster store, with its key encrypted.
 ///
 /// # Errors
 /// [`ImportError`] for the first problem found.

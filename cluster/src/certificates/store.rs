@@ -1,4 +1,4 @@
-//! The certificates that an edge serves: those in the registry, whose keys are decrypted at first
+//! The certificates that an edge serves: those in the cluster store, whose keys are decrypted at first
 //! use, and those of the cluster's own authorities, which the edge issues itself ([`LocalCertificates`]).
 
 use std::collections::BTreeSet;
@@ -25,18 +25,18 @@ pub enum CertificateError {
     /// A certificate of the cluster's own authorities, or a self-signed certificate, cannot be made.
     #[error(transparent)]
     RootCa(#[from] RootError),
-    /// A certificate in the registry is unusable: its key cannot be decrypted or does not match.
+    /// A certificate in the cluster store is unusable: its key cannot be decrypted or does not match.
     #[error("the certificate of {host}: {reason}")]
     Unusable { host: HostName, reason: String },
 }
 
 /// All certificates of one edge. The caller passes the current facts, so the whole TLS handshake
-/// uses the same state. A certificate replaced in the registry is used from the next handshake on.
+/// uses the same state. A certificate replaced in the cluster store is used from the next handshake on.
 pub struct ClusterCertificates {
     local: LocalCertificates,
     data_key: DataKey,
     provider: Arc<CryptoProvider>,
-    /// The certificates in the registry whose keys have been decrypted.
+    /// The certificates in the cluster store whose keys have been decrypted.
     opened: ArcSwap<OrdMap<(HostName, Source), Opened>>,
     /// The host names whose certificates are presented as expired, because `skein chaos` injects that fault.
     expired: ArcSwap<BTreeSet<String>>,
@@ -59,7 +59,7 @@ impl std::fmt::Debug for ClusterCertificates {
 }
 
 impl ClusterCertificates {
-    /// Creates an empty store. `data_key` decrypts the private keys in the registry.
+    /// Creates an empty store. `data_key` decrypts the private keys in the cluster store.
     pub fn new(data_key: DataKey) -> Self {
         Self {
             local: LocalCertificates::new(data_key.clone()),
@@ -97,7 +97,7 @@ impl ClusterCertificates {
         Ok(key)
     }
 
-    /// Chooses between the certificates in the registry and those of the cluster's own authorities.
+    /// Chooses between the certificates in the cluster store and those of the cluster's own authorities.
     fn choose(
         &self,
         facts: &Facts,
@@ -142,7 +142,7 @@ impl ClusterCertificates {
         let opened = Opened { certificate: Arc::clone(certificate), key: Arc::clone(&key) };
         self.opened.rcu(|cached| {
             let mut cached = OrdMap::clone(cached).update(cache_key.clone(), opened.clone());
-            // Drop the private keys of certificates that were removed from the registry.
+            // Drop the private keys of certificates that were removed from the cluster store.
             if cached.len() > facts.certificate_count() {
                 cached = cached
                     .into_iter()

@@ -70,7 +70,7 @@ fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
     let root = RootCa::generate("localhost").unwrap();
     let key = DataKey::generate();
     let state = registry("localhost", Some(root.seal(&key)));
-    // The second edge has loaded the registry from a snapshot, like a node that joined later.
+    // The second edge has loaded the cluster store from a snapshot, like a node that joined later.
     let first_edge = edge(state.clone(), &key);
     let second_edge = edge(Facts::from_facts(state.facts()), &key);
     let first = first_edge.certificate("hello.localhost").unwrap().unwrap();
@@ -94,7 +94,7 @@ fn root_is_limited_to_names_below_the_base_domain() {
         let reopened =
             RootCa::decrypt(&root.seal(&DataKey::from_bytes([1; 32])), &DataKey::from_bytes([1; 32]));
         let edge = edge(registry(base, None), &DataKey::generate());
-        // The root opened from the registry must behave in the same way.
+        // The root opened from the cluster store must behave in the same way.
         for root in [root, reopened.unwrap()] {
             let certify = |name: &str| edge.0.load_key(root.certify(name).unwrap()).unwrap().key;
             let own_name = format!("hello.{base}");

@@ -30,7 +30,7 @@ fn json(image: &str) -> Bytes {
     serde_json::to_vec(&MachineConfig { image: image.to_owned(), ..MachineConfig::default() }).unwrap().into()
 }
 
-/// A snapshot in which each node has one Machine with this configuration.
+/// A cluster view in which each node has one Machine with this configuration.
 fn snapshot_using(nodes: &[(u32, bool)], hash: ConfigHash) -> Snapshot {
     let facts = |(number, alive): &(u32, bool)| {
         let record = MachineRecord { config: hash, ..record(u64::from(*number)) };
@@ -72,7 +72,7 @@ async fn request_is_repeated_until_the_right_configuration_arrives() {
     assert_eq!((fetched_hash, config.image.as_str()), (hash, "skein/hello"));
     assert_eq!((counters.unanswered(), counters.refused(), counters.arrived()), (2, 1, 1));
 
-    // There are no more requests once the snapshot has the configuration.
+    // There are no more requests once the cluster view has the configuration.
     let mut snapshot = snapshot_using(&[(1, true)], hash);
     snapshot = fold(&snapshot, Changes { configs: vec![(hash, config)], ..Changes::default() });
     publisher.publish(snapshot);
@@ -157,7 +157,7 @@ async fn new_or_returning_owner_is_asked_without_a_pause() {
     assert_eq!(
         retry.next(&[(first, true), (second, true)], true),
         None,
-        "the snapshot includes the configuration soon"
+        "the cluster view includes the configuration soon"
     );
 }
 

@@ -31,7 +31,7 @@ pub(super) struct OwnState {
     /// The node's own record. Nothing is published before it is set, so that other nodes see a
     /// restarted node with all its Machines at once.
     pub(super) node: Option<String>,
-    /// The reason why this node cannot follow the registry or update its snapshot.
+    /// The reason why this node cannot follow the cluster store or update its cluster view.
     pub(super) trouble: Option<String>,
     pub(super) edge: Option<String>,
     pub(super) disk: Option<String>,
@@ -40,7 +40,7 @@ pub(super) struct OwnState {
     pub(super) unreadable: bool,
     pub(super) changed: bool,
     /// Whether a change affects where requests go. In a large cluster, only such a change is pushed to all regions: the
-    /// others, such as trouble with the registry, happen on all nodes at once.
+    /// others, such as trouble with the cluster store, happen on all nodes at once.
     pub(super) is_urgent: bool,
     pub(super) seeds: BTreeSet<NodeNumber>,
     pub(super) new_seeds: bool,

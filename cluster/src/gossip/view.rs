@@ -46,7 +46,7 @@ pub(super) struct NodeChanges {
     pub(super) entries: Vec<(String, String)>,
     /// The Machines that have an entry, including unchanged entries.
     pub(super) present: BTreeSet<MachineId>,
-    /// Whether the node reports that it cannot follow the registry or update its snapshot.
+    /// Whether the node reports that it cannot follow the cluster store or update its cluster view.
     pub(super) in_trouble: bool,
 }
 

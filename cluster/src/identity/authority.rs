@@ -35,7 +35,7 @@ pub enum AuthorityError {
     Request(String),
     #[error("the authority's key cannot be decrypted with this node's data key")]
     Decrypt(#[from] super::OpenError),
-    /// The authority's key or certificate in the registry cannot be used.
+    /// The authority's key or certificate in the cluster store cannot be used.
     #[error("the authority's key or certificate cannot be used: {0}")]
     Unusable(String),
     #[error("a key or certificate cannot be made: {0}")]
@@ -90,7 +90,7 @@ impl Authority {
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Opens the authority from the registry: `facts::Settings::authority` and `authority_key`.
+    /// Opens the authority from the cluster store: `facts::Settings::authority` and `authority_key`.
     ///
     /// # Errors
     /// [`AuthorityError`] if the key cannot be decrypted or does not belong to the certificate.
@@ -107,7 +107,7 @@ impl Authority {
         Ok(Self { certificate, issuer })
     }
 
-    /// Returns the authority's private key (PKCS#8), encrypted with the data key, as the registry
+    /// Returns the authority's private key (PKCS#8), encrypted with the data key, as the cluster store
     /// stores it.
     pub fn seal(&self, data_key: &DataKey) -> Vec<u8> {
         data_key.seal(AUTHORITY_CONTEXT, self.issuer.key().serialized_der())
@@ -157,7 +157,7 @@ impl Authority {
         key.with_chain(certificate.der(), &self.certificate)
     }
 
-    /// Returns the SHA-256 of the public key in a certificate request. The registry stores it for
+    /// Returns the SHA-256 of the public key in a certificate request. The cluster store stores it for
     /// each node.
     ///
     /// # Errors

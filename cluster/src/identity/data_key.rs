@@ -1,5 +1,5 @@
 //! The data key: 32 bytes known to every node of a cluster. It encrypts the secrets in the
-//! registry.
+//! cluster store.
 
 use std::sync::Arc;
 

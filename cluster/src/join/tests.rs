@@ -32,7 +32,7 @@ impl Inbound for NoInbound {
     fn gossip(&self, _: NodeNumber, _: bytes::Bytes) {}
 }
 
-/// Admits nodes by the registry's rules, without a registry.
+/// Admits nodes by the cluster store's rules, without a cluster store.
 struct TestPolicy {
     founder: Arc<Identity>,
     token: JoinTokenText,
@@ -63,7 +63,7 @@ impl JoinPolicy for TestPolicy {
         let mut undecided = self.undecided.lock().unwrap();
         if let Some(remaining) = undecided.checked_sub(1) {
             *undecided = remaining;
-            let reason = format!("no majority, {remaining} more times");
+            let reason = format!("no quorum, {remaining} more times");
             return Box::pin(std::future::ready(Err(JoinRefusal::NotNow(reason))));
         }
         let admit = || {
@@ -227,7 +227,7 @@ async fn is_ready(future: impl Future) -> bool {
     }
 }
 
-/// Such a node would stop at the first registry entry that it cannot read.
+/// Such a node would stop at the first cluster store entry that it cannot read.
 #[tokio::test]
 async fn too_old_program_cannot_join() {
     let member = member(9, u64::MAX);
@@ -327,7 +327,7 @@ async fn undecided_join_ends_at_the_deadline_with_the_last_reason() {
     let dir = tempfile::tempdir().unwrap();
     let retries = retries(Duration::from_millis(300));
     let error = join_within(&member.token.to_string(), args(&dir), &retries).await.unwrap_err();
-    assert!(matches!(&error, JoinError::Undecided(reason) if reason.contains("no majority")), "{error}");
+    assert!(matches!(&error, JoinError::Undecided(reason) if reason.contains("no quorum")), "{error}");
     assert!(Identity::load(dir.path()).unwrap().is_none(), "an undecided join stores no identity");
 }
 
@@ -335,7 +335,7 @@ async fn undecided_join_ends_at_the_deadline_with_the_last_reason() {
 async fn next_seed_is_asked_when_the_first_cannot_decide() {
     let member = member(9, u64::MAX);
     let dir = tempfile::tempdir().unwrap();
-    // The first seed belongs to the pinned authority but has no majority.
+    // The first seed belongs to the pinned authority but has no quorum.
     let without_majority = Backhaul::bind(
         BackhaulConfig::new("127.0.0.1:0".parse().unwrap(), "iad".parse().unwrap()),
         Arc::clone(&member.founder),

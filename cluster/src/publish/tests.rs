@@ -63,7 +63,7 @@ async fn until(reader: &SnapshotReader, condition: impl Fn(&Snapshot) -> bool) -
             return snapshot;
         }
         let changed = time::timeout(Duration::from_secs(60), versions.changed()).await;
-        changed.expect("the snapshot fulfils the condition").expect("the publisher runs");
+        changed.expect("the cluster view fulfils the condition").expect("the publisher runs");
     }
 }
 
@@ -116,7 +116,7 @@ async fn snapshot_is_stale_while_a_fold_does_not_end() {
     while !is_stale_later() {
         tokio::task::yield_now().await;
     }
-    assert_eq!(fixture.reader.load().applied, 0, "the last snapshot stays available");
+    assert_eq!(fixture.reader.load().applied, 0, "the last cluster view stays available");
 
     fixture.status.set_frozen(false);
     until(&fixture.reader, |snapshot| snapshot.applied == 7).await;
@@ -164,7 +164,7 @@ async fn changes_are_batched_and_the_first_is_published_at_once() {
     tokio::select! { () = test => {}, () = run => panic!("the publisher ended") }
 }
 
-/// The last good snapshot stays available, and the other changes are published.
+/// The last good cluster view stays available, and the other changes are published.
 #[tokio::test(start_paused = true)]
 async fn change_that_panics_is_left_out_and_the_others_are_published() {
     fn fragile(prev: &Snapshot, changes: Changes) -> Snapshot {
@@ -256,7 +256,7 @@ type SnapshotContent =
     (Vec<(NodeNumber, u64, bool, Vec<MachineContent>)>, Vec<(AppId, Vec<MachineContent>)>, u64);
 type MachineContent = (MachineId, NodeNumber, Arc<MachineRecord>, bool);
 
-/// The content of a snapshot that decisions may depend on, without versions, times and estimates.
+/// The content of a cluster view that decisions may depend on, without versions, times and estimates.
 fn content(snapshot: &Snapshot) -> SnapshotContent {
     let machine = |view: &Arc<MachineView>| {
         (view.record.id, view.node, Arc::clone(&view.record), view.config.is_some())

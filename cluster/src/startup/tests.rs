@@ -69,7 +69,7 @@ fn create_join_token() -> Command {
     Command::CreateJoinToken { token: testing::join_token([9; 32]) }
 }
 
-/// The snapshot of node 1 at its start.
+/// The cluster view of node 1 at its start.
 fn initial_snapshot(nodes: u8) -> Snapshot {
     let own = testing::facts(testing::node(1, "iad"), 1, Vec::<MachineRecord>::new());
     fold(
@@ -89,7 +89,7 @@ fn with_config(snapshot: &Snapshot) -> Snapshot {
     fold(snapshot, Changes { configs, ..Changes::default() })
 }
 
-/// Runs `until_complete` with `first` as the published snapshot, while `publish_more` publishes more.
+/// Runs `until_complete` with `first` as the published cluster view, while `publish_more` publishes more.
 /// Returns the result and the elapsed time.
 async fn wait(
     first: Snapshot,
@@ -112,7 +112,7 @@ async fn single_node_does_not_wait() {
 #[tokio::test(start_paused = true)]
 async fn node_waits_for_machines_and_configurations_of_live_nodes() {
     let nodes = peers(&[(2, Some(7)), (3, None)]);
-    // One snapshot arrives per second of virtual time. The elapsed time shows for which of them the node waits.
+    // One cluster view arrives per second of virtual time. The elapsed time shows for which of them the node waits.
     let (result, elapsed) = wait(initial_snapshot(3), nodes, async |publisher, reader| {
         for next in [with_machine_of_node_2(&reader.load(), 6), with_machine_of_node_2(&reader.load(), 7)] {
             time::sleep(Duration::from_secs(1)).await;
@@ -134,7 +134,7 @@ async fn missing_state_is_reported_at_the_deadline() {
         assert_eq!(elapsed, TIMEOUT);
         result.unwrap_err().to_string()
     };
-    assert_eq!(missing_state(Snapshot::default()).await, "the registry has not arrived");
+    assert_eq!(missing_state(Snapshot::default()).await, "the cluster store has not arrived");
     assert_eq!(missing_state(initial_snapshot(2)).await, "this node has not seen iad-2's latest state");
     let unconfigured = with_machine_of_node_2(&initial_snapshot(2), 7);
     assert_eq!(missing_state(unconfigured).await, "1 configurations of Machines have not arrived");

@@ -1,10 +1,10 @@
-//! The registry: the facts that all nodes agree on, replicated with Raft.
+//! The cluster store: the facts that all nodes agree on, replicated with Raft.
 //!
 //! openraft keeps its log and the facts in one redb file and sends its messages over a
 //! [`RaftTransport`]. Any node accepts a write; reads use the local state and ask no other node. The
 //! effect of each command is defined in [`skein_model::facts`].
 //!
-//! Invariants: an accepted fact is on the disks of a majority. The local state only moves forward
+//! Invariants: an accepted fact is on the disks of a quorum. The local state only moves forward
 //! and is readable without a leader. A write ends within its own timeout, even if Raft gives no
 //! answer. A node whose log is older than what it has confirmed adds no entry and elects no node that lacks one.
 
@@ -71,7 +71,7 @@ use skein_cluster::supervision::TaskSupervisor;
 /// How long the other nodes may take to elect a leader and replace the votes of a node that leaves.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interface of the registry on one node. [`RaftRegistry`] implements it with openraft; the
+/// The interface of the cluster store on one node. [`RaftRegistry`] implements it with openraft; the
 /// simulator has its own implementation.
 pub trait Registry: Send + Sync + 'static {
     /// Watches the index of the last entry applied on this node (0 for none) and the facts after
@@ -86,7 +86,7 @@ pub trait Registry: Send + Sync + 'static {
     fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>>;
 }
 
-/// The state of a registry, for reports.
+/// The state of a cluster store, for reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryStatus {
     /// The leader that this node knows; it may be dead.
@@ -94,14 +94,14 @@ pub struct RegistryStatus {
     pub voters: Vec<NodeNumber>,
     /// The learners (nodes that follow without a vote), by number.
     pub learners: Vec<NodeNumber>,
-    /// A change of the voters is in progress: a write needs both the old and the new majority.
+    /// A change of the voters is in progress: a write needs both the old and the new quorum.
     pub changing: bool,
     pub term: u64,
     /// The index of the last entry applied on this node; 0 for none.
     pub applied: u64,
     /// The number of voters that this node can reach. A voter counts itself.
     pub reached: usize,
-    /// Why the registry stopped, for example a failed disk; `None` while it runs.
+    /// Why the cluster store stopped, for example a failed disk; `None` while it runs.
     pub stopped: Option<String>,
 }
 
@@ -112,10 +112,10 @@ impl std::fmt::Debug for RaftRegistry {
 }
 
 impl RaftRegistry {
-    /// Opens or creates the registry's file. Facts that were applied before are readable at once,
+    /// Opens or creates the cluster store's file. Facts that were applied before are readable at once,
     /// without any other node. A new node waits until a leader adds it; the first node of a cluster
     /// must call [`bootstrap`](Self::bootstrap). `supervisor` runs the membership task and restarts it
-    /// when it fails; once the registry has stopped, it fails at every start.
+    /// when it fails; once the cluster store has stopped, it fails at every start.
     pub async fn open(
         config: RegistryConfig,
         transport: Arc<dyn RaftTransport>,
@@ -212,7 +212,7 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns the state of this registry.
+    /// Returns the state of this cluster store.
     pub fn status(&self) -> RegistryStatus {
         let view = self.view();
         let numbers = |ids: &std::collections::BTreeSet<u32>| ids.iter().map(|id| NodeNumber(*id)).collect();
@@ -258,7 +258,7 @@ impl RaftRegistry {
         Ok(())
     }
 
-    /// Answers a message from the registry of node `from`.
+    /// Answers a message from the cluster store of node `from`.
     ///
     /// # Errors
     /// The reason why there is no answer, as text for the sender's log. A node that was removed
@@ -315,7 +315,7 @@ impl RaftRegistry {
         self.0.disk.disk_space.set_faults(faults);
     }
 
-    /// How long each sync of the registry's file took.
+    /// How long each sync of the cluster store's file took.
     pub fn disk_syncs(&self) -> &Durations {
         self.0.disk.disk_space.syncs()
     }
@@ -328,7 +328,7 @@ impl RaftRegistry {
         self.0.disk.disk_space.stop_waiting();
         drop(self.0.running.lock().await);
         if let Err(error) = self.0.raft.shutdown().await {
-            tracing::warn!(%error, "the registry's Raft instance ended with an error");
+            tracing::warn!(%error, "the cluster store's Raft instance ended with an error");
         }
         self.0.comparison.log.mark.sync().await;
         self.0.disk.close().await;

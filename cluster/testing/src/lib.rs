@@ -1,4 +1,4 @@
-//! Valid records, registries and views for tests and for the simulator. A test changes only the fields that
+//! Valid records, cluster stores and views for tests and for the simulator. A test changes only the fields that
 //! matter to it.
 //!
 //! Only tests and the simulator may depend on this crate. `tests/layers` checks this.
@@ -182,7 +182,7 @@ pub fn create_app(id: AppId, name: &str) -> Command {
     Command::CreateApp { id, name, org: ORG, network: "default".parse().unwrap() }
 }
 
-/// The registry after [`init`] and `commands`.
+/// The cluster store after [`init`] and `commands`.
 ///
 /// # Panics
 /// If a command is refused.
@@ -194,7 +194,7 @@ pub fn state(commands: impl IntoIterator<Item = Command>) -> Facts {
     state
 }
 
-/// A registry with apps of these numbers, each named `app-` and its number.
+/// A cluster store with apps of these numbers, each named `app-` and its number.
 pub fn apps(numbers: &[u128]) -> Facts {
     state(numbers.iter().map(|number| create_app(AppId(Ulid(*number)), &format!("app-{number}"))))
 }

@@ -81,7 +81,7 @@ pub(super) async fn remove(
         true => Command::RemoveImageTag { app, tag: reference },
         false => {
             let digest = parse_digest(&reference)?;
-            // A node reports a new Machine to the registry later than to gossip.
+            // A node reports a new Machine to the cluster store later than to gossip.
             if state.node().images.needed(&facts).contains(&(app, digest)) {
                 let reason =
                     "a Machine runs this image, or a release that is kept needs it; see `skein releases`";

@@ -54,7 +54,7 @@ pub(super) async fn reach(
     Ok(ok(&rows))
 }
 
-/// What the registry says about a range of ports.
+/// What the cluster store says about a range of ports.
 fn of_range(facts: &Facts, app: &App, range: ServicePorts) -> ReachJson {
     let name = &app.name;
     let shared = range.ports().try_for_each(|port| facts.check_shared_port(app.id, port, range.chain));

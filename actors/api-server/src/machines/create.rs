@@ -1,4 +1,4 @@
-//! Creates Machines: chooses the node, and returns once this node's own snapshot has the new Machine, so that the
+//! Creates Machines: chooses the node, and returns once this node's own cluster view has the new Machine, so that the
 //! caller can use it at once.
 
 use axum::extract::{Path, State};
@@ -82,7 +82,7 @@ pub(super) async fn create(
         let call = forward::call_to_decide(&state, &headers, "POST", target(&app), bytes(&body)?);
         return create_at(&state, app.id, naming_leader, call).await;
     }
-    // The name stays reserved until this node's snapshot has the new Machine.
+    // The name stays reserved until this node's cluster view has the new Machine.
     let _name_guard = match name {
         Some(name) => Some(naming::reserve(&state, &app, &headers, &name).await?),
         None => None,
@@ -218,7 +218,7 @@ async fn create_locally(
     Ok(CreatedMachine { machine, nonce: lease.transpose()?.map(|lease| lease.nonce) })
 }
 
-/// Waits until this node's own snapshot has the Machine and its configuration, so that the client finds the Machine and
+/// Waits until this node's own cluster view has the Machine and its configuration, so that the client finds the Machine and
 /// its volumes with its next call. The Machine exists even if that times out.
 ///
 /// # Errors

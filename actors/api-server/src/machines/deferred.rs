@@ -1,4 +1,4 @@
-//! Defers calls on a Machine whose node is unreachable. The registry stores the operation, and the node carries it out
+//! Defers calls on a Machine whose node is unreachable. The cluster store stores the operation, and the node carries it out
 //! when it is back.
 
 use axum::http::request::Parts;
@@ -42,7 +42,7 @@ impl Deferrable {
         }
     }
 
-    /// Stores the operation in the registry for the Machine's node.
+    /// Stores the operation in the cluster store for the Machine's node.
     ///
     /// # Errors
     /// [`ApiError`], also while some node of the cluster runs a version that does not support deferred operations.

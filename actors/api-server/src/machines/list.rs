@@ -1,5 +1,5 @@
 //! Lists the Machines of an app. The call is forwarded to every live node that has some of them. The Machines of
-//! nodes that do not answer are taken from this node's snapshot. If that has nothing of such a node, a header of the
+//! nodes that do not answer are taken from this node's cluster view. If that has nothing of such a node, a header of the
 //! response says so.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,11 +150,11 @@ impl<'a> Summary<'a> {
 pub(super) struct RemoteMachines {
     /// The Machines of the nodes that have answered.
     pub(super) current: Vec<MachineJson>,
-    /// The Machines of the other nodes, from the snapshot or from the latest release.
+    /// The Machines of the other nodes, from the cluster view or from the latest release.
     pub(super) last_known: Vec<MachineJson>,
     /// With this node.
     answered: BTreeSet<NodeNumber>,
-    /// The nodes that have not answered and are not in the snapshot. They may have further Machines.
+    /// The nodes that have not answered and are not in the cluster view. They may have further Machines.
     pub(super) unknown_nodes: Vec<NodeNumber>,
 }
 

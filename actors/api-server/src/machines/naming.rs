@@ -1,7 +1,7 @@
 //! Names of new Machines, which are unique within an app.
 //!
 //! Only the node of a Machine stores its name, so a name is free if no node has a Machine with it. Two simultaneous
-//! calls could both find the name free. To prevent that, the registry's leader handles all calls that create a named
+//! calls could both find the name free. To prevent that, the cluster store's leader handles all calls that create a named
 //! Machine, and one at a time for each name.
 
 use axum::http::HeaderMap;

@@ -77,7 +77,7 @@ pub(crate) async fn at_owner(
             deferrable.defer(&state, (caller, &parts.headers), &app, machine, &body).await
         }
         (Err(error), None) if parts.method == Method::GET && parts.uri.path().ends_with(&id.to_string()) => {
-            // The Machine's node does not answer, so the snapshot's state is returned and marked as such.
+            // The Machine's node does not answer, so the cluster view's state is returned and marked as such.
             last_known_machine(&state, &app, id).map(|machine| ok(&machine)).ok_or(error)
         }
         (Err(mut error), None) => {
@@ -102,7 +102,7 @@ fn known_owner(state: &ApiState, app: AppId, id: MachineId) -> Option<NodeNumber
     claims().find(alive).or_else(|| claims().next()).or(unheard)
 }
 
-/// Asks the other nodes for a Machine that is missing from the snapshot: gossip may not have delivered it.
+/// Asks the other nodes for a Machine that is missing from the cluster view: gossip may not have delivered it.
 ///
 /// # Errors
 /// 404 when no node has the Machine, and 503 when that is unknown because a node is dead or did not answer.

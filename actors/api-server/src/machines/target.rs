@@ -47,7 +47,7 @@ pub(super) fn last_known_machine(state: &ApiState, app: &App, id: MachineId) -> 
     }
 }
 
-/// Builds a Machine's JSON from the snapshot. The name, the events and the results of checks are missing, because
+/// Builds a Machine's JSON from the cluster view. The name, the events and the results of checks are missing, because
 /// gossip does not carry them.
 pub(super) fn from_snapshot(app: &App, machine: &MachineView, node: &NodeView) -> MachineJson {
     let record = &machine.record;

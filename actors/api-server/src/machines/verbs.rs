@@ -63,7 +63,7 @@ pub(crate) async fn update_here(
     check_lease(state, target.id, headers)?;
     let mut config = take_config(&mut body)?;
     let facts = state.facts();
-    // Look the Machine up on this node: the gossip snapshot may not contain a newly created Machine yet.
+    // Look the Machine up on this node: the cluster view may not contain a newly created Machine yet.
     let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
     let app = app.ok_or_else(|| ApiError::not_found("app"))?;
     check_public_ports(state, app.id, &config)?;

@@ -18,7 +18,7 @@ use super::fleet::NodeFleet;
 use crate::ApiState;
 use crate::error::ApiError;
 
-/// Nodes ask the registry's leader every 3 s, and take longer than this to call a node dead.
+/// Nodes ask the cluster store's leader every 3 s, and take longer than this to call a node dead.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(3_200);
 
 #[derive(Clone)]

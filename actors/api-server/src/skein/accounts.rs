@@ -187,7 +187,7 @@ pub(super) async fn revoke_join_token(
 }
 
 /// The addresses that a new node contacts. This node comes first, because it already knows the token. Its address is
-/// included even if the registry does not have it yet. Other live members follow.
+/// included even if the cluster store does not have it yet. Other live members follow.
 fn seeds(
     (own, backhaul): (NodeNumber, SocketAddr),
     facts: &Facts,

@@ -90,7 +90,7 @@ pub(super) async fn allocate(
     let candidates = candidates(&state, region).await?;
     let Outcome::Egress(pair) = state.propose(Command::AllocateEgress { app, machine, candidates }).await?
     else {
-        return Err(ApiError::internal("the registry allocated no addresses and gave no reason"));
+        return Err(ApiError::internal("the cluster store allocated no addresses and gave no reason"));
     };
     Ok(json(StatusCode::CREATED, &egress_json(&state.facts(), &pair)))
 }

@@ -146,7 +146,7 @@ fn add_versions(families: &mut Families, node: &NodeHandle) {
     families.gauges("skein_cluster_format_level", help, [(vec![], f64::from(cluster_level))]);
 }
 
-/// Gossip, the registry, and the snapshot that is made from them.
+/// Gossip, the cluster store, and the cluster view that is made from them.
 fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     let gossip = node.gossip.counters();
     let skipped = gossip.bad_entries + gossip.unknown_keys + gossip.unknown_versions;
@@ -154,15 +154,15 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     families.counters("skein_gossip_unreadable_entries", help, [(vec![], skipped)]);
     let help = "Bytes of gossip that this node has sent.";
     families.counters("skein_gossip_sent_bytes", help, [(vec![], gossip.sent_bytes)]);
-    let help = "Time until the disk had stored a write of the registry.";
+    let help = "Time until the disk had stored a write of the cluster store.";
     families.histograms("skein_registry_sync_seconds", help, [(vec![], node.registry.disk_syncs())]);
     let outdated = node.registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
-    let help = "1 while this node can't trust its registry: it is behind, cut off, restored or differs from the leader's.";
+    let help = "1 while this node can't trust its cluster store: it is behind, cut off, restored or differs from the leader's.";
     families.gauges("skein_registry_outdated", help, [(vec![], f64::from(outdated.is_some()))]);
-    let help = "1 while this node and the leader have different facts after the same entry of the registry.";
+    let help = "1 while this node and the leader have different facts after the same entry of the cluster store.";
     let has_diverged = matches!(outdated, Some(Outdated::Diverged(_)));
     families.gauges("skein_registry_diverged", help, [(vec![], f64::from(has_diverged))]);
-    let help = "Time since this node was last known to have all changes of the registry.";
+    let help = "Time since this node was last known to have all changes of the cluster store.";
     let age = node.registry.current_ago().map(|ago| (vec![], ago.as_secs_f64()));
     families.gauges("skein_registry_age_seconds", help, age);
     let plan = node.registry.state().backup_plan().cloned();

@@ -88,7 +88,7 @@ pub(super) async fn undrain(
 
 /// Removes a node from the cluster for good, with its Machines, and refuses its identity from then on.
 ///
-/// A dead node is removed at once. A live node must be drained first. If the node leads the registry, it must
+/// A dead node is removed at once. A live node must be drained first. If the node leads the cluster store, it must
 /// give up the leadership before it is removed. For this, the call is forwarded to the leader. A node that
 /// receives a forwarded call to remove itself only gives up the leadership; the node that forwarded the call
 /// then removes it.
@@ -128,18 +128,18 @@ pub(super) async fn remove(
         && let Err(error) = hand_over_leadership(&state, &name, &parts).await
     {
         if registry.voters.len() == 1 {
-            // Without its only voter, the registry could not elect another leader.
+            // Without its only voter, the cluster store could not elect another leader.
             return Err(error);
         }
         tracing::warn!(
             name,
             error = error.message,
-            "the registry's leader is removed without handing over the leadership"
+            "the cluster store's leader is removed without handing over the leadership"
         );
     }
     tokio::select! {
         removed = state.propose(Command::RemoveNode { number }) => drop(removed?),
-        // The other nodes may close their connections to this removed node before the registry's response arrives.
+        // The other nodes may close their connections to this removed node before the cluster store's response arrives.
         () = this_node.until_removed(), if number == this_node.number => return Ok(ok_true()),
     }
     skein_events::emit(skein_events::event(
@@ -156,7 +156,7 @@ pub(super) async fn remove(
     Ok(ok_true())
 }
 
-/// Moves the leadership of the registry from the node `name` to another node.
+/// Moves the leadership of the cluster store from the node `name` to another node.
 async fn hand_over_leadership(state: &ApiState, name: &str, parts: &Parts) -> Result<(), ApiError> {
     let Some(answer) = ask_node(state, name, parts).await? else {
         return Ok(state.node().registry.hand_over().await?);
@@ -164,7 +164,7 @@ async fn hand_over_leadership(state: &ApiState, name: &str, parts: &Parts) -> Re
     match forward::parse_json::<IgnoredAny>(&answer) {
         Ok(_) => Ok(()),
         Err(error) => Err(ApiError::unavailable(format!(
-            "{name} did not hand over the leadership of the registry: {}",
+            "{name} did not hand over the leadership of the cluster store: {}",
             error.message
         ))),
     }

@@ -115,7 +115,7 @@ pub(super) async fn create_peer(
     let peer = NewPeer { org, network, name, node, key };
     let _running = state.peer_changes.enter(org).await?;
     let Outcome::Peer(peer) = state.propose(Command::AddPeer { peer }).await? else {
-        return Err(ApiError::internal("the registry did not create the peer and gave no reason"));
+        return Err(ApiError::internal("the cluster store did not create the peer and gave no reason"));
     };
     let peer_json = peer_json(&state.facts(), &state.node().reader.load(), &peer);
     let peer_json =

@@ -94,7 +94,7 @@ pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, Api
 pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let facts = state.facts();
     let unavailable = || {
-        let error = "the cluster has no certificate authority for apps yet: its registry has no leader, or this node is behind";
+        let error = "the cluster has no certificate authority for apps yet: its cluster store has no leader, or this node is behind";
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error)
     };
     Ok(ok(&AuthorityJson { pem: root_pem(facts.app_authority().ok_or_else(unavailable)?) }))
@@ -114,7 +114,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             "learner"
         }
     };
-    // This node's own `trouble` can't reach its snapshot while the snapshot is stale.
+    // This node's own `trouble` can't reach its cluster view while the cluster view is stale.
     let is_stale = state.node().publish_status.is_stale(clock::monotonic_ms());
     let edges = state.node().edges.current();
     let nodes = facts.nodes().map(|node| {
@@ -145,7 +145,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
     ok(&nodes.collect::<Vec<_>>())
 }
 
-/// Lists all Machines of this node's snapshot that the caller can see. The parameter `id` selects a single Machine.
+/// Lists all Machines of this node's cluster view that the caller can see. The parameter `id` selects a single Machine.
 pub(super) async fn machines(
     State(state): State<ApiState>,
     caller: Caller,
@@ -182,7 +182,7 @@ pub(super) async fn machines(
 }
 
 /// Responds once every live node has seen everything that any of them knew when the call began. With the parameter
-/// `gossip_only`, the registry is left out.
+/// `gossip_only`, the cluster store is left out.
 pub(super) async fn barrier(State(state): State<ApiState>, params: Params) -> Result<Response, ApiError> {
     let passed = match params.flag("gossip_only") {
         true => state.node().gossip_barrier(BARRIER_TIMEOUT).await,

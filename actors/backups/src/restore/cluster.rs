@@ -81,7 +81,7 @@ impl Backups {
                 node.name
             )));
         }
-        // Machines can exist without a trace in the registry.
+        // Machines can exist without a trace in the cluster store.
         let snapshot = self.config.reader.load();
         let mut machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
         let used = machines

@@ -19,7 +19,7 @@ const SERVER_TTL: u32 = 3_600;
 /// The TTL of negative answers outside the zone of challenges, in seconds.
 const NEGATIVE_TTL: u32 = 5;
 
-/// What the zone has beside the facts of the registry.
+/// What the zone has beside the facts of the cluster store.
 #[derive(Clone, Copy, Default)]
 pub struct PublicZone<'a> {
     pub serial: u32,

@@ -1,4 +1,4 @@
-//! A snapshot of a cluster with one app, and queries for it.
+//! A cluster view of a cluster with one app, and queries for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

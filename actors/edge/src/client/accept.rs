@@ -273,7 +273,7 @@ struct Accepted {
 struct Acceptor {
     task: AcceptTask,
     connections: Arc<Connections>,
-    /// The last decision, with the snapshot version and the public address that it is valid for.
+    /// The last decision, with the cluster view version and the public address that it is valid for.
     last_decision: Option<(u64, SocketAddr, Decision)>,
 }
 

@@ -42,11 +42,11 @@ fn apps(snapshot: &Snapshot, public: IpAddr) -> impl Iterator<Item = &Arc<AppVie
         .filter(move |view| dedicated == Some(view.app.id) || (is_shared && facts.uses_shared(view.app.id)))
 }
 
-/// The first snapshot for which `is_pending` is false, or the current one after [`TIMEOUT`].
+/// The first cluster view for which `is_pending` is false, or the current one after [`TIMEOUT`].
 pub(crate) async fn wait_while(state: &ProxyState, is_pending: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
     let mut versions = state.reader.watch();
     let settled = async { while is_pending(&state.reader.load()) && versions.changed().await.is_ok() {} };
-    // After the timeout, the current snapshot decides.
+    // After the timeout, the current cluster view decides.
     let _out_of_time = tokio::time::timeout(TIMEOUT, settled).await;
     state.reader.load()
 }

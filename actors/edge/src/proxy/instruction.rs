@@ -40,7 +40,7 @@ pub(crate) async fn follow(
     let cache = CacheFields::of_headers(&response.head.headers);
     let text = read_text(form, response).await;
     let instruction = Instruction { form, text, cache, source, max_path: state.config.max_target };
-    // Use the current snapshot: the Machine may have held the request for a long time.
+    // Use the current cluster view: the Machine may have held the request for a long time.
     let snapshot = state.reader.load();
     let estimates = state.estimates.load();
     routing.on_instruction(&instruction, &state.routing_inputs(&snapshot, &estimates, clock::now()));

@@ -1,5 +1,5 @@
 //! [`ProxyState`] is the state that all requests of an edge share. It contains no actor, and requests read
-//! the snapshot, the load estimates and the replay cache without a lock.
+//! the cluster view, the load estimates and the replay cache without a lock.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

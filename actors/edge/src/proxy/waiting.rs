@@ -31,7 +31,7 @@ pub(crate) async fn wait(
         if !or_snapshot_change {
             std::future::pending::<()>().await;
         }
-        // The snapshot may have changed since the decision.
+        // The cluster view may have changed since the decision.
         while *versions.borrow_and_update() == snapshot.version {
             if versions.changed().await.is_err() {
                 std::future::pending::<()>().await;

@@ -105,7 +105,7 @@ impl PublicSocket {
 /// The Machine of a flow.
 struct Assignment {
     machine: Arc<MachineView>,
-    /// The version of the snapshot in which the Machine could serve the flow.
+    /// The version of the cluster view in which the Machine could serve the flow.
     version: u64,
     chosen_ms: u64,
     /// When other edges are told next.
@@ -271,7 +271,7 @@ impl UdpServices {
         let app = app_of(&snapshot, flow);
         let machine = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app);
         if let Some(machine) = machine.filter(|_| flows.peek(&flow).is_none()) {
-            // No snapshot has this version, so the Machine is checked before the first datagram goes there.
+            // No cluster view has this version, so the Machine is checked before the first datagram goes there.
             let unchecked = Assignment { version: 0, ..Assignment::new(Arc::clone(machine), &snapshot, 0) };
             flows.insert(flow, unchecked, now_ms);
         }

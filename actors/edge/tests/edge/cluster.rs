@@ -61,7 +61,7 @@ pub struct Node {
     pub alive: bool,
 }
 
-/// All nodes, the registry's state, and all Machines.
+/// All nodes, the cluster store's state, and all Machines.
 pub struct TestCluster {
     pub nodes: Vec<Node>,
     registry: Facts,
@@ -216,7 +216,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Changes the registry. The nodes see the change after [`Self::publish`].
+    /// Changes the cluster store. The nodes see the change after [`Self::publish`].
     pub fn apply(&mut self, command: Command) -> Outcome {
         self.version += 1;
         let proposal = Proposal { request: Ulid(u128::from(self.version)), now_ms: 0, command };
@@ -326,7 +326,7 @@ impl TestCluster {
         }
     }
 
-    /// Publishes the whole state to every node, in place of gossip and the registry.
+    /// Publishes the whole state to every node, in place of gossip and the cluster store.
     pub fn publish(&mut self) {
         let configs = self.machines.values().map(|m| (config_hash(m.id), Arc::clone(&m.config)));
         self.publish_with(configs.collect());

@@ -48,7 +48,7 @@ pub struct MachinesConfig {
     pub router: Arc<dyn Router>,
     /// The secrets of apps, which are environment variables of their Machines.
     pub secrets: AppSecrets,
-    /// Decides which volumes a Machine can get; `None` if there is no registry, and it can get any.
+    /// Decides which volumes a Machine can get; `None` if there is no cluster store, and it can get any.
     pub volume_apps: Option<VolumeApps>,
     /// The addresses from which Machines connect to other hosts; `None` if the node has none for them.
     pub egress: Option<Arc<dyn EgressAddresses>>,

@@ -24,7 +24,7 @@ use crate::volumes::records::{self, FolderRecord, store_error};
 /// How long a copy waits for a Machine that is starting or stopping.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The files of a new volume that may not be in the registry yet. If this is dropped, or the node ends,
+/// The files of a new volume that may not be in the cluster store yet. If this is dropped, or the node ends,
 /// [`Machines::abandoned_copies`] returns them.
 #[derive(Debug)]
 #[must_use = "the files have to be kept or discarded"]
@@ -39,7 +39,7 @@ impl VolumeCopy {
         &self.id
     }
 
-    /// Keeps the files, because the registry has the volume.
+    /// Keeps the files, because the cluster store has the volume.
     ///
     /// # Errors
     /// [`MachineError::Unavailable`]; the copy counts as abandoned then.
@@ -47,7 +47,7 @@ impl VolumeCopy {
         self.record(FolderRecord::Expected).await
     }
 
-    /// Removes the files, because the volume will not be in the registry.
+    /// Removes the files, because the volume will not be in the cluster store.
     ///
     /// # Errors
     /// [`MachineError::Unavailable`]; the copy counts as abandoned then.
@@ -234,7 +234,7 @@ impl Machines {
     }
 
     /// The copies for new volumes that were neither kept nor discarded, and that no call works on. The caller
-    /// decides about them after its registry has caught up.
+    /// decides about them after its cluster store has caught up.
     pub async fn abandoned_copies(&self) -> Result<Vec<VolumeCopy>, MachineError> {
         let store = &self.shared.config.store;
         let rows = store.list::<FolderRecord>(records::TABLE).await.map_err(store_error)?.rows;

@@ -1,5 +1,5 @@
 //! Finds the apps of another cluster. An operator who has created a cluster anew may restore an old store in it.
-//! The new registry lacks the apps of that store although they were never destroyed.
+//! The new cluster store lacks the apps of that store although they were never destroyed.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ impl Machines {
     pub async fn foreign_apps(&self, facts: &Facts) -> Result<BTreeSet<AppId>, MachineError> {
         let store = &self.shared.config.store;
         let Some(cluster) = facts.settings().map(|settings| settings.cluster) else {
-            return Err(MachineError::Unavailable("the node has not received the registry yet".into()));
+            return Err(MachineError::Unavailable("the node has not received the cluster store yet".into()));
         };
         let foreign_apps = match store.get::<Origin>(META, ORIGIN).await.map_err(store_error)? {
             Some(origin) if origin.cluster == cluster => return Ok(origin.foreign_apps),

@@ -137,7 +137,7 @@ impl Machines {
     }
 
     /// Removes the snapshots that have expired, that were never completed, or whose app `is_destroyed`. That
-    /// function is called after the snapshots were read, so the registry that it reads is not older than they are.
+    /// function is called after the snapshots were read, so the cluster store that it reads is not older than they are.
     ///
     /// # Errors
     /// [`MachineError::Unavailable`] names one that could not be removed. The others are removed.

@@ -51,7 +51,7 @@ impl Machines {
         Ok(UnusedVolume { id: id.clone(), _lock: lock })
     }
 
-    /// On a full disk, makes the room that the registry needs to record the end of a volume: by the node's last
+    /// On a full disk, makes the room that the cluster store needs to record the end of a volume: by the node's last
     /// reserve, or else by deleting the volume's files first.
     pub async fn make_room_to_destroy(&self, volume: &UnusedVolume) -> Result<(), MachineError> {
         self.release_reserve().await?;

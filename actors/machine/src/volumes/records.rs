@@ -16,7 +16,7 @@ pub(crate) const TABLE: &str = "volume_folders";
 pub(crate) enum FolderRecord {
     /// The directory was created, and has to exist.
     Expected,
-    /// The directory is a copy for a new volume that may not be in the registry.
+    /// The directory is a copy for a new volume that may not be in the cluster store.
     Unregistered,
 }
 

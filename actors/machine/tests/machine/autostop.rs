@@ -55,7 +55,7 @@ impl RemoteMachines for OtherNodes {
     }
 }
 
-/// A node whose cluster snapshot follows its Machines, with the task that decides about starts and
+/// A node whose cluster view follows its Machines, with the task that decides about starts and
 /// stops.
 struct World {
     node: Node,

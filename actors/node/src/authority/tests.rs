@@ -1,4 +1,4 @@
-//! Tests that the registry's leader creates the two certificate authorities that clusters of older versions lack:
+//! Tests that the cluster store's leader creates the two certificate authorities that clusters of older versions lack:
 //! - the app authority signs the TLS certificates for the public names of apps;
 //! - the private authority signs those for their names on the private network (`<app>.flycast`).
 
@@ -20,7 +20,7 @@ const NODE: NodeNumber = NodeNumber(1);
 const BASE_DOMAIN: &str = "localhost";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The transport of a registry with a single node: it has no peers.
+/// The transport of a cluster store with a single node: it has no peers.
 struct NoPeers;
 
 impl RaftTransport for NoPeers {
@@ -62,7 +62,7 @@ fn bootstrap_commands() -> Vec<Command> {
     vec![Command::Init { settings, org: OrgId(Ulid(1)), slug, token }, first]
 }
 
-/// Opens the registry of a single node in `dir`, and creates the cluster in it.
+/// Opens the cluster store of a single node in `dir`, and creates the cluster in it.
 async fn old_cluster(dir: &Path) -> RaftRegistry {
     let config = RegistryConfig::new(NODE, dir.join("registry"));
     let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
@@ -70,7 +70,7 @@ async fn old_cluster(dir: &Path) -> RaftRegistry {
     registry
 }
 
-/// Runs the task that creates missing authorities, until the registry's state satisfies `condition`.
+/// Runs the task that creates missing authorities, until the cluster store's state satisfies `condition`.
 async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl Fn(&Facts) -> bool) {
     let mut states = registry.watch();
     let satisfied = tokio::time::timeout(TIMEOUT, states.wait_for(|(_, state)| condition(state)));
@@ -100,7 +100,7 @@ async fn missing_app_authority_is_created_and_never_replaced() {
     registry.shutdown().await;
 }
 
-/// The format level is the version of the registry's data format that all nodes can read. Versions that know only
+/// The format level is the version of the cluster store's data format that all nodes can read. Versions that know only
 /// level 1 cannot read the private authority.
 #[tokio::test]
 async fn private_authority_is_not_created_until_format_level_2() {

@@ -107,7 +107,7 @@ impl Egress {
         }
     }
 
-    /// The pair of this node that a Machine of `peer` has. The registry of this node may learn of it later than that of
+    /// The pair of this node that a Machine of `peer` has. The cluster store of this node may learn of it later than that of
     /// the Machine's node.
     async fn own_pair(&self, peer: NodeNumber, machine: MachineId) -> Option<AddressPair> {
         let mut states = self.registry.watch();

@@ -120,7 +120,7 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &SnapshotRea
         // A large cluster saves the wake-up for that while no answer is overdue, at the price of a later event.
         let is_quiet =
             snapshot.registry.is_large_cluster() && next_suspicion.is_some_and(|wait| wait > SILENCE);
-        // The return of a dead peer changes the snapshot.
+        // The return of a dead peer changes the cluster view.
         let is_anyone_suspect = peers.iter().any(|peer| peer.is_suspect && peer.is_alive);
         drop(snapshot);
         tokio::select! {

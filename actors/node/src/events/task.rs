@@ -1,4 +1,4 @@
-//! The task that watches the peers and the registry's leader, follows requests up, and saves the journal.
+//! The task that watches the peers and the cluster store's leader, follows requests up, and saves the journal.
 
 use skein_progress as progress;
 use skein_storage::registry::RaftRegistry;

@@ -17,7 +17,7 @@ use ulid::Ulid;
 
 use super::*;
 
-/// Carries messages between the registries of one process.
+/// Carries messages between the cluster stores of one process.
 #[derive(Clone)]
 struct Wire {
     from: NodeNumber,
@@ -254,7 +254,7 @@ async fn join_can_be_retried_when_the_registry_has_stopped() {
     assert!(matches!(unknown, JoinRefusal::NotNow(_)), "{unknown:?}");
     founder.create_cluster(1).await;
     founder.join(&key, SECRET).await.unwrap();
-    // The registry of this member has stopped, but another member may still accept the join.
+    // The cluster store of this member has stopped, but another member may still accept the join.
     founder.admission.registry.shutdown().await;
     let stopped = founder.join(&key, SECRET).await.unwrap_err();
     assert!(matches!(stopped, JoinRefusal::NotNow(_)), "{stopped:?}");

@@ -1,4 +1,4 @@
-//! The fourth phase of a start: the node publishes its record and its snapshots, and its parts become a [`NodeHandle`].
+//! The fourth phase of a start: the node publishes its record and its cluster views, and its parts become a [`NodeHandle`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::outside_network::OutsideConnector;
 use crate::private::PrivateNetwork;
 use crate::socks::SocksSecrets;
 
-/// The length of the queue of fetched configurations for the snapshot.
+/// The length of the queue of fetched configurations for the cluster view.
 const CONFIG_QUEUE: usize = 256;
 /// The length of the queue of fetched configurations for the disk cache.
 const CACHE_QUEUE: usize = 1_024;
@@ -169,7 +169,7 @@ pub(super) async fn assemble(
     })
 }
 
-/// Starts the thread that merges gossip and the registry into snapshots. Returns the queues for the configurations that
+/// Starts the thread that merges gossip and the cluster store into cluster views. Returns the queues for the configurations that
 /// the node fetches from other nodes.
 async fn publish_snapshots(
     prepared: &Prepared,

@@ -1,4 +1,4 @@
-//! Starts the background tasks that follow the registry, gossip and the Machines. They run under the supervisor until
+//! Starts the background tasks that follow the cluster store, gossip and the Machines. They run under the supervisor until
 //! the node ends. `serve.rs` starts the others.
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::{
     supervised_task,
 };
 
-/// Starts the tasks that react to changes of the registry, gossip and the Machines.
+/// Starts the tasks that react to changes of the cluster store, gossip and the Machines.
 pub(super) async fn start(
     root: &ActorRef<SupervisorMessage>,
     node: &NodeHandle,

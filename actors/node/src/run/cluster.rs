@@ -1,4 +1,4 @@
-//! The second phase of a start: connects the node to its cluster through the backhaul, the registry and gossip.
+//! The second phase of a start: connects the node to its cluster through the backhaul, the cluster store and gossip.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -36,12 +36,12 @@ pub(super) struct Cluster {
     pub(super) transport: Arc<BackhaulTransport>,
     pub(super) registry: RaftRegistry,
     pub(super) gossip: Gossip,
-    /// Whether this node writes the first entries of the cluster's registry.
+    /// Whether this node writes the first entries of the cluster store.
     pub(super) is_founder: bool,
 }
 
 impl Cluster {
-    /// Opens the backhaul, the registry and gossip. Requests of other nodes are not served yet.
+    /// Opens the backhaul, the cluster store and gossip. Requests of other nodes are not served yet.
     pub(super) async fn join(
         prepared: &Prepared,
         found: FoundIdentity,
@@ -85,7 +85,7 @@ impl Cluster {
             &*supervisor,
         )
         .await
-        .context("open the registry")?;
+        .context("open the cluster store")?;
         // A start of an older version, which wrote no marker file, may have been interrupted as well.
         let is_restored = registry.outdated() == Some(Outdated::Restored);
         let is_founder = config.bootstrap && !is_restored && (fresh || registry.state().settings().is_none());

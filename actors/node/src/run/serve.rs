@@ -206,12 +206,12 @@ pub(super) async fn serve(
     Ok(node)
 }
 
-/// Waits until the node is in its own snapshot. Before that, the API would find no place for a Machine.
+/// Waits until the node is in its own cluster view. Before that, the API would find no place for a Machine.
 async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
     let own = node.convergence().own_versions().await?;
     let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;
     if let Err(error) = barrier::wait_until_seen(&node.reader, &[own], deadline).await {
-        tracing::warn!(%error, "the API begins with an incomplete snapshot");
+        tracing::warn!(%error, "the API begins with an incomplete cluster view");
     }
     Ok(())
 }

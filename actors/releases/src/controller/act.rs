@@ -13,7 +13,7 @@ use crate::history::History;
 use crate::record::Survey;
 use crate::run::Run;
 
-/// Each action can be repeated, so the registry hears of it only afterwards.
+/// Each action can be repeated, so the cluster store hears of it only afterwards.
 pub(super) async fn act(host: impl Host, action: Action) -> Result<(), RolloutError> {
     let receipt = match action {
         Action::Chore(chore) => {

@@ -36,7 +36,7 @@ pub(crate) enum Action {
         number: u32,
         machines: BTreeMap<MachineId, ReleasedMachine>,
     },
-    /// Gives the app its first release. If several nodes try that, the registry takes one.
+    /// Gives the app its first release. If several nodes try that, the cluster store takes one.
     Adopt(AppId),
     Complain(UnreadableRelease),
 }

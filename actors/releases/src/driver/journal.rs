@@ -1,4 +1,4 @@
-//! What a release tells the registry. Lines are written beside its steps; a status is written before the next step.
+//! What a release tells the cluster store. Lines are written beside its steps; a status is written before the next step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl Journal {
         Arc::new(move |line| drop(entries.send(Entry::Line(line))))
     }
 
-    /// Returns when the registry has this, and all lines before it.
+    /// Returns when the cluster store has this, and all lines before it.
     pub(super) async fn record(&self, progress: ReleaseProgress) {
         let (sender, written) = oneshot::channel();
         drop(self.0.send(Entry::Status(progress, sender)));
@@ -59,10 +59,10 @@ impl Journal {
     }
 }
 
-/// Repeats a command until the registry takes it. The driver drops this when the release is no longer its own.
+/// Repeats a command until the cluster store takes it. The driver drops this when the release is no longer its own.
 pub(super) async fn insist(host: &impl Host, command: Command) {
     while let Err(error) = host.propose(command.clone()).await {
-        tracing::warn!(%error, "the progress of a release is not in the registry yet");
+        tracing::warn!(%error, "the progress of a release is not in the cluster store yet");
         progress::failed(error);
         tokio::time::sleep(RETRY_PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! One release, from wherever the registry says that it is: try it, then commit and finish it, or else undo it.
+//! One release, from wherever the cluster store says that it is: try it, then commit and finish it, or else undo it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -300,7 +300,7 @@ impl<H: Host> Rollout<'_, H> {
         {
             status = ReleaseStatus::Failed;
         }
-        // The driver drops this task as soon as the registry shows the end, so the event can't follow the record.
+        // The driver drops this task as soon as the cluster store shows the end, so the event can't follow the record.
         self.emit_end(status, error.as_deref());
         self.journal.record(ReleaseProgress { machines: Some(machines), ..with_status(status, error) }).await;
         Ok(())

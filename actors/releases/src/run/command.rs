@@ -15,7 +15,7 @@ use crate::inventory::emptiest;
 use crate::machine::Role;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The lines that are reported as they appear. The registry stores them, so of further ones only the last are.
+/// The lines that are reported as they appear. The cluster store stores them, so of further ones only the last are.
 const FIRST_LINES: usize = 1_000;
 
 struct Job<'a> {

@@ -184,7 +184,7 @@ impl<F: Fleet> Run<F> {
                 else {
                     continue;
                 };
-                // Each line is a write to the registry.
+                // Each line is a write to the cluster store.
                 let quarter = Some((pull.step.clone(), pull.done_bytes * 4 / pull.total_bytes.max(1)));
                 if std::mem::replace(&mut reported, quarter.clone()) != quarter {
                     self.note(format!("{PULL_NOTE} {id} is {pull}"));

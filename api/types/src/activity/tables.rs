@@ -42,7 +42,7 @@ pub struct Changes {
 }
 
 impl Tables {
-    /// The rows of a snapshot, without links. `leader` leads the registry, and `is_silent` tells which nodes do not
+    /// The rows of a cluster view, without links. `leader` leads the cluster store, and `is_silent` tells which nodes do not
     /// answer.
     pub fn new(
         snapshot: &Snapshot,

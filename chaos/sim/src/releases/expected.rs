@@ -144,7 +144,7 @@ impl Expected {
         ensure!(volumes.all(|volume| all.insert(volume)), "a move has left a second copy of a volume");
         ensure!(
             secret(&world.facts) == self.secret,
-            "the registry has the secret {:?}",
+            "the cluster store has the secret {:?}",
             secret(&world.facts)
         );
         let mut remembered =

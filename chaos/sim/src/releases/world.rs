@@ -1,4 +1,4 @@
-//! The nodes, their Machines and the registry. The registry itself never fails; nodes lose their way to it.
+//! The nodes, their Machines and the cluster store. The cluster store itself never fails; nodes lose their way to it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

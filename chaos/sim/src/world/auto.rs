@@ -249,7 +249,7 @@ impl World {
         check_stop(id, running, own).ok()
     }
 
-    /// Resumes the first request of each queue if it waits for a start, because the edge's snapshot changed.
+    /// Resumes the first request of each queue if it waits for a start, because the edge's cluster view changed.
     pub(super) fn wake_start_waiters(&mut self, edge: NodeNumber) {
         let Some(node) = self.nodes.get(&edge) else { return };
         let Some(incarnation) = node.incarnation else { return };

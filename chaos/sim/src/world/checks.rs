@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// Checks the registry after healing. Waits until a majority of the voters follows a leader, and compares
+    /// Checks the cluster store after healing. Waits until a quorum of the voters follows a leader, and compares
     /// the views of all nodes [`CONVERGENCE_LIMIT`] later. A leader that all voters follow must stay. Until
     /// all voters follow the leader, another voter can replace it, and the wait starts again.
     pub(super) fn check_leader(&mut self) {
@@ -62,7 +62,7 @@ impl World {
             .map(|lead| FollowedLeader { by_all: lead.by_all || all == Some(lead.node_and_term), ..lead });
         if lead != self.followed_leader {
             let followed =
-                lead.map(|lead| (lead.node_and_term.0, if lead.by_all { "all" } else { "a majority" }));
+                lead.map(|lead| (lead.node_and_term.0, if lead.by_all { "all" } else { "a quorum" }));
             followed
                 .into_iter()
                 .for_each(|(leader, of)| self.note(format_args!("{of} of the voters follow {leader}")));
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// Compares the gossip views of all nodes with the true state, and with `apps` the registry views, too.
+    /// Compares the gossip views of all nodes with the true state, and with `apps` the cluster store views, too.
     pub(super) fn compare_views(&mut self, apps: bool) {
         let machines = self.nodes.values().flat_map(|node| node.machines.values());
         if machines.map(|machine| machine.since).max().is_some_and(|changed| changed + LAG > self.now()) {
@@ -120,7 +120,7 @@ impl World {
             (node.number, view)
         });
         let verdict = invariants::views_are_equal(&views.collect(), &truth);
-        self.note(format_args!("views are compared{}", if apps { ", the registry's too" } else { "" }));
+        self.note(format_args!("views are compared{}", if apps { ", the cluster store's too" } else { "" }));
         self.check(verdict);
     }
 }

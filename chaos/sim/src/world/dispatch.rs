@@ -1,4 +1,4 @@
-//! Handles one event, and the calls to gossip and the registry that result from it.
+//! Handles one event, and the calls to gossip and the cluster store that result from it.
 
 use std::sync::Arc;
 
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// Handles the calls to gossip and the registry that the event at `number` made.
+    /// Handles the calls to gossip and the cluster store that the event at `number` made.
     pub(super) fn process_registry_writes_and_gossip_changes(&mut self, number: Option<NodeNumber>) {
         let now = self.now();
         let mut later = Vec::new();
@@ -162,7 +162,7 @@ impl World {
         self.put_gossip(later);
     }
 
-    /// Applies news from gossip and the registry at a node: updates the seeds of gossip, schedules a fold,
+    /// Applies news from gossip and the cluster store at a node: updates the seeds of gossip, schedules a fold,
     /// and logs the writes that have ended.
     pub(super) fn apply_news(&mut self, number: NodeNumber) {
         let now = self.now();
@@ -180,7 +180,7 @@ impl World {
             self.fold_soon(number);
         }
         for (request, answer) in answers {
-            self.note(format_args!("registry at {number}: write {} is {answer:?}", request.0));
+            self.note(format_args!("cluster store at {number}: write {} is {answer:?}", request.0));
         }
     }
 }

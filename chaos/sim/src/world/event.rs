@@ -14,7 +14,7 @@ use crate::request::WakeReason;
 use crate::schedule::Micros;
 use crate::{gossipers, registry};
 
-/// A packet between two nodes, except those of gossip and the registry.
+/// A packet between two nodes, except those of gossip and the cluster store.
 #[derive(Debug, Clone)]
 pub(super) enum Packet {
     Ping(Micros),
@@ -137,7 +137,7 @@ pub(super) enum Event {
         not_before: Micros,
         since: Micros,
     },
-    /// A node folds new facts into its snapshot.
+    /// A node folds new facts into its cluster view.
     Fold(NodeNumber, u64),
     Probe(NodeNumber, u64),
     /// A Machine has finished serving a request, which the second number names.

@@ -1,4 +1,4 @@
-//! Folds snapshots from gossip and the registry, and fetches missing configurations.
+//! Folds cluster views from gossip and the cluster store, and fetches missing configurations.
 
 use std::sync::Arc;
 

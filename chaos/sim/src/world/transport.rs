@@ -1,4 +1,4 @@
-//! Transport of packets between nodes, except those of gossip and the registry.
+//! Transport of packets between nodes, except those of gossip and the cluster store.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What a check of the DNS records of a host name has found. The registry stores these results.
+//! What a check of the DNS records of a host name has found. The cluster store stores these results.
 
 use serde::{Deserialize, Serialize};
 

@@ -16,7 +16,7 @@ use crate::id::{AppId, AppName, NetworkId, NetworkName, OrgId, OrgSlug};
 impl Facts {
     /// Whether an app was destroyed. These facts must be at least as new as the caller's knowledge of the app.
     pub fn is_destroyed_app(&self, app: AppId) -> bool {
-        // An app that is older than the cluster was never in this registry. The cluster was created again on a
+        // An app that is older than the cluster was never in this cluster store. The cluster was created again on a
         // disk that still had Machines of the old cluster, and these may be the only copy of their data.
         let is_of_this_cluster =
             self.settings().is_some_and(|settings| settings.cluster.timestamp_ms() <= app.0.timestamp_ms());

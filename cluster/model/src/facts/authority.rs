@@ -14,12 +14,12 @@ use super::types::hostnames::AppAuthority;
 use super::{Facts, Outcome};
 
 impl Facts {
-    /// The authority for apps; `None` until the registry's leader has created it.
+    /// The authority for apps; `None` until the cluster store's leader has created it.
     pub fn app_authority(&self) -> Option<&Arc<AppAuthority>> {
         self.app_authority.as_ref()
     }
 
-    /// The authority for private names; `None` until the registry's leader has created it.
+    /// The authority for private names; `None` until the cluster store's leader has created it.
     pub fn private_authority(&self) -> Option<&Arc<AppAuthority>> {
         self.private_authority.as_ref()
     }

@@ -1,4 +1,4 @@
-//! Pending ACME challenges (RFC 8555 section 8). They are stored in the registry, so that any node can
+//! Pending ACME challenges (RFC 8555 section 8). They are stored in the cluster store, so that any node can
 //! respond to the certificate authority, whichever node orders the certificate.
 //!
 //! For DNS-01, a customer creates one permanent delegation: `_acme-challenge.<host>` is a CNAME of

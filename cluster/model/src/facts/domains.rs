@@ -1,4 +1,4 @@
-//! Ownership of host names and the progress of their certificates. Both are stored in the registry, so that
+//! Ownership of host names and the progress of their certificates. Both are stored in the cluster store, so that
 //! any node can continue the work of another one.
 //!
 //! Until it is proven that a host name belongs to its app, requests on shared addresses are not routed by

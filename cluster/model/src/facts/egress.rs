@@ -1,7 +1,7 @@
 //! Static egress addresses: the addresses from which Machines connect to other hosts. An app has them in pairs of
 //! IPv4 and IPv6. Each pair belongs to the node on whose host the addresses are configured.
 //!
-//! The registry stores which pair each Machine uses, so that a Machine's pair does not change when the app gets more
+//! The cluster store stores which pair each Machine uses, so that a Machine's pair does not change when the app gets more
 //! pairs or more Machines.
 //!
 //! Source: `networking/egress-ips` of `superfly/docs`.

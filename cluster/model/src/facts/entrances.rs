@@ -1,7 +1,7 @@
 //! Where clients reach the nodes, and so the apps: the one table of addresses that the API, DNS, certificates and the
 //! edge read.
 //!
-//! The registry stores placeholders while a cluster has no addresses of its own. A testbed maps them to local ports.
+//! The cluster store stores placeholders while a cluster has no addresses of its own. A testbed maps them to local ports.
 //! On servers, the servers' addresses take the place of the shared placeholder, and the others lead nowhere.
 
 use std::collections::BTreeSet;

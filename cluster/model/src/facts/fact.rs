@@ -1,4 +1,4 @@
-//! The facts of the registry, and the keys under which they are stored.
+//! The facts of the cluster store, and the keys under which they are stored.
 
 use std::net::{IpAddr, Ipv4Addr};
 

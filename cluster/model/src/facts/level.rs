@@ -1,7 +1,7 @@
 //! The format level: which kinds of facts and commands every node of the cluster can read.
 //!
 //! All nodes apply the same log, so a node that does not know a command would have to stop. Every kind of
-//! command therefore belongs to a level, and the registry only accepts it once the cluster has reached that
+//! command therefore belongs to a level, and the cluster store only accepts it once the cluster has reached that
 //! level. The level rises when all nodes run a binary that can read the next one. It never falls.
 //!
 //! Changed rules follow the same principle. When a rule of [`Facts::apply`] changes, the old rule still
@@ -31,7 +31,7 @@ pub const EVENTS_LEVEL: u32 = 4;
 const LARGE_CLUSTER_LEVEL: u32 = 4;
 /// The level from which all nodes store and run images.
 pub const IMAGES_LEVEL: u32 = 3;
-/// The level from which the registry has releases, and nodes start standby and scheduled Machines.
+/// The level from which the cluster store has releases, and nodes start standby and scheduled Machines.
 pub const RELEASES_LEVEL: u32 = 3;
 /// The level from which a cluster has backups, replaces its keys, and limits tokens.
 pub const OPERATIONS_LEVEL: u32 = 3;
@@ -47,7 +47,7 @@ impl Facts {
 }
 
 impl Command {
-    /// The lowest level at which the registry accepts this kind of command.
+    /// The lowest level at which the cluster store accepts this kind of command.
     pub fn level(&self) -> u32 {
         match self {
             Self::Init { .. }
@@ -156,7 +156,7 @@ impl Facts {
     }
 }
 
-/// The format level from which the registry has these facts.
+/// The format level from which the cluster store has these facts.
 pub const TENANCY_LEVEL: u32 = 3;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests of the registry's state machine: organizations, apps, addresses, nodes and stored outcomes.
+//! Tests of the cluster store's state machine: organizations, apps, addresses, nodes and stored outcomes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,4 +1,4 @@
-//! Volumes: directories on a node for the files of Machines. The registry stores which node has which volume.
+//! Volumes: directories on a node for the files of Machines. The cluster store stores which node has which volume.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -22,7 +22,7 @@ fn registry(apps: &[u128]) -> Arc<Facts> {
     registry_with(apps, 0, &[])
 }
 
-/// A registry that has assigned the node numbers up to `assigned` and removed these nodes.
+/// A cluster store that has assigned the node numbers up to `assigned` and removed these nodes.
 fn registry_with(apps: &[u128], assigned: u32, removed: &[u32]) -> Arc<Facts> {
     let app = |app: &u128| testing::create_app(AppId(Ulid(*app)), &format!("app-{app}"));
     let mut commands: Vec<Command> = apps.iter().map(app).collect();
@@ -189,7 +189,7 @@ fn removed_node_is_gone_even_if_gossip_reports_it() {
         &Snapshot::default(),
         Changes {
             registry: Some((1, registry_of_two(&[]))),
-            // Gossip reports node 3 before the registry does.
+            // Gossip reports node 3 before the cluster store does.
             nodes: (1..4).map(|n| node(n, 1, true, vec![record(u64::from(n), 1, 7, true)])).collect(),
             ..Changes::default()
         },
@@ -235,7 +235,7 @@ fn late_configuration_is_added_to_its_machines() {
 enum Step {
     Node(u32, bool, Vec<(u64, u128, u8, bool)>),
     Registry(Vec<u128>),
-    /// The registry assigns the next node number.
+    /// The cluster store assigns the next node number.
     Admit,
     Remove(u32),
     Config(u8),
@@ -258,7 +258,7 @@ type Contents = (
     Vec<(AppId, Vec<(MachineId, NodeNumber, Arc<MachineRecord>, bool)>)>,
 );
 
-/// The nodes and apps of a snapshot with their Machines, without the times at which changes arrived.
+/// The nodes and apps of a cluster view with their Machines, without the times at which changes arrived.
 fn contents(snapshot: &Snapshot) -> Contents {
     let nodes = snapshot.nodes.iter().map(|(number, node)| {
         let machines = node.machines.values().map(|m| (Arc::clone(&m.record), m.config.is_some()));

@@ -32,7 +32,7 @@ pub enum JoinRefusal {
     /// The refusal is permanent: the same request would be refused again.
     #[error("{0}")]
     Final(String),
-    /// The registry reached no majority or did not answer in time. The new node can retry the same request,
+    /// The cluster store reached no quorum or did not answer in time. The new node can retry the same request,
     /// at this member or another.
     #[error("{0}")]
     NotNow(String),
@@ -47,7 +47,7 @@ pub struct JoinReply {
     pub certificate: Vec<u8>,
     /// The certificate of the cluster's authority, in DER.
     pub authority: Vec<u8>,
-    /// The key that encrypts secrets in the registry: 32 bytes.
+    /// The key that encrypts secrets in the cluster store: 32 bytes.
     pub data_key: Vec<u8>,
     /// Nodes that the new node can connect to immediately.
     pub peers: Vec<(NodeNumber, SocketAddr)>,

@@ -20,9 +20,9 @@ pub enum Query {
     Api(ApiCall),
     /// The configuration with this hash, as JSON. The answer is empty if the hash is unknown.
     Config(ConfigHash),
-    /// A Raft message or a proposal for the Raft leader, in the registry's own encoding.
+    /// A Raft message or a proposal for the Raft leader, in the cluster store's own encoding.
     Registry(#[serde(with = "codec::byte_string")] Vec<u8>),
-    /// The receiving node's gossip version and applied registry index. The answer is a [`NodeVersions`].
+    /// The receiving node's gossip version and applied cluster store index. The answer is a [`NodeVersions`].
     Version,
     /// The node answers when it has seen all these versions, or after a timeout.
     Barrier(Vec<NodeVersions>),
@@ -60,8 +60,8 @@ pub enum Query {
     /// The challenge for a host name that the asking edge does not know. The answer is a
     /// [`Challenge`](crate::facts::Challenge), or empty if there is none.
     Challenge(HostName),
-    /// The address at which the asking node listens, according to the registry. The answer is a
-    /// [`SocketAddr`](std::net::SocketAddr), or empty if the registry does not know the node.
+    /// The address at which the asking node listens, according to the cluster store. The answer is a
+    /// [`SocketAddr`](std::net::SocketAddr), or empty if the cluster store does not know the node.
     ListenAddress,
     /// The newest format level that the node's binary reads, as a `u32`. Binaries of the first version do
     /// not know this query and answer with an error.
@@ -196,7 +196,7 @@ pub struct NodeVersions {
     pub generation: u64,
     /// Version of the node's gossip state.
     pub version: u64,
-    /// Index of the last registry entry that the node applied.
+    /// Index of the last cluster store entry that the node applied.
     pub applied: u64,
 }
 

@@ -1,6 +1,6 @@
 //! Chooses the node that decides on starts and stops for an app in a region, by rendezvous hashing.
 //!
-//! Every node computes the result from its own snapshot, so nodes with equal snapshots agree. When a node
+//! Every node computes the result from its own cluster view, so nodes with equal cluster views agree. When a node
 //! joins or leaves, only the apps that this node decides for move. Two nodes that both decide for an app do
 //! no harm, because the nodes of the Machines check every decision again.
 

@@ -1,4 +1,4 @@
-//! Tests of autostop and autostart, on plain values and on small snapshots.
+//! Tests of autostop and autostart, on plain values and on small cluster views.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -125,7 +125,7 @@ pub struct WakeRequest<'a> {
 /// The data that a decision is based on.
 #[derive(Clone, Copy)]
 pub struct WakeContext<'a> {
-    /// The edge's snapshot of the cluster.
+    /// The edge's cluster view.
     pub snapshot: &'a Snapshot,
     /// The edge's own node.
     pub node: NodeNumber,

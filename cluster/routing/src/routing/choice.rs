@@ -19,7 +19,7 @@ use crate::{balance, queue};
 const RESTART_PAUSE: Duration = Duration::from_millis(20);
 
 impl<S: EdgeResources> Routing<S> {
-    /// Makes one routing decision from the current snapshot, and requests the start of a Machine if one is needed.
+    /// Makes one routing decision from the current cluster view, and requests the start of a Machine if one is needed.
     pub(super) fn choose(&mut self, inputs: &RoutingInputs<'_, S>, rng: &mut impl Random) -> Choice {
         // If the previous decision scheduled a retry of the same Machine, first wait out the delay before that retry.
         if let Some(pause) = self.take_pause() {

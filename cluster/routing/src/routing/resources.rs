@@ -29,7 +29,7 @@ pub struct RoutingInputs<'a, S> {
     /// Shared state: queues, retry budgets, starts and the replay cache.
     pub shared: &'a S,
     pub node: NodeNumber,
-    /// Whether the edge's own node is draining. Its Machines admit no requests then, and the snapshot may not
+    /// Whether the edge's own node is draining. Its Machines admit no requests then, and the cluster view may not
     /// show the drain yet.
     pub is_draining: bool,
     /// The time of the decision.

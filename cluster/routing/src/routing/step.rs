@@ -94,7 +94,7 @@ pub enum Wait {
     Turn {
         /// When the wait times out.
         until: Instant,
-        /// Whether a new snapshot also ends the wait, since it may contain the Machine that is being started.
+        /// Whether a new cluster view also ends the wait, since it may contain the Machine that is being started.
         or_snapshot_change: bool,
     },
 }
@@ -102,7 +102,7 @@ pub enum Wait {
 /// How a wait ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Woken {
-    /// It is the request's turn, or there is a new snapshot for which it waited.
+    /// It is the request's turn, or there is a new cluster view for which it waited.
     Turn,
     TimedOut,
 }

@@ -192,9 +192,9 @@ impl Peer {
         let expected = self.registered_key_hash();
         if peer_identity.number != self.number || expected.is_some_and(|hash| hash != peer_identity.key_hash)
         {
-            connection.close(NOT_A_MEMBER, b"another key than the registry's");
-            serve::record_refusal(shared, address, "it answers with another key than the registry's");
-            return Err("it answers with another key than the registry's".into());
+            connection.close(NOT_A_MEMBER, b"another key than the cluster store's");
+            serve::record_refusal(shared, address, "it answers with another key than the cluster store's");
+            return Err("it answers with another key than the cluster store's".into());
         }
         let conn = Conn::new(
             connection,

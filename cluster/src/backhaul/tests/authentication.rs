@@ -101,7 +101,7 @@ async fn unauthenticated_connections_are_refused_and_counted() {
     assert!(matches!(foreign_authority, quinn::ConnectionError::ConnectionClosed(_)), "{foreign_authority}");
     eventually(|| a.backhaul.counts().refused_connections, |count| *count == 2).await;
 
-    // Signed by the authority, but the registry has another key for this number.
+    // Signed by the authority, but the cluster store has another key for this number.
     let other_key = refusal_reason(&cluster, client(&cluster.authority, Some(&cluster.identity(2)))).await;
     assert!(other_key.to_string().contains("another key"), "{other_key}");
     let same_number = refusal_reason(&cluster, client(&cluster.authority, Some(&cluster.identity(1)))).await;
@@ -110,7 +110,7 @@ async fn unauthenticated_connections_are_refused_and_counted() {
 
     assert_eq!(a.echo(2, "x").await.unwrap(), "\u{1}x");
     assert_eq!(b.echo(1, "x").await.unwrap(), "\u{2}x");
-    // A node with a valid certificate that this registry does not list yet, because it is behind.
+    // A node with a valid certificate that this cluster store does not list yet, because it is behind.
     let identity = cluster.identity(3);
     let c = cluster.start(identity, |_| {});
     c.backhaul.set_peers(&cluster.peers);

@@ -14,7 +14,7 @@ fn config_entry(image: &str) -> (ConfigHash, Bytes) {
     (hash_of(&json), json)
 }
 
-/// A snapshot with one Machine for each configuration.
+/// A cluster view with one Machine for each configuration.
 fn snapshot_using(hashes: &[ConfigHash]) -> Snapshot {
     let records = (1..).zip(hashes).map(|(id, hash)| MachineRecord { config: *hash, ..testing::record(id) });
     let nodes = vec![testing::facts(testing::node(1, "iad"), 1, records)];

@@ -51,7 +51,7 @@ impl Appends {
         let is_repeated =
             |(last, at): (Heartbeat, Instant)| Some(last) == heartbeat && at.elapsed() < LEARNER_PAUSE;
         if self.accepted.is_some_and(is_repeated) && link.is_quiet_learner() {
-            // The answers of learners count for no majority.
+            // The answers of learners count for no quorum.
             return Ok(AppendEntriesResponse::Success);
         }
         self.accepted = None;

@@ -16,8 +16,8 @@ pub struct ElectionGuard {
     /// The number of consecutive silent checks after which the voter may start an election.
     silent_limit: u32,
     leader_messages: u64,
-    /// The number of consecutive checks without a message from a leader while a majority was
-    /// reachable. Without a majority, the voter itself may be disconnected.
+    /// The number of consecutive checks without a message from a leader while a quorum was
+    /// reachable. Without a quorum, the voter itself may be disconnected.
     silent: u32,
 }
 
@@ -51,7 +51,7 @@ mod tests {
         let mut voter = ElectionGuard::new(Duration::from_millis(1_200));
         let all = Some((3, 3));
         assert_eq!([(); 5].map(|()| voter.check(0, all)), [false, false, false, false, true]);
-        assert!(!voter.check(0, Some((1, 3))), "without a majority an election would only raise the term");
+        assert!(!voter.check(0, Some((1, 3))), "without a quorum an election would only raise the term");
         let some = Some((2, 3));
         let decisions = [(); 5].map(|()| voter.check(0, some));
         assert_eq!(

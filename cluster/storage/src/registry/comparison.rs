@@ -1,4 +1,4 @@
-//! Compares this node's registry with those of the other nodes, and keeps its [`Standing`].
+//! Compares this node's cluster store with those of the other nodes, and keeps its [`Standing`].
 //!
 //! After a start the node asks all others how far their logs reach, before it takes part in an election. From then on
 //! it asks the leader regularly for its last entry and the digest of its facts.
@@ -39,7 +39,7 @@ const LEND_TIMEOUT: Duration = Duration::from_secs(600);
 /// The format level from which every node answers [`Request::Report`].
 const REPORT_LEVEL: u32 = 3;
 
-/// The parts of a registry that reports are made of and compared with. Clones share them.
+/// The parts of a cluster store that reports are made of and compared with. Clones share them.
 #[derive(Clone)]
 pub(super) struct Comparison {
     pub(super) raft: Raft,
@@ -81,7 +81,7 @@ impl Comparison {
         self.standing.borrow().current_at.map(|at| clock::now().saturating_duration_since(at))
     }
 
-    /// Records when a majority last followed this node, if it leads. Returns whether it does.
+    /// Records when a quorum last followed this node, if it leads. Returns whether it does.
     fn confirm_as_leader(&self, view: &RaftView, applied: &AppliedLog) -> bool {
         // A new leader has applied the entries of earlier ones once it has applied one of its own.
         let leads = view.leads && applied.last().is_some_and(|last| last.leader_id == view.vote.leader_id);
@@ -209,7 +209,7 @@ impl Comparison {
                 loop {
                     match ask(&link, SURVEY_TIME).await {
                         Ok(report) => return (node, report),
-                        Err(error) => tracing::debug!(%error, "a node has not reported its registry yet"),
+                        Err(error) => tracing::debug!(%error, "a node has not reported its cluster store yet"),
                     }
                     sleep(pause).await;
                     pause *= 2;
@@ -224,7 +224,7 @@ impl Comparison {
     async fn borrow_from(&self, node: Id, term: u64) {
         tracing::warn!(
             node,
-            "this node's registry is an older copy; it takes the missing changes from another node"
+            "this node's cluster store is an older copy; it takes the missing changes from another node"
         );
         let request = Request::Lend(Vote::new_committed(term, node));
         if let Err(error) = self.links.to(node).call(&request, LEND_TIMEOUT).await {
@@ -275,7 +275,7 @@ impl Comparison {
         let report = match ask(&self.links.to(node), patience).await {
             Ok(report) => report,
             Err(error) => {
-                tracing::debug!(%error, "this node's registry was not confirmed");
+                tracing::debug!(%error, "this node's cluster store was not confirmed");
                 return false;
             }
         };

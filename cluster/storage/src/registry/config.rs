@@ -1,4 +1,4 @@
-//! The configuration of a registry, and why one may fail to open.
+//! The configuration of a cluster store, and why one may fail to open.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use openraft::{Config, SnapshotPolicy};
 use skein_model::NodeNumber;
 
-/// The configuration of a registry. [`RegistryConfig::new`] has the values for a real cluster.
+/// The configuration of a cluster store. [`RegistryConfig::new`] has the values for a real cluster.
 #[derive(Debug, Clone)]
 pub struct RegistryConfig {
     /// This node's number. A number must never be used again with an empty file: the leader would
@@ -57,7 +57,7 @@ impl RegistryConfig {
         }
     }
 
-    /// How long writes wait for a majority that does not answer and cannot be reached before they are
+    /// How long writes wait for a quorum that does not answer and cannot be reached before they are
     /// refused. Two heartbeats may get lost; openraft sends one every 1.5 intervals.
     pub(super) fn majority_grace(&self) -> Duration {
         self.election.1.max(self.heartbeat * 4)
@@ -83,28 +83,28 @@ impl RegistryConfig {
     }
 }
 
-/// Why a registry could not be opened.
+/// Why a cluster store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     /// Another process has the file open.
-    #[error("another node runs in this data directory: it has the registry {0}")]
+    #[error("another node runs in this data directory: it has the cluster store {0}")]
     InUse(PathBuf),
     /// The file cannot be opened: the permissions do not allow it, or the file is damaged.
     #[error(
-        "cannot open the registry {path}: {reason}; if the file is damaged, put a copy of the file back, or run \
+        "cannot open the cluster store {path}: {reason}; if the file is damaged, put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
     Open { path: PathBuf, reason: String },
     /// The file is missing, and the configuration does not allow a new one.
     #[error(
-        "the registry {path} is gone, and with it what node {node} has agreed to; put a copy of the file back, or run \
+        "the cluster store {path} is gone, and with it what node {node} has agreed to; put a copy of the file back, or run \
          `skein node remove NODE` at another node and then let this node join again with an empty data directory; \
          a node that was alone begins a new cluster there"
     )]
     Missing { path: PathBuf, node: NodeNumber },
     /// The file is an older copy, and no other node exists that could have the missing entries.
     #[error(
-        "the registry {path} is an older copy: it ends with entry {stored}, and this node has confirmed entry \
+        "the cluster store {path} is an older copy: it ends with entry {stored}, and this node has confirmed entry \
          {confirmed}; put a newer copy back, or give up the later changes with `skein node recover --accept-copy`"
     )]
     Restored {
@@ -115,7 +115,7 @@ pub enum RegistryError {
         confirmed: u64,
     },
     /// The file belongs to a node with another number.
-    #[error("the registry {path} belongs to node {owner}, this is node {node}")]
+    #[error("the cluster store {path} belongs to node {owner}, this is node {node}")]
     OtherNode {
         path: PathBuf,
         /// The number of the node that the file belongs to.
@@ -123,9 +123,9 @@ pub enum RegistryError {
         node: NodeNumber,
     },
     /// The configuration is invalid; the message names the values.
-    #[error("the registry's configuration: {0}")]
+    #[error("the cluster store's configuration: {0}")]
     Config(String),
     /// openraft did not start, or [`Recovery`](super::Recovery) failed.
-    #[error("the registry did not start: {0}")]
+    #[error("the cluster store did not start: {0}")]
     Start(String),
 }

@@ -1,4 +1,4 @@
-//! The registry's file: a redb database with the tables `log`, `meta` and `kv`.
+//! The cluster store's file: a redb database with the tables `log`, `meta` and `kv`.
 //!
 //! A single thread carries out all writes in order, so async tasks never block on a write. Synced
 //! writes (vote, log, snapshot) are on the disk when their reply arrives. Unsynced writes (applied
@@ -60,11 +60,11 @@ const MAX_BATCH: usize = 64;
 /// Why the file could not be read or written.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum DiskError {
-    #[error("the registry's disk failed: {0}")]
+    #[error("the cluster store's disk failed: {0}")]
     Failed(String),
-    #[error("the registry is shut down")]
+    #[error("the cluster store is shut down")]
     Closed,
-    #[error("row {key} of the registry's table {table:?}: {cause}")]
+    #[error("row {key} of the cluster store's table {table:?}: {cause}")]
     Row { table: &'static str, key: String, cause: CodecError },
 }
 
@@ -256,7 +256,7 @@ impl Writer {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "the registry's file cannot be written, so this node's registry has stopped; check the disk \
+                    "the cluster store's file cannot be written, so this node's cluster store has stopped; check the disk \
                      and restart the node"
                 );
                 self.failed = Some(error.clone());

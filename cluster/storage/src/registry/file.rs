@@ -1,4 +1,4 @@
-//! Opens the registry's file and its mark.
+//! Opens the cluster store's file and its mark.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const OWNER: Meta<u32> = Meta::new("node");
 /// The id that the file got when it was created.
 const FILE_ID: Meta<Ulid> = Meta::new("file");
 
-/// Opens or creates the registry of `node`.
+/// Opens or creates the cluster store of `node`.
 pub(super) async fn open(path: PathBuf, node: NodeNumber) -> Result<(Log, StateMachine), RegistryError> {
     let (disk, state_machine) = on_thread(&path, move |path| load(path, node)).await?;
     let file = file_id(&disk, node).await.map_err(|error| failed(&path, error))?;

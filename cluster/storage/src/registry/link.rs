@@ -1,4 +1,4 @@
-//! Sends messages to the registry of another node, and remembers which nodes have answered this node as their leader.
+//! Sends messages to the cluster store of another node, and remembers which nodes have answered this node as their leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,7 +22,7 @@ use skein_cluster::BoxFuture;
 /// The timeout of an append, besides the time for its bytes: a round trip and a write to the follower's disk.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Sends messages to the registries of other nodes. A node uses backhaul; tests use function calls.
+/// Sends messages to the cluster stores of other nodes. A node uses backhaul; tests use function calls.
 pub trait RaftTransport: Send + Sync + 'static {
     /// Passes `message` to [`RaftRegistry::handle`](super::RaftRegistry::handle) on node `to`.
     /// Returns the answer, or the reason why there is none within `timeout`.
@@ -85,7 +85,7 @@ impl Links {
         Link { links: self.clone(), target }
     }
 
-    /// The latest time at which a majority of each set of voters still followed this node's `vote`. No other leader has
+    /// The latest time at which a quorum of each set of voters still followed this node's `vote`. No other leader has
     /// committed an entry before that time.
     pub(super) fn led_at(&self, vote: Vote<Id>, quorums: &[BTreeSet<Id>], now: Instant) -> Option<Instant> {
         let followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -184,7 +184,7 @@ impl Link {
         let mut followers = self.links.followers.lock().unwrap_or_else(PoisonError::into_inner);
         let follower = followers.entry(self.target).or_insert(Follower { file_id, accepted: None });
         if follower.file_id != file_id {
-            let reason = "its registry's file is not the one it had; it must join again as a new node";
+            let reason = "its cluster store's file is not the one it had; it must join again as a new node";
             tracing::warn!(node = self.target, reason);
             return Err(self.error(reason));
         }

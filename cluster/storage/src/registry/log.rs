@@ -22,7 +22,7 @@ use super::types::{Entry, Id, Types, disk_failed};
 pub(super) const VOTE: Meta<Vote<Id>> = Meta::new("vote");
 /// The last entry that was purged from the log.
 pub(super) const PURGED: Meta<LogId<Id>> = Meta::new("purged");
-const ENTRY: Format<Entry> = Format::new("entry of the registry's log");
+const ENTRY: Format<Entry> = Format::new("entry of the cluster store's log");
 
 /// How often a purge that waits for a snapshot checks whether the disk has failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
-//! Remembers outside the registry's file what this node has confirmed to others: its vote and the end of its log.
+//! Remembers outside the cluster store's file what this node has confirmed to others: its vote and the end of its log.
 //!
-//! Raft is safe only if a node never forgets either. A restored copy of the registry's file has forgotten both, and
-//! only a record outside that file can show it. The mark is written after the registry's file and synced later, so it
+//! Raft is safe only if a node never forgets either. A restored copy of the cluster store's file has forgotten both, and
+//! only a record outside that file can show it. The mark is written after the cluster store's file and synced later, so it
 //! can be older than the log, but never newer unless the file was replaced.
 
 use std::fs::File;
@@ -25,12 +25,12 @@ use skein_cluster::identity::sha256;
 const FILE_BYTES: usize = 128;
 /// The length of the SHA-256 hash with which the file begins.
 const HASH_BYTES: usize = 32;
-const FORMAT: Format<Confirmed> = Format::new("mark of the registry");
+const FORMAT: Format<Confirmed> = Format::new("mark of the cluster store");
 
 /// What a node has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Confirmed {
-    /// The id of the registry's file. The mark of another file means nothing for this one.
+    /// The id of the cluster store's file. The mark of another file means nothing for this one.
     pub(super) file: Ulid,
     pub(super) vote: Vote<Id>,
     pub(super) last: Option<LogId<Id>>,
@@ -41,13 +41,13 @@ pub(super) struct Confirmed {
 /// The end of the log, beside what the node has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LogEnd {
-    /// The last entry that the registry's file has.
+    /// The last entry that the cluster store's file has.
     pub(super) stored: Option<LogId<Id>>,
     pub(super) confirmed: Confirmed,
 }
 
 impl LogEnd {
-    /// Combines what the registry's file shows with the mark that was found beside it.
+    /// Combines what the cluster store's file shows with the mark that was found beside it.
     fn new(in_file: Confirmed, marked: Option<Confirmed>) -> Self {
         let marked = marked.filter(|marked| marked.file == in_file.file).unwrap_or(in_file);
         let mut end = Self { stored: None, confirmed: marked };
@@ -105,7 +105,7 @@ struct MarkFile {
 }
 
 impl Mark {
-    /// Reads the mark of the registry at `registry`, whose file shows `in_file`. This blocks.
+    /// Reads the mark of the cluster store at `registry`, whose file shows `in_file`. This blocks.
     pub(super) fn open(registry: &Path, in_file: Confirmed) -> io::Result<Self> {
         let path = registry.with_extension("mark");
         let marked = match std::fs::read(&path) {
@@ -131,7 +131,7 @@ impl Mark {
         self.0.end()
     }
 
-    /// Changes the mark and writes it. A failure is only logged: an older mark still holds, and the registry must not
+    /// Changes the mark and writes it. A failure is only logged: an older mark still holds, and the cluster store must not
     /// stop because of it.
     pub(super) async fn change(&self, change: impl FnOnce(&mut LogEnd)) {
         change(&mut self.0.end.lock().unwrap_or_else(PoisonError::into_inner));
@@ -180,7 +180,7 @@ impl MarkFile {
         let had_failed = self.has_failed.swap(result.is_err(), Ordering::Relaxed);
         if let (Err(error), false) = (result, had_failed) {
             let path = self.path.display();
-            tracing::warn!(%path, %error, "this file, by which a restored registry is recognized, can't be written");
+            tracing::warn!(%path, %error, "this file, by which a restored cluster store is recognized, can't be written");
         }
     }
 }

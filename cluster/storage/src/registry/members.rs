@@ -3,7 +3,7 @@
 //! Every admitted node starts as a learner. A cluster of one or two nodes has one voter, because
 //! with two voters the loss of either would stop all writes. From three nodes on, the first nodes
 //! that have caught up become voters. A removed node loses its leadership and its membership. A
-//! voter that is unreachable or far behind for long is replaced by a learner while a majority of the
+//! voter that is unreachable or far behind for long is replaced by a learner while a quorum of the
 //! voters is neither.
 
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ use skein_clock as clock;
 
 /// The number of log entries that a node may lack without being far behind.
 const MAX_LAG: u64 = 100;
-/// The timeout of a membership change. Without a majority a change would never end.
+/// The timeout of a membership change. Without a quorum a change would never end.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a failed change is retried, and the longest interval between two checks.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -108,7 +108,7 @@ fn next(view: &RaftView, inputs: &MembershipInputs<'_>) -> Option<MembershipChan
 
 /// Returns the set of voters that the cluster should have.
 fn voters(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<Id>) -> BTreeSet<Id> {
-    // Without a majority of the current voters, a change could not be committed.
+    // Without a quorum of the current voters, a change could not be committed.
     let reached = view.voters.iter().filter(|id| inputs.is_current(view, **id)).count();
     let majority = reached * 2 > view.voters.len();
     if inputs.leaving {
@@ -168,7 +168,7 @@ pub(super) struct MembershipTask {
 }
 
 impl MembershipTask {
-    /// Runs until cancelled. Returns an error once the registry has stopped.
+    /// Runs until cancelled. Returns an error once the cluster store has stopped.
     pub(super) async fn run(self, cancel: CancellationToken) -> Result<(), String> {
         let running = Arc::clone(&self.running);
         let _running = running.lock().await;
@@ -211,7 +211,7 @@ impl MembershipTask {
     /// Applies changes of the facts and metrics to the membership. Returns the reason why it cannot
     /// continue.
     async fn follow(mut self) -> String {
-        const GONE: &str = "the registry is gone";
+        const GONE: &str = "the cluster store is gone";
         let mut metrics = self.raft.metrics();
         let mut absences = Absences::default();
         loop {
@@ -219,7 +219,7 @@ impl MembershipTask {
             metrics.mark_unchanged();
             let view = RaftView::of(&metrics);
             if let Some(reason) = view.stopped {
-                return format!("the registry has stopped: {reason}");
+                return format!("the cluster store has stopped: {reason}");
             }
             let quiet_learners =
                 if view.leads && state.is_large_cluster() { view.learners.clone() } else { BTreeSet::new() };
@@ -304,7 +304,7 @@ async fn rest_while_learner(raft: &Raft) {
 /// Takes a step. Returns whether it is done and visible in the metrics, so that the next step can
 /// follow at once.
 async fn apply_step(raft: &Raft, view: &RaftView, step: &MembershipChange) -> bool {
-    tracing::debug!(?step, "the registry's members change");
+    tracing::debug!(?step, "the cluster store's members change");
     let change = async {
         let changed = match step {
             MembershipChange::AddLearners(ids) => {
@@ -332,11 +332,11 @@ async fn apply_step(raft: &Raft, view: &RaftView, step: &MembershipChange) -> bo
         Ok(Ok(done)) => done,
         Ok(Err(error)) => {
             let error: String = error;
-            tracing::info!(?step, error, "a change of the registry's members is postponed");
+            tracing::info!(?step, error, "a change of the cluster store's members is postponed");
             false
         }
         Err(_) => {
-            tracing::warn!(?step, "a change of the registry's members takes too long");
+            tracing::warn!(?step, "a change of the cluster store's members takes too long");
             false
         }
     }

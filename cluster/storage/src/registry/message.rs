@@ -1,4 +1,4 @@
-//! The messages between the registries of different nodes. They are encoded with core's codec and
+//! The messages between the cluster stores of different nodes. They are encoded with core's codec and
 //! sent as `Query::Registry`. New kinds are added at the end of their enum.
 
 use bytes::Bytes;
@@ -45,8 +45,8 @@ pub(super) enum Response {
 }
 
 skein_model::formats! {
-    Request: "message of the registry",
-    Response: "answer of the registry",
+    Request: "message of the cluster store",
+    Response: "answer of the cluster store",
 }
 
 /// One part of a snapshot. The parts must arrive in order; otherwise the transfer fails.

@@ -1,4 +1,4 @@
-//! The parts of a node's registry.
+//! The parts of a node's cluster store.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -16,7 +16,7 @@ use super::state_machine::Published;
 use super::types::Raft;
 use skein_entropy::Entropy;
 
-/// A node's registry. Clones share it.
+/// A node's cluster store. Clones share it.
 #[derive(Clone)]
 pub struct RaftRegistry(pub(super) Arc<Inner>);
 
@@ -31,7 +31,7 @@ pub(super) struct Inner {
     pub(super) snapshot_receiver: SnapshotReceiver,
     pub(super) disk: Arc<Disk>,
     pub(super) comparison: Comparison,
-    /// The id that the registry's file got when it was created.
+    /// The id that the cluster store's file got when it was created.
     pub(super) file_id: Ulid,
     /// The number of append requests accepted from leaders.
     pub(super) leader_messages: Arc<AtomicU64>,

@@ -1,7 +1,7 @@
-//! Writes to the registry: finds the leader, retries, and enforces a timeout.
+//! Writes to the cluster store: finds the leader, retries, and enforces a timeout.
 //!
-//! A write in openraft never returns on a leader that has lost its majority, and a node may know a
-//! dead leader for several seconds. Each attempt is therefore bounded and ends when the majority
+//! A write in openraft never returns on a leader that has lost its quorum, and a node may know a
+//! dead leader for several seconds. Each attempt is therefore bounded and ends when the quorum
 //! stops answering. Retries are safe because a request id is carried out only once.
 
 use std::sync::PoisonError;
@@ -40,7 +40,7 @@ pub enum ProposeError {
     /// Too few voters can be reached. Existing facts stay readable, and the command may still be
     /// carried out once the voters are back.
     #[error(
-        "only {reached} of the registry's {voters} voters are reached: names and addresses can't be allocated or \
+        "only {reached} of the cluster store's {voters} voters are reached: names and addresses can't be allocated or \
          released; existing apps keep running; if the others are lost for good, see `skein node recover --help`"
     )]
     NoMajority { reached: usize, voters: usize },
@@ -57,16 +57,16 @@ pub enum ProposeError {
         level: u32,
     },
     /// No leader accepted the command in time. It may still be carried out.
-    #[error("the registry did not answer in time")]
+    #[error("the cluster store did not answer in time")]
     Timeout,
     /// The disk of this node is full. The command may still be carried out once there is room.
     #[error(
-        "the disk of this node's registry is full; free some disk space, then the node continues without a restart"
+        "the disk of this node's cluster store is full; free some disk space, then the node continues without a restart"
     )]
     DiskFull,
-    /// The registry of this node or of the leader has stopped: it was shut down, or its disk
+    /// The cluster store of this node or of the leader has stopped: it was shut down, or its disk
     /// failed.
-    #[error("the registry has stopped: {0}")]
+    #[error("the cluster store has stopped: {0}")]
     Stopped(String),
 }
 
@@ -74,13 +74,13 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
     /// openraft refused to initialize.
-    #[error("the registry cannot be initialized: {0}")]
+    #[error("the cluster store cannot be initialized: {0}")]
     Raft(String),
     /// An initial command was not carried out.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The first node was given another number than that of this registry.
-    #[error("the first node was given number {given}, but this registry is node {node}'s")]
+    /// The first node was given another number than that of this cluster store.
+    #[error("the first node was given number {given}, but this cluster store is node {node}'s")]
     Number { given: NodeNumber, node: NodeNumber },
 }
 
@@ -143,7 +143,7 @@ impl RaftRegistry {
 
     /// Returns once this node has applied everything that was accepted before the call.
     ///
-    /// This proposes an entry that changes nothing. A majority accepts it after all earlier
+    /// This proposes an entry that changes nothing. A quorum accepts it after all earlier
     /// entries, and this node applies it after them. The applied index of another node would prove
     /// less, because a leader that has just started may be behind itself.
     ///
@@ -225,7 +225,7 @@ impl RaftRegistry {
     }
 
     /// Returns the number of reachable voters and of all voters if the reachable ones are no
-    /// majority.
+    /// quorum.
     pub(super) fn minority(&self, view: &RaftView) -> Option<(usize, usize)> {
         view.count_reached(&*self.0.transport).filter(|(reached, voters)| reached * 2 <= *voters)
     }
@@ -279,7 +279,7 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns the refusal of a write if this node leads and has lost the majority of the voters.
+    /// Returns the refusal of a write if this node leads and has lost the quorum of the voters.
     fn majority_lost(&self, view: &RaftView) -> Option<NotAccepted> {
         let silent = view.quorum_ack.is_some_and(|ago| ago > self.0.config.majority_grace());
         if !view.leads || view.voters.len() < 2 || !silent {

@@ -1,7 +1,7 @@
-//! Changes of a stopped node's registry that lose data, and that the operator must therefore decide on.
+//! Changes of a stopped node's cluster store that lose data, and that the operator must therefore decide on.
 //!
-//! After the registry has lost its majority for good, one surviving node becomes the only voter: Raft cannot
-//! distinguish lost voters from unreachable voters. The node's file gets entries that no majority accepted: a
+//! After the cluster store has lost its quorum for good, one surviving node becomes the only voter: Raft cannot
+//! distinguish lost voters from unreachable voters. The node's file gets entries that no quorum accepted: a
 //! membership with this node as the only voter, then the caller's commands. The node commits them, and all entries
 //! before them, when it starts.
 
@@ -27,7 +27,7 @@ use crate::database;
 use skein_clock as clock;
 use skein_entropy::Entropy;
 
-/// The registry of a stopped node, opened for a recovery.
+/// The cluster store of a stopped node, opened for a recovery.
 pub struct Recovery {
     log: Log,
     node: NodeNumber,
@@ -44,7 +44,7 @@ impl std::fmt::Debug for Recovery {
 }
 
 impl Recovery {
-    /// Opens the registry of node `node` at `path` without changing it.
+    /// Opens the cluster store of node `node` at `path` without changing it.
     ///
     /// # Errors
     /// [`RegistryError`], also if the node is running.

@@ -108,7 +108,7 @@ impl SnapshotReceiver {
         tracing::info!(
             from,
             index = meta.last_log_id.map(|id| id.index),
-            "installing the registry's snapshot"
+            "installing the cluster store's snapshot"
         );
         let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotFacts(state)) };
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(|error| error.to_string())?;

@@ -14,7 +14,7 @@ use super::digest::Digest;
 use super::mark::LogEnd;
 use super::types::Id;
 
-/// What a node tells another one about its registry.
+/// What a node tells another one about its cluster store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Report {
     pub(super) vote: Vote<Id>,
@@ -40,7 +40,7 @@ pub enum Outdated {
     NeverReceived,
     /// The node was last known to have all changes longer ago than this bound.
     Behind(Duration),
-    /// The registry's file is an older copy.
+    /// The cluster store's file is an older copy.
     Restored,
     /// The node and the leader have different facts after the same entry.
     Diverged(Divergence),
@@ -59,16 +59,16 @@ impl fmt::Display for Outdated {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Starting => {
-                f.write_str("it has not compared its registry with the other nodes since its start")
+                f.write_str("it has not compared its cluster store with the other nodes since its start")
             }
-            Self::NeverReceived => f.write_str("it has not received the registry yet"),
+            Self::NeverReceived => f.write_str("it has not received the cluster store yet"),
             Self::Behind(bound) => {
-                write!(f, "it has been behind the registry or cut off from it for more than {bound:?}")
+                write!(f, "it has been behind the cluster store or cut off from it for more than {bound:?}")
             }
-            Self::Restored => f.write_str("its registry is an older copy that lacks confirmed changes"),
+            Self::Restored => f.write_str("its cluster store is an older copy that lacks confirmed changes"),
             Self::Diverged(Divergence { leader, index }) => {
                 let leader = leader.as_ref().map_or("the leader", NodeName::as_str);
-                write!(f, "its registry differs from that of {leader} at entry {index}")
+                write!(f, "its cluster store differs from that of {leader} at entry {index}")
             }
         }
     }
@@ -83,7 +83,7 @@ pub(super) struct Standing {
     pub(super) diverged: Option<Divergence>,
     /// `None` until the other nodes were asked once.
     survey: Option<Survey>,
-    /// The nodes that have asked for a report. A restored registry may not list them.
+    /// The nodes that have asked for a report. A restored cluster store may not list them.
     pub(super) callers: BTreeSet<Id>,
 }
 
@@ -160,7 +160,7 @@ impl Standing {
     }
 }
 
-/// What a node's own registry says.
+/// What a node's own cluster store says.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnRegistry {
     pub(super) log: LogEnd,

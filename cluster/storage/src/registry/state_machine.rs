@@ -117,7 +117,7 @@ impl StateMachine {
         Ok(Self { disk, applied, last_snapshot: Arc::default(), publisher })
     }
 
-    /// Watches the facts with the details that only the registry itself needs.
+    /// Watches the facts with the details that only the cluster store itself needs.
     pub(super) fn watch_applied(&self) -> watch::Receiver<Arc<AppliedLog>> {
         self.applied.subscribe()
     }

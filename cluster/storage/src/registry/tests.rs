@@ -1,4 +1,4 @@
-//! Tests of several registries in one process. They exchange messages by function calls over links
+//! Tests of several cluster stores in one process. They exchange messages by function calls over links
 //! that can be cut.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// The size of the largest message that a [`TestNetwork`] carries. A frame of the backhaul has such a limit, too.
 const MAX_MESSAGE: usize = 512 << 10;
 
-/// Carries messages between the registries of a test.
+/// Carries messages between the cluster stores of a test.
 #[derive(Default)]
 struct TestNetwork {
     registries: Mutex<BTreeMap<NodeNumber, RaftRegistry>>,
@@ -44,7 +44,7 @@ struct TestNetwork {
 }
 
 impl TestNetwork {
-    /// Returns the registry of node `to`, unless it has stopped or the link from `from` is cut.
+    /// Returns the cluster store of node `to`, unless it has stopped or the link from `from` is cut.
     fn registry_at(&self, from: NodeNumber, to: NodeNumber) -> Option<RaftRegistry> {
         if self.cut.lock().unwrap().contains(&(from, to)) {
             return None;
@@ -214,7 +214,7 @@ fn app(id: u128, name: &str) -> Command {
     testing::create_app(AppId(Ulid(id)), name)
 }
 
-/// Waits until the registry's status fulfils the condition. Panics with the last status after the
+/// Waits until the cluster store's status fulfils the condition. Panics with the last status after the
 /// deadline.
 async fn until(registry: &RaftRegistry, condition: impl Fn(&RegistryStatus) -> bool) -> RegistryStatus {
     let mut metrics = registry.0.raft.metrics();
@@ -234,7 +234,7 @@ async fn until(registry: &RaftRegistry, condition: impl Fn(&RegistryStatus) -> b
     }
 }
 
-/// Waits until the registry's facts fulfil the condition.
+/// Waits until the cluster store's facts fulfil the condition.
 async fn until_facts(registry: &RaftRegistry, condition: impl Fn(&Facts) -> bool) {
     let mut facts = registry.watch();
     let waiting = facts.wait_for(|(_, state)| condition(state));
@@ -243,7 +243,7 @@ async fn until_facts(registry: &RaftRegistry, condition: impl Fn(&Facts) -> bool
     }
 }
 
-/// Waits until the registry is trusted, or until it is not, for this reason.
+/// Waits until the cluster store is trusted, or until it is not, for this reason.
 async fn until_outdated(registry: &RaftRegistry, condition: impl Fn(&Option<Outdated>) -> bool) {
     let mut checks = tokio::time::interval(Duration::from_millis(20));
     let waiting = async {

@@ -1,10 +1,10 @@
-//! Sizes and timeouts of the registry's messages.
+//! Sizes and timeouts of the cluster store's messages.
 
 use std::time::Duration;
 
 /// The size above which entries and facts are sent in several messages, in bytes. A single larger one is sent whole.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
-/// The rate of the slowest link over which the registry is replicated, in bytes per second. The timeouts can be this
+/// The rate of the slowest link over which the cluster store is replicated, in bytes per second. The timeouts can be this
 /// generous because a message to a dead node fails earlier, with its connection.
 const SLOWEST_RATE: f64 = 8_192.0;
 

@@ -1,4 +1,4 @@
-//! Detects when a node cannot follow the registry, and waits until it has caught up.
+//! Detects when a node cannot follow the cluster store, and waits until it has caught up.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub enum Trouble {
     DiskFull,
     /// The disk has room again, but the node has not applied all missed entries yet.
     CatchingUp,
-    /// The registry has stopped, for example because the disk failed.
+    /// The cluster store has stopped, for example because the disk failed.
     Stopped(String),
 }
 
@@ -25,13 +25,13 @@ impl fmt::Display for Trouble {
         match self {
             Self::DiskFull => f.write_str("its disk is full"),
             Self::CatchingUp => f.write_str("its disk was full, and it has not caught up yet"),
-            Self::Stopped(reason) => write!(f, "its registry has stopped: {reason}"),
+            Self::Stopped(reason) => write!(f, "its cluster store has stopped: {reason}"),
         }
     }
 }
 
 impl RaftRegistry {
-    /// Returns the reason why this node cannot follow the registry, or `None`. Unreachable other
+    /// Returns the reason why this node cannot follow the cluster store, or `None`. Unreachable other
     /// nodes are reported by [`Self::outdated`].
     pub fn trouble(&self) -> Option<Trouble> {
         let disk_space = &self.0.disk.disk_space;
@@ -64,19 +64,19 @@ impl RaftRegistry {
                     .to_owned()
             }
             (Outdated::Diverged(_), _) => {
-                "to take the leader's registry, stop this node and run `skein node recover --discard-registry`".to_owned()
+                "to take the leader's cluster store, stop this node and run `skein node recover --discard-registry`".to_owned()
             }
             (Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_), Some((reached, voters))) => {
                 ProposeError::NoMajority { reached, voters }.to_string()
             }
             (Outdated::Starting | Outdated::NeverReceived | Outdated::Behind(_), None) => {
-                "it catches up when it reaches the registry's leader; see `skein node list`".to_owned()
+                "it catches up when it reaches the cluster store's leader; see `skein node list`".to_owned()
             }
         };
         format!("{outdated}; {advice}")
     }
 
-    /// Waits until this node cannot follow the registry, and returns the reason.
+    /// Waits until this node cannot follow the cluster store, and returns the reason.
     pub async fn until_trouble(&self) -> Trouble {
         let mut full = self.0.disk.disk_space.watch_full();
         let mut metrics = self.0.raft.metrics();
@@ -87,14 +87,14 @@ impl RaftRegistry {
             }
             let stopped = metrics.wait_for(|metrics| metrics.running_state.is_err());
             tokio::select! {
-                // An error means that the sender was dropped together with the registry.
+                // An error means that the sender was dropped together with the cluster store.
                 _ = full.changed() => {}
                 _ = stopped => {}
             }
         }
     }
 
-    /// Waits until the disk has room and this node has applied all missed entries. If the registry
+    /// Waits until the disk has room and this node has applied all missed entries. If the cluster store
     /// has stopped, this never returns.
     pub async fn until_caught_up(&self) {
         loop {
@@ -109,7 +109,7 @@ impl RaftRegistry {
                         return;
                     }
                 }
-                Err(error) => tracing::debug!(%error, "this node has not caught up with the registry yet"),
+                Err(error) => tracing::debug!(%error, "this node has not caught up with the cluster store yet"),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What the registry reads of openraft's state.
+//! What the cluster store reads of openraft's state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,10 +21,10 @@ pub(super) struct RaftView {
     pub(super) vote: Vote<Id>,
     pub(super) voters: BTreeSet<Id>,
     pub(super) learners: BTreeSet<Id>,
-    /// The sets of voters that must each have a majority: one set, or two during a change of the
+    /// The sets of voters that must each have a quorum: one set, or two during a change of the
     /// voters.
     pub(super) quorums: Vec<BTreeSet<Id>>,
-    /// On the leader: the time since a majority last answered.
+    /// On the leader: the time since a quorum last answered.
     pub(super) quorum_ack: Option<Duration>,
     pub(super) last_index: u64,
     /// On the leader: the last log index that each node is known to hold.

@@ -45,7 +45,7 @@ fn adding_a_source_requires_read_access_to_it() {
     assert_eq!(
         resolve_readable(&facts, &shop, &slug("shop")),
         Ok(SHOP),
-        "the registry, not this function, refuses an organization as its own source"
+        "the cluster store, not this function, refuses an organization as its own source"
     );
     let missing = resolve_readable(&facts, &operator, &slug("absent")).unwrap_err();
     assert_eq!(missing.status, StatusCode::NOT_FOUND);

@@ -24,7 +24,7 @@ fn challenge(host: &str, kind: ChallengeKind, answer: &str) -> Challenge {
     Challenge { host, kind, token, answer: answer.to_owned(), created_ms: 0 }
 }
 
-/// A registry in which one app has the host names `example.org`, `*.example.org` and `www.example.org`.
+/// A cluster store in which one app has the host names `example.org`, `*.example.org` and `www.example.org`.
 fn state(challenges: Vec<Challenge>) -> Facts {
     let settings = Settings {
         cluster: Ulid(1),

@@ -13,7 +13,7 @@ fn host() -> HostName {
     "www.example.org".parse().unwrap()
 }
 
-/// A registry with one app, which has a host name that needs a certificate.
+/// A cluster store with one app, which has a host name that needs a certificate.
 fn state() -> Facts {
     let web = App {
         id: APP,

@@ -83,7 +83,7 @@ pub struct Volume {
 }
 
 /// The longest configuration of a deferred update, as JSON, in bytes. It is limited because every
-/// node stores the registry.
+/// node stores the cluster store.
 pub const MAX_DEFERRED_CONFIG: usize = 64 << 10;
 
 /// Work that a node has to do on one of its Machines.

@@ -1,4 +1,4 @@
-//! Resolves instructions against complete snapshots, and checks the error codes of refused ones.
+//! Resolves instructions against complete cluster views, and checks the error codes of refused ones.
 
 use std::sync::Arc;
 

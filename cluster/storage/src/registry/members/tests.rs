@@ -99,7 +99,7 @@ fn long_lost_voter_is_replaced_by_a_learner() {
     assert_eq!(without(&[3], &[3]), voters([1, 2, 4]));
     assert_eq!(without(&[3], &[3, 4]), voters([1, 2, 5]), "the first learner is down as well");
     assert_eq!(without(&[3], &[3, 4, 5]), None, "a lost voter stays until a learner can replace it");
-    assert_eq!(without(&[2, 3], &[2, 3]), None, "a change needs a majority of the present voters");
+    assert_eq!(without(&[2, 3], &[2, 3]), None, "a change needs a quorum of the present voters");
     assert_eq!(decide_without(&view(1, &[1, 2, 3], &[]), &state([1, 2, 3]), |id| id != 3, &[3]), None);
 }
 
@@ -122,7 +122,7 @@ fn leaving_leader_hands_over_to_a_node_that_caught_up() {
     assert_eq!(leave(&view(1, &[1], &[]), &[1], &|_| true), None, "it is the last node");
     assert_eq!(leave(&view(2, &[1, 2, 3], &[]), &[1, 2, 3], &|_| true), voters([1]));
     assert_eq!(leave(&view(1, &[1, 3, 4], &[2]), &[1, 2, 3, 4], &|_| true), voters([2, 3, 4]));
-    assert_eq!(leave(&view(1, &[1, 2, 3], &[4, 5]), &[1, 2, 3, 4, 5], &|id| id > 3), None, "no majority");
+    assert_eq!(leave(&view(1, &[1, 2, 3], &[4, 5]), &[1, 2, 3, 4, 5], &|id| id > 3), None, "no quorum");
 }
 
 #[test]

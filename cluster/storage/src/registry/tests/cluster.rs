@@ -38,7 +38,7 @@ async fn new_leader_accepts_writes_after_the_leader_died() {
     until_facts(&restarted, has_app("after")).await;
 }
 
-/// Without a majority, a write fails with the numbers of voters instead of blocking.
+/// Without a quorum, a write fails with the numbers of voters instead of blocking.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_are_refused_until_the_majority_is_back() {
     let (cluster, registries) = Cluster::start(3).await;
@@ -54,7 +54,7 @@ async fn writes_are_refused_until_the_majority_is_back() {
     registries[2].propose(app(12, "healed")).await.unwrap();
 }
 
-/// A leader that has lost its majority still considers itself the leader, and a write in openraft
+/// A leader that has lost its quorum still considers itself the leader, and a write in openraft
 /// would never return.
 #[tokio::test(flavor = "multi_thread")]
 async fn isolated_leader_refuses_writes_while_the_others_accept_them() {
@@ -75,7 +75,7 @@ async fn isolated_leader_refuses_writes_while_the_others_accept_them() {
 }
 
 /// On a busy host, all voters can be reachable and still answer too late. This is not a lost
-/// majority.
+/// quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_succeeds_although_the_voters_answer_late() {
     let (cluster, registries) = Cluster::start(3).await;
@@ -90,7 +90,7 @@ async fn write_succeeds_although_the_voters_answer_late() {
         let lapsed = metrics
             .wait_for(|now| silent(now.millis_since_quorum_ack) || now.current_leader != Some(leader.0));
         let lapsed =
-            tokio::time::timeout(DEADLINE, lapsed).await.expect("the majority falls silent").unwrap();
+            tokio::time::timeout(DEADLINE, lapsed).await.expect("the quorum falls silent").unwrap();
         if silent(lapsed.millis_since_quorum_ack) {
             break leader_registry;
         }

@@ -157,7 +157,7 @@ async fn unreadable_fact_prevents_the_start_and_is_named() {
     assert!(error.contains("Org") && error.contains("format version 9"), "{error}");
 }
 
-/// After a failed write the content of the disk is unknown, so the registry must stop.
+/// After a failed write the content of the disk is unknown, so the cluster store must stop.
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_stops_after_a_disk_failure() {
     let dir = tempfile::tempdir().unwrap();

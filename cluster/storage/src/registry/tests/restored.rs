@@ -9,7 +9,7 @@ use crate::registry::disk::FACTS;
 #[derive(Debug, Clone, Copy)]
 enum Restored {
     RegistryFile,
-    /// The mark is as old as the registry, so only other nodes can show what is missing.
+    /// The mark is as old as the cluster store, so only other nodes can show what is missing.
     WholeDirectory,
 }
 
@@ -114,7 +114,7 @@ async fn candidate_with_a_shorter_log_is_told_of_the_longer_one() {
     assert!(!answer.vote_granted && answer.last_log_id.is_some(), "{answer:?}");
 }
 
-/// The restored voter and the voter that was away are a majority, and neither has the entry.
+/// The restored voter and the voter that was away are a quorum, and neither has the entry.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_voter_elects_no_node_that_lacks_what_it_has_confirmed() {
     let (mut cluster, registries) = Cluster::start(3).await;
@@ -220,7 +220,7 @@ async fn node_reports_facts_that_differ_from_the_leaders_at_the_same_entry() {
     let learner = cluster.open(2).await;
 
     until_outdated(&learner, is_diverged).await;
-    let text = format!("its registry differs from that of iad-1 at entry {}", registries[0].applied());
+    let text = format!("its cluster store differs from that of iad-1 at entry {}", registries[0].applied());
     assert_eq!(learner.outdated().unwrap().to_string(), text);
     assert_eq!(registries[0].outdated(), None);
 }

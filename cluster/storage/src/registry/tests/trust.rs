@@ -36,7 +36,7 @@ async fn node_that_is_cut_off_is_outdated_until_it_has_caught_up() {
     tokio::join!(check(NEWEST_LEVEL, 0), check(NEWEST_LEVEL, 1), check(2, 1));
 }
 
-/// The former leader keeps sending heartbeats, but the majority may have elected another one.
+/// The former leader keeps sending heartbeats, but the quorum may have elected another one.
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_of_a_leader_without_a_majority_is_outdated() {
     let (cluster, nodes) = start(4, NEWEST_LEVEL).await;
