@@ -27,9 +27,9 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 /// The subcommands of `skein certs`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
-    /// Prints the local authority's certificate as PEM, for example for curl --cacert
+    /// Prints the local CA's certificate as PEM, for example for curl --cacert
     Ca,
-    /// Makes this host's browsers and programs trust the authority of all clusters of `skein up`
+    /// Makes this host's browsers and programs trust the CA of all clusters of `skein up`
     Trust(crate::local_authority::TrustArgs),
     /// Adds a host name to an app, and orders a certificate for it
     #[command(visible_alias = "create")]

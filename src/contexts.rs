@@ -27,7 +27,7 @@ pub(crate) struct Context {
     #[serde(default)]
     pub(crate) others: Vec<String>,
     pub(crate) token: String,
-    /// The cluster's own authority, as PEM; `None` if the API has a public certificate.
+    /// The cluster's own CA, as PEM; `None` if the API has a public certificate.
     pub(crate) authority: Option<String>,
     /// When the list of nodes was last fetched, in milliseconds since 1970.
     #[serde(default)]

@@ -11,7 +11,7 @@ use crate::out::{self, Confirmed, Table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
-    /// Replaces the data key and the cluster's authorities, and lists the secrets and certificates to change. Remove a stolen server first
+    /// Replaces the data key and the cluster's CAs, and lists the secrets and certificates to change. Remove a stolen server first
     Rotate {
         #[command(flatten)]
         confirmed: Confirmed,
@@ -52,7 +52,7 @@ pub(crate) async fn run(KeysCommand::Rotate { confirmed }: KeysCommand, ctx: &Ct
     out::note(
         "check `skein tokens list`, `skein node list` and `skein wireguard list` for what you have not added. Machines \
          trust the new certificates of .flycast names after `skein apps restart`; `skein context ca` prints the new \
-         authority of the API",
+         CA of the API",
     );
     Ok(())
 }

@@ -11,10 +11,10 @@ use skein_cluster::certificates::RootCa;
 use crate::ctx::Ctx;
 use crate::out;
 
-/// The directory of the authority, beside those of the testbeds. No testbed can have this name.
+/// The directory of the CA, beside those of the testbeds. No testbed can have this name.
 const FOLDER: &str = "_authority";
 
-/// The directories for local authorities in Debian, Fedora, Arch and openSUSE, and the commands that take them in.
+/// The directories for local CAs in Debian, Fedora, Arch and openSUSE, and the commands that take them in.
 const SYSTEM_STORES: [(&str, &[&str]); 4] = [
     ("/usr/local/share/ca-certificates", &["update-ca-certificates"]),
     ("/etc/pki/ca-trust/source/anchors", &["update-ca-trust", "extract"]),
@@ -28,7 +28,7 @@ const CHROMIUM_STORES: [&str; 3] =
 const FIREFOX_FOLDERS: [&str; 3] =
     [".mozilla/firefox", ".config/mozilla/firefox", "snap/firefox/common/.mozilla/firefox"];
 
-/// Returns the directory of the authority, which it creates the first time.
+/// Returns the directory of the CA, which it creates the first time.
 pub(crate) fn folder(state_root: &Path) -> anyhow::Result<PathBuf> {
     let folder = std::path::absolute(state_root.join(FOLDER))?;
     if !folder.exists() {
@@ -36,7 +36,7 @@ pub(crate) fn folder(state_root: &Path) -> anyhow::Result<PathBuf> {
             std::fs::create_dir_all(state_root)?;
             let new = tempfile::Builder::new().prefix(FOLDER).tempdir_in(state_root)?;
             RootCa::generate("localhost")?.save(new.path())?;
-            // Of two commands that get here at once, the second one takes the authority of the first.
+            // Of two commands that get here at once, the second one takes the CA of the first.
             Ok(std::fs::rename(new.path(), &folder)
                 .or_else(|error| if folder.exists() { Ok(()) } else { Err(error) })?)
         };
@@ -44,7 +44,7 @@ pub(crate) fn folder(state_root: &Path) -> anyhow::Result<PathBuf> {
     }
     RootCa::load(&folder).with_context(|| {
         format!(
-            "read {}; remove that directory for a new authority, and run `skein certs trust` again",
+            "read {}; remove that directory for a new CA, and run `skein certs trust` again",
             folder.display()
         )
     })?;
@@ -56,7 +56,7 @@ pub(crate) struct TrustArgs {
     /// Changes only this kind of store
     #[arg(long, value_enum)]
     only: Option<Store>,
-    /// Removes the authority from the stores instead
+    /// Removes the CA from the stores instead
     #[arg(long)]
     remove: bool,
 }
@@ -73,7 +73,7 @@ pub(crate) fn trust(args: &TrustArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let folder = folder(&ctx.state_root()?)?;
     let root = RootCa::load(&folder)?;
     let pem = folder.join(RootCa::CERTIFICATE_FILE);
-    // The end of the signature tells the authorities of several users apart.
+    // The end of the signature tells the CAs of several users apart.
     let name = format!(
         "skein-{}",
         data_encoding::HEXLOWER.encode(root.certificate().last_chunk::<6>().unwrap_or(&[0; 6]))
@@ -97,7 +97,7 @@ pub(crate) fn trust(args: &TrustArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let verb = if args.remove { "no longer trusts" } else { "trusts" };
     changed
         .iter()
-        .for_each(|path| out::note(&format!("{} {verb} the authority for *.localhost", path.display())));
+        .for_each(|path| out::note(&format!("{} {verb} the CA for *.localhost", path.display())));
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     out::note("restart a browser that is open");
     if ctx.json { out::json(&serde_json::json!({ "name": name, "stores": changed })) } else { Ok(()) }
@@ -115,7 +115,7 @@ fn run(command: &mut Command, if_missing: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds `pem` to the databases of browsers, or removes the authority without it. Returns the databases.
+/// Adds `pem` to the databases of browsers, or removes the CA without it. Returns the databases.
 fn change_browsers(name: &str, pem: Option<&Path>, ctx: &Ctx) -> anyhow::Result<Vec<PathBuf>> {
     let home = Path::new(
         ctx.environment.home.as_ref().context("HOME is not set, so the stores of browsers are not known")?,
@@ -157,7 +157,7 @@ fn change_browsers(name: &str, pem: Option<&Path>, ctx: &Ctx) -> anyhow::Result<
 fn change_system(name: &str, pem: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some((folder, update)) = SYSTEM_STORES.iter().find(|(folder, _)| Path::new(folder).is_dir()) else {
         bail!(
-            "this system has no known directory for authorities; install ca-certificates, or pass --only browsers"
+            "this system has no known directory for CAs; install ca-certificates, or pass --only browsers"
         );
     };
     let as_root = |words: &[&OsStr]| {

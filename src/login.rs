@@ -24,7 +24,7 @@ pub(crate) struct LoginArgs {
     /// The URL of the API, such as https://192.0.2.10:4443; the token comes from SKEIN_API_TOKEN or standard input. Or the first server, as ssh names it, for the operator's token
     #[arg(value_name = "URL|SERVER")]
     pub(crate) place: String,
-    /// A PEM file with the cluster's own authority, as `skein context ca` prints it [default: the public authorities]
+    /// A PEM file with the cluster's own CA, as `skein context ca` prints it [default: the public CAs]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The name of the context [default: the cluster's base domain]
@@ -42,7 +42,7 @@ pub(crate) enum ContextCommand {
         /// The context
         name: String,
     },
-    /// Prints the authority of the context's API as PEM, for other users and programs
+    /// Prints the CA of the context's API as PEM, for other users and programs
     Ca,
     /// Prints the URL of the context's dashboard, with its token
     Dashboard,
@@ -63,7 +63,7 @@ pub(crate) async fn with_token(args: LoginArgs, ctx: &Ctx) -> anyhow::Result<()>
         "--ca needs a URL that begins with https://"
     );
     let may_lack_authority = target.authority.is_none() && url.starts_with("https://");
-    let advice = if may_lack_authority { " (a cluster's own authority needs --ca FILE)" } else { "" };
+    let advice = if may_lack_authority { " (a cluster's own CA needs --ca FILE)" } else { "" };
     log_in(ctx, args.name, target).await.map(drop).with_context(|| format!("log in at {url}{advice}"))
 }
 
@@ -167,7 +167,7 @@ pub(crate) fn context(command: ContextCommand, ctx: &Ctx) -> anyhow::Result<()> 
             let (name, context) = named(&contexts, None, ctx)?;
             let pem = context
                 .authority
-                .with_context(|| format!("the context {name} has no authority of its own"))?;
+                .with_context(|| format!("the context {name} has no CA of its own"))?;
             if ctx.json { out::json(&serde_json::json!({ "pem": pem })) } else { out::data(pem.trim_end()) }
         }
         ContextCommand::Dashboard => {

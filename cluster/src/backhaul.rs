@@ -273,7 +273,7 @@ impl Backhaul {
         }
     }
 
-    /// Replaces the set of keys that are refused although the authority signed them: the keys of
+    /// Replaces the set of keys that are refused although the CA signed them: the keys of
     /// removed nodes.
     pub fn set_fenced(&self, keys: BTreeSet<[u8; 32]>) {
         let keys = Arc::new(keys);
@@ -285,7 +285,7 @@ impl Backhaul {
         }
     }
 
-    /// Closes the connections of peers that the cluster store does not list. After the authority was replaced, they have to
+    /// Closes the connections of peers that the cluster store does not list. After the CA was replaced, they have to
     /// show a certificate of the new one.
     pub fn close_unregistered(&self) {
         for peer in self.0.peers.load_full().values().filter(|peer| !peer.is_registered()) {

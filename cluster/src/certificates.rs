@@ -1,8 +1,8 @@
 //! The certificates that edges present to clients: those that users provide ([`import()`]), those ordered
-//! from an ACME authority ([`CertificateRequest`]), and those of the cluster's own authorities, one for names
+//! from an ACME CA ([`CertificateRequest`]), and those of the cluster's own CAs, one for names
 //! below the base domain and one for names below `.flycast`.
 //!
-//! The cluster's own authorities issue a certificate for one exact name at first use. These certificates are
+//! The cluster's own CAs issue a certificate for one exact name at first use. These certificates are
 //! kept only in memory, so a restarted edge issues them again. The roots are in the cluster store, so all edges
 //! use the same roots and can sign without a connection to other nodes.
 
@@ -31,13 +31,13 @@ use skein_clock as clock;
 
 /// A certificate is replaced when its remaining lifetime is below this, a third of its lifetime.
 const RENEW_BEFORE: Duration = Duration::from_secs(10 * 24 * 3600);
-/// The suffix of private names, which the authority for private names certifies.
+/// The suffix of private names, which the CA for private names certifies.
 const FLYCAST_SUFFIX: &str = ".flycast";
 /// The maximum number of cached certificates, about 2 KB each. When it is reached, the cache is
 /// cleared.
 const MAX_CACHED: usize = 10_000;
 
-/// The certificates that the cluster's own authorities issued at one edge.
+/// The certificates that the cluster's own CAs issued at one edge.
 pub struct LocalCertificates {
     data_key: DataKey,
     provider: Arc<CryptoProvider>,
@@ -48,7 +48,7 @@ pub struct LocalCertificates {
 }
 
 struct IssuedCertificate {
-    /// The authority that has signed it, if it is cached by its name.
+    /// The CA that has signed it, if it is cached by its name.
     issuer: Option<Arc<AppAuthority>>,
     key: Arc<CertifiedKey>,
     not_after_ms: u64,
@@ -61,7 +61,7 @@ impl std::fmt::Debug for LocalCertificates {
 }
 
 impl LocalCertificates {
-    /// Creates an empty cache. `data_key` decrypts the authority's key in the cluster store.
+    /// Creates an empty cache. `data_key` decrypts the CA's key in the cluster store.
     pub fn new(data_key: DataKey) -> Self {
         Self {
             data_key,
@@ -74,7 +74,7 @@ impl LocalCertificates {
 
     /// Returns the certificate for an app's own host name, below the base domain or `.flycast`. The
     /// caller must check that `name` belongs to an app. `None` for a base domain that is not local,
-    /// because a public authority certifies such names, or if the cluster has no root yet.
+    /// because a public CA certifies such names, or if the cluster has no root yet.
     ///
     /// # Errors
     /// [`RootError`] if the cluster's root cannot be used.

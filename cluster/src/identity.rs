@@ -1,7 +1,7 @@
 //! The identity of a node: its key and certificate, the certificate of the cluster's certificate authority ("the
-//! authority"), and the data key, which all nodes share to encrypt the secrets in the cluster store.
+//! CA"), and the data key, which all nodes share to encrypt the secrets in the cluster store.
 //!
-//! A certificate proves a node's number: the authority signed the name `n<number>.skein` together
+//! A certificate proves a node's number: the CA signed the name `n<number>.skein` together
 //! with the node's public key. The private key never leaves the node.
 
 mod authority;
@@ -29,7 +29,7 @@ use skein_model::{NodeName, NodeNumber, codec};
 const KEY_FILE: &str = "node.key";
 const IDENTITY_FILE: &str = "identity";
 
-/// The associated data (AAD) with which the authority's private key is encrypted, so that no other encrypted
+/// The associated data (AAD) with which the CA's private key is encrypted, so that no other encrypted
 /// secret can be passed off as that key.
 const AUTHORITY_CONTEXT: &str = "skein authority key";
 
@@ -67,11 +67,11 @@ pub enum IdentityError {
          `skein node remove NODE` at another node and then let this node join again with an empty data directory"
     )]
     Damaged { file: &'static str, reason: String },
-    /// An operation of the authority failed.
+    /// An operation of the CA failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     /// The node that answered the join request sent a reply that is malformed, or that does not match this node's key
-    /// or the authority named in the join token.
+    /// or the CA named in the join token.
     #[error("the certificate received does not prove this node's identity: {0}")]
     Mismatch(String),
 }
@@ -93,7 +93,7 @@ struct Stored {
 skein_model::formats! { Stored: "identity", }
 
 /// A node's identity, shared by all tasks that authenticate as the node. Its number, name and key never change. Its
-/// certificate, its authority and the data key change in `renewal.rs`.
+/// certificate, its CA and the data key change in `renewal.rs`.
 pub struct Identity {
     /// As it was at the start. `certified` has the current certificates.
     stored: Stored,
@@ -133,7 +133,7 @@ impl Identity {
         Ok(Some(identity))
     }
 
-    /// Checks that the certificate belongs to the node, its key and its authority.
+    /// Checks that the certificate belongs to the node, its key and its CA.
     fn new(stored: Stored, key: NodeKey) -> Result<Self, String> {
         let Stored { certificate, authority_certificate, number, .. } = &stored;
         let peer =
@@ -150,8 +150,8 @@ impl Identity {
         Ok(Self { stored, key, certified, known_keys: ArcSwap::default(), writing: Default::default() })
     }
 
-    /// Creates a cluster: generates the authority, the data key and the identity of node 1, and
-    /// stores them in `data_dir`. The identity file also holds the authority's encrypted key, because the
+    /// Creates a cluster: generates the CA, the data key and the identity of node 1, and
+    /// stores them in `data_dir`. The identity file also holds the CA's encrypted key, because the
     /// cluster store does not hold that key yet.
     ///
     /// # Errors
@@ -194,7 +194,7 @@ impl Identity {
     }
 
     /// Issues an identity without a join and without a data directory, for tests and tools that
-    /// hold the authority.
+    /// hold the CA.
     pub fn issue(
         authority: &Authority,
         data_key: &DataKey,
@@ -252,12 +252,12 @@ impl Identity {
         self.certified.load_full()
     }
 
-    /// The id of the cluster in gossip. It stays when the authority is replaced.
+    /// The id of the cluster in gossip. It stays when the CA is replaced.
     pub fn cluster_id(&self) -> ulid::Ulid {
         cluster_id(&self.authority_certificate())
     }
 
-    /// Returns the SHA-256 of the authority's certificate. Join tokens contain it.
+    /// Returns the SHA-256 of the CA's certificate. Join tokens contain it.
     pub fn authority_sha256(&self) -> [u8; 32] {
         sha256(&self.authority_certificate())
     }
@@ -267,7 +267,7 @@ impl Identity {
         &self.stored.data_key
     }
 
-    /// Returns the authority's private key, encrypted with the data key. Only the node that created the cluster has
+    /// Returns the CA's private key, encrypted with the data key. Only the node that created the cluster has
     /// this copy, which it writes to the cluster store as `facts::Settings::authority_key`.
     pub fn sealed_authority_key(&self) -> Option<&[u8]> {
         self.stored.sealed_authority_key.as_deref()

@@ -1,6 +1,6 @@
 //! Joining a cluster, from both sides.
 //!
-//! The join token pins the authority's certificate, and the private key never leaves the new node.
+//! The join token pins the CA's certificate, and the private key never leaves the new node.
 //! The join uses a QUIC connection with its own ALPN protocol and one stream: the new node sends
 //! its request, and the member answers with the certificate or the reason for the refusal.
 
@@ -112,7 +112,7 @@ pub fn check_family(own: IpAddr, members: &[SocketAddr]) -> Result<(), OtherFami
 /// Connects from a new port to the backhaul of a member, so that no earlier traffic has opened a firewall.
 ///
 /// # Errors
-/// Why no member of the cluster with this authority has answered.
+/// Why no member of the cluster with this CA has answered.
 pub async fn reach(member: SocketAddr, authority_sha256: [u8; 32]) -> Result<(), String> {
     let config = client_config(authority_sha256).map_err(|error| error.to_string())?;
     let (endpoint, connection) = connect(member, config).await.map_err(|error| error.to_string())?;
@@ -178,7 +178,7 @@ async fn join_within(
     };
     let reply = ask_until_decided(&token, &request, retries).await?;
     if sha256(&reply.authority) != token.authority_sha256 {
-        let reason = "another authority than the token's".to_owned();
+        let reason = "another CA than the token's".to_owned();
         return Err(IdentityError::Mismatch(reason).into());
     }
     let identity = Identity::from_reply(key, &reply)?;
@@ -402,7 +402,7 @@ fn client_config_with_protocols(
     Ok(config)
 }
 
-/// Accepts any certificate signed by the authority with this SHA-256. The name is not checked,
+/// Accepts any certificate signed by the CA with this SHA-256. The name is not checked,
 /// because any member may answer.
 #[derive(Debug)]
 struct PinnedAuthorityVerifier {

@@ -25,7 +25,7 @@ pub fn acme_account_context(directory: &str) -> String {
     format!("skein acme account {directory}")
 }
 
-/// The encrypted part of a fact, with its context. The authority for nodes is left out: it is replaced, and never
+/// The encrypted part of a fact, with its context. The CA for nodes is left out: it is replaced, and never
 /// encrypted again.
 #[expect(clippy::wildcard_enum_match_arm, reason = "most facts have no secret")]
 fn sealed_part(fact: &mut Fact) -> Option<(String, &mut Vec<u8>)> {

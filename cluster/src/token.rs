@@ -1,7 +1,7 @@
 //! The text form of a join token, which an operator copies from one host to another.
 //!
 //! The text is `skein1.` followed by the encoded token in hexadecimal. The token lists members to
-//! contact, pins the authority's certificate by its SHA-256, and contains a secret whose hash is in
+//! contact, pins the CA's certificate by its SHA-256, and contains a secret whose hash is in
 //! the cluster store.
 
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ const PREFIX: &str = "skein1.";
 pub struct JoinTokenText {
     /// The members to contact, in this order.
     pub seeds: Vec<SocketAddr>,
-    /// The SHA-256 of the authority's certificate. No other authority is trusted.
+    /// The SHA-256 of the CA's certificate. No other CA is trusted.
     pub authority_sha256: [u8; 32],
     pub id: TokenId,
     pub secret: [u8; 32],

@@ -271,7 +271,7 @@ groups:
           summary: The certificate of node {{ $labels.host }} expires within 60 days, or has expired.
           description: >-
             After that, other nodes refuse its connections. The log of the node says why it does not renew its
-            certificate, or that the cluster's authority expires: `skein keys rotate` replaces that.
+            certificate, or that the cluster's CA expires: `skein keys rotate` replaces that.
 
       - alert: SkeinBackupFailing
         expr: max(skein_backup_failing) == 1

@@ -66,7 +66,7 @@ pub(super) struct Member {
     pub(super) region: RegionCode,
     /// The text of `node.toml`.
     pub(super) config: String,
-    /// The certificate of the authority for nodes, as PEM.
+    /// The certificate of the CA for nodes, as PEM.
     pub(super) authority: String,
     /// The content of `operator.token`.
     pub(super) token: Option<String>,

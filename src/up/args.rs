@@ -45,10 +45,10 @@ pub(crate) struct ClusterArgs {
     /// Writes a line for each request to the log of its edge
     #[arg(long)]
     pub(super) access_log: bool,
-    /// The ACME directory of the authority from which `skein certs add` orders certificates, such as your own Pebble
+    /// The ACME directory of the CA from which `skein certs add` orders certificates, such as your own Pebble
     #[arg(long, value_name = "URL", value_parser = directory)]
     pub(super) acme_directory: Option<String>,
-    /// Key id of the external account, if the authority requires one
+    /// Key id of the external account, if the CA requires one
     #[arg(long, value_name = "ID", requires = "acme_directory", requires = "acme_eab_hmac_key")]
     pub(super) acme_eab_kid: Option<String>,
     /// HMAC key of the external account, in base64url
@@ -200,7 +200,7 @@ impl ClusterArgs {
                 directory: self.acme_directory.clone(),
                 eab_kid: self.acme_eab_kid.clone(),
                 eab_hmac_key: self.acme_eab_hmac_key.clone(),
-                root: root.transpose().context("find the authority's root")?,
+                root: root.transpose().context("find the CA's root")?,
                 resolvers: self.acme_resolver.clone(),
             },
             registry_mirrors: self.registry_mirror.iter().cloned().collect(),

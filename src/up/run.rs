@@ -143,7 +143,7 @@ async fn environment(
         set(&[&format!("SKEIN_URL_{}", app.as_str().to_uppercase().replace('-', "_"))], url.clone().into());
         set(&["SKEIN_URL"][..usize::from(first == Some(&app))], url.into());
     }
-    // The last variables replace a program's authorities, so the file has those that it would have trusted too.
+    // The last variables replace a program's CAs, so the file has those that it would have trusted too.
     let own = std::path::absolute(dir.ca_pem())?;
     let usual = ["NODE_EXTRA_CA_CERTS", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"]
         .into_iter()
@@ -155,7 +155,7 @@ async fn environment(
         .map(|file| std::fs::read(&file).with_context(|| format!("read {}", file.display())));
     let bundle = std::path::absolute(dir.scratch_file("authorities.pem"))?;
     std::fs::write(&bundle, texts.collect::<anyhow::Result<Vec<_>>>()?.join(&b'\n'))
-        .context("write the authorities")?;
+        .context("write the CAs")?;
     set(&["SKEIN_CA"], own.into());
     set(&["SSL_CERT_FILE", "NODE_EXTRA_CA_CERTS", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"], bundle.into());
     Ok(variables)

@@ -94,7 +94,7 @@ pub struct LaunchOptions {
     pub log: Option<String>,
     /// The local ports for ports 80 and 443 of the shared address at the first node. By default they follow from `name`.
     pub web_ports: [Option<u16>; 2],
-    /// The directory of the authority for the names of apps. Without it, the cluster has one of its own.
+    /// The directory of the CA for the names of apps. Without it, the cluster has one of its own.
     pub authority: Option<PathBuf>,
     /// To resume a kept testbed: the keys of `node.toml` that these options replace. `nodes` are its nodes.
     pub resume: Option<Vec<&'static str>>,
@@ -297,7 +297,7 @@ fn node_toml(
         name: node.spec.name.to_string(),
         region: node.spec.region.to_string(),
         data_dir: node.dir.clone(),
-        // The directories of all nodes, the operator's token, and the key of the authority.
+        // The directories of all nodes, the operator's token, and the key of the CA.
         hide_from_machines: [dir.path().to_owned()].into_iter().chain(options.authority.clone()).collect(),
         egress_addresses: egress::addresses(&options.egress_addresses, index, options.nodes.len()),
         threads: (options.nodes.len() > MANY_NODES).then_some(1),

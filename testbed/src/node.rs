@@ -124,16 +124,16 @@ impl NodeToml {
 /// The `acme` table of a node's configuration: the certificate authority for host names.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct AcmeOptions {
-    /// The URL of the authority's directory.
+    /// The URL of the CA's directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// Key id of the external account, if the authority requires one.
+    /// Key id of the external account, if the CA requires one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eab_kid: Option<String>,
     /// HMAC key of the external account, in base64url.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eab_hmac_key: Option<String>,
-    /// A PEM file with the root certificate of the authority's own server.
+    /// A PEM file with the root certificate of the CA's own server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub root: Option<PathBuf>,
     /// Name servers that can resolve the host names. If empty, the host's own name servers are used.

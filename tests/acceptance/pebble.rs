@@ -237,7 +237,7 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
     assert!(setup.tls.connections.load(Ordering::SeqCst) >= count, "each name was validated by a handshake");
     assert_eq!(setup.http.connections.load(Ordering::SeqCst), 0);
 
-    // When the authority cannot connect to port 443, the challenge is answered on port 80, even if the app
+    // When the CA cannot connect to port 443, the challenge is answered on port 80, even if the app
     // redirects port 80 to HTTPS.
     setup.tls.refusing.store(true, Ordering::SeqCst);
     setup.order("plain.example.org");
@@ -269,7 +269,7 @@ fn pebble_issues_certificates_by_tls_http_and_dns_challenge() {
     let expected_record = format!("_fly-ownership.away.example.org TXT \"{id}\"");
     assert!(json_string(&error["remediation"]).contains(&expected_record), "{error}");
 
-    // Handshakes still succeed when the authority and the name server are stopped.
+    // Handshakes still succeed when the CA and the name server are stopped.
     setup.servers.clear();
     for turn in 0..10 {
         for node in NODES {

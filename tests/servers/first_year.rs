@@ -92,7 +92,7 @@ fn use_the_api_with_tls(world: &World, servers: &[Server; 3]) {
         "skein context ca > /root/api.pem; curl -sSf -o /dev/null --cacert /root/api.pem {api}/dashboard/"
     ));
 
-    // A job of CI has the authority and a token for its app.
+    // A job of CI has the CA and a token for its app.
     let token = world.laptop.sh("skein tokens create --app shop --expiry 1h").expect_success();
     let job = format!("export HOME=/root/job SKEIN_API_TOKEN={}", token.trim());
     world.refused(&format!("{job}; skein login {api}"), &["not trusted", "--ca"]);

@@ -1,4 +1,4 @@
-//! A laptop with its own `/etc` and network: the first pages of the manual, the system's store of authorities, and a reboot.
+//! A laptop with its own `/etc` and network: the first pages of the manual, the system's store of CAs, and a reboot.
 
 use std::fs;
 use std::path::Path;

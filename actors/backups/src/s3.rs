@@ -87,7 +87,7 @@ struct Http {
 }
 
 impl Http {
-    /// Trusts the public authorities, and those of the server.
+    /// Trusts the public CAs, and those of the server.
     fn new(store: &BackupStore) -> Result<Self, BackupError> {
         let mut roots = skein_http::public_roots();
         skein_http::add_system_roots(&mut roots).map_err(|error| BackupError::unusable(store, error))?;

@@ -20,7 +20,7 @@ use crate::renewals::SuggestedWindow;
 
 /// The prefix of the type of an ACME problem (RFC 8555, section 6.7).
 const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
-/// The polling schedule while the authority validates a host name or issues a certificate. The first poll
+/// The polling schedule while the CA validates a host name or issues a certificate. The first poll
 /// is after a quarter of a second, and the interval grows.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(250))
@@ -31,8 +31,8 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
 pub(crate) struct OrderFailure {
     /// The description of the problem for users.
     pub(crate) trouble: Trouble,
-    /// The time at which the authority accepts further requests, in milliseconds since the Unix epoch, if
-    /// the authority specified one.
+    /// The time at which the CA accepts further requests, in milliseconds since the Unix epoch, if
+    /// the CA specified one.
     pub(crate) retry_at_ms: Option<u64>,
     /// The possible immediate reaction.
     pub(crate) recovery: Recovery,
@@ -43,14 +43,14 @@ pub(crate) struct OrderFailure {
 pub(crate) enum Recovery {
     /// None. The order is tried again later.
     Wait,
-    /// Repeat the same request. The authority rejected the nonce, although the library has already tried
+    /// Repeat the same request. The CA rejected the nonce, although the library has already tried
     /// several (RFC 8555, section 6.5).
     Retry,
-    /// Create a new account, because the authority does not know this one.
+    /// Create a new account, because the CA does not know this one.
     Register,
     /// Validate the host name with another challenge type.
     OtherChallenge {
-        /// Whether the authority tried to validate the host name. Otherwise it does not offer the challenge type.
+        /// Whether the CA tried to validate the host name. Otherwise it does not offer the challenge type.
         has_validated: bool,
     },
 }
@@ -103,7 +103,7 @@ impl Authority {
         Ok(Self { account, http })
     }
 
-    /// Returns the renewal window that the authority suggests for a certificate (RFC 9773), or `None` if
+    /// Returns the renewal window that the CA suggests for a certificate (RFC 9773), or `None` if
     /// there is no suggestion.
     pub(crate) async fn suggested_window(&self, certificate: &[u8]) -> Option<SuggestedWindow> {
         let id = identifier(certificate)?;
@@ -117,23 +117,23 @@ impl Authority {
             }
             Err(Error::Unsupported(_)) => None,
             Err(error) => {
-                tracing::debug!(%error, "the authority did not say when to renew a certificate");
+                tracing::debug!(%error, "the CA did not say when to renew a certificate");
                 None
             }
         }
     }
 
-    /// Creates an order. Some authorities exempt an order from rate limits if it names the certificate that
+    /// Creates an order. Some CAs exempt an order from rate limits if it names the certificate that
     /// it replaces.
     async fn create_order(&self, host: &HostName, replaced: Option<&[u8]>) -> Result<Order, Error> {
         let identifiers = [Identifier::Dns(host.to_string())];
         if let Some(replaced) = replaced.and_then(identifier) {
             match self.account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
-                // The certificate was already replaced, or another authority issued it.
+                // The certificate was already replaced, or another CA issued it.
                 Err(Error::Api(problem))
                     if problem.status.is_some_and(|status| matches!(status, 400..=409)) =>
                 {
-                    tracing::debug!(%host, %problem, "the authority does not accept the order as a replacement");
+                    tracing::debug!(%host, %problem, "the CA does not accept the order as a replacement");
                 }
                 Err(Error::Unsupported(_)) => {}
                 result => return result,
@@ -156,7 +156,7 @@ impl Authority {
         let certificate = async {
             let mut order = self.create_order(host, replaced).await?;
             self.answer_challenges(&mut order, host, kind, now_ms, publish).await?;
-            // An order is ready at once if the authority has recently validated the name.
+            // An order is ready at once if the CA has recently validated the name.
             if order.state().status != OrderStatus::Ready {
                 match order.poll_ready(&POLL_POLICY).await {
                     Ok(OrderStatus::Ready) => {}
@@ -183,7 +183,7 @@ impl Authority {
             OrderError::NotOffered => OrderFailure {
                 trouble: Trouble::new(
                     Reason::NameRefused,
-                    "the authority offers no challenge type that can validate this name",
+                    "the CA offers no challenge type that can validate this name",
                 ),
                 retry_at_ms: None,
                 recovery: Recovery::OtherChallenge { has_validated: false },
@@ -191,7 +191,7 @@ impl Authority {
         })
     }
 
-    /// Publishes the answers to the order's challenges on every edge, and then tells the authority to
+    /// Publishes the answers to the order's challenges on every edge, and then tells the CA to
     /// validate them.
     async fn answer_challenges(
         &self,
@@ -230,7 +230,7 @@ impl Authority {
         Ok(())
     }
 
-    /// Returns the problem that the authority found when it validated the host name.
+    /// Returns the problem that the CA found when it validated the host name.
     async fn validation_error(&self, order: &mut Order, problem: Option<Problem>) -> OrderError {
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -287,7 +287,7 @@ fn failure_of_problem(http: &Http, problem: &Problem) -> OrderFailure {
 }
 
 /// Maps an error of the request for a new account. Which type means a wrong external account is up to
-/// the authority (RFC 8555 section 7.3.4), and these types have other meanings in an order.
+/// the CA (RFC 8555 section 7.3.4), and these types have other meanings in an order.
 fn registration_failure(http: &Http, error: Error) -> OrderFailure {
     let kind = if let Error::Api(problem) = &error { problem.r#type.as_deref() } else { None };
     let kind = kind.and_then(|kind| kind.strip_prefix(PROBLEM_PREFIX));

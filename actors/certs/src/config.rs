@@ -7,20 +7,20 @@ use rustls::pki_types::CertificateDer;
 /// The certificate authority, and the name servers for host names.
 #[derive(Debug, Clone, Default)]
 pub struct AcmeConfig {
-    /// The URL of the authority's directory. Without it, this node orders no certificates.
+    /// The URL of the CA's directory. Without it, this node orders no certificates.
     pub directory: Option<String>,
-    /// Contact addresses for the authority, as URLs such as `mailto:ops@example.com`.
+    /// Contact addresses for the CA, as URLs such as `mailto:ops@example.com`.
     pub contact: Vec<String>,
-    /// The external account, if the authority requires one.
+    /// The external account, if the CA requires one.
     pub external_account: Option<ExternalAccount>,
-    /// Additional root certificates for the authority's own server.
+    /// Additional root certificates for the CA's own server.
     pub roots: Vec<CertificateDer<'static>>,
     /// The name servers. Each must be able to resolve every name. If empty, the host's name servers are
     /// used.
     pub resolvers: Vec<SocketAddr>,
 }
 
-/// An existing account at the authority to which the cluster's ACME account is bound (RFC 8555, section
+/// An existing account at the CA to which the cluster's ACME account is bound (RFC 8555, section
 /// 7.3.4).
 #[derive(Clone, PartialEq, Eq)]
 pub struct ExternalAccount {

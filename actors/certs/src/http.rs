@@ -26,7 +26,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Clone)]
 pub(crate) struct Http {
     client: Client,
-    /// The time at which the authority accepts further requests, in milliseconds since the Unix epoch, or
+    /// The time at which the CA accepts further requests, in milliseconds since the Unix epoch, or
     /// 0.
     retry_at_ms: Arc<AtomicU64>,
 }
@@ -47,7 +47,7 @@ impl Http {
         Ok(Self { client, retry_at_ms: Arc::default() })
     }
 
-    /// Returns the time at which the authority accepts further requests, if a response has specified one
+    /// Returns the time at which the CA accepts further requests, if a response has specified one
     /// since the last call, and clears it.
     pub(crate) fn take_retry_at_ms(&self) -> Option<u64> {
         Some(self.retry_at_ms.swap(0, Ordering::Relaxed)).filter(|at| *at > clock::unix_ms())
@@ -84,7 +84,7 @@ impl HttpClient for Http {
 }
 
 /// Returns a rate-limit problem for a 429 response without an ACME problem document. Responses to nonce
-/// requests have no body, and proxies in front of an authority do not use ACME. Without this,
+/// requests have no body, and proxies in front of a CA do not use ACME. Without this,
 /// `instant_acme` would only report a missing field.
 fn rate_limit_problem(status: StatusCode, body: &[u8]) -> Option<Problem> {
     let is_429_without_problem =
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(
             kind(StatusCode::TOO_MANY_REQUESTS, own),
             None,
-            "the authority's own problem document has more details"
+            "the CA's own problem document has more details"
         );
         assert_eq!(kind(StatusCode::SERVICE_UNAVAILABLE, ""), None);
     }

@@ -3,7 +3,7 @@
 //!
 //! [`skein_model::domain::due::due`] decides which work is due and when. The lease is taken when work is due
 //! and released when none is left, so an idle cluster writes nothing to the cluster store. Each node asks the
-//! authority for the suggested renewal times itself, without the lease.
+//! CA for the suggested renewal times itself, without the lease.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -415,13 +415,13 @@ impl Orderer {
         self.validation_limit.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Returns the renewal window that the authority suggests for a certificate. Creates no account just
+    /// Returns the renewal window that the CA suggests for a certificate. Creates no account just
     /// for this request.
     async fn suggested_window(&self, certificate: &Certificate) -> Option<SuggestedWindow> {
         let authority = match self.existing_authority().await {
             Ok(authority) => authority?,
             Err(failed) => {
-                tracing::debug!(?failed, "the authority cannot be asked when to renew certificates");
+                tracing::debug!(?failed, "the CA cannot be asked when to renew certificates");
                 return None;
             }
         };

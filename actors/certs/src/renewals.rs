@@ -1,4 +1,4 @@
-//! Renewal windows that certificate authorities suggest (RFC 9773). An authority suggests an early window
+//! Renewal windows that certificate authorities suggest (RFC 9773). A CA suggests an early window
 //! if it is about to revoke the certificate.
 
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use skein_model::facts::{Certificate, Facts, Source};
 /// The minimum and the maximum interval between two requests for a renewal window. `Retry-After` is clamped
 /// to this range.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
-/// The interval after a failed request, and for authorities without renewal information.
+/// The interval after a failed request, and for CAs without renewal information.
 const RETRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
-/// The answer of an authority for one certificate.
+/// The answer of a CA for one certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SuggestedWindow {
     /// Begin and end of the renewal window, in milliseconds since 1970.
@@ -40,12 +40,12 @@ struct RenewalInfo {
 }
 
 impl Renewals {
-    /// The renewal time that the authority suggests.
+    /// The renewal time that the CA suggests.
     pub(crate) fn renewal_time_ms(&self, certificate: &Certificate) -> Option<u64> {
         self.known(certificate)?.renew_ms
     }
 
-    /// Whether the authority still has to be asked about the host name's certificate. A renewal waits for that, since
+    /// Whether the CA still has to be asked about the host name's certificate. A renewal waits for that, since
     /// the window may be later than the usual time.
     pub(crate) fn is_unasked(&self, facts: &Facts, host: &HostName) -> bool {
         facts
@@ -82,7 +82,7 @@ impl Renewals {
         let renew_ms = suggested.map(|SuggestedWindow { window: (first, last), .. }| {
             first + last.saturating_sub(first) / 1_000 * per_mille_of_name(certificate.host.as_str())
         });
-        // The last window holds while the authority does not answer.
+        // The last window holds while the CA does not answer.
         let renew_ms = renew_ms.or_else(|| self.renewal_time_ms(certificate));
         let next_request_ms = now_ms + interval.as_millis() as u64;
         let known = RenewalInfo { created_ms: certificate.created_ms, renew_ms, next_request_ms };

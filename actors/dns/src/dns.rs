@@ -43,7 +43,7 @@ pub struct DnsConfig {
     pub max_waiting_per_client: usize,
     /// The name servers of the base domain, for its NS records. If there are none, those of the cluster's nodes.
     pub servers: Vec<NameServer>,
-    /// The authorities that may issue certificates for the base domain. If there are none, it has no CAA records.
+    /// The CAs that may issue certificates for the base domain. If there are none, it has no CAA records.
     pub authorities: Vec<String>,
     /// The region of this server.
     pub region: Option<RegionCode>,

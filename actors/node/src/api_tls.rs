@@ -1,6 +1,6 @@
 //! Serves the API with TLS, to clients that anyone on the internet can be.
 //!
-//! The certificate is from the authority for nodes, which clients pin, and names the node's addresses. A client that asks
+//! The certificate is from the CA for nodes, which clients pin, and names the node's addresses. A client that asks
 //! for `api_tls_name` gets the cluster's public certificate for that name.
 
 use std::collections::BTreeMap;

@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 /// The pause before the leader retries, and before a node checks again whether it is the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The format level from which the cluster store can store the authority for private names.
+/// The format level from which the cluster store can store the CA for private names.
 const PRIVATE_AUTHORITY_LEVEL: u32 = 2;
 
-/// The command that creates the authority: the one that is `saved` in a directory, or one with a new key.
+/// The command that creates the CA: the one that is `saved` in a directory, or one with a new key.
 pub(super) fn app_authority_command(
     base_domain: &str,
     saved: Option<&Path>,
@@ -28,13 +28,13 @@ pub(super) fn app_authority_command(
     Ok(Command::CreateAppAuthority { authority })
 }
 
-/// The command that creates the authority for `<app>.flycast`. Each call generates a new key.
+/// The command that creates the CA for `<app>.flycast`. Each call generates a new key.
 pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, RootError> {
     let authority = RootCa::generate("flycast")?.seal(data_key);
     Ok(Command::CreatePrivateAuthority { authority })
 }
 
-/// Creates the authorities that the cluster lacks because an older version founded it. Runs until cancelled.
+/// Creates the CAs that the cluster lacks because an older version founded it. Runs until cancelled.
 pub(super) async fn run(
     registry: RaftRegistry,
     own: NodeNumber,
@@ -46,7 +46,7 @@ pub(super) async fn run(
         loop {
             let (_, state) = states.borrow_and_update().clone();
             let is_missing = state.app_authority().is_none() || state.private_authority().is_none();
-            progress::pending(is_missing.then_some("create the authorities, on the cluster store's leader"));
+            progress::pending(is_missing.then_some("create the CAs, on the cluster store's leader"));
             if !is_missing {
                 return progress::succeeded();
             }
@@ -82,12 +82,12 @@ pub(super) async fn run(
 async fn create_authority(registry: &RaftRegistry, command: Result<Command, RootError>) {
     let command = match command.inspect_err(|error| progress::failed(error)) {
         Ok(command) => command,
-        Err(error) => return tracing::error!(%error, "an authority for apps could not be created"),
+        Err(error) => return tracing::error!(%error, "a CA for apps could not be created"),
     };
-    match progress::attempt("store an authority", registry.propose(command)).await {
-        Ok(_) => tracing::info!("an authority for apps was created"),
+    match progress::attempt("store a CA", registry.propose(command)).await {
+        Ok(_) => tracing::info!("a CA for apps was created"),
         Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
-        Err(error) => tracing::warn!(%error, "an authority for apps was not created; trying again"),
+        Err(error) => tracing::warn!(%error, "a CA for apps was not created; trying again"),
     }
 }
 

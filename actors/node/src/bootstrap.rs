@@ -116,7 +116,7 @@ pub(super) async fn write_first_entries(
             authority: identity.authority_certificate().to_vec(),
             authority_key: identity
                 .sealed_authority_key()
-                .context("the founding node has lost the authority's key")?
+                .context("the founding node has lost the CA's key")?
                 .to_vec(),
         };
         let slug = "personal".parse()?;

@@ -21,7 +21,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The ACME settings from `node.toml`.
 ///
 /// # Errors
-/// When the authority's root certificate cannot be read, or the settings of the external account are incomplete or
+/// When the CA's root certificate cannot be read, or the settings of the external account are incomplete or
 /// invalid.
 pub(super) fn config(acme: &Acme) -> anyhow::Result<AcmeConfig> {
     let mut roots = Vec::new();
@@ -48,7 +48,7 @@ fn external_account(acme: &Acme) -> anyhow::Result<Option<ExternalAccount>> {
     let text = key.0.trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
     let key = BASE64URL_NOPAD.decode(text.as_bytes()).ok().filter(|key| !key.is_empty());
     let key =
-        key.context("`acme.eab_hmac_key` is not base64url; copy it exactly as the authority shows it")?;
+        key.context("`acme.eab_hmac_key` is not base64url; copy it exactly as the CA shows it")?;
     Ok(Some(ExternalAccount { kid, key }))
 }
 

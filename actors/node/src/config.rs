@@ -118,7 +118,7 @@ pub struct NodeConfig {
     /// The same for port 443.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_https_port: Option<u16>,
-    /// A directory with the authority for the names of apps, which a new cluster takes instead of creating one.
+    /// A directory with the CA for the names of apps, which a new cluster takes instead of creating one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app_authority: Option<PathBuf>,
     /// The collectors that receive spans, as one string or a list: OTLP over gRPC, for example `http://127.0.0.1:4317`,
@@ -211,19 +211,19 @@ pub struct NodeConfig {
 }
 
 /// Table `acme`: the certificate authority, and the resolvers that check host names. All nodes need the same values, or
-/// else they order from different authorities.
+/// else they order from different CAs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Acme {
     /// The directory URL of a certificate authority that speaks ACME (RFC 8555), such as
-    /// `https://acme-v02.api.letsencrypt.org/directory`. Setting it means agreeing to the authority's terms. Without it
+    /// `https://acme-v02.api.letsencrypt.org/directory`. Setting it means agreeing to the CA's terms. Without it
     /// this node orders no certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// The contacts that the authority may write to, one URL or a list: `mailto:ops@example.com`.
+    /// The contacts that the CA may write to, one URL or a list: `mailto:ops@example.com`.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "one_or_more")]
     pub contact: Vec<String>,
-    /// The key id of an external account (RFC 8555 section 7.3.4). Some authorities, such as ZeroSSL and Google,
+    /// The key id of an external account (RFC 8555 section 7.3.4). Some CAs, such as ZeroSSL and Google,
     /// require one. It is used once, when the cluster registers its ACME account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eab_kid: Option<String>,

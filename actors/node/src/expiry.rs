@@ -66,7 +66,7 @@ fn days_if_expiring(expires_at_ms: u64, now_ms: u64) -> Option<u64> {
     (days < NODE_CERTIFICATE_DAYS).then_some(days)
 }
 
-/// Logs warnings about this node's certificate and about the authority that signed the certificates of all nodes.
+/// Logs warnings about this node's certificate and about the CA that signed the certificates of all nodes.
 fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
     let ends = |certificate: &[u8]| days_if_expiring(expires_at_ms(certificate)?, now_ms);
     if let Some(ends_in_days) = ends(&identity.authority_certificate()) {

@@ -49,7 +49,7 @@ pub struct NodeHandle {
     pub name: NodeName,
     pub number: NodeNumber,
     pub region: RegionCode,
-    /// The node's identity. Join tokens contain the hash of its authority.
+    /// The node's identity. Join tokens contain the hash of its CA.
     pub identity: Arc<Identity>,
     /// Cluster views as this node sees it.
     pub reader: SnapshotReader,

@@ -14,14 +14,14 @@ use skein_storage::registry::{ProposeError, RaftRegistry};
 use super::catch_up::CatchUp;
 
 /// Admits nodes that present a valid join token: the cluster store spends a use of the token and numbers the node, the
-/// authority signs the node's certificate.
+/// CA signs the node's certificate.
 #[derive(Clone)]
 pub(super) struct Admission {
     /// The cluster store, which checks tokens and assigns node numbers.
     pub(super) registry: RaftRegistry,
     /// Catches up with the leader before an unknown token is refused.
     pub(super) catch_up: CatchUp,
-    /// The key under which the authority's private key is encrypted.
+    /// The key under which the CA's private key is encrypted.
     pub(super) data_key: DataKey,
 }
 
@@ -64,7 +64,7 @@ impl Admission {
         self.check(&command).await?;
         let members: Vec<SocketAddr> = self.registry.state().nodes().map(|node| node.backhaul).collect();
         check_family(own, &members).map_err(final_refusal)?;
-        // The key is read once, so that it fits the authority even while the cluster replaces both.
+        // The key is read once, so that it fits the CA even while the cluster replaces both.
         let data_key = self.data_key.only_current();
         let authority = Authority::open(&settings.authority, &settings.authority_key, &data_key)
             .map_err(|error| JoinRefusal::NotNow(error.to_string()))?;

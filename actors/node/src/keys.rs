@@ -1,6 +1,6 @@
-//! Replaces the cluster's data key and authorities, and keeps this node's certificate current.
+//! Replaces the cluster's data key and CAs, and keeps this node's certificate current.
 //!
-//! A replacement has three steps. Every node stores the new data key. Then the cluster store gets the new authorities, at
+//! A replacement has three steps. Every node stores the new data key. Then the cluster store gets the new CAs, at
 //! which each node certifies itself and begins to encrypt with that key. Last, all secrets are encrypted again. Keys
 //! travel only between nodes whose own keys the cluster store lists, because a thief of a server can certify further nodes.
 
@@ -74,7 +74,7 @@ async fn keys_of(node: &KeyKeeper, other: NodeNumber) -> anyhow::Result<ClusterK
     }
 }
 
-/// Gives every node a new data key, and the cluster store new authorities. Returns the certificate of the one for nodes.
+/// Gives every node a new data key, and the cluster store new CAs. Returns the certificate of the one for nodes.
 ///
 /// # Errors
 /// When a node does not store the key, or the cluster store refuses. The cluster keeps its keys then.
@@ -103,7 +103,7 @@ pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
     Ok(keys.authority)
 }
 
-/// Waits until every node uses the new authority, and then encrypts all secrets with its data key.
+/// Waits until every node uses the new CA, and then encrypts all secrets with its data key.
 ///
 /// # Errors
 /// When a node or the cluster store does not answer. The leader completes the work later.
@@ -135,7 +135,7 @@ async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Follows the cluster store's authority, and renews the node's certificate in time, until cancelled.
+/// Follows the cluster store's CA, and renews the node's certificate in time, until cancelled.
 pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
     let following = async {
         let mut states = node.registry.watch();

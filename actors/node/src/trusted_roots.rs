@@ -1,5 +1,5 @@
 //! The certificate files of Machines with a network of their own, next to the socket `/.fly/api`. Programs that read
-//! the usual environment variables thereby trust the certificates of the cluster's authorities, such as that of
+//! the usual environment variables thereby trust the certificates of the cluster's CAs, such as that of
 //! `<app>.flycast`.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use skein_model::facts::Facts;
 
 /// The directory of the socket and the certificates, as Machines see it.
 const FOLDER_IN_MACHINE: &str = "/.fly/node";
-/// The roots of the cluster's authorities.
+/// The roots of the cluster's CAs.
 const OWN_ROOTS: &str = "ca.pem";
 /// The roots that this host trusts, and those of the cluster.
 const ALL_ROOTS: &str = "ca-bundle.pem";

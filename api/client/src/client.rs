@@ -38,7 +38,7 @@ pub struct Target {
     pub token: String,
     /// The URLs of further nodes, which get the calls while the first one is down.
     pub others: Vec<String>,
-    /// The only authorities that TLS trusts, as PEM. By default, those are the public ones.
+    /// The only CAs that TLS trusts, as PEM. By default, those are the public ones.
     pub authority: Option<String>,
 }
 

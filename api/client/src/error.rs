@@ -28,7 +28,7 @@ pub struct FailedCall {
     pub(crate) path: String,
     /// Whether a testbed made the call to one of its nodes. The error then names the URL and gives no advice.
     pub(crate) is_internal: bool,
-    /// Whether the client trusts only the authority of one cluster on servers.
+    /// Whether the client trusts only the CA of one cluster on servers.
     pub(crate) is_pinned: bool,
     /// The beginning of a refusal's body.
     pub(crate) body: String,
@@ -147,7 +147,7 @@ pub enum TransportError {
 /// Why the certificates that a client should trust can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the authority is no certificate in PEM format, as `skein context ca` prints it")]
+    #[error("the CA is no certificate in PEM format, as `skein context ca` prints it")]
     NoAuthority,
     /// The file can't be read, or is not PEM.
     #[error("read the certificates of SSL_CERT_FILE, {}", .0.display())]

@@ -281,7 +281,7 @@ fn port_80() -> u16 {
 /// The certificate authority for apps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityJson {
-    /// The authority's certificate in PEM format, which clients have to trust.
+    /// The CA's certificate in PEM format, which clients have to trust.
     pub pem: String,
 }
 

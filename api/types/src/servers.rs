@@ -53,7 +53,7 @@ pub struct ServerSettingsJson {
     pub settings: String,
     /// The content of the file that `acme.root` names.
     pub acme_root: Option<String>,
-    /// The certificate of the authority for nodes, as PEM.
+    /// The certificate of the CA for nodes, as PEM.
     pub authority: String,
     /// The addresses of the backhauls.
     pub nodes: Vec<(NodeName, SocketAddr)>,
@@ -66,7 +66,7 @@ pub struct ServerSettingsJson {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RotatedJson {
-    /// The certificate of the new authority for nodes and for the API, as PEM.
+    /// The certificate of the new CA for nodes and for the API, as PEM.
     pub authority: String,
     pub secrets: Vec<(AppName, SecretName)>,
     pub certificates: Vec<(AppName, HostName, Source)>,

@@ -98,12 +98,12 @@ fn private_address(machine: &MachineJson) -> Option<Ipv6Addr> {
     machine.private_ip.parse().ok()
 }
 
-/// A TLS configuration that trusts the cluster's own authority.
+/// A TLS configuration that trusts the cluster's own CA.
 async fn cluster_tls(client: &Client) -> Result<rustls::ClientConfig, RunError> {
     let AuthorityJson { pem } = client.authority().await?;
     let mut roots = rustls::RootCertStore::empty();
     let unreadable = |error: &dyn std::fmt::Display| {
-        RunError::Client(format!("read the certificate of the cluster's authority: {error}"))
+        RunError::Client(format!("read the certificate of the cluster's CA: {error}"))
     };
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         let certificate = certificate.map_err(|error| unreadable(&error))?;

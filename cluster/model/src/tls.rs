@@ -92,7 +92,7 @@ impl TlsSettings {
 }
 
 /// Whether the host names below this base domain resolve only to the local host (RFC 6761 section 6.3), so
-/// that the local authority can issue their certificates.
+/// that the local CA can issue their certificates.
 pub fn is_local(base_domain: &str) -> bool {
     base_domain == "localhost" || base_domain.ends_with(".localhost")
 }

@@ -1,5 +1,5 @@
 //! TLS 1.3 for backhaul. Both ends authenticate with certificates signed by the cluster's
-//! authority.
+//! CA.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,8 +52,8 @@ pub(super) type KnownNodes = Arc<ArcSwap<BTreeSet<[u8; 32]>>>;
 
 /// Presents the node's current certificate, and verifies those of peers.
 ///
-/// A peer's certificate must be valid and signed by the authority that it presents. That has to be the cluster's
-/// current authority, unless the cluster store knows the peer's key: nodes do not switch to a new authority at the same
+/// A peer's certificate must be valid and signed by the CA that it presents. That has to be the cluster's
+/// current CA, unless the cluster store knows the peer's key: nodes do not switch to a new CA at the same
 /// moment.
 #[derive(Debug)]
 struct Trust {

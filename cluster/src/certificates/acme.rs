@@ -1,4 +1,4 @@
-//! Requests for certificates from an ACME authority, and the certificate that answers the
+//! Requests for certificates from an ACME CA, and the certificate that answers the
 //! TLS-ALPN-01 challenge. The ACME protocol itself is not part of this module.
 
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl CertificateRequest {
         Ok(Self { csr: request.der().to_vec(), key })
     }
 
-    /// Makes the certificate for the cluster store from the chain (PEM) that the authority issued. The
+    /// Makes the certificate for the cluster store from the chain (PEM) that the CA issued. The
     /// chain passes the same checks as a certificate from a user.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ mod tests {
         let data_key = DataKey::generate();
         let now_ms = clock::unix_ms();
         let request = CertificateRequest::new(&host).unwrap();
-        // The request contains the key and the name, which is all that an authority needs.
+        // The request contains the key and the name, which is all that a CA needs.
         let mut csr = rcgen::CertificateSigningRequestParams::from_der(&request.csr.clone().into()).unwrap();
         let issuer = rcgen::Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
         csr.params.not_before = time::OffsetDateTime::now_utc() - time::Duration::hours(1);

@@ -1,8 +1,8 @@
-//! Client authorities: root certificates for apps' host names, and the certificates that they sign.
+//! Client CAs: root certificates for apps' host names, and the certificates that they sign.
 //!
-//! A cluster has one app authority for names below its base domain and one for names below `.flycast`. Both
-//! are separate from the authority of nodes, so a client that trusts them does not trust any node. The name
-//! constraints of an app authority limit it to names below its domain, even if its key is stolen.
+//! A cluster has one app CA for names below its base domain and one for names below `.flycast`. Both
+//! are separate from the CA of nodes, so a client that trusts them does not trust any node. The name
+//! constraints of an app CA limit it to names below its domain, even if its key is stolen.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -35,10 +35,10 @@ pub(crate) const CONTEXT: &str = "skein client authority key";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
     /// The root's key in the cluster store cannot be decrypted with this node's data key.
-    #[error("the app authority's key cannot be decrypted with this node's data key")]
+    #[error("the app CA's key cannot be decrypted with this node's data key")]
     Sealed(#[from] OpenError),
     /// The root's key or certificate in the cluster store cannot be used.
-    #[error("the app authority cannot be used: {0}")]
+    #[error("the app CA cannot be used: {0}")]
     Unusable(String),
     /// A key, certificate or certificate request cannot be made.
     #[error("a certificate cannot be made: {0}")]
@@ -91,7 +91,7 @@ impl RootCa {
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Reads the authority from the cluster store, and decrypts its key.
+    /// Reads the CA from the cluster store, and decrypts its key.
     ///
     /// # Errors
     /// [`RootError`] if the key cannot be decrypted or does not belong to the certificate.

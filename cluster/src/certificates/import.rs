@@ -1,4 +1,4 @@
-//! Checks certificates that users provide or that an ACME authority has issued, and prepares them for the
+//! Checks certificates that users provide or that an ACME CA has issued, and prepares them for the
 //! cluster store.
 
 use std::collections::BTreeSet;

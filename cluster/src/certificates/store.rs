@@ -1,5 +1,5 @@
 //! The certificates that an edge serves: those in the cluster store, whose keys are decrypted at first
-//! use, and those of the cluster's own authorities, which the edge issues itself ([`LocalCertificates`]).
+//! use, and those of the cluster's own CAs, which the edge issues itself ([`LocalCertificates`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use skein_clock as clock;
 /// Why an existing certificate cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// A certificate of the cluster's own authorities, or a self-signed certificate, cannot be made.
+    /// A certificate of the cluster's own CAs, or a self-signed certificate, cannot be made.
     #[error(transparent)]
     RootCa(#[from] RootError),
     /// A certificate in the cluster store is unusable: its key cannot be decrypted or does not match.
@@ -72,7 +72,7 @@ impl ClusterCertificates {
     }
 
     /// Replaces the host names, in lower case, for which clients get an expired certificate of the cluster's
-    /// own authority instead of the right one.
+    /// own CA instead of the right one.
     pub fn set_expired(&self, names: BTreeSet<String>) {
         let has_expired = !names.is_empty();
         self.expired.store(Arc::new(names));
@@ -97,7 +97,7 @@ impl ClusterCertificates {
         Ok(key)
     }
 
-    /// Chooses between the certificates in the cluster store and those of the cluster's own authorities.
+    /// Chooses between the certificates in the cluster store and those of the cluster's own CAs.
     fn choose(
         &self,
         facts: &Facts,

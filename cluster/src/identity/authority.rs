@@ -19,24 +19,24 @@ use x509_parser::extensions::GeneralName;
 use super::{AUTHORITY_CONTEXT, DataKey, IdentityError, KEY_FILE, certificate_name, files, sha256};
 use skein_clock as clock;
 
-/// The lifetime of the authority's certificate.
+/// The lifetime of the CA's certificate.
 const AUTHORITY_YEARS: i64 = 30;
 /// The lifetime of a node's certificate.
 const NODE_YEARS: i64 = 10;
 /// The lifetime of a certificate of the API. Apple's systems refuse more than 825 days.
 const API_YEARS: i64 = 1;
 
-/// Why an operation of the authority or of a node's key failed.
+/// Why an operation of the CA or of a node's key failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityError {
     /// The certificate request is malformed, or its signature is wrong: the requester does not hold
     /// the key.
     #[error("the certificate request is not valid: {0}")]
     Request(String),
-    #[error("the authority's key cannot be decrypted with this node's data key")]
+    #[error("the CA's key cannot be decrypted with this node's data key")]
     Decrypt(#[from] super::OpenError),
-    /// The authority's key or certificate in the cluster store cannot be used.
-    #[error("the authority's key or certificate cannot be used: {0}")]
+    /// The CA's key or certificate in the cluster store cannot be used.
+    #[error("the CA's key or certificate cannot be used: {0}")]
     Unusable(String),
     #[error("a key or certificate cannot be made: {0}")]
     NotMade(String),
@@ -50,7 +50,7 @@ fn not_made(error: impl std::fmt::Display) -> AuthorityError {
     AuthorityError::NotMade(error.to_string())
 }
 
-/// Signs the certificates of nodes. Only nodes that hold the data key can decrypt the authority's
+/// Signs the certificates of nodes. Only nodes that hold the data key can decrypt the CA's
 /// private key.
 pub struct Authority {
     certificate: CertificateDer<'static>,
@@ -64,7 +64,7 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Generates a new authority.
+    /// Generates a new CA.
     ///
     /// # Errors
     /// [`AuthorityError::NotMade`] if the key or certificate cannot be generated.
@@ -72,7 +72,7 @@ impl Authority {
         Self::from_params(params(AUTHORITY_YEARS, "Skein authority")?)
     }
 
-    /// Generates the authority that replaces the one with this certificate. It has the same [`cluster_id`].
+    /// Generates the CA that replaces the one with this certificate. It has the same [`cluster_id`].
     ///
     /// # Errors
     /// As [`Self::generate`].
@@ -90,7 +90,7 @@ impl Authority {
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Opens the authority from the cluster store: `facts::Settings::authority` and `authority_key`.
+    /// Opens the CA from the cluster store: `facts::Settings::authority` and `authority_key`.
     ///
     /// # Errors
     /// [`AuthorityError`] if the key cannot be decrypted or does not belong to the certificate.
@@ -107,7 +107,7 @@ impl Authority {
         Ok(Self { certificate, issuer })
     }
 
-    /// Returns the authority's private key (PKCS#8), encrypted with the data key, as the cluster store
+    /// Returns the CA's private key (PKCS#8), encrypted with the data key, as the cluster store
     /// stores it.
     pub fn seal(&self, data_key: &DataKey) -> Vec<u8> {
         data_key.seal(AUTHORITY_CONTEXT, self.issuer.key().serialized_der())
@@ -169,8 +169,8 @@ impl Authority {
     }
 }
 
-/// The id of the cluster that has the authority with this certificate. It is a part of the hash of the cluster's first
-/// authority, which later authorities have in their names.
+/// The id of the cluster that has the CA with this certificate. It is a part of the hash of the cluster's first
+/// CA, which later CAs have in their names.
 pub fn cluster_id(authority: &[u8]) -> Ulid {
     let inherited = x509_parser::parse_x509_certificate(authority).ok().and_then(|(_, authority)| {
         authority.subject().iter_organizational_unit().next()?.as_str().ok()?.parse().ok()
@@ -251,8 +251,8 @@ impl NodeKey {
         sha256(&self.0.subject_public_key_info())
     }
 
-    /// The key for TLS, with its certificate and that of the authority. A client that knows only the hash of the
-    /// authority's certificate needs the certificate itself.
+    /// The key for TLS, with its certificate and that of the CA. A client that knows only the hash of the
+    /// CA's certificate needs the certificate itself.
     pub(super) fn with_chain(
         &self,
         certificate: &[u8],
@@ -295,8 +295,8 @@ pub enum UnreadableCertificate {
     /// The certificate names no node, or more than one.
     #[error("it does not name a node")]
     NoNumber,
-    /// Another authority signed it.
-    #[error("it was not signed by this cluster's authority")]
+    /// Another CA signed it.
+    #[error("it was not signed by this cluster's CA")]
     OtherAuthority,
 }
 

@@ -41,7 +41,7 @@ impl Identity {
         ClusterKeys { data_key: self.data_key().expose(), authority: self.authority_certificate().to_vec() }
     }
 
-    /// Whether the authority with this certificate vouches for new nodes: it is the current one, or the last one that
+    /// Whether the CA with this certificate vouches for new nodes: it is the current one, or the last one that
     /// was offered, which other nodes may use already.
     pub(crate) fn trusts(&self, authority: &[u8]) -> bool {
         *self.authority_certificate() == *authority
@@ -67,7 +67,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Whether the authority with this certificate was replaced, as far as this node knows.
+    /// Whether the CA with this certificate was replaced, as far as this node knows.
     pub fn has_replaced(&self, authority: &[u8]) -> bool {
         let known = self.known_keys.load();
         let current = self.authority_certificate();
@@ -75,7 +75,7 @@ impl Identity {
         position(authority).zip(position(&current)).is_some_and(|(other, current)| other < current)
     }
 
-    /// Gets a new certificate from the authority in `settings`, and uses the data key of that authority from now on.
+    /// Gets a new certificate from the CA in `settings`, and uses the data key of that CA from now on.
     /// Returns `false` if the node does not have that key.
     ///
     /// # Errors

@@ -335,7 +335,7 @@ async fn undecided_join_ends_at_the_deadline_with_the_last_reason() {
 async fn next_seed_is_asked_when_the_first_cannot_decide() {
     let member = member(9, u64::MAX);
     let dir = tempfile::tempdir().unwrap();
-    // The first seed belongs to the pinned authority but has no quorum.
+    // The first seed belongs to the pinned CA but has no quorum.
     let without_majority = Backhaul::bind(
         BackhaulConfig::new("127.0.0.1:0".parse().unwrap(), "iad".parse().unwrap()),
         Arc::clone(&member.founder),

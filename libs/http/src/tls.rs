@@ -1,4 +1,4 @@
-//! The authorities that clients trust.
+//! The CAs that clients trust.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
-/// The authorities that browsers trust.
+/// The CAs that browsers trust.
 pub fn public_roots() -> RootCertStore {
     RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() }
 }
 
-/// Adds the authorities that this host trusts, if it has a file of them.
+/// Adds the CAs that this host trusts, if it has a file of them.
 ///
 /// # Errors
 /// Why that file can't be read.

@@ -16,13 +16,13 @@ const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
 #[derive(Debug, Args)]
 pub(super) struct AcmeArgs {
-    /// The ACME directory of the authority from which apps get certificates
+    /// The ACME directory of the CA from which apps get certificates
     #[arg(long, value_name = "URL", default_value = LETS_ENCRYPT, value_parser = up::directory)]
     acme_directory: String,
-    /// An address to which the authority may send mail
+    /// An address to which the CA may send mail
     #[arg(long, value_name = "EMAIL")]
     acme_contact: Vec<String>,
-    /// Key id of the external account, if the authority requires one
+    /// Key id of the external account, if the CA requires one
     #[arg(long, value_name = "ID", requires = "acme_eab_hmac_key")]
     acme_eab_kid: Option<String>,
     /// HMAC key of the external account, in base64url
@@ -65,7 +65,7 @@ impl AcmeArgs {
         })?)
     }
 
-    /// Has the server ask the authority for its terms, and names them. Returns whether the user goes on.
+    /// Has the server ask the CA for its terms, and names them. Returns whether the user goes on.
     pub(super) async fn agree_to_terms(
         &self,
         helper: &mut Helper,

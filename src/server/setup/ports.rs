@@ -99,7 +99,7 @@ pub(super) async fn check(
         let live = Vec::from_iter(members.shared.nodes.iter().filter(|(name, _)| is_alive(name)));
         findings.test_from_members(members.client, &live, args, address).await?;
         let authority =
-            certificate_from_pem(&members.shared.authority).context("read the cluster's authority")?;
+            certificate_from_pem(&members.shared.authority).context("read the cluster's CA")?;
         let mut add = |name: &NodeName, at: SocketAddr, reason: &str| {
             let port = Port::Udp(at.port());
             let line =

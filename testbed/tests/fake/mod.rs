@@ -106,7 +106,7 @@ const DRAINING: &str = "draining";
 /// The file in a node's data directory that makes the node refuse clients and link rules, and fail to finish a drain.
 pub(crate) const REFUSING: &str = "refusing";
 
-/// The content that replaces the certificate of the cluster's authority.
+/// The content that replaces the certificate of the cluster's CA.
 pub(crate) const AUTHORITY: &str = "the authority's certificate";
 
 async fn node(config: &Path) {

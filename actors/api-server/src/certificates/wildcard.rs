@@ -14,7 +14,7 @@ use crate::ApiState;
 use crate::body::{JsonBody, Params, no_content, ok};
 use crate::error::ApiError;
 
-/// Authorities validate a wildcard only by DNS (RFC 8555 section 8.4).
+/// CAs validate a wildcard only by DNS (RFC 8555 section 8.4).
 pub(super) fn check_name_server(facts: &Facts) -> Result<(), ApiError> {
     if facts.has_name_server() {
         return Ok(());

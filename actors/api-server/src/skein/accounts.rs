@@ -137,7 +137,7 @@ pub(super) async fn revoke_token(
     Ok(no_content())
 }
 
-/// Creates a join token for new nodes. It contains addresses of members, the hash of the authority and a secret.
+/// Creates a join token for new nodes. It contains addresses of members, the hash of the CA and a secret.
 pub(super) async fn create_join_token(
     State(state): State<ApiState>,
     JsonBody(body): JsonBody<CreateJoinToken>,

@@ -217,6 +217,6 @@ fn add_backhaul(families: &mut Families, node: &NodeHandle) {
         ends_ms.into_iter().flatten().min().map(|end_ms| {
             (vec![], (end_ms as f64 - certificate_time::node_certificate_time_ms() as f64) / 1e3)
         });
-    let help = "Time until this node's certificate or the cluster's authority expires.";
+    let help = "Time until this node's certificate or the cluster's CA expires.";
     families.gauges("skein_node_certificate_expires_seconds", help, remaining);
 }

@@ -100,7 +100,7 @@ pub(super) async fn rotate_keys(State(state): State<ApiState>, caller: Caller) -
             .map_err(|error| ApiError::conflict(format!("{error:#}")))?;
         let mut rotated =
             RotatedJson { authority: certificate_pem(&authority), ..exposed(&state.facts(), caller) };
-        // From here on the answer has to reach the client, which needs the new authority.
+        // From here on the answer has to reach the client, which needs the new CA.
         let facts = state.facts();
         let on_disks =
             facts.tokens().filter(|token| token.scope == Scope::Cluster && token.name == OPERATOR_TOKEN_NAME);

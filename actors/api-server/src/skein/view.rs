@@ -90,7 +90,7 @@ pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, Api
     }))
 }
 
-/// Returns the certificate of the authority for apps. It is public.
+/// Returns the certificate of the CA for apps. It is public.
 pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let facts = state.facts();
     let unavailable = || {

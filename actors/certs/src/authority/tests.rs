@@ -10,7 +10,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use super::*;
 
 /// Returns a certificate for `name` with an authority key identifier, its key, and the certificate of the
-/// authority that signed it.
+/// CA that signed it.
 fn issue_certificate(name: &str) -> (CertificateDer<'static>, KeyPair, CertificateDer<'static>) {
     let root_key = KeyPair::generate().unwrap();
     let key = KeyPair::generate().unwrap();

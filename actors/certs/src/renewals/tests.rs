@@ -48,11 +48,11 @@ fn each_certificate_is_polled_again_after_its_interval_and_after_renewal() {
     assert!((50 * HOUR..=60 * HOUR).contains(&renewals.renewal_time_ms(&a).unwrap()));
     assert_eq!(ask(&both, &mut renewals, 0).as_deref(), Some("b.example.org"));
     renewals.record_response(&b, None, 0);
-    assert_eq!(renewals.renewal_time_ms(&b), None, "the authority suggested no window");
+    assert_eq!(renewals.renewal_time_ms(&b), None, "the CA suggested no window");
     assert_eq!(renewals.next(&both, 1), (None, HOUR));
     assert_eq!(ask(&both, &mut renewals, HOUR).as_deref(), Some("a.example.org"));
     renewals.record_response(&a, Some(suggested(20 * HOUR)), HOUR);
-    assert!(renewals.renewal_time_ms(&a).unwrap() <= 30 * HOUR, "the authority is about to revoke it");
+    assert!(renewals.renewal_time_ms(&a).unwrap() <= 30 * HOUR, "the CA is about to revoke it");
 
     let renewed = certificate("a.example.org", 2);
     assert_eq!(renewals.renewal_time_ms(&renewed), None);

@@ -25,7 +25,7 @@ pub struct PublicZone<'a> {
     pub serial: u32,
     /// The first is the primary name server.
     pub servers: &'a [NameServer],
-    /// The authorities in the CAA records.
+    /// The CAs in the CAA records.
     pub authorities: &'a [String],
     /// Chooses among the servers' IPv4 or else IPv6 addresses for the client. Without it, an answer has all.
     pub edges: Option<&'a dyn Fn(bool) -> Vec<IpAddr>>,

@@ -54,7 +54,7 @@ pub enum Data {
     Txt(String),
     /// The name of a name server of the zone, without the final dot.
     Ns(String),
-    /// The domain of an authority that may issue certificates for the zone.
+    /// The domain of a CA that may issue certificates for the zone.
     Caa(String),
     /// The SOA record of the zone.
     Soa,

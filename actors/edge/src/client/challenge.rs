@@ -1,6 +1,6 @@
 //! Answers the challenges by which certificate authorities verify that a host name belongs to the cluster.
 //! Every edge answers them, before it routes the request or selects a certificate, whichever node ordered the
-//! certificate. Challenges are replicated to all edges before the authority is notified. An edge without the
+//! certificate. Challenges are replicated to all edges before the CA is notified. An edge without the
 //! challenge, for example after a restart, asks the node that orders certificates.
 
 use std::sync::Arc;

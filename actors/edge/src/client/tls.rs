@@ -193,7 +193,7 @@ where
         let config = config::challenge_config(&challenge).map_err(HandshakeFailure::Unusable)?;
         let mut stream = hello.into_stream(Arc::new(config)).await.map_err(HandshakeFailure::Handshake)?;
         tracing::info!(host = %challenge.host, client = %addresses.client, "an ACME challenge was answered in a TLS handshake (tls-alpn-01)");
-        // No data follows the handshake (RFC 8737 section 4), so the authority may have disconnected already.
+        // No data follows the handshake (RFC 8737 section 4), so the CA may have disconnected already.
         let _gone = stream.shutdown().await;
         return Ok(None);
     }

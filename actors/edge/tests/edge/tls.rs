@@ -70,7 +70,7 @@ pub struct TlsSetup {
     pub edge: SocketAddr,
 }
 
-/// Creates nodes whose edges have certificates, and returns the authority that signs these.
+/// Creates nodes whose edges have certificates, and returns the CA that signs these.
 pub fn cluster_with_certificates(
     regions: &[&str],
     configure: impl Fn(&mut EdgeConfig),
@@ -105,7 +105,7 @@ impl TestAuthority {
         Arc::new(Self(RootCa::generate("localhost").unwrap()))
     }
 
-    /// A client configuration that trusts this authority.
+    /// A client configuration that trusts this CA.
     pub fn client(&self, alpn: &[&str], versions: &[&'static SupportedProtocolVersion]) -> ClientConfig {
         let mut config = client_trusting(&self.0.certificate().to_vec().into(), versions);
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();

@@ -46,11 +46,11 @@ pub(super) struct Reply {
 }
 
 impl Connector {
-    /// Trusts the public authorities and those of this host.
+    /// Trusts the public CAs and those of this host.
     pub(super) fn new(check: Option<AddressCheck>, mirror: Option<Origin>) -> Self {
         let mut roots = skein_http::public_roots();
         if let Err(error) = skein_http::add_system_roots(&mut roots) {
-            tracing::warn!(%error, "only the public authorities are trusted");
+            tracing::warn!(%error, "only the public CAs are trusted");
         }
         Self {
             tls: Arc::new(skein_http::trusting(roots)).into(),

@@ -1,6 +1,6 @@
 //! Tests that the cluster store's leader creates the two certificate authorities that clusters of older versions lack:
-//! - the app authority signs the TLS certificates for the public names of apps;
-//! - the private authority signs those for their names on the private network (`<app>.flycast`).
+//! - the app CA signs the TLS certificates for the public names of apps;
+//! - the private CA signs those for their names on the private network (`<app>.flycast`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ fn bootstrap_commands() -> Vec<Command> {
         shared_v4: [203, 0, 113, 1].into(),
         v4_pool: [203, 0, 113],
         v6_pool: "2001:db8::".parse().unwrap(),
-        // A third authority, which signs the certificates of nodes. These tests do not use it.
+        // A third CA, which signs the certificates of nodes. These tests do not use it.
         authority: Vec::new(),
         authority_key: Vec::new(),
     };
@@ -70,13 +70,13 @@ async fn old_cluster(dir: &Path) -> RaftRegistry {
     registry
 }
 
-/// Runs the task that creates missing authorities, until the cluster store's state satisfies `condition`.
+/// Runs the task that creates missing CAs, until the cluster store's state satisfies `condition`.
 async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl Fn(&Facts) -> bool) {
     let mut states = registry.watch();
     let satisfied = tokio::time::timeout(TIMEOUT, states.wait_for(|(_, state)| condition(state)));
     tokio::select! {
         () = run(registry.clone(), NODE, (None, data_key.clone()), CancellationToken::new()) => panic!("the task has ended"),
-        result = satisfied => drop(result.expect("the authority is created in time").unwrap()),
+        result = satisfied => drop(result.expect("the CA is created in time").unwrap()),
     }
 }
 
@@ -90,7 +90,7 @@ async fn missing_app_authority_is_created_and_never_replaced() {
     run_until(&registry, &data_key, |state| state.app_authority().is_some()).await;
 
     let first = registry.state().app_authority().cloned().unwrap();
-    assert!(RootCa::decrypt(&first, &data_key).is_ok(), "the data key decrypts the authority's private key");
+    assert!(RootCa::decrypt(&first, &data_key).is_ok(), "the data key decrypts the CA's private key");
     create_authority(&registry, app_authority_command(BASE_DOMAIN, None, &data_key)).await;
     assert_eq!(
         registry.state().app_authority(),
@@ -101,7 +101,7 @@ async fn missing_app_authority_is_created_and_never_replaced() {
 }
 
 /// The format level is the version of the cluster store's data format that all nodes can read. Versions that know only
-/// level 1 cannot read the private authority.
+/// level 1 cannot read the private CA.
 #[tokio::test]
 async fn private_authority_is_not_created_until_format_level_2() {
     let dir = tempfile::tempdir().unwrap();

@@ -27,7 +27,7 @@ pub struct DnsSettings {
     /// zone's primary. By default the nodes that have `public_bind`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub name_servers: BTreeMap<String, Vec<IpAddr>>,
-    /// The domains of the authorities that may issue certificates for the base domain; by default it has no CAA records.
+    /// The domains of the CAs that may issue certificates for the base domain; by default it has no CAA records.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub caa: Vec<String>,
     /// A database in the format of MaxMind with the places of addresses; none by default.
@@ -78,7 +78,7 @@ impl DnsSettings {
             .find(|name| name.starts_with('*') || name.parse::<skein_model::HostName>().is_err())
         {
             anyhow::bail!(
-                "`dns.caa` lists the domains of authorities, such as \"letsencrypt.org\", unlike {bad:?}"
+                "`dns.caa` lists the domains of CAs, such as \"letsencrypt.org\", unlike {bad:?}"
             );
         }
         let bad = self.name_servers.keys().find(|name| {

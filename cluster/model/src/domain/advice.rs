@@ -49,7 +49,7 @@ impl Trouble {
             Reason::NameRefused => {
                 with_detail("the certificate authority does not issue certificates for this name")
             }
-            Reason::CaaForbids => with_detail("a CAA record forbids certificates from this authority"),
+            Reason::CaaForbids => with_detail("a CAA record forbids certificates from this CA"),
             Reason::AuthorityDns => with_detail("the certificate authority could not look the name up"),
             Reason::Unconnected => {
                 with_detail("the certificate authority could not connect to the name's address")
@@ -123,12 +123,12 @@ impl Trouble {
                     .to_owned()
             }
             Reason::AccountRefused => {
-                "see `contact`, `eab_kid` and `eab_hmac_key` in the table `acme` of node.toml, and the authority's message"
+                "see `contact`, `eab_kid` and `eab_hmac_key` in the table `acme` of node.toml, and the CA's message"
                     .to_owned()
             }
-            Reason::RateLimited => "no action is needed: the order is retried when the authority permits it".to_owned(),
-            Reason::NameRefused => format!("use a name that the authority certifies, or {import}"),
-            Reason::CaaForbids => format!("allow the authority in the CAA records of {host}, or remove them"),
+            Reason::RateLimited => "no action is needed: the order is retried when the CA permits it".to_owned(),
+            Reason::NameRefused => format!("use a name that the CA certifies, or {import}"),
+            Reason::CaaForbids => format!("allow the CA in the CAA records of {host}, or remove them"),
             Reason::AuthorityDns => {
                 format!(
                     "check that all name servers of {host} answer queries from the internet, and that its DNSSEC, \
@@ -147,7 +147,7 @@ impl Trouble {
             ),
             Reason::EdgesBehind => "see `skein status` for nodes that do not respond; the order is retried".to_owned(),
             Reason::AuthorityFailed | Reason::BadCertificate => {
-                "no action is needed: the order is retried. If the error persists, see the authority's status page".to_owned()
+                "no action is needed: the order is retried. If the error persists, see the CA's status page".to_owned()
             }
         }
     }

@@ -40,7 +40,7 @@ pub struct DueHost {
 /// The next action of every host name that needs one, the earliest first.
 ///
 /// `can_order` is whether this node has a certificate authority to order from. Without one, ownership is checked but no
-/// certificate is ordered. `suggested` returns the renewal time that the authority suggests for a certificate. Without
+/// certificate is ordered. `suggested` returns the renewal time that the CA suggests for a certificate. Without
 /// one within the certificate's lifetime, [`renewal_ms`] applies.
 pub fn due(facts: &Facts, can_order: bool, suggested: &dyn Fn(&Certificate) -> Option<u64>) -> Vec<DueHost> {
     let next_action = |hostname| next_action(facts, hostname, can_order, suggested);
@@ -61,7 +61,7 @@ fn next_action(
     let next_ms = issuance.map_or(0, |issuance| issuance.next_ms);
     let action = |need, at_ms| Some(DueHost { host: hostname.name.clone(), need, at_ms });
     if hostname.acme && can_order {
-        // A failure for lack of a certificate authority does not delay the order once there is an authority.
+        // A failure for lack of a certificate authority does not delay the order once there is a CA.
         let is_delayed = issuance.is_some_and(|issuance| {
             issuance.trouble.as_ref().is_some_and(|trouble| trouble.reason != Reason::NotConfigured)
         });
@@ -94,7 +94,7 @@ fn next_action(
 }
 
 /// Whether an app's own name waits for an attempt to order the first wildcard: none has failed yet, or the delegation
-/// or the authority was last missed before the app needed a certificate.
+/// or the CA was last missed before the app needed a certificate.
 fn waits_for_wildcard(facts: &Facts, hostname: &HostnameEntry) -> bool {
     if !facts.is_own_name(hostname.app, hostname.name.as_str()) {
         return false;
@@ -110,8 +110,8 @@ fn waits_for_wildcard(facts: &Facts, hostname: &HostnameEntry) -> bool {
         && facts.issuance(name).is_none_or(|last| may_succeed(last))
 }
 
-/// Whether an app's own name and the wildcard have both failed because the authority was down. Only the wildcard is
-/// then tried again, so that the authority's return does not give every app a certificate of its own.
+/// Whether an app's own name and the wildcard have both failed because the CA was down. Only the wildcard is
+/// then tried again, so that the CA's return does not give every app a certificate of its own.
 fn shares_outage_with_wildcard(facts: &Facts, hostname: &HostnameEntry) -> bool {
     let met_outage =
         |entry: &HostnameEntry| facts.issuance(entry.name.as_str()).is_some_and(|last| is_outage(last));
@@ -144,7 +144,7 @@ pub fn per_mille_of_name(name: &str) -> u64 {
 }
 
 /// The delay after the `failures`th failure in a row, in milliseconds. It doubles each time, up to one hour, or up to
-/// 12 hours after failures that may count against the authority's rate limit. `random` adds up to a quarter.
+/// 12 hours after failures that may count against the CA's rate limit. `random` adds up to a quarter.
 pub fn wait_ms(reason: Reason, failures: u32, random: u64) -> u64 {
     backoff_ms(if reason.allows_quick_retry() { SHORT_DELAYS } else { LONG_DELAYS }, failures, random)
 }
@@ -155,7 +155,7 @@ fn backoff_ms((first, longest): (u64, u64), failures: u32, random: u64) -> u64 {
     wait + random % (wait / 4).max(1)
 }
 
-/// The state of a host name after a failure. `limited_ms` is the earliest time that the authority allows for
+/// The state of a host name after a failure. `limited_ms` is the earliest time that the CA allows for
 /// the next attempt, if it named one. The next attempt is never earlier.
 pub fn after_failure(
     last: Option<&Issuance>,
@@ -171,7 +171,7 @@ pub fn after_failure(
         was_quick == trouble.reason.allows_quick_retry()
     };
     let failures = last.filter(is_alike).map_or(0, |issuance| issuance.failures).saturating_add(1);
-    // If the authority names the end of its rate limit, that time replaces the long delay.
+    // If the CA names the end of its rate limit, that time replaces the long delay.
     let wait_ms = match (trouble.reason, limited_ms) {
         (Reason::RateLimited, Some(_)) => backoff_ms(SHORT_DELAYS, failures, random),
         (reason, _) => wait_ms(reason, failures, random),
@@ -191,8 +191,8 @@ pub fn after_failure(
 /// The state of a host name after a user asked for a check. `found` is the problem that the check found in
 /// DNS.
 ///
-/// The next attempt is due at once, with two exceptions: it is not earlier than the authority allows, and at least 12
-/// minutes after a failure that may count against the authority's rate limit.
+/// The next attempt is due at once, with two exceptions: it is not earlier than the CA allows, and at least 12
+/// minutes after a failure that may count against the CA's rate limit.
 pub fn after_check(
     last: Option<&Issuance>,
     host: &HostName,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The longest stored detail, in characters. Authorities can return long texts.
+/// The longest stored detail, in characters. CAs can return long texts.
 const MAX_DETAIL: usize = 400;
 
 /// Why there is no certificate. New variants are added at the end, because stored values of older builds must
@@ -26,29 +26,29 @@ pub enum Reason {
     /// The name belongs to the app, but it has no address, or also addresses that are not the app's. The detail
     /// lists these.
     NoAddress,
-    /// The authority does not respond.
+    /// The CA does not respond.
     AuthorityUnreachable,
-    /// The authority rejected the cluster's account.
+    /// The CA rejected the cluster's account.
     AccountRefused,
-    /// The authority's rate limit was reached, or would be by another attempt.
+    /// The CA's rate limit was reached, or would be by another attempt.
     RateLimited,
-    /// The authority does not issue certificates for this name.
+    /// The CA does not issue certificates for this name.
     NameRefused,
-    /// A CAA record forbids this authority to issue certificates for the name.
+    /// A CAA record forbids this CA to issue certificates for the name.
     CaaForbids,
-    /// The authority could not resolve the name.
+    /// The CA could not resolve the name.
     AuthorityDns,
-    /// The authority could not connect to the name's address.
+    /// The CA could not connect to the name's address.
     Unconnected,
-    /// The authority received a wrong response to the challenge.
+    /// The CA received a wrong response to the challenge.
     WrongAnswer,
-    /// The TLS handshake of the authority failed.
+    /// The TLS handshake of the CA failed.
     TlsFailed,
     /// A live edge has not received the challenge yet, or the challenge could not be stored.
     EdgesBehind,
-    /// The authority reported an internal error.
+    /// The CA reported an internal error.
     AuthorityFailed,
-    /// The certificate could not be requested, or the one that the authority returned could not be used or stored.
+    /// The certificate could not be requested, or the one that the CA returned could not be used or stored.
     BadCertificate,
 }
 
@@ -56,7 +56,7 @@ pub enum Reason {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
     pub reason: Reason,
-    /// What was found, or the authority's error text. May be empty; at most 400 characters.
+    /// What was found, or the CA's error text. May be empty; at most 400 characters.
     pub detail: String,
 }
 
@@ -130,7 +130,7 @@ impl Reason {
         )
     }
 
-    /// Whether a quick retry is harmless, because the failure does not count against the authority's rate limit.
+    /// Whether a quick retry is harmless, because the failure does not count against the CA's rate limit.
     pub(super) fn allows_quick_retry(self) -> bool {
         let is_unrelated_to_host = matches!(
             self,

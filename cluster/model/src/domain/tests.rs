@@ -152,7 +152,7 @@ fn failure_is_described_by_a_code_a_message_and_a_remedy() {
     }
     for (problem, code, remedy) in [
         ("externalAccountRequired", "account_refused", "`contact`"),
-        ("rateLimited", "rate_limited", "when the authority permits it"),
+        ("rateLimited", "rate_limited", "when the CA permits it"),
         ("rejectedIdentifier", "name_refused", "`skein certs import www.example.org -a web --fullchain FILE"),
         ("caa", "caa_forbids", "CAA records of www.example.org"),
         ("dns", "authority_dns", "DNSSEC"),
@@ -252,7 +252,7 @@ fn actions_for_host_names_are_due_in_order() {
     assert_eq!(
         last_due(DAY),
         due_host("held.example.org", Need::Order, DAY),
-        "the authority suggests an earlier renewal"
+        "the CA suggests an earlier renewal"
     );
     assert_eq!(last_due(renewed + DAY).at_ms, renewed + DAY, "it suggests a later one");
     assert_eq!(
@@ -278,7 +278,7 @@ fn rate_limit_of_an_authority_is_respected() {
     assert_eq!((first.failures, first.next_ms), (1, 9 * DAY));
     let soon =
         due::after_failure(None, &host, trouble.clone(), Configured::default(), Some(DAY + 45_000), (DAY, 3));
-    assert_eq!(soon.next_ms, DAY + 45_000, "the time that the authority allows");
+    assert_eq!(soon.next_ms, DAY + 45_000, "the time that the CA allows");
     let next = due::after_failure(Some(&first), &host, trouble, Configured::default(), None, (DAY, 3));
     assert!(next.failures == 2 && next.next_ms > DAY + wait_ms(Reason::RateLimited, 1, 0));
 }

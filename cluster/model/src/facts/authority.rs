@@ -1,8 +1,8 @@
 //! The certificate authority for apps, which issues the certificates of the apps' own names
-//! (`<app>.<base domain>`). The authority for nodes is a separate one, so that clients do not trust the certificates
+//! (`<app>.<base domain>`). The CA for nodes is a separate one, so that clients do not trust the certificates
 //! of nodes.
 //!
-//! A second authority issues certificates for private names (`<app>.flycast`). The first one cannot certify them,
+//! A second CA issues certificates for private names (`<app>.flycast`). The first one cannot certify them,
 //! because its certificate is limited to the base domain.
 
 use std::collections::BTreeSet;
@@ -14,17 +14,17 @@ use super::types::hostnames::AppAuthority;
 use super::{Facts, Outcome};
 
 impl Facts {
-    /// The authority for apps; `None` until the cluster store's leader has created it.
+    /// The CA for apps; `None` until the cluster store's leader has created it.
     pub fn app_authority(&self) -> Option<&Arc<AppAuthority>> {
         self.app_authority.as_ref()
     }
 
-    /// The authority for private names; `None` until the cluster store's leader has created it.
+    /// The CA for private names; `None` until the cluster store's leader has created it.
     pub fn private_authority(&self) -> Option<&Arc<AppAuthority>> {
         self.private_authority.as_ref()
     }
 
-    /// Stores the authority for private names if there is none yet.
+    /// Stores the CA for private names if there is none yet.
     pub(super) fn create_private_authority(
         &mut self,
         authority: &AppAuthority,
@@ -38,8 +38,8 @@ impl Facts {
         Ok(Outcome::Done)
     }
 
-    /// Stores the authority for apps if there is none yet. During a change of leadership, two leaders can both
-    /// propose an authority. The first proposal wins.
+    /// Stores the CA for apps if there is none yet. During a change of leadership, two leaders can both
+    /// propose a CA. The first proposal wins.
     pub(super) fn create_app_authority(
         &mut self,
         authority: &AppAuthority,

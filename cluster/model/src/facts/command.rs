@@ -392,7 +392,7 @@ pub enum Command {
         facts: Vec<Fact>,
     },
     EndRestore,
-    /// Replaces the cluster's authorities, and revokes all join tokens.
+    /// Replaces the cluster's CAs, and revokes all join tokens.
     ReplaceAuthorities {
         authorities: NewAuthorities,
     },

@@ -47,7 +47,7 @@ impl Facts {
         self.leases.get(&duty).copied()
     }
 
-    /// The cluster's account at the authority with that directory URL.
+    /// The cluster's account at the CA with that directory URL.
     pub fn acme_account(&self, directory: &str) -> Option<&Arc<AcmeAccount>> {
         self.acme_accounts.get(directory)
     }

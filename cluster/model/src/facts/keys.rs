@@ -1,4 +1,4 @@
-//! The replacement of the cluster's authorities and of its data key.
+//! The replacement of the cluster's CAs and of its data key.
 
 use std::collections::BTreeSet;
 

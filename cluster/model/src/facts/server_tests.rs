@@ -207,7 +207,7 @@ fn outage_of_the_authority_does_not_make_apps_order_their_own_certificates() {
     servers.fail("*.apps.test", Reason::AuthorityUnreachable);
     assert!(servers.due_now().is_empty());
     servers.publish(WEB);
-    assert_eq!(servers.due_now(), ["*.apps.test"], "the authority may be back");
+    assert_eq!(servers.due_now(), ["*.apps.test"], "the CA may be back");
     servers.fail("*.apps.test", Reason::AuthorityUnreachable);
     assert_eq!(servers.due_now(), ["web.apps.test"], "one attempt tells the app the cause");
     servers.fail("web.apps.test", Reason::AuthorityUnreachable);

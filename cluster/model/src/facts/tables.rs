@@ -67,7 +67,7 @@ pub struct Facts {
     pub(super) ownerships: OrdMap<HostName, Arc<Ownership>>,
     pub(super) issuances: OrdMap<HostName, Arc<Issuance>>,
     pub(super) leases: OrdMap<Duty, Lease>,
-    /// By the URL of the authority's directory.
+    /// By the URL of the CA's directory.
     pub(super) acme_accounts: OrdMap<String, Arc<AcmeAccount>>,
     pub(super) nodes: OrdMap<NodeNumber, Arc<Node>>,
     pub(super) fenced: OrdSet<[u8; 32]>,

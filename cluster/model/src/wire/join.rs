@@ -45,7 +45,7 @@ pub struct JoinReply {
     pub name: crate::NodeName,
     /// The certificate of the new node, in DER.
     pub certificate: Vec<u8>,
-    /// The certificate of the cluster's authority, in DER.
+    /// The certificate of the cluster's CA, in DER.
     pub authority: Vec<u8>,
     /// The key that encrypts secrets in the cluster store: 32 bytes.
     pub data_key: Vec<u8>,

@@ -104,7 +104,7 @@ pub enum Query {
     MachineEvents(Vec<MachineId>),
 }
 
-/// A data key, and the authority for nodes whose key it encrypts.
+/// A data key, and the CA for nodes whose key it encrypts.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterKeys {
     pub data_key: [u8; 32],

@@ -94,14 +94,14 @@ async fn unauthenticated_connections_are_refused_and_counted() {
     assert!(no_certificate.to_string().contains("it has no certificate"), "{no_certificate}");
     assert_eq!(a.backhaul.counts().refused_connections, 1);
 
-    // A certificate from another authority, for a node number that exists.
+    // A certificate from another CA, for a node number that exists.
     let foreign_identity = Cluster::new().identity(2);
     let foreign_authority =
         refusal_reason(&cluster, client(&cluster.authority, Some(&foreign_identity))).await;
     assert!(matches!(foreign_authority, quinn::ConnectionError::ConnectionClosed(_)), "{foreign_authority}");
     eventually(|| a.backhaul.counts().refused_connections, |count| *count == 2).await;
 
-    // Signed by the authority, but the cluster store has another key for this number.
+    // Signed by the CA, but the cluster store has another key for this number.
     let other_key = refusal_reason(&cluster, client(&cluster.authority, Some(&cluster.identity(2)))).await;
     assert!(other_key.to_string().contains("another key"), "{other_key}");
     let same_number = refusal_reason(&cluster, client(&cluster.authority, Some(&cluster.identity(1)))).await;
@@ -227,7 +227,7 @@ async fn replaced_authority_is_accepted_only_for_the_keys_that_the_registry_list
     let (mut cluster, [a, _slow]) = Cluster::start_nodes();
     let minted = cluster.start(cluster.identity(9), |_| ());
     minted.backhaul.set_peers(&cluster.peers);
-    assert!(minted.echo(1, "before").await.is_ok(), "the authority vouches for a node that has just joined");
+    assert!(minted.echo(1, "before").await.is_ok(), "the CA vouches for a node that has just joined");
 
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::succeed(cluster.authority.certificate()).unwrap();

@@ -26,7 +26,7 @@ pub(super) fn sort(
 
 /// Returns the name of the first issuer that is neither in the chain (DER) nor among the public
 /// roots. `None` if the chain is complete or the certificate is self-signed. The root of a private
-/// authority counts as missing, although its clients may trust it.
+/// CA counts as missing, although its clients may trust it.
 pub fn missing_issuer<C: AsRef<[u8]>>(chain: &[C]) -> Option<String> {
     let all: Vec<_> = chain.iter().filter_map(|certificate| names(certificate.as_ref())).collect();
     let (_, mut issuer) = all.first()?.clone();

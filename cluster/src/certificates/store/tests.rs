@@ -18,7 +18,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A cluster store with the app `web` and a local authority.
+    /// A cluster store with the app `web` and a local CA.
     fn new() -> Self {
         let key = DataKey::generate();
         let facts = registry("localhost", Some(RootCa::generate("localhost").unwrap().seal(&key)));

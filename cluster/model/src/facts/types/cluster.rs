@@ -107,9 +107,9 @@ pub struct Settings {
     pub v4_pool: [u8; 3],
     /// The /64 network from which dedicated IPv6 addresses are taken, unless the cluster has [`Pools`](crate::facts::Pools).
     pub v6_pool: Ipv6Addr,
-    /// The certificate of the authority for nodes, DER.
+    /// The certificate of the CA for nodes, DER.
     pub authority: Vec<u8>,
-    /// The private key of that authority, PKCS#8, encrypted with the cluster's data key.
+    /// The private key of that CA, PKCS#8, encrypted with the cluster's data key.
     pub authority_key: Vec<u8>,
 }
 

@@ -39,7 +39,7 @@ pub struct HostnameEntry {
 pub enum Source {
     /// A user imported the certificate.
     Custom,
-    /// The cluster ordered the certificate from an authority (ACME, RFC 8555).
+    /// The cluster ordered the certificate from a CA (ACME, RFC 8555).
     Acme,
 }
 
@@ -138,7 +138,7 @@ pub struct Issuance {
     pub next_ms: u64,
     /// Why there is no new certificate; `None` when there is no problem.
     pub trouble: Option<Trouble>,
-    /// The earliest time at which the authority allows another order, in milliseconds since 1970, if it named
+    /// The earliest time at which the CA allows another order, in milliseconds since 1970, if it named
     /// one.
     pub limited_ms: Option<u64>,
     /// Which DNS settings were correct.
@@ -177,7 +177,7 @@ impl Lease {
 /// The cluster's account at a certificate authority.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeAccount {
-    /// The directory URL of the authority (RFC 8555 section 7.1.1).
+    /// The directory URL of the CA (RFC 8555 section 7.1.1).
     pub directory: String,
     /// The account's credentials, encrypted with the cluster's data key.
     pub credentials: Vec<u8>,

@@ -53,10 +53,10 @@ pub struct BackupPlan {
     pub failure: Option<(u64, String)>,
 }
 
-/// The authorities that replace those of the cluster. Their keys are encrypted with the new data key.
+/// The CAs that replace those of the cluster. Their keys are encrypted with the new data key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewAuthorities {
-    /// The certificate of the authority for nodes that is replaced.
+    /// The certificate of the CA for nodes that is replaced.
     pub replaces: Vec<u8>,
     /// The nodes that have stored the new data key.
     pub prepared: BTreeSet<NodeNumber>,
